@@ -19,7 +19,7 @@ etcd: {{{etcd}}}
 groups:
   a: {{{a}ranks: {{n0: 1}}, model: /models/m, kv_connector: {{ascend_store: {{}}}}}}
   b: {{{b}ranks: {{n0: 1}}, model: /models/m, port: 7000, devices: {{n0: [1]}}}}
-router: {{{router}node: n0, kind: vllm-router, group: a}}
+router: {{{router}node: n0, kind: vllm-router, groups: [a]}}
 """
 
 

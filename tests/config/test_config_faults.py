@@ -337,7 +337,8 @@ CONTRADICTIONS = {
     + HCCL.replace("port: 7000", "port: 7000, env: {HCCL_IF_BASE_PORT: 61010}"): "5: groups.b.env.HCCL_IF_BASE_PORT: "
     "port 61010 of n0 is used by HCCL of a (groups.a) too; write another port",
     FILE + "router: {node: n7, kind: vllm-router}\n": "4: router.node: there is no node n7; known: n0, n1",
-    FILE + "router: {node: n0, kind: vllm-router, group: x}\n": "4: router.group: there is no group x; known: serve",
+    FILE + "router: {node: n0, kind: vllm-router, groups: [x]}\n": "4: router.groups[0]: there is no group x; "
+    "known: serve",
     FILE + "router: {node: n0}\n": "4: router: ascend-proxy needs script; write the path of vllm-ascend's proxy",
     FILE + "router: {node: n0, kind: command}\n": "4: router: kind: command needs argv; write the command's words",
     FILE
@@ -345,9 +346,9 @@ CONTRADICTIONS = {
     FILE + "router: {node: n0, kind: vllm-router, script: x}\n": "4: router.script: only kind: ascend-proxy has it; "
     "remove it",
     HEAD + PAIR + "router: {node: n0, kind: vllm-router}\n": "6: router: it is open which groups are behind it; "
-    "write prefill and decode, or group",
+    "write prefill and decode, or groups",
     HEAD + PAIR + "router: {node: n0, kind: vllm-router, prefill: p}\n": "6: router: prefill and decode belong "
-    "together; write both, or group",
+    "together; write both, or groups",
     FILE
     + "checks: {etcd.read: {stall_timeout: 3s}}\n": "4: checks.etcd.read.stall_timeout: only a check of ranks has "
     "it; remove it",

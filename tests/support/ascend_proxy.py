@@ -71,7 +71,10 @@ class Proxy:
 
     def _add(self, kind: str, servers: list[str]) -> None:
         for server in servers:
-            if key_of(server) not in self.pools[kind].servers and key_of(server) not in self.waiting:
+            if self.options.fake_v018:
+                self.pools[kind].add(server)
+                self.pools[kind].aside.discard(key_of(server))
+            elif key_of(server) not in self.pools[kind].servers and key_of(server) not in self.waiting:
                 self.waiting[key_of(server)] = (kind, server, 0)
 
     def _remove(self, kind: str, servers: list[str]) -> None:
@@ -155,6 +158,7 @@ def main() -> None:
     parser.add_argument("--max-waiting-retries", type=int, default=3)
     parser.add_argument("--waiting-retry-interval", type=float, default=10)
     parser.add_argument("--fake-remove-waits", action="store_true", help="answer a removal when all are idle")
+    parser.add_argument("--fake-v018", action="store_true", help="add at once, and cancel a pending removal")
     options = parser.parse_args()
     proxy = Proxy(options)
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import urllib.request
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -75,3 +76,14 @@ def running(text: str) -> Iterator[Node]:
         yield found
     finally:
         found.close()
+
+
+def two_replicas(kind: str, router_args: str = "") -> str:
+    """One node with the groups blue and green behind a router; `{metrics}` in its args is a free port."""
+    first = free_everywhere(1, 9)
+    rank = "model: demo, ranks: {n0: 1}, args: {served-model-name: demo, fake-token-time: 0.05}"
+    groups = f"\n  blue: {{{rank}, port: {first + 5}}}\n  green: {{{rank}, port: {first + 6}, devices: {{n0: [1]}}}}"
+    router = f"router: {{node: n0, {kind}, port: {first + 7}, groups: [blue, green]"
+    router += f", args: {{{router_args.replace('{metrics}', str(first + 8))}}}}}"
+    text = cluster_of(1, groups=groups, more=router, first=first).replace("bin: {", f"bin: {{python: {PYTHON}, ")
+    return re.sub(r"datasystem: .*", "datasystem: false", text)

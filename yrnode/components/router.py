@@ -12,7 +12,7 @@ from yrnode.components import environment, proxy_variables, vllm
 from yrnode.components.account import build_login_variables, find_account_or_default
 from yrnode.components.exit_causes import create_exit_cause, list_messages
 from yrnode.components.host import Host
-from yrnode.components.routers.ascend_proxy import AscendProxy
+from yrnode.components.routers.ascend_proxy import AscendProxy, ReplicaAscendProxy
 from yrnode.components.routers.base import RouterClient
 from yrnode.components.routers.vllm_router import VllmRouter
 from yrnode.config.arguments import format_arguments, merge_node_args
@@ -106,7 +106,7 @@ def _list_initial_backends(host: Host) -> dict[str, Any]:
         raise UsageError("router.kind: ascend-proxy reaches servers by plain http without a path; use vllm-router")
     args: dict[str, Any] = {}
     for role, flag in ((Role.PREFILL, "prefiller"), (Role.DECODE, "decoder")):
-        urls = [url for backend_role, url in backends if backend_role is role]
+        urls = [url for backend_role, url in backends if backend_role in (role, Role.REGULAR)]
         args[f"{flag}-hosts"] = tuple(str(url.hostname) for url in urls)
         args[f"{flag}-ports"] = tuple(str(url.port) for url in urls)
     return args
@@ -129,7 +129,7 @@ def create_client(cluster: Cluster, http: aiohttp.ClientSession) -> RouterClient
     if router is None or router.kind == "command":
         return None
     if router.kind == "ascend-proxy":
-        return AscendProxy(http, url)
+        return AscendProxy(http, url) if router.prefill else ReplicaAscendProxy(http, url)
     models = {}
     for name in list_router_groups(cluster):
         group = cluster.groups[name]
@@ -140,7 +140,7 @@ def create_client(cluster: Cluster, http: aiohttp.ClientSession) -> RouterClient
 def get_completion_target(host: Host, url: str) -> dict[str, Any]:
     """The parameters of a completion through the router, as the ranks behind it expect them."""
     cluster, router = host.cluster, host.cluster.router
-    groups = [router.decode, router.prefill, router.group] if router is not None else []
+    groups = [router.decode, router.prefill, *router.groups] if router is not None else []
     group = next(filter(None, groups), next(iter(cluster.groups)))
     model, key = vllm.get_request_settings(host, cluster.groups[group])
     return {"url": url, "model": model, "key": key}

@@ -10,6 +10,7 @@ from yrnode.config.arguments import merge_node_args
 from yrnode.config.cluster import Api, Cluster
 from yrnode.config.group import Group
 from yrnode.config.router import Router
+from yrnode.model.layout import RouterLayout
 from yrnode.model.routing import Backend, Role
 
 LOOPBACK = "127.0.0.1"
@@ -168,12 +169,20 @@ def get_worker_address(cluster: Cluster, node: str) -> str:
 
 
 def list_router_groups(cluster: Cluster) -> tuple[str, ...]:
-    """List the groups behind the router: prefill and decode, or a single group."""
+    """List the groups behind the router: prefill and decode, or interchangeable ones."""
     router = cluster.router
     if router is None:
         return ()
-    named = tuple(name for name in (router.prefill, router.decode, router.group) if name)
+    named = tuple(name for name in (router.prefill, router.decode, *router.groups) if name)
     return named or tuple(cluster.groups)[:1]
+
+
+def build_router_layout(cluster: Cluster) -> RouterLayout:
+    """Return the router's node and groups, or an empty layout if there is no router."""
+    router = cluster.router
+    if router is None:
+        return RouterLayout()
+    return RouterLayout(router.node, list_router_groups(cluster), router.groups if len(router.groups) > 1 else ())
 
 
 def get_router_health(router: Router) -> str:

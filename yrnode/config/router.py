@@ -4,7 +4,7 @@ from typing import Annotated, Literal
 
 from pydantic import Field
 
-from yrnode.config.fields import Args, Argv, Env, FilePath, Model, Port, User
+from yrnode.config.fields import Args, Argv, Env, FilePath, Model, Port, Seq, User
 
 URL_PATH_PATTERN = r"^/[!-~]*$"
 
@@ -29,8 +29,9 @@ class Router(Model):
     """The prefill group."""
     decode: str | None = None
     """The decode group."""
-    group: str | None = None
-    """The group that serves the requests, if there are no prefill and decode groups. The only group when left out."""
+    groups: Seq[str] = ()
+    """The groups that serve the requests, if there are no prefill and decode groups. Any one of them is enough, so they
+    need the same served model names and API keys. The only group when left out."""
     user: User | None = None
     """The user that the router runs as. When left out: `yrnode-router` if that user exists and yrnode runs as root,
     otherwise the user that runs yrnode."""

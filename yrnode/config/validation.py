@@ -6,7 +6,7 @@ from ipaddress import IPv4Address
 from pathlib import Path
 
 from yrnode.config import hccl, kv_connectors, layout, npu_copy, ports
-from yrnode.config.arguments import list_arg_tables, list_env_tables
+from yrnode.config.arguments import list_arg_tables, list_env_tables, merge_node_args, merge_node_env
 from yrnode.config.cluster import Cluster
 from yrnode.config.datasystem import ETCD_TABLES
 from yrnode.config.error_messages import suggest_word
@@ -272,7 +272,7 @@ def _check_router(cluster: Cluster) -> Iterator[KeyProblem]:
         return
     if router.node not in cluster.nodes:
         yield ("router", "node"), f"there is no node {router.node}; {suggest_word(router.node, cluster.nodes)}"
-    for key, wrong_role in (("prefill", "consumer"), ("decode", "producer"), ("group", "")):
+    for key, wrong_role in (("prefill", "consumer"), ("decode", "producer")):
         name = getattr(router, key)
         if name is not None and name not in cluster.groups:
             yield ("router", key), f"there is no group {name}; {suggest_word(name, cluster.groups)}"
@@ -280,24 +280,55 @@ def _check_router(cluster: Cluster) -> Iterator[KeyProblem]:
             text = f"groups.{name}.role is {wrong_role}; name the other group, or correct its role"
             yield ("router", key), text
     if bool(router.prefill) != bool(router.decode):
-        yield ("router",), "prefill and decode belong together; write both, or group"
-    elif router.prefill and router.group:
-        yield ("router", "group"), "the router has prefill and decode already; remove one of the two"
+        yield ("router",), "prefill and decode belong together; write both, or groups"
+    elif router.prefill and router.groups:
+        yield ("router", "groups"), "the router has prefill and decode already; remove one of the two"
     elif router.prefill and router.prefill == router.decode:
-        yield ("router", "decode"), "it is the prefill group; name the decode group, or write group"
-    elif not router.prefill and not router.group and len(cluster.groups) > 1:
-        yield ("router",), "it is open which groups are behind it; write prefill and decode, or group"
+        yield ("router", "decode"), "it is the prefill group; name the decode group, or write groups"
+    elif not router.prefill and not router.groups and len(cluster.groups) > 1:
+        yield ("router",), "it is open which groups are behind it; write prefill and decode, or groups"
     if router.kind == "ascend-proxy":
         if router.script is None:
             yield ("router",), "ascend-proxy needs script; write the path of vllm-ascend's proxy"
-        if not router.prefill:
-            yield ("router",), "ascend-proxy needs prefill and decode; write both, or kind: vllm-router"
+        if not router.prefill and len(router.groups) < 2:
+            text = "ascend-proxy needs prefill and decode, or several groups; write them, or kind: vllm-router"
+            yield ("router",), text
     elif router.script is not None:
         yield ("router", "script"), "only kind: ascend-proxy has it; remove it"
     if router.kind == "command" and router.argv is None:
         yield ("router",), "kind: command needs argv; write the command's words"
     if router.kind != "command" and router.argv is not None:
         yield ("router", "argv"), "only kind: command has it; remove it"
+    yield from _check_names_exist(("router", "groups"), "group", router.groups, cluster.groups)
+    if len(router.groups) > 1 and cluster.groups.keys() >= set(router.groups):
+        yield from _check_replicas(cluster, router.groups)
+
+
+def _check_replicas(cluster: Cluster, names: tuple[str, ...]) -> Iterator[KeyProblem]:
+    """Each of the groups must be able to answer every request, also while the others restart."""
+    expected = _collect_request_settings(cluster, cluster.groups[names[0]])
+    for index, name in enumerate(names):
+        path, group = ("router", "groups", index), cluster.groups[name]
+        if name in names[:index]:
+            yield path, f"{name} is listed twice; remove one"
+        if group.kv_connector.mooncake is not None:
+            yield path, f"{name} has kv_connector.mooncake and cannot serve alone; write prefill and decode"
+        if coupled := next((other for other in group.restart_with if other in names), None):
+            yield path, f"{name} cannot serve while {coupled} restarts; remove it from groups.{name}.restart_with"
+        for flag, values in _collect_request_settings(cluster, group).items():
+            if values != expected[flag]:
+                yield path, f"{name} and {names[0]} differ in {flag}; write the same in the args of both groups"
+
+
+def _collect_request_settings(cluster: Cluster, group: Group) -> dict[str, set[str]]:
+    """Return by flag the model names and the keys that the group's servers accept."""
+    settings: dict[str, set[str]] = {"served-model-name": set(), "api-key": set()}
+    for node in cluster.nodes.keys() & layout.list_group_nodes(group)[: 1 if group.mode == "headless" else None]:
+        args, env = merge_node_args(group, node), merge_node_env(cluster, group, node)
+        for flag, default in (("served-model-name", group.model), ("api-key", env.get("VLLM_API_KEY", ""))):
+            value = args.get(flag) or default
+            settings[flag].update(map(str, value if isinstance(value, tuple) else (value,)))
+    return settings
 
 
 def _find_device_overlaps(cluster: Cluster) -> Iterator[KeyProblem]:

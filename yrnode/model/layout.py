@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from dataclasses import dataclass
 from functools import cached_property
 
@@ -25,7 +26,17 @@ class GroupLayout:
 
 @dataclass(frozen=True)
 class RouterLayout:
-    """Both are empty if the cluster has no router."""
+    """All are empty if the cluster has no router. `groups`: all behind it. `replicas`: the same groups if there are
+    several and any one of them is enough, otherwise none."""
 
     node: str = ""
     groups: tuple[str, ...] = ()
+    replicas: tuple[str, ...] = ()
+
+    def can_serve_with(self, groups: Collection[str]) -> bool:
+        """Whether these groups are enough to answer a request."""
+        return any(name in groups for name in self.replicas) or all(name in groups for name in self.groups)
+
+    def can_start_without(self, group: str | None) -> bool:
+        """Whether the router is independent of this group: it is a replica, or not behind the router."""
+        return bool(self.node and group) and (group in self.replicas or group not in self.groups)

@@ -22,7 +22,6 @@ from yrnode.config.certificates import list_certificate_files
 from yrnode.config.cluster import Cluster
 from yrnode.model.cluster import NodeRegistration
 from yrnode.model.identity import DaemonIdentity
-from yrnode.model.layout import RouterLayout
 from yrnode.model.snapshot import RecoverySettings
 from yrnode.model.spec import ComponentSpec
 from yrnode.node import background
@@ -98,8 +97,7 @@ def build_node(
     restarts = cluster.restarts
     settings = RecoverySettings(restarts.max_delay, restarts.group_max_delay, restarts.limit, cluster.network.timeout)
     node_state = create_node_state(specs, time.monotonic(), node, layouts, names, redact, settings)
-    if cluster.router is not None:
-        node_state.router_layout = RouterLayout(cluster.router.node, layout.list_router_groups(cluster))
+    node_state.router_layout = layout.build_router_layout(cluster)
     persisted_state = PersistedState(directories.state_dir)
     events = EventLog(directories.state_dir / "events.jsonl", redact=redact)
     background.TASKS.set(background.BackgroundTasks(events, node_state, restart_daemon))

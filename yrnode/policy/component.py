@@ -70,6 +70,7 @@ def find_unready_dependencies(component: ComponentView, snapshot: Snapshot) -> l
         for other in snapshot.list_lower_components(component.tier)
         if (other.state is not ComponentState.READY or other.restart_request is not None)
         and not etcd_member.has_working_replicas(other, snapshot)
+        and not snapshot.router_layout.can_start_without(other.spec.group)
     ]
     if not snapshot.may_use_address:
         unready.append("the check of this node's address")

@@ -83,6 +83,7 @@ def _find_host_problems(snapshot: Snapshot) -> Iterator[Problem]:
 def _find_component_problem(component: ComponentView, snapshot: Snapshot) -> Problem | None:
     if blocker := _find_blocker(component, snapshot):
         is_needed = not etcd_member.has_working_replicas(component, snapshot)
+        is_needed = is_needed and not snapshot.router_layout.can_start_without(component.spec.group)
         targets = _list_targets(component, *(snapshot.list_higher_components(component.tier) if is_needed else ()))
         return _create_problem(blocker, component.name, component.since, snapshot, *targets)
     cause = component.cause if component.state is ComponentState.UNHEALTHY else None
@@ -134,9 +135,13 @@ def _find_warnings(component: ComponentView, snapshot: Snapshot) -> list[Problem
 
 
 def _fails_with_backends(router: ComponentView, snapshot: Snapshot) -> bool:
-    """Whether the router completes no request although it has all groups. A result from before that is outdated."""
+    """Whether the router completes no request although it has enough groups. An earlier result is outdated."""
     history, status = router.checks.get(COMPLETION_CHECK), snapshot.router
-    if history is None or status is None or _list_served_groups(status, snapshot) != snapshot.router_layout.groups:
+    if (
+        history is None
+        or status is None
+        or not snapshot.router_layout.can_serve_with(_list_served_groups(status, snapshot))
+    ):
         return False
     return history.failing and history.last_run_at - history.last_result.duration_s > status.changed_at
 

@@ -44,6 +44,8 @@ def build_overview(snapshot: Snapshot) -> Overview:
     if node := snapshot.router_layout.node:
         router = service.evaluate_router(snapshot, health.get(node), groups, by_target.get(ROUTER))
         problems += filter(None, [service.find_routing_problem(router, snapshot, problems)])
+        if unrouted := service.find_unrouted_replicas(router, health.get(node), groups, snapshot.router_layout):
+            groups, router = groups | unrouted, ServicePart(Condition.READY)
     result = service.evaluate_service({**groups, ROUTER: router} if router else groups, snapshot)
     if result.state is ServiceState.STARTING and not incidents:
         problems = [problem for problem in problems if not _is_expected_at_start(problem, snapshot)]
@@ -65,14 +67,14 @@ def list_unserved_reasons(overview: Overview, snapshot: Snapshot) -> list[str]:
     """
     layout = snapshot.router_layout
     names = [name for name, group in snapshot.groups.items() if group.kind is GroupKind.SERVING and group.should_run]
-    # A request needs all groups behind the router.
     is_routed = layout.node == snapshot.node_name or set(names) & set(layout.groups)
-    names += layout.groups if is_routed else ()
+    names += service.list_required_groups(overview.groups, layout) if is_routed else ()
     parts = {name: overview.groups[name] for name in names}
     if overview.router is not None and is_routed:
         is_silent = (
             overview.router.condition is Condition.UNKNOWN and snapshot.router_connection is Connection.NO_ANSWER
         )
         parts[f"{ROUTER} on {layout.node}"] = ServicePart(Condition.UNREACHABLE) if is_silent else overview.router
-    working = (Condition.READY, Condition.UNKNOWN)
-    return [f"{name} is {part.condition.value}" for name, part in parts.items() if part.condition not in working]
+    return [
+        f"{name} is {part.condition.value}" for name, part in parts.items() if part.condition not in service.WORKING
+    ]

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from enum import Enum
 
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.group import GroupRecord, GroupState, Phase
 from yrnode.model.incident import IncidentSummary, NodeHealth, NodeTime, Problem
-from yrnode.model.layout import ROUTER
+from yrnode.model.layout import ROUTER, RouterLayout
 from yrnode.model.snapshot import Connection, Snapshot
 from yrnode.policy import operator_requests
 from yrnode.policy.group import phase
@@ -30,6 +30,10 @@ class Condition(str, Enum):
     FAILED = "failed"
     STOPPED = "stopped"
     UNKNOWN = "unknown"
+
+
+WORKING = (Condition.READY, Condition.UNKNOWN)
+"""A part with one of these conditions may serve requests. The better one is first."""
 
 
 class ServiceState(str, Enum):
@@ -179,8 +183,8 @@ def evaluate_router(
         unknown = _create_unknown(layout.node, snapshot)
         # Without an answer from etcd either, this node may be the one that is cut off.
         is_lost = connection is Connection.REFUSED or (connection is Connection.NO_ANSWER and snapshot.cluster_synced)
-        is_needed = all(
-            groups[name].condition not in (Condition.STARTING, Condition.STOPPED) for name in layout.groups
+        is_needed = layout.can_serve_with(
+            [name for name in layout.groups if groups[name].condition not in (Condition.STARTING, Condition.STOPPED)]
         )
         return ServicePart(Condition.UNREACHABLE, unknown.since) if is_lost and is_needed and not health else unknown
     if incident is not None:
@@ -198,17 +202,33 @@ def evaluate_router(
     return ServicePart(Condition.UNHEALTHY, since) if is_late else ServicePart(Condition.STARTING)
 
 
+def find_unrouted_replicas(
+    router: ServicePart, health: NodeHealth | None, groups: Mapping[str, ServicePart], layout: RouterLayout
+) -> dict[str, ServicePart]:
+    """Return the ready replicas that the router lacks while it serves with another. They get its condition."""
+    if health is None or router.condition not in (Condition.STARTING, Condition.UNHEALTHY):
+        return {}
+    routed = health.routed_groups or ()
+    if not any(name in routed and groups[name].condition in WORKING for name in layout.replicas):
+        return {}
+    ready = (name for name in layout.replicas if groups[name].condition is Condition.READY)
+    return {name: replace(router, detail="not in the router") for name in ready if name not in routed}
+
+
 def has_unrouted_group(snapshot: Snapshot) -> bool:
-    """Whether the router lacks a group although all its groups are ready. Until then, it may wait with its start."""
+    """Whether the router lacks a ready group although enough are ready. Until then, it may wait with its start."""
     layout = snapshot.router_layout
     router = snapshot.cluster.nodes.get(layout.node)
-    if router is None or set(layout.groups) <= set(router.health.routed_groups or ()):
+    if router is None or not (unrouted := set(layout.groups) - set(router.health.routed_groups or ())):
         return False
-    for name in layout.groups:
-        reports = snapshot.cluster.phase_reports(name)
-        if any(n not in reports or reports[n].phase is not Phase.READY for n in snapshot.group_layouts[name].nodes):
-            return False
-    return True
+    ready = {name for name in layout.groups if _is_ready_for_requests(name, snapshot)}
+    return layout.can_serve_with(ready) and bool(ready & unrouted)
+
+
+def _is_ready_for_requests(group: str, snapshot: Snapshot) -> bool:
+    reports, nodes = snapshot.cluster.phase_reports(group), snapshot.group_layouts[group].nodes
+    is_ready = all(node in reports and reports[node].phase is Phase.READY for node in nodes)
+    return is_ready and _find_requested_stop(group, nodes, snapshot) is None
 
 
 def find_routing_problem(router: ServicePart, snapshot: Snapshot, problems: Sequence[Problem]) -> Problem | None:
@@ -220,10 +240,18 @@ def find_routing_problem(router: ServicePart, snapshot: Snapshot, problems: Sequ
     return Problem(cause, snapshot.to_node_time(router.since or snapshot.now))
 
 
+def list_required_groups(groups: Mapping[str, ServicePart], layout: RouterLayout) -> tuple[str, ...]:
+    """Return the groups behind the router that requests depend on now: the working replicas, or else all."""
+    for condition in WORKING:
+        if found := tuple(name for name in layout.replicas if groups[name].condition is condition):
+            return found
+    return layout.groups
+
+
 def evaluate_service(parts: Mapping[str, ServicePart], snapshot: Snapshot) -> Service:
     """`parts`: the serving groups and the router. Without a router, every group is required."""
     layout = snapshot.router_layout
-    required = (*layout.groups, ROUTER) if layout.node else tuple(parts)
+    required = (*list_required_groups(parts, layout), ROUTER) if layout.node else tuple(parts)
     for state, conditions in _STATES.items():
         if found := {name: parts[name] for name in required if parts[name].condition in conditions}:
             return Service(state, found)
