@@ -37,6 +37,7 @@ router:
   node: n0
   port: 8000                          # HTTP port for requests
   kind: vllm-router                   # install it with pip install vllm-router, or set bin: {vllm_router: PATH}
+  groups: [serve]                     # with several groups of the same model, one serves while another restarts
 
 api: {listen: "127.0.0.1:8470"}       # status and metrics; no login, so only this machine can connect
 state_dir: /var/lib/yrnode            # must survive a reboot

@@ -41,6 +41,17 @@ groups:
             any node: it shows the cause, its node, and what to do.
           runbook: docs/runbook.md#yrnodenotserving
 
+      - alert: YrnodeReduced
+        expr: max(yrnode_service_state{state="reduced"}) == 1
+        for: 2h
+        labels: {severity: warning}
+        annotations:
+          summary: The cluster serves without one of its groups
+          description: >-
+            Requests are served, but for 2 hours not all groups have been ready and in the router. Run yrnode status on
+            any node: it shows the group, the cause, and what to do.
+          runbook: docs/runbook.md#yrnodereduced
+
       - alert: YrnodeActionNeeded
         expr: max by (incident) (yrnode_incident_action_needed) == 1
         for: 2m

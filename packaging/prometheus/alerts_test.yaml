@@ -194,6 +194,18 @@ tests:
         eval_time: 76m
         exp_samples: [{labels: '{alertname="YrnodeNotServing"}', value: 1}]
 
+  - name: YrnodeReduced, once for all nodes, and not while a few groups restart in turn
+    interval: 1m
+    input_series:
+      - {series: 'up{job="yrnode", node="a"}', values: '1x130'}
+      - {series: 'yrnode_service_state{node="a", state="reduced"}', values: '1x130'}
+      - {series: 'yrnode_service_state{node="b", state="reduced"}', values: '1x130'}
+    promql_expr_test:
+      - {expr: 'ALERTS{alertstate="firing"}', eval_time: 119m, exp_samples: []}
+      - expr: 'count by (alertname) (ALERTS{alertstate="firing"})'
+        eval_time: 121m
+        exp_samples: [{labels: '{alertname="YrnodeReduced"}', value: 1}]
+
   - name: YrnodeActionNeeded, once for all nodes, and only while the incident does not end by itself
     interval: 1m
     input_series:

@@ -19,7 +19,7 @@ import pytest
 from aiohttp import web
 
 from tests.support.etcd import free_ports
-from yrnode.components.routers.ascend_proxy import AscendProxy
+from yrnode.components.routers.ascend_proxy import AscendProxy, ReplicaAscendProxy
 from yrnode.components.routers.base import RouterError
 from yrnode.model.routing import Backend, Role
 
@@ -171,3 +171,27 @@ async def test_an_unknown_role_is_rejected(lab: Lab) -> None:
     route = Backend("r", "g", "n", Role.REGULAR, "http://10.0.0.1:1")
     with pytest.raises(RouterError, match="not supported"):
         await lab.client.add_backend(route, 2.0)
+
+
+async def test_a_replica_gets_both_roles_but_does_not_return_to_a_busy_proxy(lab: Lab) -> None:
+    async def count_requests() -> set[str]:
+        async with lab.http.get(f"{lab.url}/healthcheck") as answer:
+            return {str((await answer.json())["request_num"])}
+
+    client = ReplicaAscendProxy(lab.http, lab.url)
+    assert not await client.list_backends(20.0)
+    for backend in lab.routes:
+        await client.remove_backend(backend, 20.0)
+    await client.add_backend(lab.p, 20.0)
+    assert await client.list_backends(20.0) == {lab.p.url}
+    lab.release.clear()
+    busy = asyncio.create_task(lab.ask())
+    await lab.until(count_requests, {"1"})
+    await client.remove_backend(lab.p, 20.0)
+    with pytest.raises(RouterError, match="must be idle first"):
+        await client.add_backend(lab.p, 20.0)
+    lab.release.set()
+    assert b"choices" in (await busy)[1]
+    await lab.until(lab.lists, set())
+    with pytest.raises(RouterError, match="not listed as a prefill server"):
+        await client.add_backend(lab.dead_p, 2.0)

@@ -113,7 +113,8 @@ class Proxy:
 
     async def health(self, _: web.Request) -> web.Response:
         counts = {f"{kind}_instances": len(pool.servers) for kind, pool in self.pools.items()}
-        return web.json_response({"status": "ok", **counts, "request_num": self.requests})
+        counts |= {} if self.options.fake_v018 else {"request_num": self.requests}
+        return web.json_response({"status": "ok", **counts})
 
     # requests
 

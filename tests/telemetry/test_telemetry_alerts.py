@@ -63,7 +63,7 @@ def test_an_alert_names_its_subject_and_its_section_of_the_runbook(name):
     assert annotations["runbook"] == f"docs/runbook.md#{name.lower()}"
     assert set(annotations) == {"summary", "description", "runbook"}
     subjects = ("$labels.node", "$labels.group", "$labels.peer", "$labels.instance", "$labels.incident")
-    is_cluster_wide = name in ("YrnodeNotScraped", "YrnodeNotServing", "YrnodePausedForLong")
+    is_cluster_wide = name in ("YrnodeNotScraped", "YrnodeNotServing", "YrnodeReduced", "YrnodePausedForLong")
     assert is_cluster_wide or any(s in annotations["summary"] + annotations["description"] for s in subjects)
 
 

@@ -30,8 +30,8 @@ class Router(Model):
     decode: str | None = None
     """The decode group."""
     groups: Seq[str] = ()
-    """The groups that serve the requests, if there are no prefill and decode groups. Any one of them is enough, so they
-    need the same served model names and API keys. The only group when left out."""
+    """The groups that serve the requests, if there are no prefill and decode groups. Any one of them is enough, so
+    they need the same served model names and API keys. The only group when left out."""
     user: User | None = None
     """The user that the router runs as. When left out: `yrnode-router` if that user exists and yrnode runs as root,
     otherwise the user that runs yrnode."""

@@ -1,8 +1,8 @@
 """The API of vLLM Ascend's sample proxy.
 
 While the proxy has any requests, it only marks a backend for removal, and lists it until there are none. If such a
-backend is added again, v0.18 keeps it, and later versions ignore the request. New backends are used at once in v0.18,
-and after the next poll in later versions, which silently forget one that does not answer.
+backend is added again, versions up to v0.20 keep it, and later ones ignore the request. New backends are used at once
+up to v0.20, and after the next poll in later versions, which silently forget one that does not answer.
 """
 
 from __future__ import annotations
@@ -53,13 +53,17 @@ class AscendProxy:
 
 
 class ReplicaAscendProxy(AscendProxy):
-    """For replicas. The proxy sends every request to a prefill and a decode server, so each backend has both roles."""
+    """The proxy sends every request to a prefill and a decode server, so the ranks of replicas have both roles."""
 
     async def list_backends(self, timeout_s: float) -> frozenset[str]:
         listed = await self._list_by_role(timeout_s)
         return listed[Role.PREFILL] & listed[Role.DECODE]
 
     async def add_backend(self, backend: Backend, timeout_s: float) -> None:
+        if backend.url in await super().list_backends(timeout_s) and not await self._can_cancel_removal(timeout_s):
+            # An interrupted add may have left it with one role, and without a mark for removal.
+            await self.remove_backend(backend, timeout_s)
+            raise RouterError("this version of the proxy must be idle first; wait, or run: yrnode restart router")
         deadline = time.monotonic() + timeout_s
         # The proxy queues an address for only one role at a time.
         for role in ROLES:
@@ -72,3 +76,8 @@ class ReplicaAscendProxy(AscendProxy):
 
     async def remove_backend(self, backend: Backend, timeout_s: float) -> None:
         await asyncio.gather(*(self._change("remove", role, [backend], timeout_s) for role in ROLES))
+
+    async def _can_cancel_removal(self, timeout_s: float) -> bool:
+        """The proxy reports no version. Since v0.21, its health check counts the requests."""
+        answer = await request_router(self._http, "GET", f"{self._url}/healthcheck", timeout_s)
+        return isinstance(answer, dict) and "request_num" not in answer

@@ -172,7 +172,8 @@ class RouterReconciler:
                 self._observed.record_removal(backend.url)
                 await self._client.remove_backend(backend, REQUEST_TIMEOUT_S)
         except RouterError as e:
-            self._observed.draining.discard(backend.url)
+            if change.operation is Operation.REMOVE:
+                self._observed.draining.discard(backend.url)
             return f"cannot {change.operation.value} {backend.rank}: {e}"
         return ""
 

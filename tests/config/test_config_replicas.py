@@ -1,0 +1,55 @@
+"""Several groups behind one router must be interchangeable."""
+
+import re
+from pathlib import Path
+
+import pytest
+
+from yrnode.config.layout import build_router_layout
+from yrnode.config.load import load_cluster
+from yrnode.model.errors import UsageError
+from yrnode.model.layout import RouterLayout
+
+BOTH = "kind: vllm-router, groups: [a, b]"
+
+
+def load_layout(directory: Path, second_group: str, router: str) -> RouterLayout:
+    text = "cluster: c\nnodes: {n0: {address: 10.0.0.1}, n1: {address: 10.0.0.2}}\ngroups:\n"
+    text += f"  a: {{ranks: {{n0: 1}}, model: m}}\n  b: {{ranks: {{n1: 1}}, {second_group}}}\n"
+    (directory / "c.yaml").write_text(text + (router and f"router: {{node: n0, {router}}}\n"))
+    return build_router_layout(load_cluster(directory / "c.yaml"))
+
+
+@pytest.mark.parametrize(
+    ("router", "expected"),
+    [
+        ("", RouterLayout()),
+        (BOTH, RouterLayout("n0", ("a", "b"), ("a", "b"))),
+        ("script: /p.py, groups: [b, a]", RouterLayout("n0", ("b", "a"), ("b", "a"))),
+        ("kind: vllm-router, groups: [b]", RouterLayout("n0", ("b",))),
+        ("kind: vllm-router, prefill: a, decode: b", RouterLayout("n0", ("a", "b"))),
+    ],
+)
+def test_only_several_groups_are_replicas(router: str, expected: RouterLayout, tmp_path: Path) -> None:
+    assert load_layout(tmp_path, "model: newer, args: {served-model-name: m}", router) == expected
+
+
+@pytest.mark.parametrize(
+    ("group", "router", "message"),
+    [
+        ("model: other", BOTH, "router.groups[1]: b and a differ in served-model-name"),
+        ("model: m, args: {served-model-name: [m, x]}", BOTH, "differ in served-model-name"),
+        ("model: m, env: {VLLM_API_KEY: secret}", BOTH, "differ in api-key"),
+        ("model: m, nodes: {n1: {args: {api-key: secret}}}", BOTH, "differ in api-key"),
+        ("model: m, restart_with: [a]", BOTH, "b cannot serve while a restarts"),
+        ("model: m, kv_connector: {mooncake: {}}", BOTH, "cannot serve alone"),
+        ("model: m", "kind: vllm-router, groups: [a, a]", "a is listed twice"),
+        ("model: m", "kind: vllm-router, groups: [a, x]", "there is no group x"),
+        ("model: m", f"{BOTH}, prefill: a, decode: b", "has prefill and decode already"),
+        ("model: m", "script: /p.py, groups: [a]", "needs prefill and decode, or several groups"),
+    ],
+)
+def test_unsuitable_groups_are_rejected(group: str, router: str, message: str, tmp_path: Path) -> None:
+    with pytest.raises(UsageError, match=re.escape(message)) as error:
+        load_layout(tmp_path, group, router)
+    assert "secret" not in str(error.value)

@@ -1,0 +1,81 @@
+"""The replicas serve (on this node and others) and green (on n2) behind one router: one of them is enough."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+
+from tests.policy.incident_snapshots import (
+    NO_ETCD,
+    add_group,
+    add_health,
+    change_cluster,
+    cluster,
+    fault,
+    get_status,
+    stopping,
+)
+from tests.policy.snapshots import ME, RANKS, record, snapshot, view
+from yrnode.model.cluster import OperatorRequest, RestartRequest
+from yrnode.model.group import GroupState, Phase, PhaseReport
+from yrnode.model.layout import RouterLayout
+from yrnode.model.lifecycle import ComponentState
+from yrnode.model.snapshot import Snapshot
+from yrnode.policy.component import find_unready_dependencies
+from yrnode.policy.incidents.service import has_unrouted_group
+
+BOTH = ("serve", "green")
+UP, DOWN = cluster(), cluster(stopping(fault("n1")))
+DRAIN = OperatorRequest(1, restart=RestartRequest(1, 60.0, (), ME, "update"))
+DRAINING = cluster(operator_requests={"green": DRAIN})
+
+
+def add_green(s: Snapshot, phase: Phase, *routed: str) -> Snapshot:
+    """A group that is clean has failed."""
+    s = add_group(s, "green", record(GroupState.FAILED if phase is Phase.CLEAN else GroupState.RUNNING))
+    s = change_cluster(s, reports_by_group={**s.cluster.reports_by_group, "green": {"n2": PhaseReport(1, phase)}})
+    return add_health(replace(s, router_layout=RouterLayout("r", BOTH, BOTH)), "r", routed_groups=routed)
+
+
+LATE = cluster(unrouted_since=70.0)
+CASES = [
+    (add_green(UP, Phase.READY, *BOTH), "SERVING", True),
+    (add_green(UP, Phase.STARTING, "serve"), "REDUCED: green is starting", True),
+    (add_green(UP, Phase.CLEAN, "serve"), "REDUCED: green has failed", True),
+    (add_green(DRAINING, Phase.READY, "serve"), "REDUCED: green is draining (update)", True),
+    (add_green(UP, Phase.READY, "serve"), "REDUCED: green is starting (not in the router)", True),
+    (add_green(LATE, Phase.READY, "serve"), "REDUCED for 30 s: green is unhealthy (not in the router)", True),
+    (add_green(UP, Phase.READY, "green"), "REDUCED: serve is starting (not in the router)", False),
+    (add_green(DOWN, Phase.READY, "green"), "REDUCED for 12 s: serve is restarting", False),
+    (add_green(DOWN, Phase.CLEAN), "NOT SERVING for 12 s: serve is restarting, green has failed", False),
+    (add_green(LATE, Phase.READY), "NOT SERVING for 30 s: router is unhealthy", False),
+    (add_green(LATE, Phase.CLEAN, "green"), "NOT SERVING for 30 s: router is unhealthy", False),
+    (add_green(cluster(**NO_ETCD), Phase.READY, *BOTH), "UNKNOWN: etcd unreachable for 8 s", True),
+]
+
+
+@pytest.mark.parametrize(("s", "headline", "is_ready"), CASES)
+def test_the_headline_and_the_readiness_of_this_node(s: Snapshot, headline: str, is_ready: bool) -> None:
+    status = get_status(s)
+    assert (status["service"]["headline"], status["ready"]) == (headline, is_ready)
+
+
+def test_the_router_has_to_add_each_ready_replica_unless_it_is_drained() -> None:
+    assert has_unrouted_group(add_green(UP, Phase.STARTING))
+    assert not has_unrouted_group(add_green(UP, Phase.STARTING, "serve"))
+    assert not has_unrouted_group(add_green(DRAINING, Phase.READY, "serve"))
+
+
+@pytest.mark.parametrize(
+    ("layout", "waits"),
+    [
+        (RouterLayout(ME, ("serve",)), True),
+        (RouterLayout(ME, BOTH), True),
+        (RouterLayout(ME, BOTH, BOTH), False),
+        (RouterLayout(ME, ("green",)), False),
+    ],
+)
+def test_the_router_waits_only_for_groups_that_every_request_needs(layout: RouterLayout, waits: bool) -> None:
+    s = snapshot(view(RANKS[0], ComponentState.STARTING), router_layout=layout)
+    assert bool(find_unready_dependencies(s.components["router"], s)) is waits
