@@ -43,8 +43,9 @@ def build_overview(snapshot: Snapshot) -> Overview:
             groups[name] = service.evaluate_group(name, snapshot, problems, by_target.get(name))
     if node := snapshot.router_layout.node:
         router = service.evaluate_router(snapshot, health.get(node), groups, by_target.get(ROUTER))
-        problems += filter(None, [service.find_routing_problem(router, snapshot, problems)])
-        if unrouted := service.find_unrouted_replicas(router, health.get(node), groups, snapshot.router_layout):
+        unrouted = service.find_unrouted_replicas(router, health.get(node), groups, snapshot.router_layout)
+        problems += filter(None, [service.find_routing_problem(router, tuple(unrouted), snapshot, problems)])
+        if unrouted:
             groups, router = groups | unrouted, ServicePart(Condition.READY)
     result = service.evaluate_service({**groups, ROUTER: router} if router else groups, snapshot)
     if result.state is ServiceState.STARTING and not incidents:

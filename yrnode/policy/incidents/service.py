@@ -231,12 +231,15 @@ def _is_ready_for_requests(group: str, snapshot: Snapshot) -> bool:
     return is_ready and _find_requested_stop(group, nodes, snapshot) is None
 
 
-def find_routing_problem(router: ServicePart, snapshot: Snapshot, problems: Sequence[Problem]) -> Problem | None:
+def find_routing_problem(
+    router: ServicePart, unrouted_replicas: Sequence[str], snapshot: Snapshot, problems: Sequence[Problem]
+) -> Problem | None:
     """Return a problem for a router that does not work, unless another one explains that."""
     node = snapshot.router_layout.node
     if router.condition is not Condition.UNHEALTHY or any(p.cause.component == ROUTER for p in problems):
         return None
-    cause = Cause(Reason.NOT_ROUTED, "passes no requests to the ready ranks", "", ROUTER, node)
+    target = ", ".join(unrouted_replicas) or "the ready ranks"
+    cause = Cause(Reason.NOT_ROUTED, f"passes no requests to {target}", "", ROUTER, node)
     return Problem(cause, snapshot.to_node_time(router.since or snapshot.now))
 
 
