@@ -115,9 +115,7 @@ class Draining:
         status = self._drains.get(drain) or DrainStatus(now, now + drain.timeout_s)
         ranks = [rank for rank in self._ranks if rank.group in drain.groups]
         backends = [backend for backend in self._backends if backend.group in drain.groups]
-        # Up to v0.20, the sample proxy uses a backend that is marked for removal again when one of its requests ends.
-        is_removed = status.deregistered and not status.unfinished_requests
-        errors = [] if is_removed else await asyncio.gather(*map(self._deregister_rank, backends))
+        errors = [] if status.deregistered else await asyncio.gather(*map(self._deregister_rank, backends))
         error = next(filter(None, errors), "")
         counts = await asyncio.gather(
             *(count_unfinished_requests(self._http, rank.url, REQUEST_TIMEOUT_S) for rank in ranks)
