@@ -21,7 +21,7 @@ from yrnode.model.action import Action
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.cluster import NodeRegistration
 from yrnode.model.group import GroupOperation, GroupRecord, GroupState, Phase, PhaseReport
-from yrnode.model.snapshot import RecoverySettings
+from yrnode.model.rendered import RecoverySettings
 from yrnode.node.coordination import node_registrar
 from yrnode.store import codec
 from yrnode.store.interface import Delete, Put

@@ -24,7 +24,8 @@ from yrnode.model.cause import Cause, Reason
 from yrnode.model.check_result import CheckHistory
 from yrnode.model.group import GroupState
 from yrnode.model.lifecycle import RUNNING, TRANSITIONS, ComponentOperation, ComponentState
-from yrnode.model.snapshot import ComponentView, RecoverySettings, Snapshot, WriteRejection
+from yrnode.model.rendered import RecoverySettings
+from yrnode.model.snapshot import ComponentView, Snapshot, WriteRejection
 from yrnode.policy import component
 
 S, Op, R = ComponentState, ComponentOperation, Reason

@@ -15,7 +15,8 @@ from yrnode.model.cluster import OperatorRequest, StoredRecord
 from yrnode.model.group import GroupOperation, GroupRecord, GroupState
 from yrnode.model.layout import GroupLayout
 from yrnode.model.lifecycle import ComponentOperation, ComponentState
-from yrnode.model.snapshot import GroupView, RecoverySettings, Snapshot
+from yrnode.model.rendered import RecoverySettings
+from yrnode.model.snapshot import GroupView, Snapshot
 from yrnode.node.initial_state import create_node_state
 from yrnode.node.operations import operator_requests
 from yrnode.policy import plan

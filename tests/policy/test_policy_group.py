@@ -10,7 +10,8 @@ from tests.policy.snapshots import DEATH, FAILING, ME, RANKS, record, serve, sna
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.group import GroupOperation, GroupRecord, GroupState
 from yrnode.model.lifecycle import ComponentOperation, ComponentState
-from yrnode.model.snapshot import ComponentView, GroupView, RecoverySettings
+from yrnode.model.rendered import RecoverySettings
+from yrnode.model.snapshot import ComponentView, GroupView
 from yrnode.policy import plan
 from yrnode.policy.group import decision
 from yrnode.policy.group.decision import PROGRESS_DELAY_S

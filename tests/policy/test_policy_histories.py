@@ -20,7 +20,8 @@ from yrnode.model.check_result import fail, ok
 from yrnode.model.cluster import ClusterOperation, ClusterState
 from yrnode.model.group import GroupOperation, GroupState, Phase
 from yrnode.model.lifecycle import RUNNING, TRANSITIONS, WITH_PROCESS, ComponentOperation, ComponentState, Tier
-from yrnode.model.snapshot import ComponentView, RecoverySettings, Snapshot
+from yrnode.model.rendered import RecoverySettings
+from yrnode.model.snapshot import ComponentView, Snapshot
 from yrnode.node import state
 from yrnode.node.initial_state import create_node_state
 from yrnode.node.operations import operator_requests

@@ -12,7 +12,8 @@ from yrnode.model.cause import Cause, Reason
 from yrnode.model.cluster import PROTOCOL_VERSION, ClusterState, NodeRegistration, OperatorRequest
 from yrnode.model.group import GroupKind, GroupOperation, GroupState
 from yrnode.model.lifecycle import ComponentState
-from yrnode.model.snapshot import ComponentView, RecoverySettings, Snapshot
+from yrnode.model.rendered import RecoverySettings
+from yrnode.model.snapshot import ComponentView, Snapshot
 from yrnode.policy import cluster_sync, plan
 from yrnode.policy.status import postponed_work
 

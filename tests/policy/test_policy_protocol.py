@@ -21,7 +21,8 @@ from yrnode.model.group import GroupOperation, GroupState, Phase
 from yrnode.model.incident import Incident, NodeTime
 from yrnode.model.layout import GroupLayout
 from yrnode.model.lifecycle import ComponentOperation, ComponentState
-from yrnode.model.snapshot import RecoverySettings, Snapshot
+from yrnode.model.rendered import RecoverySettings
+from yrnode.model.snapshot import Snapshot
 from yrnode.node import state
 from yrnode.node.initial_state import create_node_state
 from yrnode.node.operations import operator_requests

@@ -12,7 +12,8 @@ from tests.policy.snapshots import DEATH, FAILING, snapshot, view
 from yrnode.model.action import Action
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.lifecycle import ComponentOperation, ComponentState
-from yrnode.model.snapshot import Failure, RecoverySettings
+from yrnode.model.rendered import RecoverySettings
+from yrnode.model.snapshot import Failure
 from yrnode.node.transitions import apply_operation
 from yrnode.policy import component
 from yrnode.policy.restart import RETRY_DELAY_S, compute_backoff, decide_restart

@@ -89,7 +89,7 @@ class CoordinationAgent:
             self.registrar,
             keys,
             DatasystemKeys(),
-            {},
+            dict,
         )
         self.groups = GroupCoordinator(
             state, self.persisted_state, self.events, WarningEvents(self.events), self.cluster_sync, self.registrar

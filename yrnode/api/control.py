@@ -5,17 +5,22 @@ from __future__ import annotations
 import asyncio
 import json
 import os
-from collections.abc import Callable, Mapping
-from typing import Any
+from collections.abc import Mapping
+from typing import Any, TypeVar
 
 from aiohttp import web
 
+from yrnode.api.config_status import build_config_status
 from yrnode.api.request_limits import Handler
 from yrnode.api.routes import NODE, READ_METHODS, REJECTION_LOG, create_app, get_full_name
 from yrnode.api.socket_peer import get_socket_peer
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.event import EventType
 from yrnode.node.node_service import LocalNodeService
+from yrnode.node.operations.apply import ApplyRequest
+from yrnode.node.operations.rollout import RolloutStep
+from yrnode.node.revisions.history import HistoryRequest
+from yrnode.store import codec
 
 CONTROL_VERBS = ("start", "stop", "restart", "pause", "resume", "fence")
 DRILLS = ("kill", "freeze", "hang", "spin", "etcd-down", "etcd-empty", "daemon-kill")
@@ -24,25 +29,23 @@ BODY_TIMEOUT_S = 5.0
 DRAIN_TIMEOUTS_S = {"drain": 300.0, "restart": 60.0}
 """The requests that wait for unfinished requests, and their default `timeout_s`."""
 
-Reload = Callable[[], dict[str, Any]]
-RELOAD: web.AppKey[Reload | None] = web.AppKey("reload")
+MAX_APPLY_BYTES = 2 * 1024**2
+"""The longest cluster file, escaped for JSON."""
+T = TypeVar("T")
 _FIELDS = {"target": str, "reason": str, "dry_run": bool}
 
 
-def create_control_app(
-    node: LocalNodeService, reload: Reload | None = None, location: Mapping[str, str] | None = None
-) -> web.Application:
+def create_control_app(node: LocalNodeService, location: Mapping[str, str] | None = None) -> web.Application:
     """The read-only routes, and `POST /control/REQUEST`.
 
-    The request is one of CONTROL_VERBS, `drain`, `reload`, `drill-` with one of DRILLS, or `cleaned`, which reports
-    what `yrnode clean` has removed. `reload` is called in a thread. `GET /location` returns `location`: the cluster
-    file and the directories in use, for commands that cannot read them from the file."""
+    The request is one of CONTROL_VERBS, `drain`, `drill-` with one of DRILLS, `apply`, `rollout`, `revisions`,
+    `config`, or `cleaned`, which reports what `yrnode clean` has removed. `GET /location` returns `location`: the
+    cluster file and the directories in use, for commands that cannot read them from the file."""
 
     async def get_location(_: web.Request) -> web.Response:
         return web.json_response({"cluster": node.identity.cluster, "node": node.identity.node, **(location or {})})
 
     app = create_app(node, _require_owner)
-    app[RELOAD] = reload
     app.router.add_get("/location", get_location)
     app.router.add_post("/control/{request}", _handle_control)
     return app
@@ -66,9 +69,9 @@ async def _handle_control(request: web.Request) -> web.Response:
     if request.headers.get("Yrnode-Node", get_full_name(node)) != get_full_name(node):
         # Two nodes of one host may use the same run_dir by mistake.
         return web.json_response({"error": f"this is {get_full_name(node)}; check --config and --node"}, status=409)
-    if name == "reload" and (reload := request.app[RELOAD]) is not None:
-        return web.json_response(await asyncio.to_thread(reload))
-    known = (*CONTROL_VERBS, "drain", "cleaned", *(f"drill-{drill}" for drill in DRILLS))
+    if name in ("apply", "rollout", "revisions", "config"):
+        return web.json_response(await _handle_revisions(name, request))
+    known = (*CONTROL_VERBS, "drain", "apply", "rollout", "cleaned", *(f"drill-{drill}" for drill in DRILLS))
     if name not in known:
         raise web.HTTPNotFound(text=f'there is no request "{name[:40]}"; use one of {", ".join(known)}')
     requester, body = await get_socket_peer(request).identify(), await _read_body(request)
@@ -87,6 +90,30 @@ async def _handle_control(request: web.Request) -> web.Response:
     else:
         response = await node.request_drill(name.removeprefix("drill-"), target, requester, reason, dry_run)
     return web.json_response(response)
+
+
+async def _handle_revisions(name: str, request: web.Request) -> object:
+    node, body = request.app[NODE], await _read_body(request.clone(client_max_size=MAX_APPLY_BYTES))
+    if name == "config":
+        await node.compare_own_file()
+        return build_config_status(node.create_snapshot())
+    if name == "revisions":
+        return await node.describe_revisions(_parse_body(HistoryRequest, body))
+    requester = await get_socket_peer(request).identify()
+    if name == "apply":
+        return await node.request_apply(_parse_body(ApplyRequest, body), requester)
+    return await node.request_rollout(_parse_body(RolloutStep, body), requester)
+
+
+def _parse_body(kind: type[T], body: dict[str, Any]) -> T:
+    # A misspelled `dry_run` must not be ignored.
+    if unknown := body.keys() - kind.__annotations__.keys():
+        raise web.HTTPBadRequest(text=f"unknown field {ascii(min(unknown))[:40]}")
+    try:
+        json.dumps(body, ensure_ascii=False).encode()
+        return codec.load_record(kind, body)
+    except (codec.InvalidValueError, UnicodeEncodeError) as e:
+        raise web.HTTPBadRequest(text=f"invalid request: {e}") from None
 
 
 async def _read_body(request: web.Request) -> dict[str, Any]:

@@ -16,7 +16,7 @@ from pathlib import Path
 from aiohttp import web
 
 from yrnode import threads
-from yrnode.api.control import Reload, create_control_app
+from yrnode.api.control import create_control_app
 from yrnode.api.rejected_requests import RateLimitFilter
 from yrnode.api.request_limits import create_connection
 from yrnode.api.routes import LIMITS, create_read_app
@@ -58,10 +58,9 @@ class ApiServer:
         host: str,
         port: int,
         path: Path,
-        reload: Reload | None = None,
         location: dict[str, str] | None = None,
     ) -> None:
-        self._node, self._host, self._path, self._reload = node, host, path, reload
+        self._node, self._host, self._path = node, host, path
         self._location = location
         self.port = port
         """The TCP port. After the start, this is never 0."""
@@ -74,7 +73,7 @@ class ApiServer:
     async def start(self) -> None:
         """Listen on both addresses. UsageError if one of them can never be used; then neither is."""
         try:
-            control = await self._create_factory(create_control_app(self._node, self._reload, self._location))
+            control = await self._create_factory(create_control_app(self._node, self._location))
             await self._open_control_socket(control)
             self._tasks.append(background.start_task("control socket", lambda: self._keep_control_socket(control)))
             reads = await self._create_factory(create_read_app(self._node))

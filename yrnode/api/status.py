@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+from yrnode.api.config_status import build_config_status
 from yrnode.api.incidents import build_cluster_status
 from yrnode.api.timestamps import WallClock, format_timestamp
 from yrnode.model.check_result import CheckHistory
@@ -33,6 +34,7 @@ def build_status(snapshot: Snapshot, identity: DaemonIdentity, now: float, wall:
         "ready": not reasons,
         "reasons": reasons,
         **build_cluster_status(overview, snapshot, clock),
+        "config": build_config_status(snapshot),
         "shutting_down": snapshot.shutting_down,
         "etcd": _build_etcd(snapshot, clock),
         "components": {name: _build_component(c, snapshot, clock) for name, c in snapshot.components.items()},
@@ -62,7 +64,7 @@ def list_unready_reasons(snapshot: Snapshot) -> list[str]:
         return ["yrnode is shutting down"]
     reasons = []
     if not snapshot.components:
-        reasons.append("no components yet")
+        reasons.append("no component runs on this node")
     elif not readiness.should_serve(snapshot):
         reasons.append(f"all {'groups' if snapshot.groups else 'components'} are stopped by an operator")
     for component in readiness.list_unready_components(snapshot):

@@ -109,7 +109,10 @@ def format_impact(impact: dict[str, Any]) -> list[str]:
         notes.append("does not wait for unfinished requests")
     if impact.get("postponed"):
         notes.append("etcd is unavailable: until it is back, no group starts and other nodes do not get this request")
-    return [*lines, *(f"  {note}" for note in (*notes, *impact.get("obstacles", ())))]
+    return [
+        *lines,
+        *(f"  {note}" for note in (*notes, *impact.get("revision_notes", ()), *impact.get("obstacles", ()))),
+    ]
 
 
 def format_components(impact: dict[str, Any]) -> str:

@@ -1,31 +1,30 @@
 """The daemon of `yrnode run`: connects the node with its API, with systemd, and with signals."""
 
+from __future__ import annotations
+
 import argparse
 import asyncio
 import logging
 import os
 import signal
 from collections import defaultdict
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from concurrent.futures import wait
 from contextlib import AsyncExitStack
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
+from functools import partial
 from pathlib import Path
-from typing import Any
 
 from yrnode import __version__, threads
-from yrnode.api.reload import ConfigReloader, DaemonManager, LoadedConfig
 from yrnode.api.server import ApiServer
 from yrnode.api.status import list_unready_reasons
 from yrnode.checks.mount import find_mount_point, ping_mount
 from yrnode.cli.client import CONTROL_SOCKET
 from yrnode.components import specs as components
-from yrnode.components.known_secrets import create_redactor
+from yrnode.components.known_secrets import KnownSecrets
+from yrnode.config.cluster import Cluster
 from yrnode.config.file_permissions import find_world_writable_files
 from yrnode.config.layout import get_api_settings, get_node_directories
-from yrnode.config.load import load_cluster
-from yrnode.config.local_node import identify_node
-from yrnode.config.paths import find_file
 from yrnode.init.contract import BLOCKED_SIGNALS, EXIT_DETACHED, unblock_signals
 from yrnode.model.errors import UsageError
 from yrnode.model.lifecycle import WITH_PROCESS, Tier
@@ -33,11 +32,13 @@ from yrnode.model.snapshot import Snapshot
 from yrnode.node import background
 from yrnode.node.composition import build_node
 from yrnode.node.node_service import LocalNodeService
+from yrnode.node.revisions.library import RevisionLibrary
+from yrnode.node.revisions.rendering import LoadedRevision
+from yrnode.node.revisions.startup import LocalConfig, create_library, find_local_config, load_revisions
 from yrnode.node.supervisor import Supervisor
 from yrnode.preflight import runner as preflight
 from yrnode.preflight import secret_files
 from yrnode.preflight.directories import is_node_running
-from yrnode.preflight.finding import PreflightContext
 from yrnode.process.lock import NodeLock
 from yrnode.process.paths import make_passable
 from yrnode.process.systemd_job import STOP_JOB, SystemdUnit, get_unit_job
@@ -62,31 +63,24 @@ def run_daemon(
     `unit`: the systemd unit of this process, if any. `early_signals`: SIGTERMs that have arrived already. UsageError
     before anything has started.
     """
-    loaded = load_config(args.config, args.node, _wait_for_mount)
-    cluster, host = loaded.cluster, loaded.host
-    errors, warnings = preflight.evaluate_start(host, loaded.specs)
-    if errors:
-        raise UsageError(*errors)
-    with NodeLock(host.directories.state_dir):
-        redact = create_redactor(cluster, loaded.file, loaded.specs)
-        configure_logging(redact=redact)
-        for line in (*warnings, *(f.line for f in secret_files.check_secret_files(loaded.file, cluster))):
+    local, secrets = find_local_config(args.config, args.node, _wait_for_mount), KnownSecrets()
+    loaded, warnings = _check_start(local)
+    with NodeLock(local.renderer.state_dir):
+        library = create_library(local, loaded, secrets)
+        configure_logging(redact=secrets)
+        for line in warnings:
             log.warning("check: %s", line)
-        for line in find_world_writable_files(Path(loaded.file), *cluster.env_from):
-            log.warning("check: %s; yrnode will refuse to start when none of its components run", line)
-        if unit is not None:
-            manager = DaemonManager("systemd", os.getpid(), unit.name, unit.user_manager)
-        else:
-            manager = DaemonManager("init", os.getppid()) if below_init else DaemonManager("", os.getpid())
-        reloader = ConfigReloader(loaded, lambda: load_config(loaded.file, args.node), manager)
-        daemon = _Daemon(loaded, redact, reloader, unit, restartable=bool(manager.kind))
+        daemon = _Daemon(local.cluster, library, unit, restartable=unit is not None or below_init)
         asyncio.run(daemon.run(early_signals))
         if unit is not None and daemon.supervisor.detached:
             # From now on, systemd's job says what a further signal is for.
             signal.signal(signal.SIGTERM, signal.SIG_IGN)
             if get_unit_job(unit) == STOP_JOB:
                 log.info("restart was changed to stop; stopping all components")
-                daemon = _Daemon(loaded, redact, reloader, unit, restartable=False)
+                local = replace(local, saved=library.saved, current=library.current.revision)
+                daemon = _Daemon(
+                    local.cluster, create_library(local, library.loaded, secrets), unit, restartable=False
+                )
                 asyncio.run(daemon.run(early_signals, shut_down=True))
     return EXIT_DETACHED if daemon.failed or (below_init and daemon.supervisor.detached) else 0
 
@@ -101,25 +95,32 @@ def _wait_for_mount(key: str, path: Path) -> None:
         log.warning("%s", reason)
 
 
-def load_config(
-    config: str | None, node: str | None, wait_for_mount: Callable[[str, Path], None] = lambda *_: None
-) -> LoadedConfig:
-    """Read the cluster file for this node, at the start and for `yrnode reload`. UsageError if it is invalid."""
-    file = find_file(config)
-    cluster = load_cluster(file)
+def _check_start(local: LocalConfig) -> tuple[dict[str, LoadedRevision], list[str]]:
+    """Return the loaded revisions and the warnings. UsageError if the node cannot start.
+
+    Running components need a daemon in any case, and so does the correction of a revision that is not in use.
+    """
+    cluster, renderer = local.cluster, local.renderer
     check_client_settings(cluster)
-    # It may contain the node's name.
-    wait_for_mount("state_dir", cluster.state_dir)
-    name = identify_node(cluster, node, prefer_saved=True)
-    own = get_node_directories(cluster, name)
-    for key, path in (("state_dir", own.state_dir), ("run_dir", own.run_dir), ("log_dir", own.log_dir)):
-        wait_for_mount(key, path)
-    errors = find_world_writable_files(Path(file), *cluster.env_from)
-    # Running components need a daemon, which then logs a warning instead.
-    if errors and not is_node_running(components.create_host(cluster, name, os.environ, scripts=())):
-        raise UsageError(*errors)
-    host = components.create_host(cluster, name, os.environ)
-    return LoadedConfig(file, host, components.build_specs(host))
+    own = get_node_directories(cluster, renderer.node)
+    for key, path in (("run_dir", own.run_dir), ("log_dir", own.log_dir)):
+        _wait_for_mount(key, path)
+    is_running = partial(is_node_running, components.create_host(cluster, renderer.node, os.environ, scripts=()))
+    if (writable := find_world_writable_files(Path(renderer.file))) and not is_running():
+        raise UsageError(*writable)
+    loaded = load_revisions(local)
+    current, errors, warnings = loaded[local.current.id], list[str](), list[str]()
+    if current.error:
+        (warnings if is_running() else errors).append(current.error)
+    elif renderer.node in current.cluster.nodes:
+        host = renderer.create_host(current, current.cluster)
+        errors, warnings = preflight.evaluate_start(host, components.build_specs(host))
+    if errors and local.is_in_use:
+        hint = f" (in revision {local.current.number}; after an edit of the file, run: yrnode apply --local)"
+        raise UsageError(errors[0] + (hint if local.saved.current else ""), *errors[1:])
+    warnings += (finding.line for finding in secret_files.check_secret_files(renderer.file, cluster))
+    warnings += (f"{line}; yrnode will refuse to start when none of its components run" for line in writable)
+    return loaded, errors + warnings
 
 
 @dataclass
@@ -130,15 +131,13 @@ class _Daemon:
     because of an internal error.
     """
 
-    loaded: LoadedConfig
-    redact: Callable[[str], str]
-    reloader: ConfigReloader
+    cluster: Cluster
+    library: RevisionLibrary
     unit: SystemdUnit | None
     restartable: bool
     failed: bool = False
     supervisor: Supervisor = field(init=False)
     _sigterm_task: asyncio.Task[None] | None = None
-    _reload_task: asyncio.Task[None] | None = None
     _stopping_since: float | None = None
 
     async def run(self, early_signals: Sequence[int], shut_down: bool = False) -> None:
@@ -147,20 +146,17 @@ class _Daemon:
         # The handlers run only after the node is complete, since building it does not yield to the event loop.
         loop.add_signal_handler(signal.SIGTERM, self._handle_sigterm)
         loop.add_signal_handler(signal.SIGINT, lambda: self.supervisor.shut_down())  # noqa: PLW0108  not created yet
-        loop.add_signal_handler(signal.SIGHUP, self._handle_sighup)
+        loop.add_signal_handler(
+            signal.SIGHUP, log.info, "SIGHUP is ignored; to change the configuration, run: yrnode apply"
+        )
         loop.add_signal_handler(signal.SIGUSR1, lambda: self.supervisor.detach())  # noqa: PLW0108
         async with AsyncExitStack() as stack:
-            service = self._build_service(stack)
+            service = build_node(self.cluster, self.library, __version__, stack, restart_daemon=self._restart)
             self.supervisor = service.supervisor
             unblock_signals(*BLOCKED_SIGNALS)
             if shut_down:
                 self.supervisor.shut_down()
-            host = self.loaded.host
-            listen, run_dir = get_api_settings(host.cluster, host.node), host.directories.run_dir
-            make_passable(run_dir)
-            api = ApiServer(
-                service, listen.host, listen.port, run_dir / CONTROL_SOCKET, self.reloader, self.loaded.location
-            )
+            api = self._create_api(service)
             await api.start()
             stack.push_async_callback(api.close)
             notifications = background.start_task("systemd notifications", self._notify_systemd, may_end=True)
@@ -169,29 +165,17 @@ class _Daemon:
             try:
                 await self.supervisor.run()
             finally:
-                tasks = (notifications, self._sigterm_task, self._reload_task)
+                tasks = (notifications, self._sigterm_task)
                 await background.cancel_tasks(*(task for task in tasks if task is not None))
                 status = "components keep running" if self.supervisor.detached else "all components have stopped"
                 send_notification(STOPPING="1", STATUS=status)
 
-    def _build_service(self, stack: AsyncExitStack) -> LocalNodeService:
-        host, specs = self.loaded.host, self.loaded.specs
-
-        def collect_facts() -> dict[str, str]:
-            from yrnode.preflight import node_facts
-
-            return node_facts.collect_node_facts(PreflightContext(host, specs))
-
-        return build_node(
-            host.cluster,
-            host.node,
-            specs,
-            __version__,
-            stack,
-            collect_node_facts=collect_facts,
-            redact=self.redact,
-            restart_daemon=self._restart,
-        )
+    def _create_api(self, service: LocalNodeService) -> ApiServer:
+        renderer = self.library.renderer
+        listen, own = get_api_settings(self.cluster, renderer.node), get_node_directories(self.cluster, renderer.node)
+        make_passable(own.run_dir)
+        location = {"file": renderer.file, "state_dir": str(own.state_dir), "log_dir": str(own.log_dir)}
+        return ApiServer(service, listen.host, listen.port, own.run_dir / CONTROL_SOCKET, location)
 
     def _handle_sigterm(self) -> None:
         """Stop all components, unless systemd restarts the daemon or only the daemon was killed."""
@@ -207,13 +191,6 @@ class _Daemon:
             self.supervisor.shut_down()
         elif not self.supervisor.node_state.shutting_down:
             self.supervisor.detach()
-
-    def _handle_sighup(self) -> None:
-        """Log what `yrnode reload` prints."""
-        if self._reload_task is None or self._reload_task.done():
-            self._reload_task = asyncio.create_task(
-                asyncio.to_thread(log_config_changes, self.reloader), name="reload"
-            )
 
     def _restart(self) -> bool:
         """After an internal error: end the daemon if it will be started again. Return whether it ends."""
@@ -251,23 +228,6 @@ class _Daemon:
         if self._stopping_since is None:
             self._stopping_since = snapshot.now
         return max(0.0, self._stopping_since + estimate_stop_time(snapshot) - snapshot.now)
-
-
-def log_config_changes(reload: Callable[[], dict[str, Any]]) -> None:
-    """Log the changes of the cluster file, or its errors. Called in a thread. Never raises."""
-    from yrnode.cli.reload import format_text
-    from yrnode.cli.table import sanitize_text
-
-    try:
-        lines = format_text(reload())
-    except UsageError as e:
-        for line in e.lines:
-            log.warning("reload: %s", sanitize_text(line))
-    except Exception:
-        log.exception("reload: cannot read the cluster file")
-    else:
-        for line in lines:
-            log.info("reload: %s", sanitize_text(line))
 
 
 def estimate_stop_time(snapshot: Snapshot) -> float:

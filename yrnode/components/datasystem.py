@@ -20,6 +20,7 @@ from yrnode.config.arguments import format_arguments
 from yrnode.config.etcd import CERTIFICATE_DNS_NAME, Tls
 from yrnode.config.layout import get_worker_address, list_etcd_endpoints, list_group_servers
 from yrnode.model.cause import Cause, Reason
+from yrnode.model.layout import CACHE_GROUP
 from yrnode.model.lifecycle import Tier
 from yrnode.model.memory import MemoryRequirement
 from yrnode.model.spec import CheckSpec, ComponentSpec, RequiredPort
@@ -27,8 +28,6 @@ from yrnode.process.exit import ProcessExit
 from yrnode.process.instance_output import read_end
 
 WORKER_COMPONENT = "worker"
-CACHE_GROUP = "cache"
-"""The group of all workers, which share one hash ring in etcd."""
 MAX_SOCKET_DIR_BYTES = 80
 """The longest --unix_domain_socket_dir that the worker accepts."""
 _CONFIGURATION_ERRORS = re.compile(

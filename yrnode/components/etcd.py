@@ -16,12 +16,12 @@ from yrnode.components.exit_causes import create_exit_cause
 from yrnode.components.host import Host
 from yrnode.config.layout import get_etcd_client_urls, get_etcd_listen_address, get_etcd_peer_urls
 from yrnode.model.cause import Cause, Reason
+from yrnode.model.layout import ETCD_COMPONENT
 from yrnode.model.lifecycle import Tier
 from yrnode.model.spec import CheckSpec, ComponentSpec, RequiredPort
 from yrnode.process.exit import ProcessExit
 from yrnode.store.keys import ClusterKeys
 
-ETCD_COMPONENT = "etcd"
 DEFAULT_USER = "yrnode-etcd"
 """The user that the packages create for it."""
 QUOTA_BYTES = 8 * 1024**3

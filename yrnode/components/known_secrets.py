@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterable
+import re
+from collections.abc import Callable, Iterable
+from functools import lru_cache
 from pathlib import Path
 from typing import Any
 
@@ -16,6 +18,40 @@ from yrnode.process import instance_record, json_file, process_table
 def create_redactor(cluster: Cluster, file: str, specs: Iterable[ComponentSpec]) -> Redactor:
     """`file`: the path of the cluster file."""
     return Redactor([*list_file_secrets(cluster.model_dump(mode="json"), file), *list_spec_secrets(specs)])
+
+
+class KnownSecrets:
+    """Redacts the secrets of all revisions that a daemon has loaded."""
+
+    def __init__(self) -> None:
+        self._values: frozenset[str] = frozenset()
+        self._redact: Callable[[str], str] = Redactor()
+
+    def add_secrets(self, cluster: Cluster, file: str, specs: Iterable[ComponentSpec]) -> None:
+        self._values |= {*list_file_secrets(cluster.model_dump(mode="json"), file), *list_spec_secrets(specs)}
+        # The same texts are redacted again and again.
+        self._redact = lru_cache(maxsize=1024)(Redactor(self._values))
+
+    def __call__(self, text: str) -> str:
+        return self._redact(text)
+
+
+def find_secret_key(data: Any, key: str = "") -> str:
+    """Return the first key of a cluster file's data that has a secret value, or an empty string."""
+    for name, value in data.items() if isinstance(data, dict) else ():
+        path = f"{key}.{name}" if key else str(name)
+        # The names of groups and nodes are arbitrary, and the values below `tls` are file names.
+        if path in ("groups", "nodes", "etcd") or key in ("groups", "nodes"):
+            if found := find_secret_key(value, path):
+                return found
+        elif path != "etcd.tls" and any(map(_is_literal_secret, find_secret_values(value, str(name)))):
+            return find_secret_key(value, path) or path
+    return ""
+
+
+def _is_literal_secret(value: str) -> bool:
+    """Switches, small numbers and references to variables are none."""
+    return not re.fullmatch(r"\$\{\w+\}", value) and Redactor([value])(value) != value
 
 
 def list_file_secrets(data: Any, file: str) -> list[str]:

@@ -129,3 +129,7 @@ class Cluster(Model):
     """Directory for the control socket and for records of processes, which a reboot may delete."""
     log_dir: FilePath = Path("/var/log/yrnode")
     """Directory for the output of the components."""
+
+    @property
+    def has_one_node(self) -> bool:
+        return len(self.nodes) == 1

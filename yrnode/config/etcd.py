@@ -85,7 +85,7 @@ class Etcd(Model):
     """etcd's data directory. `etcd` in `state_dir` when left out."""
     tls: Annotated[Tls, BeforeValidator(_expand_directory, json_schema_input_type=FilePath | Tls)] | None = None
     """Certificates: the directory of `yrnode certs`, or PEM files. When left out, etcd uses plain HTTP, and every
-    host that reaches its port can stop and restart groups."""
+    host that reaches its port can change the configuration, and so run programs as root."""
     auth: Auth | None = None
     """User and password. None when left out."""
     client: Literal["gateway", "etcd3"] = "gateway"
@@ -97,3 +97,8 @@ class Etcd(Model):
     args: Flags = Field(default={})
     """More flags of etcd, such as quota-backend-bytes. They override those of yrnode. Without `tls`, etcd rejects
     HTTP requests whose Host is neither its own address nor localhost; `host-whitelist` allows others."""
+
+    @property
+    def is_protected(self) -> bool:
+        """Whether etcd asks its clients for a certificate or a user."""
+        return self.auth is not None or (self.tls is not None and self.tls.cert is not None)

@@ -124,7 +124,7 @@ def list_etcd_nodes(cluster: Cluster) -> tuple[str, ...]:
 def get_etcd_listen_address(cluster: Cluster, node: str) -> str:
     """Return the address that a node's etcd listens on: loopback for a single node without certificates."""
     address = cluster.nodes[node].address
-    single = len(cluster.nodes) == 1 and cluster.etcd.tls is None and not IPv4Address(address).is_loopback
+    single = cluster.has_one_node and cluster.etcd.tls is None and not IPv4Address(address).is_loopback
     return LOOPBACK if single else address
 
 

@@ -27,11 +27,17 @@ class ClusterFile:
     path: Path
     cluster: Cluster
     document: Document
+    text: str
 
 
 def read_cluster_file(given: str | os.PathLike[str] | None = None) -> ClusterFile:
     """Read and validate the cluster file. Raises UsageError with one line for each problem."""
     file = find_file(given)
+    return parse_cluster_file(read_content(file), file, Path(file).absolute().parent)
+
+
+def read_content(file: str) -> bytes:
+    """Raises UsageError."""
     path, advice = Path(file), "name the cluster file with --config or YRNODE_CONFIG"
     try:
         mode = path.stat().st_mode
@@ -39,14 +45,18 @@ def read_cluster_file(given: str | os.PathLike[str] | None = None) -> ClusterFil
             # Reading a pipe could block forever.
             raise UsageError(f"{file}: no regular file; {advice}")
         with path.open("rb") as stream:
-            content = stream.read(MAX_BYTES + 1)
+            return stream.read(MAX_BYTES + 1)
     except OSError as error:
         raise UsageError(f"{file}: {error.strerror or error}; {advice}") from None
+
+
+def parse_cluster_file(content: bytes, file: str, base: Path) -> ClusterFile:
+    """`file`: its name in messages. Relative paths begin at `base`. Raises UsageError."""
     # Before the parser, which would report a later line. It reports other encodings itself.
     with contextlib.suppress(UnicodeDecodeError):
         characters.reject_misleading_characters(content.decode("utf-8-sig").replace("\r\n", "\n"), file)
     document = parse_yaml(content, file)
-    return ClusterFile(path, validate_cluster(document, path.absolute().parent), document)
+    return ClusterFile(Path(file), validate_cluster(document, base), document, content.decode())
 
 
 def load_cluster(given: str | os.PathLike[str] | None = None) -> Cluster:

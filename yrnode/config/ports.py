@@ -30,8 +30,8 @@ def list_node_ports(cluster: Cluster, node: str) -> list[PortUsage]:
     """List every port that the cluster file defines for a node."""
     uses: list[PortUsage] = []
 
-    def add(first: int, what: str, *path: str | int, count: int = 1) -> None:
-        uses.append(PortUsage(first, first + count - 1, what, path))
+    def add(first: int, what: str, *path: str | int) -> None:
+        uses.append(PortUsage(first, first, what, path))
 
     # HCCL comes first, because an overlap is reported at the later one: HCCL's ports often have no key.
     for name in cluster.groups:
@@ -44,23 +44,28 @@ def list_node_ports(cluster: Cluster, node: str) -> list[PortUsage]:
         add(cluster.etcd.peer_port, "etcd's peer port", "etcd", "peer_port")
     if cluster.datasystem.enabled:
         add(cluster.datasystem.port, "the datasystem worker", "datasystem", "port")
-    for name, group in cluster.groups.items():
-        servers = [server for server in layout.list_group_servers(name, group, node) if server.port is not None]
-        if servers:
-            add(group.port, f"group {name}", "groups", name, "port", count=len(servers))
-        if group.rpc_port and layout.get_data_parallel_size(group) > 1 and layout.get_head_node(group) == node:
-            add(group.rpc_port, f"the rpc port of {name}", "groups", name, "rpc_port")
-        if group.kv_connector.mooncake and group.ranks.get(node):
-            # Each device listens on kv_port plus its number in the whole group.
-            width = layout.get_devices_per_rank(group)
-            first = group.kv_connector.mooncake.kv_port + layout.get_first_rank(group, node) * width
-            path = ("groups", name, "kv_connector", "mooncake", "kv_port")
-            add(first, f"Mooncake of {name}", *path, count=group.ranks[node] * width)
+    for name in cluster.groups:
+        uses += list_group_port_usages(cluster, name, node)
     if cluster.router and cluster.router.node == node:
         add(cluster.router.port, "the router", "router", "port")
     api_path = ("nodes", node, "api", "listen") if cluster.nodes[node].api else ("api", "listen")
     add(layout.get_api_settings(cluster, node).port, "yrnode's HTTP interface", *api_path)
     return uses
+
+
+def list_group_port_usages(cluster: Cluster, name: str, node: str) -> Iterator[PortUsage]:
+    """List the ports of a group on a node, apart from HCCL's."""
+    group = cluster.groups[name]
+    if servers := [server for server in layout.list_group_servers(name, group, node) if server.port is not None]:
+        yield PortUsage(group.port, group.port + len(servers) - 1, f"group {name}", ("groups", name, "port"))
+    if group.rpc_port and layout.get_data_parallel_size(group) > 1 and layout.get_head_node(group) == node:
+        yield PortUsage(group.rpc_port, group.rpc_port, f"the rpc port of {name}", ("groups", name, "rpc_port"))
+    if group.kv_connector.mooncake and group.ranks.get(node):
+        # Each device listens on kv_port plus its number in the whole group.
+        width = layout.get_devices_per_rank(group)
+        first = group.kv_connector.mooncake.kv_port + layout.get_first_rank(group, node) * width
+        path = ("groups", name, "kv_connector", "mooncake", "kv_port")
+        yield PortUsage(first, first + group.ranks[node] * width - 1, f"Mooncake of {name}", path)
 
 
 def find_port_overlaps(cluster: Cluster) -> Iterator[KeyProblem]:

@@ -9,8 +9,9 @@ from yrnode.model.cause import Cause
 from yrnode.model.cluster import ClusterOperation, OperatorRequest
 from yrnode.model.group import GroupOperation, GroupRecord, PhaseReport
 from yrnode.model.lifecycle import ComponentOperation
+from yrnode.model.revision import RolloutOperation, RolloutState
 
-Operation = ComponentOperation | GroupOperation | ClusterOperation
+Operation = ComponentOperation | GroupOperation | ClusterOperation | RolloutOperation
 
 
 @dataclass(frozen=True)
@@ -19,7 +20,7 @@ class Action:
 
     `delay_s`: the time until the next attempt. `failure_count`: of the component, after a failure. `record`: the
     group record to save or write. `coupled_records`: records of other groups that are written in the same
-    transaction. `phase_report`, `request`: what is saved or published.
+    transaction. `phase_report`, `request`, `rollout`: what is saved or published.
     """
 
     operation: Operation
@@ -31,3 +32,4 @@ class Action:
     phase_report: PhaseReport | None = None
     request: OperatorRequest | None = None
     failure_count: int = 0
+    rollout: RolloutState | None = None

@@ -51,7 +51,8 @@ class Reason(str, Enum):
     CHECK_WARNING = "check-warning"  # a check fails that does not restart its component by itself
     DAEMON_ABSENT = "daemon-absent"  # a machine answers, but its yrnode is not registered in etcd
     NODE_CONFLICT = "node-conflict"  # the address or the name of a node is missing or used twice
-    NODES_DIFFER = "nodes-differ"  # in their cluster files or protocol versions
+    NODES_DIFFER = "nodes-differ"  # in their protocol versions
+    REVISION_BLOCKED = "revision-blocked"  # a start waits, because a node cannot run the revision now
     ETCD_UNAVAILABLE = "etcd-unavailable"  # this node cannot read the shared state
     ETCD_FULL = "etcd-full"  # etcd rejects writes
     NOT_ROUTED = "not-routed"  # the router does not pass requests to a ready group

@@ -9,6 +9,7 @@ from enum import Enum
 from yrnode.model.group import GroupRecord, PhaseReport
 from yrnode.model.incident import NodeHealth
 from yrnode.model.limits import END, Count, Delay, Name, Text, WallTime, truncate_fields, truncate_text
+from yrnode.model.revision import CurrentRevision, RolloutRequest
 
 PROTOCOL_VERSION = 1
 """Changes when the shared keys change their meaning. Nodes write none of them while versions differ."""
@@ -49,6 +50,7 @@ class OperatorRequest:
     requested_at: WallTime = 0.0
     mod_revision: int = field(default=0, compare=False)
     restart: RestartRequest | None = None
+    rollout: RolloutRequest | None = None
 
     def __post_init__(self) -> None:
         truncate_fields(self, "requested_by", "reason")
@@ -68,9 +70,9 @@ class NodeRegistration:
 
     `owner_id`: equal for the daemons that follow each other on one state directory until the machine is rebooted.
 
-    `config_digests`: what its cluster file says, by group. `accepted_requests`: the latest operator request that it
-    has saved, by target. `facts`: what should be equal on all nodes, such as versions and models, by name; empty
-    until they have been collected. `clock_changes`: how often its wall clock was set.
+    `accepted_requests`: the latest operator request that it has saved, by target. `facts`: what should be equal on
+    all nodes, such as versions and models, by name; empty until they have been collected. `clock_changes`: how often
+    its wall clock was set.
     """
 
     daemon_id: Name
@@ -79,7 +81,6 @@ class NodeRegistration:
     protocol_version: Count = PROTOCOL_VERSION
     api_address: Name = ""
     published_at: WallTime = 0.0
-    config_digests: Mapping[Name, Name] = field(default_factory=dict)
     accepted_requests: Mapping[Name, Count] = field(default_factory=dict)
     facts: Mapping[Text, Text] = field(default_factory=dict)
     hostname: Name = ""
@@ -151,6 +152,7 @@ class ClusterState:
     fences: Mapping[str, Fence] = field(default_factory=dict)
     nodes: Mapping[str, NodeRegistration] = field(default_factory=dict)
     invalid_values: Mapping[str, InvalidValue] = field(default_factory=dict)
+    current_revision: CurrentRevision | None = None
 
     def phase_reports(self, group: str) -> Mapping[str, PhaseReport]:
         """The phase reports of a group, by node."""

@@ -13,6 +13,9 @@ from yrnode.model.incident import IncidentSummary
 from yrnode.model.lifecycle import ComponentOperation
 from yrnode.model.limits import Count, WallTime
 
+CONFIG = "configuration"
+"""The target of the events about revisions."""
+
 
 class EventType(str, Enum):
     """The kinds of events. `phrase` follows the target in the event's line: "rank/serve/0 starting: …"."""
@@ -47,6 +50,12 @@ class EventType(str, Enum):
     GROUP_RECORD_RESTORED = "group-record-restored", "record restored"
     GROUP_FAILURES_RESET = "group-failures-reset", "failure count reset"
 
+    # of the configuration
+    REVISION_CURRENT = "revision-current", "changed"
+    REVISION_REJECTED = "revision-rejected", "rejected on this node"
+    REVISION_RESTORED = "revision-restored", "written to etcd again"
+    REVISION_CHANGED = "revision-changed", "changes its revision"
+    REVISION_RETURNED = "revision-returned", "returns to its last good revision"
     # of an incident anywhere in the cluster; the target is its name
     INCIDENT_OPENED = "incident-opened", "incident opened"
     INCIDENT_CORRECTED = "incident-corrected", "culprit corrected"
@@ -81,6 +90,8 @@ class EventType(str, Enum):
     OPERATOR_START = "operator-start", "start requested"
     OPERATOR_STOP = "operator-stop", "stop requested"
     OPERATOR_RESTART = "operator-restart", "restart requested"
+    OPERATOR_APPLY = "operator-apply", "apply requested"
+    OPERATOR_ROLLOUT = "operator-rollout", "rollout requested"
     OPERATOR_PAUSE = "operator-pause", "pause requested"
     OPERATOR_RESUME = "operator-resume", "resume requested"
     OPERATOR_FENCE = "operator-fence", "fence requested"

@@ -5,12 +5,13 @@ ARCHITECTURE.md and `policy/group/decision.py` show how a group restarts.
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from enum import Enum
 
 from yrnode.model.cause import Cause
 from yrnode.model.incident import FaultReport, Incident, NodeTime
 from yrnode.model.limits import Count, Delay, Name, Port, Text, WallTime, truncate_fields
+from yrnode.model.revision import RolloutState
 
 
 class GroupKind(str, Enum):
@@ -33,8 +34,8 @@ class GroupRecord:
     """The present generation of a group. The record in etcd counts, and each node saves the latest that it has read.
 
     `failures`: consecutive failures. `backoff_s`: the delay between reading this record and starting the group.
-    `rpc_port`: the data-parallel port of this generation, if the cluster file has none. `etcd_data_id`,
-    `config_digest`: as of the start. `nodes`: the nodes that may run this generation or an earlier one.
+    `rpc_port`: the data-parallel port of this generation, if the cluster file has none. `etcd_data_id`:
+    as of the start. `nodes`: the nodes that may run this generation or an earlier one.
     `longest_stall_s`: the longest time without progress that a restart has ended (`policy/stall_limit.py`).
     `began_at`: the beginning of the generation. `incident`: until the group serves again.
     """
@@ -47,7 +48,7 @@ class GroupRecord:
     rpc_port: Port | None = None
     etcd_data_id: Name = ""
     nodes: tuple[Name, ...] = ()
-    config_digest: Name = ""
+    rollout: RolloutState = field(default_factory=RolloutState)
     written_by: Name = ""
     written_at: WallTime = 0.0
     longest_stall_s: Delay = 0.0
@@ -83,7 +84,7 @@ class PhaseReport:
 
     generation: Count
     phase: Phase
-    config_digest: Name = ""
+    revision: Name = ""
     detail: Text = ""
     rpc_port: Port | None = None
     ended: tuple[FaultReport, ...] = ()
@@ -99,5 +100,6 @@ class GroupOperation(str, Enum):
     FAIL = "fail"  # begin the next generation, in state failed
     START = "start"  # change the state from stopping to running
     RESET_FAILURES = "reset-failures"  # set the failure count to 0
+    MARK_GOOD = "mark-good"  # make the running revision the one to return to
     CLOSE_INCIDENT = "close-incident"  # remove the incident from the record
     PUBLISH_PHASE = "publish-phase"

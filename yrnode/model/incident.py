@@ -7,6 +7,7 @@ from enum import Enum
 
 from yrnode.model.cause import Cause
 from yrnode.model.limits import Delay, Name, WallTime
+from yrnode.model.revision import RevisionReport
 
 
 @dataclass(frozen=True)
@@ -83,6 +84,7 @@ class NodeHealth:
     incidents: tuple[ComponentIncident, ...] = ()
     problems: tuple[Problem, ...] = ()
     routed_groups: tuple[Name, ...] | None = None
+    revisions: RevisionReport = field(default_factory=RevisionReport)
 
 
 @dataclass(frozen=True)

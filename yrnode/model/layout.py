@@ -2,25 +2,43 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from collections.abc import Mapping
+from dataclasses import dataclass, field
 from functools import cached_property
 
 ROUTER = "router"
+ROUTER_PROCESS = "router process"
+"""The name of a digest that leaves out the groups behind the router, which can change without a restart."""
+ETCD_COMPONENT = "etcd"
+CACHE_GROUP = "cache"
+"""The group of all datasystem workers, which share one hash ring in etcd."""
 
 
 @dataclass(frozen=True)
 class GroupLayout:
     """Where a group runs: its nodes in rank order, a digest of its ranks' configuration, the groups that restart with
-    it, and the number of its ranks on all nodes."""
+    it, and the number of its ranks on all nodes.
+
+    `resources`: by node, its ports and devices, such as "NPU 3". `block_format`: a digest of what determines the
+    content of its blocks in the external cache, if it uses that. `peers`: the other group of its prefill and decode pair.
+    """
 
     nodes: tuple[str, ...]
     config_digest: str = ""
     coupled_groups: tuple[str, ...] = ()
     rank_count: int = 0
+    resources: Mapping[str, frozenset[str]] = field(default_factory=dict)
+    block_format: str = ""
+    peers: tuple[str, ...] = ()
 
     @cached_property
     def node_set(self) -> frozenset[str]:
         return frozenset(self.nodes)
+
+    def find_overlap(self, other: GroupLayout) -> str:
+        """Return a port or device that both use, such as "NPU 3 on a", or an empty string."""
+        shared = ((node, own & other.resources.get(node, frozenset())) for node, own in self.resources.items())
+        return next((f"{min(found)} on {node}" for node, found in shared if found), "")
 
 
 @dataclass(frozen=True)

@@ -16,6 +16,7 @@ from yrnode.model.layout import GroupLayout, RouterLayout
 from yrnode.model.lifecycle import ComponentState, Tier
 from yrnode.model.limits import END
 from yrnode.model.memory import MemoryStatus
+from yrnode.model.rendered import RecoverySettings, RevisionView
 from yrnode.model.routing import DrainStatus, RouterStatus
 from yrnode.model.spec import ComponentSpec
 
@@ -26,16 +27,6 @@ class Failure:
 
     at: float
     cause: Cause
-
-
-@dataclass(frozen=True)
-class RecoverySettings:
-    """The values of `restarts` and `network` in the cluster file."""
-
-    max_delay_s: float = 60.0
-    group_max_delay_s: float = 600.0
-    restart_limit: int | None = None
-    network_timeout_s: float = 45.0
 
 
 @dataclass(frozen=True)
@@ -115,7 +106,7 @@ class GroupView:
     """One group, as this node sees it. Times are monotonic seconds.
 
     `record`: the latest that this node has read, at `record_read_at`. `members`: components of this node. `nodes`:
-    of the cluster file, in rank order. `coupled_groups`: restart together with this one.
+    of the record's revision, in rank order. `coupled_groups`: restart together with this one.
 
     Also saved: `started_generation`, the last one that this node has started; `clean_generation`, the last one that
     it has reported as clean; `stopped_on_purpose`, if the last one was stopped by a request; `ended`, the faults that
@@ -272,7 +263,7 @@ class Snapshot:
     operator_requests: Mapping[str, OperatorRequest] = field(default_factory=dict)
     pending_writes: frozenset[str] = frozenset()
     absent_nodes: Mapping[str, NodeAbsence] = field(default_factory=dict)
-    settings: RecoverySettings = RecoverySettings()
+    settings: RecoverySettings = field(default_factory=RecoverySettings)
     may_use_address: bool = True
     """False after a start without running components, until no other machine is found with this node's address."""
     holds_name: bool = True
@@ -296,6 +287,7 @@ class Snapshot:
     start_times: StartTimes = field(default_factory=StartTimes)
     failed_tasks: Mapping[str, TaskFailure] = field(default_factory=dict)
     """yrnode's own background tasks that have failed and not recovered yet."""
+    revisions: RevisionView = field(default_factory=RevisionView)
     names: KnownNames = field(default_factory=KnownNames)
     group_layouts: Mapping[str, GroupLayout] = field(default_factory=dict)
     router_layout: RouterLayout = field(default_factory=RouterLayout)

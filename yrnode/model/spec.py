@@ -114,5 +114,10 @@ class ComponentSpec:
     """For the stack dumps of a rank. None if the cluster file has its own setting for them."""
 
     @property
+    def rollout_target(self) -> str:
+        """What changes its revision as a whole."""
+        return self.group or self.cache_group or self.name
+
+    @property
     def gates(self) -> tuple[CheckSpec, ...]:
         return tuple(check for check in self.checks if check.gate)

@@ -6,25 +6,22 @@ import asyncio
 import socket
 import time
 import uuid
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from contextlib import AsyncExitStack
 from dataclasses import replace
-from functools import lru_cache, partial
+from functools import partial
 
 import aiohttp
 
 from yrnode import threads
 from yrnode.checks.address import needs_address_check
 from yrnode.checks.check_context import CheckContext
-from yrnode.components.datasystem import WORKER_COMPONENT
 from yrnode.config import layout
 from yrnode.config.certificates import list_certificate_files
 from yrnode.config.cluster import Cluster
 from yrnode.model.cluster import NodeRegistration
 from yrnode.model.identity import DaemonIdentity
-from yrnode.model.layout import RouterLayout
-from yrnode.model.snapshot import RecoverySettings
-from yrnode.model.spec import ComponentSpec
+from yrnode.model.layout import ETCD_COMPONENT
 from yrnode.node import background
 from yrnode.node.clock_monitor import ClockMonitor
 from yrnode.node.coordination import absent_nodes
@@ -32,32 +29,35 @@ from yrnode.node.coordination.address_monitor import AddressMonitor
 from yrnode.node.coordination.cluster_sync import ClusterSync
 from yrnode.node.coordination.group_coordinator import (
     GroupCoordinator,
-    build_group_layouts,
     choose_rpc_port,
-    list_known_names,
 )
 from yrnode.node.coordination.node_registrar import NodeFacts, NodeRegistrar, collect_facts, compute_owner_id
 from yrnode.node.etcd.availability import ALARM_PERIOD_S, EtcdMonitor
 from yrnode.node.etcd.etcd_member import EtcdMembership
 from yrnode.node.incidents.incident_tracker import IncidentTracker
 from yrnode.node.incidents.system_details import SAMPLE_PERIOD_S, SystemDetails
-from yrnode.node.initial_state import create_node_state
 from yrnode.node.node_service import LocalNodeService
 from yrnode.node.operations.drill import FaultInjector
 from yrnode.node.persisted_state import PersistedState
 from yrnode.node.restore import restore_node
+from yrnode.node.revisions.installation import follow_revisions
+from yrnode.node.revisions.library import RevisionLibrary
+from yrnode.node.revisions.revision_sync import RevisionSync
+from yrnode.node.revisions.validation import RevisionValidator
+from yrnode.node.routing.router_access import RouterAccess
 from yrnode.node.routing.routing import Routing
 from yrnode.node.runtime.component_runner import ComponentRunner
 from yrnode.node.runtime.devices import DeviceMonitor
 from yrnode.node.runtime.directory_monitor import DirectoryMonitor
 from yrnode.node.runtime.maintenance import Maintenance
+from yrnode.node.runtime.runner_set import RunnerSet
 from yrnode.node.runtime.worker_reconnect import reconnect_after_outages
 from yrnode.node.scheduling import spread_offsets
 from yrnode.node.state import NodeState
 from yrnode.node.supervisor import Supervisor
 from yrnode.node.warning_events import WarningEvents
-from yrnode.policy.etcd_member import ETCD_COMPONENT
 from yrnode.policy.group import phase
+from yrnode.preflight.finding import PreflightContext
 from yrnode.process import subreaper
 from yrnode.process.control_group import ControlGroup
 from yrnode.process.launch import InstanceOwner
@@ -66,6 +66,7 @@ from yrnode.store.connect import connect
 from yrnode.store.datasystem import DatasystemKeys
 from yrnode.store.http_responses import open_session
 from yrnode.store.keys import ClusterKeys
+from yrnode.store.revisions import RevisionStore
 from yrnode.telemetry.events import EventLog
 from yrnode.telemetry.metrics import Metrics
 
@@ -74,32 +75,23 @@ ETCD_TIMEOUT_S = 2.0
 
 def build_node(
     cluster: Cluster,
-    node: str,
-    specs: Sequence[ComponentSpec],
+    library: RevisionLibrary,
     version: str,
     stack: AsyncExitStack,
     *,
-    collect_node_facts: Callable[[], NodeFacts],
-    redact: Callable[[str], str],
     restart_daemon: Callable[[], bool],
 ) -> LocalNodeService:
     """Build the node, and adopt the components that run. `stack` closes all parts, the last one first.
 
     Must be called in a running event loop. It never yields to the loop, so no task runs before the node is complete.
     Unlike everything that runs later, it reads files on the thread of the loop.
-    `specs`: in start order. `restart_daemon`: see `BackgroundTasks`.
+    `cluster`: for the keys that no rollout changes. `restart_daemon`: see `BackgroundTasks`.
     """
     subreaper.become_subreaper()
     asyncio.get_running_loop().set_default_executor(threads.POOL)
+    node_state, get_cluster = library.node_state, library.get_running_cluster
+    node, redact = node_state.node_name, node_state.redact
     directories, keys = layout.get_node_directories(cluster, node), ClusterKeys(cluster.cluster)
-    # The same texts are redacted again and again.
-    redact = lru_cache(maxsize=1024)(redact)
-    layouts, names = build_group_layouts(cluster), list_known_names(cluster)
-    restarts = cluster.restarts
-    settings = RecoverySettings(restarts.max_delay, restarts.group_max_delay, restarts.limit, cluster.network.timeout)
-    node_state = create_node_state(specs, time.monotonic(), node, layouts, names, redact, settings)
-    if cluster.router is not None:
-        node_state.router_layout = RouterLayout(cluster.router.node, layout.list_router_groups(cluster))
     persisted_state = PersistedState(directories.state_dir)
     events = EventLog(directories.state_dir / "events.jsonl", redact=redact)
     background.TASKS.set(background.BackgroundTasks(events, node_state, restart_daemon))
@@ -112,38 +104,50 @@ def build_node(
 
     # Coordination with the other nodes
     etcd_monitor = EtcdMonitor(store, keys.etcd_data_id, layout.build_etcdctl_command(cluster), node_state, events)
-    probe_absent_nodes = partial(absent_nodes.probe_absent_nodes, node_state, cluster)
     stack.push_async_callback(
         background.cancel_tasks,
         background.start_task("etcd availability", etcd_monitor.run),
         background.start_periodic_task("etcd alarms", etcd_monitor.check_alarms, ALARM_PERIOD_S),
-        background.start_periodic_task("absent nodes", probe_absent_nodes, absent_nodes.PERIOD_S),
+        background.start_periodic_task(
+            "absent nodes", lambda: absent_nodes.probe_absent_nodes(node_state, get_cluster()), absent_nodes.PERIOD_S
+        ),
     )
-    digests = {group.name: group.config_digest for group in node_state.groups.values()}
     api_address, owner_id = layout.get_api_settings(cluster, node).listen, compute_owner_id(directories.state_dir)
     registration = NodeRegistration(
         uuid.uuid4().hex[:12],
         owner_id,
         version,
         api_address=api_address,
-        config_digests=digests,
         hostname=socket.gethostname(),
     )
     registrar = NodeRegistrar(store, node_state, events, keys.node(node), registration)
     stack.push_async_callback(registrar.close)
     datasystem_keys = DatasystemKeys(cluster.datasystem.cluster_name)
-    workers = {name: layout.get_worker_address(cluster, name) for name in cluster.nodes}
+    workers = partial(_list_worker_addresses, library)
     cluster_sync = ClusterSync(store, node_state, persisted_state, events, registrar, keys, datasystem_keys, workers)
     stack.push_async_callback(cluster_sync.close)
     warnings = WarningEvents(events)
-    choose_port = partial(choose_rpc_port, cluster, node)
-    groups = GroupCoordinator(node_state, persisted_state, events, warnings, cluster_sync, registrar, choose_port)
+    groups = GroupCoordinator(
+        node_state,
+        persisted_state,
+        events,
+        warnings,
+        cluster_sync,
+        registrar,
+        lambda name: choose_rpc_port(get_cluster(), node, name),
+    )
+    publish_facts = partial(collect_facts, publish=registrar.publish_facts)
+    validator = RevisionValidator(
+        library, events, lambda context: publish_facts(partial(_collect_node_facts, context))
+    )
+    revisions = RevisionSync(library, RevisionStore(store, keys), events, validator, lambda: cluster_sync.connection)
+    stack.push_async_callback(revisions.close)
 
     # Components
     metrics = Metrics(
         node, version, lambda: node_state.create_snapshot(time.monotonic()), list_certificate_files(cluster, node)
     )
-    routing = Routing(cluster, http, groups)
+    routing = Routing(RouterAccess(library, http), groups)
     stack.push_async_callback(routing.close)
 
     def describe_unready_nodes(group: str) -> str:
@@ -154,40 +158,57 @@ def build_node(
     context = replace(context, describe_other_unready_nodes=describe_unready_nodes, redact=redact)
     context = replace(context, get_longest_stall_s=lambda group: node_state.groups[group].record.longest_stall_s)
     owner = InstanceOwner(f"{cluster.cluster}/{node}", directories.state_dir, directories.run_dir)
-    turns, devices, runners = asyncio.Lock(), DeviceMonitor(), dict[str, ComponentRunner]()
-    for name, offset_s in zip(node_state.components, spread_offsets(), strict=False):
+    turns, devices, offsets = asyncio.Lock(), DeviceMonitor(), iter(spread_offsets())
+
+    def create_runner(name: str) -> ComponentRunner:
         member = EtcdMembership(cluster, node, node_state, events) if name == ETCD_COMPONENT else None
         hooks = metrics.count_leftovers, routing.deregister_rank
-        runners[name] = ComponentRunner(name, node_state, context, owner, turns, offset_s, member, devices, *hooks)
-        stack.push_async_callback(runners[name].close)
+        return ComponentRunner(name, node_state, context, owner, turns, next(offsets), member, devices, *hooks)
+
+    runners = RunnerSet(node_state, create_runner)
+    stack.push_async_callback(runners.close)
     reaper = Reaper(
         lambda: {pid for runner in runners.values() for pid in runner.watched_pids},
         lambda: any(runner.is_launching for runner in runners.values()),
     )
     stack.callback(reaper.close)
-    directory_monitor = DirectoryMonitor(cluster, node_state, events)
+    directory_monitor = DirectoryMonitor(get_cluster, node_state, events)
     stack.push_async_callback(directory_monitor.close)
     maintenance = Maintenance(node_state, directories.state_dir, runners, events, directory_monitor.disk_growth)
     stack.push_async_callback(maintenance.close)
-    if worker := runners.get(WORKER_COMPONENT):
-        reconnect = partial(reconnect_after_outages, worker, etcd_monitor.outage_ended)
-        stack.push_async_callback(background.cancel_tasks, background.start_task("worker connections", reconnect))
+    reconnect = partial(reconnect_after_outages, runners, etcd_monitor.outage_ended)
+    stack.push_async_callback(background.cancel_tasks, background.start_task("worker connections", reconnect))
     fault_injector = FaultInjector(node_state, events, lambda name: runners[name].instance)
     stack.callback(fault_injector.cancel)
     _start_system_details(node_state, events, stack)
 
     clock = ClockMonitor(node_state, events)
     restore_node(node_state, persisted_state, runners, events)
+    follow_revisions(node_state, time.monotonic())
+    runners.follow_components()
     if needs_address_check(cluster, node):
         monitor = AddressMonitor(cluster, store, node_state, events)
         stack.push_async_callback(background.cancel_tasks, background.start_task("address", monitor.run))
-    collect_facts(collect_node_facts, registrar.publish_facts)
+    if node_state.revisions.check.revision and (checked := validator.create_context(node_state.revisions.current)):
+        publish_facts(partial(_collect_node_facts, checked))
     incidents = IncidentTracker(node_state, events)
     supervisor = Supervisor(
-        node_state, events, metrics, warnings, clock, cluster_sync, groups, runners, routing, incidents
+        node_state, events, metrics, warnings, clock, cluster_sync, groups, revisions, runners, routing, incidents
     )
     identity = DaemonIdentity(node, cluster.cluster, version, time.time())
     return LocalNodeService(identity, events, metrics, supervisor, fault_injector)
+
+
+def _list_worker_addresses(library: RevisionLibrary) -> dict[str, str]:
+    cluster = library.get_running_cluster()
+    return {name: layout.get_worker_address(cluster, name) for name in cluster.nodes}
+
+
+def _collect_node_facts(context: PreflightContext) -> NodeFacts:
+    # Imported here, because the daemon does not need it for its start.
+    from yrnode.preflight import node_facts
+
+    return node_facts.collect_node_facts(context)
 
 
 def _start_system_details(node_state: NodeState, events: EventLog, stack: AsyncExitStack) -> None:

@@ -12,10 +12,10 @@ from yrnode.model.group import GroupKind
 from yrnode.model.layout import GroupLayout
 from yrnode.model.lifecycle import ComponentState
 from yrnode.model.redaction import Redactor
+from yrnode.model.rendered import RecoverySettings
 from yrnode.model.snapshot import (
     ComponentView,
     GroupView,
-    RecoverySettings,
 )
 from yrnode.model.spec import ComponentSpec
 from yrnode.node import transitions

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -11,9 +12,13 @@ from yrnode.components.specs import list_output_files
 from yrnode.model.errors import RequestRejected, UsageError
 from yrnode.model.event import EventType
 from yrnode.model.identity import DaemonIdentity, Requester
+from yrnode.model.revision import name_revision
 from yrnode.model.snapshot import Snapshot
 from yrnode.node.operations import operator_requests, targets
+from yrnode.node.operations.apply import ApplyRequest, apply_revision
 from yrnode.node.operations.drill import FaultInjector
+from yrnode.node.operations.rollout import RolloutStep, request_rollout
+from yrnode.node.revisions.history import HistoryRequest, describe_revisions
 from yrnode.node.routing.draining import MAX_DRAIN_TIMEOUT_S
 from yrnode.node.supervisor import Supervisor
 from yrnode.telemetry.events import EventLog
@@ -69,6 +74,8 @@ class LocalNodeService:
         state, groups = self.supervisor.node_state, self.supervisor.groups
         if not 0 <= drain_s <= MAX_DRAIN_TIMEOUT_S:
             raise UsageError(f"{request}: the time to drain must be from 0 s to {MAX_DRAIN_TIMEOUT_S:g} s")
+        if dry_run and request in ("start", "restart"):
+            await self.compare_own_file()
         affected = operator_requests.validate_request(state, request, target)
         answer = operator_requests.describe_impact(state, request, target, affected, not dry_run)
         drained = operator_requests.list_groups_to_drain(state, target) if drain_s else []
@@ -100,6 +107,32 @@ class LocalNodeService:
         self._require_control()
         draining = self.supervisor.routing.draining
         return await draining.request_drain(target, requester, reason, timeout_s, dry_run)
+
+    async def request_apply(self, request: ApplyRequest, requester: Requester) -> dict[str, Any]:
+        """See `apply_revision`."""
+        self._require_control()
+        # It is completed also if the client disconnects.
+        return await asyncio.shield(apply_revision(self.supervisor.revisions, request, requester))
+
+    async def request_rollout(self, step: RolloutStep, requester: Requester) -> dict[str, Any]:
+        """See `rollout.request_rollout`. The answer to a request also has `seq` and `save_error`."""
+        self._require_control()
+        state = self.supervisor.node_state
+        verb = f"rollout of {name_revision(state.revisions.current)}"
+        cause, origin = operator_requests.create_causes(state, verb, requester, step.reason)
+        answer = request_rollout(state, step, cause, time.monotonic())
+        if answer["attempt"]:
+            answer["seq"] = self.events.emit(step.target, EventType.OPERATOR_ROLLOUT, origin).seq
+            state.wake.set()
+            answer["save_error"] = await self.supervisor.groups.confirm_requests_saved()
+        return answer
+
+    async def describe_revisions(self, request: HistoryRequest) -> list[dict[str, Any]]:
+        return await describe_revisions(self.supervisor.revisions, request)
+
+    async def compare_own_file(self) -> None:
+        """Find out now whether this node's cluster file has changes that were not applied."""
+        await self.supervisor.revisions.validator.compare_own_file()
 
     async def request_drill(
         self, drill: str, target: str, requester: Requester, reason: str, dry_run: bool

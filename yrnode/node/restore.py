@@ -1,6 +1,6 @@
 """Continue where an earlier daemon has ended: adopt the components that run, and load what was saved.
 
-A running component keeps its generation, also if the cluster file has changed. If a component has exited meanwhile,
+A running component keeps its generation and its revision. If a component has exited meanwhile,
 that is treated like any other exit.
 """
 
@@ -8,13 +8,13 @@ from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Mapping
 from dataclasses import replace
 
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.event import EventType
 from yrnode.model.group import GroupKind, GroupRecord, GroupState
 from yrnode.model.lifecycle import ComponentState
+from yrnode.model.revision import RolloutState
 from yrnode.model.snapshot import ComponentView, GroupView
 from yrnode.node.persisted_state import PersistedState
 from yrnode.node.runtime.component_runner import ComponentRunner, Runners
@@ -39,16 +39,16 @@ def restore_node(node_state: NodeState, persisted_state: PersistedState, runners
             events.emit(name, EventType.ADOPTED, view.cause, instance=view.instance, generation=view.generation)
     _detect_killed_node(node_state, runners, events)
     for group in node_state.groups.values():
-        saved = _restore_group(group, persisted_state, node_state.components)
+        saved = _restore_group(group, persisted_state, node_state)
         node_state.restore_group(
             fault_reports.add_missing_members(saved, node_state.create_snapshot(time.monotonic()))
         )
     stopped, requests = persisted_state.load_requests()
-    # The cluster file may no longer contain a target.
+    # This node may no longer have a component.
     for name in stopped.keys() & node_state.components.keys():
         node_state.request_stop(name, stopped[name])
-    for target in requests.keys() & node_state.names.targets:
-        node_state.accept_request(target, requests[target])
+    for target, request in requests.items():
+        node_state.accept_request(target, request)
     for problem in persisted_state.unreadable_files:
         events.emit("yrnode", EventType.STATE_FILE_PROBLEM, Cause(Reason.LEFTOVERS, problem))
 
@@ -110,13 +110,12 @@ def _create_view(view: ComponentView, instance: Instance, now: float) -> Compone
     )
 
 
-def _restore_group(
-    group: GroupView, persisted_state: PersistedState, components: Mapping[str, ComponentView]
-) -> GroupView:
+def _restore_group(group: GroupView, persisted_state: PersistedState, node_state: NodeState) -> GroupView:
     """The group as it was saved. Without a saved record, its generation is that of its running members."""
     saved = persisted_state.load_group(group)
     if saved is not None:
         return saved
+    components, rollout = node_state.components, RolloutState(node_state.revisions.installed.get(group.name, ""))
     running = [components[name] for name in group.members if components[name].state is not ComponentState.STOPPED]
     generations = {group.get_started_generation(component) for component in running}
     generation = max(generations, default=0)
@@ -125,8 +124,8 @@ def _restore_group(
     cause = Cause(Reason.START, "the group record was lost, but members of the group are running")
     is_incomplete = len(running) < len(group.members) or len(generations) > 1
     if group.kind is GroupKind.SERVING and is_incomplete:
-        record = GroupRecord(generation + 1, GroupState.STOPPING, cause)
+        record = GroupRecord(generation + 1, GroupState.STOPPING, cause, rollout=rollout)
         return replace(group, record=record, started_generation=generation)
     # Which etcd data the workers used is not known. The next start of the group records it.
-    record = GroupRecord(generation, GroupState.RUNNING, cause, nodes=group.nodes, config_digest=group.config_digest)
+    record = GroupRecord(generation, GroupState.RUNNING, cause, nodes=group.nodes, rollout=rollout)
     return replace(group, record=record, started_generation=generation, clean_generation=generation)

@@ -23,6 +23,7 @@ from yrnode.model.layout import GroupLayout, RouterLayout
 from yrnode.model.lifecycle import ComponentOperation, ComponentState
 from yrnode.model.memory import MemoryStatus
 from yrnode.model.redaction import Redactor, shorten_text
+from yrnode.model.rendered import RecoverySettings, RevisionView
 from yrnode.model.routing import DrainStatus, RouterStatus
 from yrnode.model.snapshot import (
     ComponentView,
@@ -31,7 +32,6 @@ from yrnode.model.snapshot import (
     GroupView,
     MountOutage,
     NodeAbsence,
-    RecoverySettings,
     Snapshot,
     StartTimes,
     TaskFailure,
@@ -50,20 +50,24 @@ class NodeState:
     """The only mutable state that decisions are based on. Its values are replaced, never changed in place, so that
     snapshots can share them.
 
-    Each field is assigned by one class, named below. `components` and `groups` are changed by methods only.
+    Each field is assigned by one class, named below. `components` and `groups` are changed by methods, and by
+    `node/revisions/installation.py`.
     """
 
     components: dict[str, ComponentView]
     groups: dict[str, GroupView] = field(default_factory=dict)
 
-    # constant: from the cluster file. `names`: the valid targets of a request.
-    node_name: str = ""
+    # `node/revisions/`. `names`: the valid targets of a request.
+    revisions: RevisionView = field(default_factory=RevisionView)
     cluster_nodes: tuple[str, ...] = ()
     group_layouts: Mapping[str, GroupLayout] = field(default_factory=dict)
     router_layout: RouterLayout = field(default_factory=RouterLayout)
     names: KnownNames = field(default_factory=KnownNames)
-    protocol_version: int = PROTOCOL_VERSION
     settings: RecoverySettings = field(default_factory=RecoverySettings)
+
+    # constant
+    node_name: str = ""
+    protocol_version: int = PROTOCOL_VERSION
     redact: Callable[[str], str] = field(default_factory=Redactor)
     """Hides secrets in text that comes from outside. Applied before the text is stored."""
     explain_failure: Callable[[Cause], Cause] = lambda cause: cause
@@ -130,6 +134,9 @@ class NodeState:
             self._set_group_record(self.groups[action.target], action.record, now)
         elif action.operation is ClusterOperation.ACCEPT_REQUEST and action.request is not None:
             self.accept_request(action.target, action.request)
+        elif action.rollout is not None:
+            rollouts = {**self.revisions.rollouts, action.target: action.rollout}
+            self.revisions = replace(self.revisions, rollouts=rollouts)
 
     # redaction
 
@@ -180,7 +187,7 @@ class NodeState:
     def record_result(self, name: str, instance: str, check: str, result: CheckResult, now: float) -> bool:
         """Add a check result, unless it is of an earlier instance. Return whether a decision may depend on it."""
         view = self.components[name]
-        if view.instance != instance:
+        if view.instance != instance or check not in view.checks:
             return False
         spec = next(c for c in view.spec.checks if c.name == check)
         previous = view.checks[check]
@@ -207,7 +214,7 @@ class NodeState:
     def record_mount_outage(self, outage: MountOutage) -> None:
         """When it has ended, start deadlines are extended by its duration."""
         self.mount_outages = {**self.mount_outages, outage.key: outage}
-        for view in (self.components[name] for name in outage.components):
+        for view in (self.components[name] for name in outage.components if name in self.components):
             if outage.ended_at is not None and view.deadline is not None and view.state is ComponentState.STARTING:
                 self._set(replace(view, deadline=view.deadline + outage.ended_at - outage.since))
 
@@ -232,20 +239,24 @@ class NodeState:
 
     def accept_request(self, target: str, request: OperatorRequest) -> None:
         """Keep an operator's request, and update which groups should run."""
+        previous = self.operator_requests.get(target)
         self.operator_requests = {**self.operator_requests, target: request}
         restart, group = request.restart, self.groups.get(target)
-        if restart and group and not restart.drain_s and restart.generation == group.record.generation:
+        if group and request.rollout and request.rollout.withdrawn and previous and previous.restart:
+            self._set_group(replace(group, restart_request=None))
+        is_immediate = restart and not restart.drain_s and not request.rollout
+        if restart and group and is_immediate and restart.generation == group.record.generation:
             self.request_group_restart(target, Cause(Reason.OPERATOR, restart.reason))
-        self._update_desired_groups()
+        self.update_desired_groups()
 
     def begin_shutdown(self, stop_requests: Mapping[str, Cause]) -> None:
         """Stop everything. `stop_requests`: operators' requests for single components, which are kept for saving."""
         self.shutting_down = True
-        self._update_desired_groups()
+        self.update_desired_groups()
         for name in self.components:
             self.request_stop(name, stop_requests.get(name, SHUTDOWN_CAUSE))
 
-    def _update_desired_groups(self) -> None:
+    def update_desired_groups(self) -> None:
         for group in self.groups.values():
             if group.kind is GroupKind.CACHE:
                 continue

@@ -19,8 +19,10 @@ from yrnode.node.coordination.cluster_sync import ClusterSync
 from yrnode.node.coordination.group_coordinator import GroupCoordinator
 from yrnode.node.incidents.incident_tracker import IncidentTracker
 from yrnode.node.operations.operator_requests import list_stop_requests
+from yrnode.node.revisions.installation import follow_revisions
+from yrnode.node.revisions.revision_sync import RevisionSync
 from yrnode.node.routing.routing import Routing
-from yrnode.node.runtime.component_runner import Runners
+from yrnode.node.runtime.runner_set import RunnerSet
 from yrnode.node.scheduling import compute_delay
 from yrnode.node.state import NodeState, is_fully_stopped
 from yrnode.node.warning_events import WarningEvents
@@ -50,7 +52,8 @@ class Supervisor:
     clock_monitor: ClockMonitor
     cluster_sync: ClusterSync
     groups: GroupCoordinator
-    runners: Runners
+    revisions: RevisionSync
+    runners: RunnerSet
     routing: Routing
     incidents: IncidentTracker
 
@@ -122,9 +125,14 @@ class Supervisor:
         if not self.clock_monitor.check_clocks():
             return False
         self.cluster_sync.update_sync_status(now)
+        follow_revisions(self.node_state, now)
+        if self.cluster_sync.read_ignored_keys():
+            follow_revisions(self.node_state, now)
+        self.runners.follow_components()
         snapshot = self.node_state.create_snapshot(now, random.random())  # noqa: S311  spreads restarts, no secret
         completed = [self._perform_action(action, now) for action in decide_actions(snapshot)]
         self.groups.retry_save(now)
+        self.revisions.follow_cluster(snapshot)
         self.warnings.emit_changes(snapshot)
         self.routing.update_desired_state(snapshot)
         try:
@@ -156,6 +164,8 @@ class Supervisor:
         before = self.node_state.components[action.target]
         group = before.spec.group or before.spec.cache_group
         if operation is ComponentOperation.START and group is not None and not self.groups.record_start(group):
+            return False
+        if operation is ComponentOperation.START and not self.revisions.library.is_saved(before.spec.rollout_target):
             return False
         if operation is ComponentOperation.MARK_READY and not self.runners[action.target].save_ready_at(now):
             return False

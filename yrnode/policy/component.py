@@ -11,9 +11,11 @@ from yrnode.model.cause import Cause, Reason
 from yrnode.model.check_result import CheckName
 from yrnode.model.group import GroupKind, GroupState
 from yrnode.model.lifecycle import RUNNING, WITH_PROCESS, ComponentOperation, ComponentState, Tier
+from yrnode.model.revision import name_revision
 from yrnode.model.snapshot import ComponentView, GroupView, Snapshot
 from yrnode.policy import cache, etcd_member, mounts, operator_requests, restart
 from yrnode.policy.hang import find_hang
+from yrnode.policy.revisions.start_blockers import find_revision_blocker
 
 PROCESSES_CHECK: CheckName = "processes"
 ETCD_STABLE_S = 30.0
@@ -31,6 +33,9 @@ def decide_action(component: ComponentView, snapshot: Snapshot) -> Action | None
         if state is ComponentState.STOPPED or (state in RUNNING and not may_stop(component, snapshot)):
             return None
         return Action(ComponentOperation.STOP, component.name, _get_stop_cause(component, snapshot))
+    if _must_stop_for_revision(component, snapshot):
+        revision = name_revision(snapshot.revisions.assigned.get(component.spec.rollout_target, ""))
+        return Action(ComponentOperation.STOP, component.name, Cause(Reason.OPERATOR, f"restarts with {revision}"))
     match state:
         case ComponentState.STOPPED | ComponentState.BACKOFF:
             return _decide_when_stopped(component, snapshot)
@@ -41,6 +46,15 @@ def decide_action(component: ComponentView, snapshot: Snapshot) -> Action | None
         case ComponentState.FAILED:
             return _decide_after_failure(component, snapshot)
     return _decide_when_running(component, snapshot)
+
+
+def _must_stop_for_revision(component: ComponentView, snapshot: Snapshot) -> bool:
+    """A running member of a group is stopped by the group's record instead."""
+    target = component.spec.rollout_target
+    is_active = component.state is ComponentState.CLEANING or (
+        component.state in RUNNING and target == component.name
+    )
+    return is_active and snapshot.revisions.is_outdated(target)
 
 
 def should_run(component: ComponentView, snapshot: Snapshot) -> bool:
@@ -80,6 +94,8 @@ def find_unready_dependencies(component: ComponentView, snapshot: Snapshot) -> l
         unready.append("etcd (rejects writes)")
     elif component.tier is not Tier.ETCD and not snapshot.holds_name:
         unready.append("the registration of this node's name")
+    elif blocker := find_revision_blocker(component, snapshot):
+        unready.append(blocker)
     return unready + [str(outage) for outage in mounts.list_outages(component, snapshot)]
 
 

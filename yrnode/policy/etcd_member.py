@@ -21,10 +21,10 @@ from yrnode.model.etcd_member import (
     PeerPortStatus,
     SavedMembership,
 )
+from yrnode.model.layout import ETCD_COMPONENT
 from yrnode.model.lifecycle import RUNNING
 from yrnode.model.snapshot import ComponentView, Snapshot
 
-ETCD_COMPONENT = "etcd"
 QUORUM_CHECK: CheckName = "quorum"
 UNREACHABLE_TIMEOUT_S = 10.0
 """A node that has been unreachable for less may still report that a cluster exists."""

@@ -13,6 +13,7 @@ from yrnode.model.cause import Cause, Reason
 from yrnode.model.cluster import ClusterOperation, OperatorRequest, RestartRequest, is_later
 from yrnode.model.group import GroupRecord
 from yrnode.model.lifecycle import WITH_PROCESS
+from yrnode.model.revision import RolloutRequest
 from yrnode.model.snapshot import ComponentView, GroupView, Snapshot
 from yrnode.policy import protocol
 
@@ -89,13 +90,26 @@ def find_pending_restarts(snapshot: Snapshot) -> dict[str, RestartRequest]:
 
 def find_requested_restarts(snapshot: Snapshot) -> dict[str, RestartRequest]:
     """Return by group the restarts that have not begun and are not paused."""
+    rollouts = find_requested_rollouts(snapshot)
     return {
         group: request.restart
         for group, request in snapshot.operator_requests.items()
         if request.restart is not None
         and (record := get_group_record(group, snapshot)) is not None
-        and record.generation == request.restart.generation
+        and (group in rollouts if request.rollout else record.generation == request.restart.generation)
         and not is_paused(group, snapshot)
+    }
+
+
+def find_requested_rollouts(snapshot: Snapshot) -> dict[str, RolloutRequest]:
+    """Return by group the rollouts that have not begun and are not paused."""
+    return {
+        group: request.rollout
+        for group, request in snapshot.operator_requests.items()
+        if request.rollout is not None
+        and (record := get_group_record(group, snapshot)) is not None
+        and request.rollout.attempt > record.rollout.attempt
+        and not any(is_paused(name, snapshot) for name in (group, *request.rollout.joined_groups))
     }
 
 

@@ -9,6 +9,8 @@ from yrnode.model.lifecycle import ComponentOperation
 from yrnode.model.snapshot import Snapshot
 from yrnode.policy import component, operator_requests
 from yrnode.policy.group import decision
+from yrnode.policy.revisions.component_revision import decide_rollout_actions
+from yrnode.policy.revisions.withdrawal import decide_withdrawals
 
 
 def decide_actions(snapshot: Snapshot) -> list[Action]:
@@ -18,6 +20,9 @@ def decide_actions(snapshot: Snapshot) -> list[Action]:
     if any(action.operation is ClusterOperation.ACCEPT_REQUEST for action in actions):
         # The new request may change all other decisions.
         return actions
+    if rollouts := list(decide_rollout_actions(snapshot)):
+        return actions + rollouts
+    actions += decide_withdrawals(snapshot)
     group_actions = [decision.decide_action(group, snapshot) for group in snapshot.groups.values()]
     changed_groups: set[str | None] = set()
     for action in filter(None, group_actions):

@@ -12,7 +12,7 @@ from yrnode.preflight.finding import Finding, PreflightContext
 NAME = "etcd access"
 NEEDED = (
     "client certificates: without them every host on the network, and any web page open in a browser there, "
-    "can stop and restart groups"
+    "can change the configuration, and so run programs as root"
 )
 
 

@@ -1,4 +1,4 @@
-"""Compare the nodes: versions, models, hash seeds, cluster files and clocks.
+"""Compare the nodes: versions, models, hash seeds and clocks.
 
 A running daemon knows the differences. Without one, they are found in the nodes' keys in etcd.
 """
@@ -11,9 +11,7 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 
 from yrnode import __version__
-from yrnode.components import datasystem
 from yrnode.config.cluster import Cluster
-from yrnode.config.digest import compute_cache_digest, compute_group_digest
 from yrnode.model.cluster import NodeRegistration
 from yrnode.policy.status.node_differences import compare_nodes
 from yrnode.preflight import node_facts
@@ -48,7 +46,7 @@ def check_node_differences(context: PreflightContext) -> list[Finding]:
     nodes.pop(context.host.node, None)
     if not nodes:
         return [Finding.not_applicable(NAME, "none of them is registered in etcd")]
-    own = create_own_registration(cluster, node_facts.collect_node_facts(context))
+    own = NodeRegistration("", version=__version__, facts=node_facts.collect_node_facts(context))
     others = {name: OtherNode(compare_nodes(own, peer)) for name, peer in nodes.items()}
     return evaluate_node_differences(others, cluster.nodes)
 
@@ -67,13 +65,6 @@ async def _read_registrations(cluster: Cluster) -> dict[str, NodeRegistration]:
             if name in cluster.nodes:
                 registrations[name] = codec.decode_as(NodeRegistration, item.value)
     return registrations
-
-
-def create_own_registration(cluster: Cluster, facts: Mapping[str, str]) -> NodeRegistration:
-    """This node's key in etcd, as its daemon would write it."""
-    digests = {name: compute_group_digest(cluster, name) for name in cluster.groups}
-    digests[datasystem.CACHE_GROUP] = compute_cache_digest(cluster)
-    return NodeRegistration("", version=__version__, config_digests=digests, facts=facts)
 
 
 def parse_peer_status(peers: Mapping[str, Mapping[str, object]]) -> dict[str, OtherNode]:

@@ -83,6 +83,25 @@ def evaluate_start(host: Host, specs: Sequence[ComponentSpec]) -> tuple[list[str
     return reasons, [finding.line for finding in problems if finding.line not in reasons]
 
 
+def find_revision_problem(context: PreflightContext, running: PreflightContext | None) -> str:
+    """Return why this node cannot run a new revision, or an empty string.
+
+    A blocker that does not certainly prevent a start counts only if the `running` revision does not have it too.
+    """
+    blockers = _find_blockers(context)
+    if certain := [finding for finding in blockers if finding.blocks_start]:
+        return certain[0].line
+    known = {finding.name for finding in _find_blockers(running)} if blockers and running else set()
+    return next((finding.line for finding in blockers if running and finding.name not in known), "")
+
+
+def _find_blockers(context: PreflightContext) -> list[Finding]:
+    from yrnode.preflight import npus
+
+    checks = {"start": run_start_checks, **QUICK_CHECKS, "NPUs": npus.check_npus}
+    return [f for f in run_concurrently(checks, context, FULL_TIMEOUT_S) if f.severity is Severity.BLOCKER]
+
+
 def run_all_checks(context: PreflightContext, compare_nodes: Check | None = None) -> list[Finding]:
     """Run all checks. `compare_nodes` reads the other nodes from a running daemon; by default, etcd is read."""
     # These run programs or contact other nodes. A starting daemon needs none of them.

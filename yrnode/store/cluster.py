@@ -18,6 +18,7 @@ from yrnode.model.cluster import (
     StoredRecord,
 )
 from yrnode.model.group import GroupRecord, PhaseReport
+from yrnode.model.revision import CurrentRevision, get_number
 from yrnode.store.codec import InvalidValueError, decode_as, decode_data_id
 from yrnode.store.interface import KeyEvent, KeyValue
 from yrnode.store.keys import ClusterKeys
@@ -63,6 +64,8 @@ def apply_events(
         match parts:
             case ("data-id",):
                 changes["etcd_data_id"] = value or ""
+            case ("config",):
+                changes["current_revision"] = value
             case ("groups", group, "record"):
                 _set_or_remove(change("records"), group, value)
             case ("groups", group, "phases", node):
@@ -79,6 +82,11 @@ def _decode_value(parts: tuple[str, ...], kv: KeyValue, names: KnownNames) -> An
     match parts:
         case ("data-id",):
             return decode_data_id(kv.value)
+        case ("config",):
+            current = replace(decode_as(CurrentRevision, kv.value), mod_revision=kv.mod_revision)
+            if not get_number(current.id):
+                raise InvalidValueError("id: not the ID of a revision")
+            return current
         case ("groups", _, "record"):
             return StoredRecord(decode_as(GroupRecord, kv.value), kv.mod_revision)
         case ("groups", _, "phases", _):

@@ -10,12 +10,14 @@ def check_name(text: str) -> str:
 
 
 class ClusterKeys:
-    """Keys of one yrnode cluster, all under `/yrnode/<cluster>/`. Attributes that end with a slash are prefixes."""
+    """Keys of one yrnode cluster, under `/yrnode/<cluster>/`. Attributes that end with a slash are prefixes."""
 
     def __init__(self, cluster: str) -> None:
         self.root = f"/yrnode/{check_name(cluster)}/"
         self.etcd_data_id = self.root + "data-id"
         """A UUID that is written once. If it is missing or another one, etcd has lost its data."""
+        self.current_revision, self.revisions = self.root + "config", f"/yrnode/_config/{cluster}/"
+        """The texts are not below `root`, because every node holds that in memory."""
         self.nodes, self.groups = self.root + "nodes/", self.root + "groups/"
         self.operator_requests, self.fences = self.root + "requests/", self.root + "fences/"
 

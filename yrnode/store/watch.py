@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 import logging
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
 from yrnode.store.backoff import Backoff
@@ -88,6 +88,10 @@ class Watch:
         """Check now whether an event was missed, instead of after `idle_s`."""
         if not self._sync_request.done():
             self._sync_request.set_result(None)
+
+    def list_known(self, keys: Iterable[str]) -> list[KeyValue]:
+        """Return the latest values of these keys."""
+        return [self._known[key] for key in keys if key in self._known]
 
     async def close(self) -> None:
         """Stop following the prefix. Iterators end."""

@@ -11,6 +11,8 @@ from prometheus_client import CollectorRegistry, Counter, Histogram, disable_cre
 
 from yrnode.config.certificates import read_expiry
 from yrnode.model.cause import Reason
+from yrnode.model.layout import CACHE_GROUP
+from yrnode.model.lifecycle import Tier
 from yrnode.model.snapshot import Snapshot
 from yrnode.policy.status import recovery
 from yrnode.policy.status.cache_stats import CacheHistory
@@ -61,8 +63,8 @@ class Metrics:
 
     def observe_recoveries(self, steps: Sequence[recovery.RecoveryStep], snapshot: Snapshot) -> None:
         for step in steps:
-            # All members of a group belong to the same tier.
-            tier = snapshot.components[step.component or snapshot.groups[step.group].members[0]].tier
+            group_tier = Tier.CACHE if step.group == CACHE_GROUP else Tier.ENGINE
+            tier = snapshot.components[step.component].tier if step.component else group_tier
             labels = (self._node, step.group, step.component, tier.value, step.phase)
             self._recoveries.labels(*labels).observe(step.seconds)
 

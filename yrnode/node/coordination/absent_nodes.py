@@ -26,7 +26,7 @@ def list_group_ports(cluster: Cluster, node: str) -> Mapping[str, list[int]]:
 
 
 async def probe_absent_nodes(node_state: NodeState, cluster: Cluster) -> None:
-    probes = [_probe_node(node, node_state, cluster) for node in node_state.absent_nodes]
+    probes = [_probe_node(node, node_state, cluster) for node in node_state.absent_nodes if node in cluster.nodes]
     await asyncio.gather(*probes, _probe_router(node_state, cluster))
 
 

@@ -85,7 +85,7 @@ class ClockOffsets:
 
 
 class ClusterSync:
-    """`worker_addresses`: of the datasystem's workers, by node."""
+    """`list_worker_addresses`: of the datasystem's workers, by node."""
 
     def __init__(
         self,
@@ -96,19 +96,38 @@ class ClusterSync:
         registrar: NodeRegistrar,
         keys: ClusterKeys,
         datasystem_keys: DatasystemKeys,
-        worker_addresses: Mapping[str, str],
+        list_worker_addresses: Callable[[], Mapping[str, str]],
     ) -> None:
         self._store, self._node_state, self._persisted_state = store, node_state, persisted_state
         self._events, self._registrar = events, registrar
-        self._keys, self._datasystem_keys, self._worker_addresses = keys, datasystem_keys, worker_addresses
-        # A single node has no others that could restore records.
-        self._has_peers = len(node_state.cluster_nodes) > 1
+        self._keys, self._datasystem_keys = keys, datasystem_keys
+        self._list_worker_addresses, self._names = list_worker_addresses, node_state.names
         data_id, restoring = persisted_state.load_etcd_data()
         self._known_data = cluster_sync.KnownEtcdData(data_id, restoring and self._has_peers)
         self._unsynced: list[UnsyncedWrite] = []
         self._clock_offsets, self._clock_changes = ClockOffsets(), 0
         self._watch = self._start_watch()
         self._tasks = {background.start_critical_task("cluster state", self._read)}
+
+    @property
+    def _has_peers(self) -> bool:
+        """A single node has no others that could restore records."""
+        return len(self._node_state.cluster_nodes) > 1
+
+    @property
+    def connection(self) -> object:
+        """Changes whenever etcd may have lost data."""
+        return self._watch.unbroken_since, self._node_state.cluster.etcd_data_id
+
+    def read_ignored_keys(self) -> bool:
+        """Read the keys again whose names a new revision may have made valid. Return whether there are any."""
+        previous, self._names = self._names, self._node_state.names
+        ignored = self._node_state.cluster.invalid_values
+        events = self._watch.list_known(ignored) if ignored and previous != self._names else []
+        if events:
+            revision = self._node_state.cluster.etcd_revision
+            self._apply_events([KeyEvent(kv.key, revision, kv) for kv in events], time.monotonic(), is_new=False)
+        return bool(events)
 
     def update_sync_status(self, now: float) -> None:
         """Update how far the cluster state can be trusted. Called on each reconcile."""
@@ -144,7 +163,7 @@ class ClusterSync:
             self._watch, self._node_state.cluster, self._unsynced = self._start_watch(), ClusterState(), []
             raise
 
-    def _apply_events(self, batch: Sequence[KeyEvent], now: float) -> None:
+    def _apply_events(self, batch: Sequence[KeyEvent], now: float, *, is_new: bool = True) -> None:
         state = self._node_state
         current = cluster.apply_events(state.cluster, batch, self._keys, state.names)
         # Events from before this node's own writes must not undo them.
@@ -156,7 +175,7 @@ class ClusterSync:
         for write in self._unsynced:
             current = write.apply(current)
         state.update_cluster(current, now)
-        self._update_clock_offsets(batch, now)
+        self._update_clock_offsets(batch if is_new else (), now)
         if self._has_peers:
             self._set_known_data(self._known_data.compare_cluster(state.groups.values(), current, now))
         state.wake.set()
@@ -290,7 +309,7 @@ class ClusterSync:
         workers = await self._store.list(self._datasystem_keys.workers)
         reports, generation = seen.phase_reports(group.name), group.record.generation
         clean = {node for node in group.nodes if node in reports and reports[node].generation == generation}
-        may_run = set(self._worker_addresses.values()) - {self._worker_addresses[node] for node in clean}
+        may_run = {address for node, address in self._list_worker_addresses().items() if node not in clean}
         # A running worker's key has a lease.
         leased = {kv.key.removeprefix(self._datasystem_keys.workers) for kv in workers.items if kv.lease}
         if running := sorted(leased & may_run):

@@ -9,23 +9,17 @@ from dataclasses import dataclass, field, replace
 
 from yrnode import threads
 from yrnode.cleanup.ports import find_free_port
-from yrnode.components import datasystem, etcd, router
 from yrnode.config.cluster import Cluster
-from yrnode.config.digest import compute_cache_digest, compute_group_digest
 from yrnode.config.layout import (
-    get_data_parallel_size,
     get_head_node,
-    list_etcd_nodes,
-    list_group_nodes,
-    list_group_servers,
 )
 from yrnode.config.ports import list_node_ports
 from yrnode.model.action import Action
 from yrnode.model.cause import Cause, Reason
-from yrnode.model.cluster import ClusterOperation, KnownNames
+from yrnode.model.cluster import ClusterOperation
 from yrnode.model.event import RECORD_EVENTS, EventType
 from yrnode.model.group import GroupOperation, GroupRecord, GroupState, Phase
-from yrnode.model.layout import GroupLayout
+from yrnode.model.revision import RolloutOperation, RolloutState, name_revision
 from yrnode.model.snapshot import GroupView
 from yrnode.node.coordination.cluster_sync import ClusterSync
 from yrnode.node.coordination.node_registrar import NodeRegistrar
@@ -33,41 +27,12 @@ from yrnode.node.operations import operator_requests
 from yrnode.node.persisted_state import PersistedState, describe_save_error
 from yrnode.node.state import NodeState
 from yrnode.node.warning_events import WarningEvents
-from yrnode.policy.group import coupling
 from yrnode.policy.incidents.culprit import describe_culprits
-from yrnode.policy.operator_requests import ALL_TARGETS
 from yrnode.telemetry.events import EventLog
 
 SAVE_RETRY_S = 5.0
 CONFIRM_TIMEOUT_S = 3.0
 """How long the answer to an operator waits for the request to be saved."""
-
-
-def build_group_layouts(cluster: Cluster) -> dict[str, GroupLayout]:
-    """By group, including the workers' group."""
-    coupled = coupling.resolve_coupled_groups({name: group.restart_with for name, group in cluster.groups.items()})
-    layouts = {
-        name: GroupLayout(
-            list_group_nodes(group), compute_group_digest(cluster, name), coupled[name], get_data_parallel_size(group)
-        )
-        for name, group in cluster.groups.items()
-    }
-    if cluster.datasystem.enabled:
-        layouts[datasystem.CACHE_GROUP] = GroupLayout(tuple(cluster.nodes), compute_cache_digest(cluster))
-    return layouts
-
-
-def list_known_names(cluster: Cluster) -> KnownNames:
-    """A request may be for `all`, or for any node, group or component of the cluster file."""
-    servers = (server for name, group in cluster.groups.items() for server in list_group_servers(name, group))
-    components = {
-        etcd.ETCD_COMPONENT: list_etcd_nodes(cluster),
-        datasystem.WORKER_COMPONENT: tuple(cluster.nodes) if cluster.datasystem.enabled else (),
-        **{server.name: (server.node,) for server in servers},
-        router.NAME: (cluster.router.node,) if cluster.router else (),
-    }
-    targets = frozenset({ALL_TARGETS, datasystem.CACHE_GROUP, *cluster.nodes, *cluster.groups, *components})
-    return KnownNames(frozenset(cluster.nodes), targets, components)
 
 
 def choose_rpc_port(cluster: Cluster, node: str, name: str) -> int | None:
@@ -101,6 +66,12 @@ class GroupCoordinator:
         match action.operation:
             case GroupOperation.SAVE_RECORD if action.record is not None:
                 return self._accept_record(action, action.record, now)
+            case RolloutOperation() if action.rollout is not None:
+                self._report_revision(
+                    action.target, self.node_state.revisions.rollouts[action.target], action.rollout
+                )
+                self.node_state.apply_action(action, now)
+                return True
             case ClusterOperation.ACCEPT_REQUEST:
                 self.node_state.apply_action(action, now)
                 self.save_requests()
@@ -124,7 +95,14 @@ class GroupCoordinator:
             if record.state is GroupState.RUNNING and incident is not None and incident.is_final:
                 cause = Cause(Reason.GROUP, f"incident {incident.name}: {describe_culprits(incident)}")
             self.events.emit(group.name, RECORD_EVENTS[record.state], cause, generation=record.generation)
+            self._report_revision(group.name, group.record.rollout, record.rollout)
         return True
+
+    def _report_revision(self, target: str, old: RolloutState, new: RolloutState) -> None:
+        if old.revision not in ("", new.revision):
+            event = EventType.REVISION_RETURNED if new.returned_from else EventType.REVISION_CHANGED
+            message = f"{name_revision(new.revision)} replaces {name_revision(old.revision)}"
+            self.events.emit(target, event, Cause(Reason.CONFIGURATION, message, new.return_reason))
 
     def _save_clean_generation(self, name: str, generation: int) -> bool:
         """Save that this node is clean for a generation, before it publishes that."""
@@ -193,5 +171,5 @@ class GroupCoordinator:
             del self._failed_at[group]
             if group is None:
                 self.save_requests()
-            else:
+            elif group in self.node_state.groups:
                 self._save_group(self.node_state.groups[group])

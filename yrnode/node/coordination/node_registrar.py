@@ -63,13 +63,12 @@ class NodeRegistrar:
         self._create_revision, self._key_lease = -1, 0
         self._taken_since: float | None = None
         self._reserved_until = 0.0
-        self._health_published_at = 0.0
+        self._health_published_at = self._retry_at = 0.0
         node_state.holds_name = False
         self._closed = False
         self.lease = PersistentLease(store, LEASE_TTL_S, self._write_key)
         self.lease.start(background.start_critical_task)
-        if len(node_state.cluster_nodes) > 1:
-            self._tasks.add(background.start_critical_task("node key", self._republish))
+        self._tasks.add(background.start_critical_task("node key", self._republish))
 
     @property
     def is_registered(self) -> bool:
@@ -97,9 +96,15 @@ class NodeRegistrar:
         is_minor = node_health.get_outline(stored.health) == node_health.get_outline(health)
         is_minor = is_minor and stored.clock_changes == state.clock_changes
         is_due = now - self._health_published_at >= (MIN_TEXT_PERIOD_S if is_minor else MIN_HEALTH_PERIOD_S)
-        if is_due and state.cluster_synced and not state.write_rejection and not self._write_lock.locked():
+        if not state.cluster_synced or state.write_rejection:
+            return
+        if is_due and not self._write_lock.locked():
             self._health_published_at = now
             self.publish()
+        elif stored.health.revisions != health.revisions and now >= self._retry_at:
+            # An operator waits for it.
+            self._retry_at = now + MIN_HEALTH_PERIOD_S
+            asyncio.get_running_loop().call_later(MIN_HEALTH_PERIOD_S, state.wake.set)
 
     def publish(self) -> None:
         """Update the key in the background, for example because a request was accepted."""
@@ -111,7 +116,8 @@ class NodeRegistrar:
         period_s = MIN_REPUBLISH_PERIOD_S
         while True:
             await asyncio.sleep(max(period_s, REPUBLISH_PERIOD_PER_NODE_S * len(self._node_state.cluster_nodes)))
-            await self._update_key()
+            if len(self._node_state.cluster_nodes) > 1:
+                await self._update_key()
             period_s = min(2 * period_s, MAX_REPUBLISH_PERIOD_S)
 
     async def _claim_name(self) -> None:

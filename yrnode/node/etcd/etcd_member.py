@@ -30,11 +30,11 @@ from yrnode.model.etcd_member import (
     SavedMembership,
 )
 from yrnode.model.event import EventType
+from yrnode.model.layout import ETCD_COMPONENT
 from yrnode.model.lifecycle import ComponentState
 from yrnode.model.snapshot import ComponentView
 from yrnode.node.state import NodeState
 from yrnode.policy import etcd_member as policy
-from yrnode.policy.etcd_member import ETCD_COMPONENT
 from yrnode.process import json_file
 from yrnode.store import codec
 from yrnode.store.connect import connect, load_credentials

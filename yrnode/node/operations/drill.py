@@ -13,11 +13,11 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from yrnode.components.datasystem import CACHE_GROUP
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.errors import RequestRejected, UsageError
 from yrnode.model.event import EventType
 from yrnode.model.identity import Requester
+from yrnode.model.layout import CACHE_GROUP
 from yrnode.model.lifecycle import ComponentState, Tier
 from yrnode.node.operations import operator_requests
 from yrnode.node.operations.operator_requests import Impact

@@ -17,10 +17,11 @@ from typing import Any
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.cluster import OperatorRequest, RestartRequest, is_later
 from yrnode.model.errors import RequestRejected
-from yrnode.model.group import GroupState, Phase
+from yrnode.model.group import GroupState
 from yrnode.model.identity import Requester
 from yrnode.model.lifecycle import WITH_PROCESS, ComponentState
 from yrnode.model.limits import END
+from yrnode.model.revision import RolloutRequest
 from yrnode.model.snapshot import ComponentView
 from yrnode.node.operations.obstacles import list_obstacles
 from yrnode.node.operations.targets import (
@@ -36,7 +37,15 @@ from yrnode.node.state import NodeState
 from yrnode.policy import protocol
 from yrnode.policy.component import should_run
 from yrnode.policy.group import coupling
-from yrnode.policy.operator_requests import ACCEPT_TIMEOUT_S, ALL_TARGETS, get_group_record, is_stopped
+from yrnode.policy.operator_requests import (
+    ACCEPT_TIMEOUT_S,
+    ALL_TARGETS,
+    find_requested_rollouts,
+    get_group_record,
+    is_stopped,
+)
+from yrnode.policy.revisions.rollout_plan import may_serve
+from yrnode.policy.revisions.start_request import create_start_rollout, list_revision_notes
 from yrnode.policy.status.operation_progress import estimate_start_time
 
 ACCEPT_POLL_S = 0.05
@@ -71,6 +80,8 @@ def validate_request(node_state: NodeState, verb: str, target: str, request: str
     if problem and (impact.groups or applies_without_components(node_state, verb, target)):
         # All nodes must interpret the request in the same way.
         raise RequestRejected(f"{request or verb} {target}: {problem}")
+    if verb == "start":
+        _list_start_rollouts(node_state, target)
     if verb == "restart":
         # No group record is written during a pause. The restart would come as a surprise after the resume.
         groups = _list_groups(node_state, impact)
@@ -131,6 +142,7 @@ def describe_impact(node_state: NodeState, verb: str, target: str, impact: Impac
     if not nodes:
         here = [node_state.node_name] if impact.components or (is_pause and not groups) else []
         nodes = list(dict.fromkeys([*here, *(node for layout in affected for node in layout.nodes)]))
+    started = {*groups, *(snapshot.components[name].spec.rollout_target for name in impact.components)}
     others = [c for c in components if c.name not in impact.components]
     unhealthy = [c for c in components if should_run(c, snapshot) and c.state in _HEALED_STATES]
     return {
@@ -146,6 +158,7 @@ def describe_impact(node_state: NodeState, verb: str, target: str, impact: Impac
         "typical_s": estimate_start_time(impact.components, groups, snapshot) if verb in STARTING_REQUESTS else None,
         "unhealthy_components": [f"{c.name} ({c.state.value})" for c in unhealthy] if verb == "resume" else [],
         "paused": list_paused_targets(node_state),
+        "revision_notes": list_revision_notes(verb, started, snapshot) if verb in ("start", "restart") else [],
         "obstacles": list_obstacles(node_state, verb, target),
         "postponed": not (snapshot.etcd_available and snapshot.cluster_synced) and bool(groups),
         "accepted": accepted,
@@ -183,8 +196,7 @@ def list_groups_to_drain(node_state: NodeState, target: str) -> list[str]:
     if not serving.keys() >= set(impact.groups):
         # After a restart of the cache group, each node restarts its ranks when its worker is ready.
         return []
-    reports = {name: node_state.cluster.phase_reports(name).values() for name in _list_groups(node_state, impact)}
-    return [name for name in reports if {report.phase for report in reports[name]} == {Phase.READY}]
+    return [name for name in _list_groups(node_state, impact) if may_serve(name, node_state.create_snapshot(0.0))]
 
 
 def is_stopped_by_drill(node_state: NodeState, component: ComponentView) -> bool:
@@ -215,6 +227,9 @@ def apply_request(node_state: NodeState, verb: str, target: str, cause: Cause, d
     elif verb != "fence":
         drained = list_groups_to_drain(node_state, target) if drain_s else []
         restarted = [name for name in groups if _begins_generation(node_state, name, verb, target)]
+        for name, rollout in _list_start_rollouts(node_state, target).items() if verb == "start" else ():
+            record_request(node_state, name, cause, run=True, rollout=rollout)
+            restarted.remove(name)
         for name in (*groups, *list_started_nodes(node_state, verb, target)):
             request = node_state.operator_requests.get(name)
             if request is not None and (not request.should_run or request.drain_s):
@@ -223,6 +238,13 @@ def apply_request(node_state: NodeState, verb: str, target: str, cause: Cause, d
             _restart_group(node_state, name, cause, drain_s if name in drained else 0.0)
     for name in singles:
         _apply_to_component(node_state, name, verb, cause)
+
+
+def _list_start_rollouts(node_state: NodeState, target: str) -> dict[str, RolloutRequest]:
+    """By stopped group that starts with another revision. The start of a node changes no revision."""
+    groups = [] if is_node_target(node_state, target) else resolve_target(node_state, "start", target)[0]
+    snapshot = node_state.create_snapshot(0.0)
+    return {name: rollout for name in groups if (rollout := create_start_rollout(name, snapshot))}
 
 
 def _restart_group(node_state: NodeState, name: str, cause: Cause, drain_s: float) -> None:
@@ -252,11 +274,15 @@ def record_request(
     paused: bool | None = None,
     drain_s: float = 0.0,
     restart: RestartRequest | None = None,
+    rollout: RolloutRequest | None = None,
 ) -> None:
     """Replace the previous request for the target by one with the next number. Every request ends the drain of a
-    node. A start or stop also ends a pending restart."""
+    node. A start or stop also ends a pending restart or rollout."""
     own, stored = node_state.operator_requests, node_state.cluster.operator_requests
     previous = own.get(target) or stored.get(target) or OperatorRequest(0)
+    keeps_rollout = run is None and (
+        restart is None or target in find_requested_rollouts(node_state.create_snapshot(0.0))
+    )
     request = OperatorRequest(
         (previous.seq + 1) % END,
         previous.should_run if run is None else run,
@@ -266,6 +292,7 @@ def record_request(
         cause.message,
         time.time(),
         restart=restart or (previous.restart if run is None else None),
+        rollout=rollout or (previous.rollout if keeps_rollout else None),
     )
     node_state.accept_request(target, request)
 

@@ -11,13 +11,9 @@ import time
 from dataclasses import dataclass, replace
 from typing import Any
 
-import aiohttp
-
 from yrnode.checks.engine_progress import count_unfinished_requests
-from yrnode.components.router import create_client
 from yrnode.components.routers.base import RouterError, RouterUnreachable
-from yrnode.config.cluster import Cluster
-from yrnode.config.layout import list_backends, list_group_backends
+from yrnode.config.layout import list_group_backends, list_node_groups
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.errors import UsageError
 from yrnode.model.event import EventType
@@ -26,6 +22,7 @@ from yrnode.model.routing import Backend, DrainStatus
 from yrnode.node import background
 from yrnode.node.coordination.group_coordinator import GroupCoordinator
 from yrnode.node.operations import operator_requests
+from yrnode.node.routing.router_access import RouterAccess
 from yrnode.policy.backends import find_drain_end
 from yrnode.policy.operator_requests import choose_draining_node, find_draining_groups, find_draining_nodes
 
@@ -48,15 +45,18 @@ class Drain:
 class Draining:
     """Carries out the requested drains, also after a restart of yrnode."""
 
-    def __init__(self, cluster: Cluster, http: aiohttp.ClientSession, groups: GroupCoordinator) -> None:
-        self._http, self._groups, self._node_state, self._events = http, groups, groups.node_state, groups.events
-        self._client = create_client(cluster, http)
-        node = self._node_state.node_name
-        self._local_groups = tuple(name for name, group in cluster.groups.items() if group.ranks.get(node))
-        self._ranks = [rank for name in cluster.groups for rank in list_group_backends(cluster, name)]
-        self._backends = list_backends(cluster) if self._client is not None else ()
+    def __init__(self, access: RouterAccess, groups: GroupCoordinator) -> None:
+        self._access, self._groups, self._node_state, self._events = access, groups, groups.node_state, groups.events
         self._drains: dict[Drain, DrainStatus] = {}
         self._task = background.start_periodic_task("draining", self._continue_drains, POLL_PERIOD_S)
+
+    @property
+    def _local_groups(self) -> tuple[str, ...]:
+        return tuple(list_node_groups(self._access.cluster, self._node_state.node_name))
+
+    @property
+    def _backends(self) -> tuple[Backend, ...]:
+        return self._access.backends if self._access.client is not None else ()
 
     async def request_drain(
         self, target: str, requester: Requester, reason: str, timeout_s: float, dry_run: bool
@@ -113,12 +113,15 @@ class Draining:
         """Deregister the ranks, and count their unfinished requests."""
         now = time.monotonic()
         status = self._drains.get(drain) or DrainStatus(now, now + drain.timeout_s)
-        ranks = [rank for rank in self._ranks if rank.group in drain.groups]
+        cluster = self._access.cluster
+        ranks = [
+            rank for name in drain.groups if name in cluster.groups for rank in list_group_backends(cluster, name)
+        ]
         backends = [backend for backend in self._backends if backend.group in drain.groups]
         errors = [] if status.deregistered else await asyncio.gather(*map(self._deregister_rank, backends))
         error = next(filter(None, errors), "")
         counts = await asyncio.gather(
-            *(count_unfinished_requests(self._http, rank.url, REQUEST_TIMEOUT_S) for rank in ranks)
+            *(count_unfinished_requests(self._access.http, rank.url, REQUEST_TIMEOUT_S) for rank in ranks)
         )
         total = None if None in counts else sum(filter(None, counts))
         busy = [
@@ -137,8 +140,8 @@ class Draining:
     async def _deregister_rank(self, backend: Backend) -> str:
         """Remove a rank from the router. Return the error, or an empty string."""
         try:
-            if self._client is not None:
-                await self._client.remove_backend(backend, REQUEST_TIMEOUT_S)
+            if self._access.client is not None:
+                await self._access.client.remove_backend(backend, REQUEST_TIMEOUT_S)
         except RouterUnreachable:
             # A router that does not run sends no requests.
             return ""

@@ -5,16 +5,17 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import time
-from collections.abc import Collection
 from dataclasses import dataclass, replace
 
 from yrnode.components.router import NAME as ROUTER
 from yrnode.components.routers.base import RouterClient, RouterError
+from yrnode.config.layout import get_router_url
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.event import EventType
 from yrnode.model.lifecycle import RUNNING
-from yrnode.model.routing import Backend, BackendStatus, Desired, DesiredBackend, RouterStatus
+from yrnode.model.routing import BackendStatus, Desired, DesiredBackend, RouterStatus
 from yrnode.model.snapshot import Snapshot
+from yrnode.node.routing.router_access import RouterAccess
 from yrnode.node.routing.router_backends import ObservedBackends
 from yrnode.node.state import NodeState
 from yrnode.policy.backends import BackendChange, Operation, evaluate_backends, plan_changes
@@ -40,16 +41,8 @@ class Retry:
 class RouterReconciler:
     """Adds and removes backends until the router has the desired ones, and reports what has changed."""
 
-    def __init__(
-        self,
-        node_state: NodeState,
-        client: RouterClient,
-        backends: Collection[Backend],
-        router_status: RouterStatus,
-        events: EventLog,
-    ) -> None:
-        self._node_state, self._client, self._backends = node_state, client, backends
-        self._router_status, self._events = router_status, events
+    def __init__(self, node_state: NodeState, access: RouterAccess, events: EventLog) -> None:
+        self._node_state, self._access, self._events = node_state, access, events
         self._last_inputs: object = None
         self._desired: dict[str, DesiredBackend] = {}
         self._removal_reasons: dict[str, str] = {}
@@ -63,8 +56,9 @@ class RouterReconciler:
 
     def update_desired_state(self, snapshot: Snapshot) -> None:
         """Evaluate which backends the router should have, and wake the reconcile loop if anything has changed."""
-        desired, router = evaluate_backends(self._backends, snapshot), snapshot.components[ROUTER]
-        inputs = (desired, router.instance, router.state)
+        former = dict.fromkeys(self._access.former_backends, DesiredBackend(Desired.ABSENT, "of an earlier revision"))
+        desired, router = evaluate_backends(self._access.backends, snapshot) | former, snapshot.components.get(ROUTER)
+        inputs = (desired, router and (router.instance, router.state))
         if inputs != self._last_inputs:
             self._last_inputs = inputs
             self._set_desired_backends(desired)
@@ -87,7 +81,10 @@ class RouterReconciler:
 
     async def _reconcile(self) -> float:
         """Request the changes that the router's backends need. Return the seconds until the next reconcile."""
-        router = self._node_state.components[ROUTER]
+        router, client = self._node_state.components.get(ROUTER), self._access.client
+        if router is None or client is None:
+            self._publish_status("custom router command: yrnode cannot manage its backends")
+            return RECONCILE_PERIOD_S
         if self._adopted is None:
             # An adopted router had its backends before yrnode was restarted.
             self._adopted = bool(router.instance)
@@ -97,12 +94,12 @@ class RouterReconciler:
         if router.instance != self._instance:
             self._reset_observed_state(router.instance)
         try:
-            listed = await self._client.list_backends(REQUEST_TIMEOUT_S)
+            listed = await client.list_backends(REQUEST_TIMEOUT_S)
         except RouterError as e:
             # The router's health check decides whether it is restarted.
             self._publish_status(str(e))
             return CONFIRM_PERIOD_S if router.missing_gates else RECONCILE_PERIOD_S
-        if self._node_state.components[ROUTER].instance != self._instance:
+        if self._node_state.components.get(ROUTER, router).instance != self._instance:
             return 0.0
         now = time.monotonic()
         self._observed.update(listed, self._removal_reasons.keys(), now)
@@ -113,7 +110,7 @@ class RouterReconciler:
         if not changes:
             self._previously_registered = None
         due = [change for change in changes if now >= self._get_retry(change).at]
-        errors = await asyncio.gather(*(self._request_change(change) for change in due))
+        errors = await asyncio.gather(*(self._request_change(client, change) for change in due))
         self._publish_status(next(filter(None, errors), ""))
         return CONFIRM_PERIOD_S if due else RECONCILE_PERIOD_S
 
@@ -152,25 +149,26 @@ class RouterReconciler:
     def _list_statuses(self) -> list[BackendStatus]:
         unchanged = DesiredBackend(Desired.UNCHANGED, "")
         listed, draining = self._observed.listed, self._observed.draining
+        former = [b for url, b in self._access.former_backends.items() if url in listed or url in self._registered]
         return [
             BackendStatus(b, self._desired.get(b.url, unchanged), b.url in listed, b.url in draining)
-            for b in self._backends
+            for b in (*self._access.backends, *former)
         ]
 
     def _get_retry(self, change: BackendChange) -> Retry:
         return self._retries.get((change.backend.url, change.operation), Retry())
 
-    async def _request_change(self, change: BackendChange) -> str:
+    async def _request_change(self, client: RouterClient, change: BackendChange) -> str:
         """Add or remove one backend. Return the error, or an empty string if the router accepted the change."""
         backend, delay_s = change.backend, min(2 * self._get_retry(change).delay_s, MAX_RETRY_DELAY_S)
         self._retries[backend.url, change.operation] = Retry(time.monotonic() + delay_s, delay_s)
         try:
             if change.operation is Operation.ADD:
-                await self._client.add_backend(backend, ADD_TIMEOUT_S)
+                await client.add_backend(backend, ADD_TIMEOUT_S)
                 self._observed.record_add(backend.url, time.monotonic())
             else:
                 self._observed.record_removal(backend.url)
-                await self._client.remove_backend(backend, REQUEST_TIMEOUT_S)
+                await client.remove_backend(backend, REQUEST_TIMEOUT_S)
         except RouterError as e:
             self._observed.draining.discard(backend.url)
             return f"cannot {change.operation.value} {backend.rank}: {e}"
@@ -178,12 +176,21 @@ class RouterReconciler:
 
     def _publish_status(self, error: str) -> None:
         """Update the router's part of the status page."""
-        backends = {status.backend.url: status for status in self._list_statuses()}
-        previous, redact = self._node_state.router, self._node_state.redact
-        if previous is None or any(s.serving != backends[url].serving for url, s in previous.backends.items()):
-            self._router_status = replace(self._router_status, changed_at=time.monotonic())
-            self._node_state.wake.set()
-        unknown = tuple(redact(url) for url in sorted(self._observed.listed - backends.keys()))
-        self._node_state.router = replace(
-            self._router_status, backends=backends, unknown_backends=unknown, error=redact(error)
+        state, cluster = self._node_state, self._access.cluster
+        if cluster.router is None or ROUTER not in state.components:
+            state.router = None
+            return
+        backends = {status.backend.url: status for status in self._list_statuses() if self._access.client}
+        unknown = tuple(state.redact(url) for url in sorted(self._observed.listed - backends.keys()))
+        status = RouterStatus(
+            cluster.router.kind, get_router_url(cluster), backends, unknown, state.redact(error), time.monotonic()
         )
+        if state.router is not None and _list_serving(state.router) == _list_serving(status):
+            status = replace(status, changed_at=state.router.changed_at)
+        else:
+            state.wake.set()
+        state.router = status
+
+
+def _list_serving(status: RouterStatus) -> set[str]:
+    return {url for url, backend in status.backends.items() if backend.serving}

@@ -9,23 +9,18 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from dataclasses import replace
-
-import aiohttp
 
 from yrnode.components.router import NAME as ROUTER
-from yrnode.components.router import create_client
 from yrnode.components.routers.base import RouterClient, RouterError
-from yrnode.config.cluster import Cluster
-from yrnode.config.layout import get_router_url, list_backends
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.event import EventType
 from yrnode.model.lifecycle import RUNNING
-from yrnode.model.routing import Backend, RouterStatus
+from yrnode.model.routing import Backend
 from yrnode.model.snapshot import ComponentView, Snapshot
 from yrnode.node import background
 from yrnode.node.coordination.group_coordinator import GroupCoordinator
 from yrnode.node.routing.draining import Draining
+from yrnode.node.routing.router_access import RouterAccess
 from yrnode.node.routing.router_reconciler import RouterReconciler
 
 log = logging.getLogger("yrnode.node")
@@ -37,35 +32,31 @@ DEREGISTRATION_TIMEOUT_S = 2.0
 class Routing:
     """Connects this node to the router. Does nothing if the cluster has none, or one without an API for backends."""
 
-    def __init__(self, cluster: Cluster, http: aiohttp.ClientSession, groups: GroupCoordinator) -> None:
-        node_state, events = self._node_state, self._events = groups.node_state, groups.events
-        self.draining = Draining(cluster, http, groups)
-        self._client, backends = create_client(cluster, http), list_backends(cluster)
-        self._backends = {backend.rank: backend for backend in backends}
+    def __init__(self, access: RouterAccess, groups: GroupCoordinator) -> None:
+        self._access, self._node_state, self._events = access, groups.node_state, groups.events
+        self.draining = Draining(access, groups)
         self._tasks: set[asyncio.Task[None]] = set()
         self._reconciler: RouterReconciler | None = None
-        if cluster.router is None or cluster.router.node != node_state.node_name:
-            return
-        status = RouterStatus(cluster.router.kind, get_router_url(cluster))
-        if self._client is None:
-            node_state.router = replace(status, error="custom router command: yrnode cannot manage its backends")
-            return
-        self._reconciler = RouterReconciler(node_state, self._client, backends, status, events)
-        self._tasks.add(background.start_task("router reconciler", self._reconciler.run))
 
     def update_desired_state(self, snapshot: Snapshot) -> None:
         """Update which backends the router should have. Called on every reconcile of the node."""
+        self._access.follow_revisions()
+        if self._reconciler is None and ROUTER in snapshot.components:
+            self._reconciler = RouterReconciler(self._node_state, self._access, self._events)
+            self._tasks.add(background.start_task("router reconciler", self._reconciler.run))
         if self._reconciler is not None:
             self._reconciler.update_desired_state(snapshot)
 
     async def deregister_rank(self, name: str) -> None:
         """Remove a rank of this node before it stops. Waits for the result only if the rank is still running."""
         components = self._node_state.components
-        rank, router, backend = components[name], components.get(ROUTER), self._backends.get(name)
+        rank, router, client = components[name], components.get(ROUTER), self._access.client
+        known = (*self._access.backends, *self._access.former_backends.values())
+        backend = next((backend for backend in known if (backend.rank, backend.url) == (name, rank.spec.url)), None)
         is_router_down = router is not None and router.state not in RUNNING
-        if self._client is None or backend is None or rank.ready_at is None or is_router_down:
+        if client is None or backend is None or rank.ready_at is None or is_router_down:
             return
-        removal = self._remove_backend(self._client, backend, rank)
+        removal = self._remove_backend(client, backend, rank)
         if rank.exit_cause is None:
             await removal
         else:

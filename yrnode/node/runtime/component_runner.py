@@ -254,6 +254,11 @@ class ComponentRunner:
             instance, self._context, self._record_result, lambda: self.view.checks, self._turns, self._check_offset_s
         )
 
+    def update_checks(self) -> None:
+        """Follow the settings of the checks, which change without a restart."""
+        if self._prober is not None:
+            self._prober.update_checks(self.view.spec.checks)
+
     def _record_result(self, instance: str, check: str, result: CheckResult) -> None:
         if self.instance is not None and self.view.pid != self.instance.pid:
             # A launcher has started the main process meanwhile.

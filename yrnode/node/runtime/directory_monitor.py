@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import time
+from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 
@@ -12,12 +13,12 @@ from yrnode.checks.mount import DirectoryWatcher, find_mount_point
 from yrnode.config import layout
 from yrnode.config.cluster import Cluster
 from yrnode.model.check_result import CheckResult, fail, ok
+from yrnode.model.layout import ETCD_COMPONENT
 from yrnode.model.snapshot import MountOutage
 from yrnode.node import background
 from yrnode.node.node_checks import record_node_check
 from yrnode.node.state import NodeState
 from yrnode.policy import mounts
-from yrnode.policy.etcd_member import ETCD_COMPONENT
 from yrnode.process.paths import make_passable
 from yrnode.telemetry.events import EventLog
 
@@ -30,25 +31,45 @@ REPORT_AFTER_S = 5.0
 class DirectoryMonitor:
     """Each directory is a check of the node, named by its key in the cluster file."""
 
-    def __init__(self, cluster: Cluster, node_state: NodeState, events: EventLog) -> None:
+    def __init__(self, get_cluster: Callable[[], Cluster], node_state: NodeState, events: EventLog) -> None:
         self._node_state, self._events = node_state, events
         self.disk_growth = disk.DiskGrowth()
-        self._watchers: dict[str, tuple[DirectoryWatcher, tuple[str, ...]]] = {}
+        self._get_cluster = get_cluster
+        self._watchers: dict[str, DirectoryWatcher] = {}
         self._recorded: dict[str, CheckResult] = {}
-        own, components = layout.get_node_directories(cluster, node_state.node_name), tuple(node_state.components)
-        for key, path in (("state_dir", own.state_dir), ("run_dir", own.run_dir), ("log_dir", own.log_dir)):
-            self._watch(key, path, components, is_written=True)
-        if ETCD_COMPONENT in components and own.etcd_data_dir.parent != own.state_dir:
-            self._watch("etcd.data_dir", own.etcd_data_dir, (ETCD_COMPONENT,), is_written=True)
-        for name, group in cluster.groups.items():
-            if name in node_state.groups and group.model.startswith("/"):
-                members = node_state.groups[name].members
-                self._watch(f"groups.{name}.model", Path(group.model), members, is_written=False)
+        self._own = layout.get_node_directories(get_cluster(), node_state.node_name)
+        self._update_watchers()
         self._task = background.start_periodic_task("directories", self._read_watchers, PERIOD_S)
 
-    def _watch(self, key: str, path: Path, components: tuple[str, ...], *, is_written: bool) -> None:
-        check = partial(self._check_space, key, path) if is_written else partial(ok, f"{key} {path}: mount answers")
-        self._watchers[key] = DirectoryWatcher(path, is_written, check), components
+    def _list_directories(self) -> dict[str, tuple[Path, tuple[str, ...]]]:
+        """By key: the path, and the components that use it."""
+        own, state = self._own, self._node_state
+        found = {key: (getattr(own, key), tuple(state.components)) for key in ("state_dir", "run_dir", "log_dir")}
+        if ETCD_COMPONENT in state.components and own.etcd_data_dir.parent != own.state_dir:
+            found["etcd.data_dir"] = own.etcd_data_dir, (ETCD_COMPONENT,)
+        for name, group in self._get_cluster().groups.items():
+            if name in state.groups and group.model.startswith("/"):
+                found[f"groups.{name}.model"] = Path(group.model), state.groups[name].members
+        return found
+
+    def _update_watchers(self) -> dict[str, tuple[str, ...]]:
+        """Follow the models of the revisions that run. Return by key the components that use the directory."""
+        directories, state = self._list_directories(), self._node_state
+        for key, watcher in list(self._watchers.items()):
+            if key not in directories or directories[key][0] != watcher.path:
+                self._watchers.pop(key).close()
+                state.mount_outages = {name: outage for name, outage in state.mount_outages.items() if name != key}
+                state.node_checks = {name: history for name, history in state.node_checks.items() if name != key}
+        for key, (path, _) in directories.items():
+            if key not in self._watchers:
+                is_written = not key.startswith("groups.")
+                check = (
+                    partial(self._check_space, key, path)
+                    if is_written
+                    else partial(ok, f"{key} {path}: mount answers")
+                )
+                self._watchers[key] = DirectoryWatcher(path, is_written, check)
+        return {key: components for key, (_, components) in directories.items()}
 
     def _check_space(self, key: str, path: Path) -> CheckResult:
         """Runs in a thread."""
@@ -60,7 +81,8 @@ class DirectoryMonitor:
 
     async def _read_watchers(self) -> None:
         now = time.monotonic()
-        for key, (watcher, components) in self._watchers.items():
+        for key, components in self._update_watchers().items():
+            watcher = self._watchers[key]
             called_at, result = watcher.called_at, watcher.result
             outage = self._node_state.mount_outages.get(key)
             if called_at is not None and now - called_at >= OUTAGE_AFTER_S:
@@ -78,6 +100,6 @@ class DirectoryMonitor:
                 record_node_check(self._node_state, self._events, key, result)
 
     async def close(self) -> None:
-        for watcher, _ in self._watchers.values():
+        for watcher in self._watchers.values():
             watcher.close()
         await background.cancel_tasks(self._task)

@@ -63,7 +63,7 @@ class Maintenance:
     async def _record_instances(self) -> None:
         # Read once for all components, because it takes long on a large host.
         table = await asyncio.to_thread(process_table.ProcessTable)
-        for runner in self._runners.values():
+        for runner in list(self._runners.values()):
             if runner.instance is not None:
                 # A later yrnode needs them to clean up after the instance.
                 await runner.instance.record_leftovers(table)

@@ -43,10 +43,20 @@ class Prober:
     ) -> None:
         self._instance, self._context, self._report, self._get_histories = instance, context, report, get_histories
         self._turns, self._offset_s, self._closed = turns, offset_s, False
-        self._tasks = [
-            background.start_task(f"{instance.spec.name} {check.name}", partial(self._run, check), may_end=True)
-            for check in instance.spec.checks
-        ]
+        self._running: dict[str, tuple[CheckSpec, asyncio.Task[None]]] = {}
+        self._checks: tuple[CheckSpec, ...] = ()
+        self.update_checks(instance.spec.checks)
+
+    def update_checks(self, checks: tuple[CheckSpec, ...]) -> None:
+        """Replace the checks whose settings have changed."""
+        if checks is self._checks:
+            return
+        self._checks = checks
+        for name in [name for name, (spec, _) in self._running.items() if spec not in checks]:
+            self._running.pop(name)[1].cancel()
+        for check in [check for check in checks if check.name not in self._running]:
+            name = f"{self._instance.spec.name} {check.name}"
+            self._running[check.name] = check, background.start_task(name, partial(self._run, check), may_end=True)
 
     async def _run(self, spec: CheckSpec) -> None:
         check = registry.create_check(spec, self._context)
@@ -98,4 +108,4 @@ class Prober:
     async def close(self) -> None:
         """End all checks."""
         self._closed = True
-        await background.cancel_tasks(*self._tasks)
+        await background.cancel_tasks(*(task for _, task in self._running.values()))

@@ -5,15 +5,19 @@ from __future__ import annotations
 import asyncio
 import logging
 
-from yrnode.node.runtime.component_runner import ComponentRunner
+from yrnode.components.datasystem import WORKER_COMPONENT
+from yrnode.node.runtime.component_runner import Runners
 from yrnode.process.stalled_connections import end_stalled_connections
 
 log = logging.getLogger("yrnode.node")
 
 
-async def reconnect_after_outages(worker: ComponentRunner, outage_ended: asyncio.Event) -> None:
+async def reconnect_after_outages(runners: Runners, outage_ended: asyncio.Event) -> None:
     while await outage_ended.wait():
         outage_ended.clear()
-        watcher = worker.instance.main_watcher if worker.instance else None
+        worker = runners.get(WORKER_COMPONENT)
+        watcher = worker.instance.main_watcher if worker and worker.instance else None
         if watcher is not None and (count := await asyncio.to_thread(end_stalled_connections, watcher.process)):
-            log.info("%s: ended %d connections that the outage had stalled; it connects again", worker.name, count)
+            log.info(
+                "%s: ended %d connections that the outage had stalled; it connects again", WORKER_COMPONENT, count
+            )

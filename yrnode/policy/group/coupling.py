@@ -20,23 +20,25 @@ def build_records(group: GroupView, record: GroupRecord, snapshot: Snapshot) -> 
     if operator_requests.is_stopped(group.name, snapshot):
         # The coupled groups restart when this one starts again.
         return {}
-    origin = record.incident.name if record.incident else record.cause.message
-    cause = Cause(Reason.COUPLED, f"restarts with {group.name} ({origin})")
-    return {
-        name: _create_next_record(old, cause, record)
-        for name, old in find_coupled_records(group.coupled_groups, snapshot).items()
-    }
+    coupled = find_coupled_records(group.coupled_groups, snapshot)
+    return {name: create_following_record(old, group.name, record) for name, old in coupled.items()}
 
 
-def _create_next_record(old: GroupRecord, cause: Cause, origin: GroupRecord) -> GroupRecord:
-    record = GroupRecord(old.generation + 1, GroupState.STOPPING, cause, old.failures, nodes=old.nodes)
+def create_following_record(old: GroupRecord, first: str, origin: GroupRecord) -> GroupRecord:
+    """Return the next record of a group that restarts with the group `first`, whose next record is `origin`."""
+    cause = Cause(
+        Reason.COUPLED, f"restarts with {first} ({origin.incident.name if origin.incident else origin.cause.message})"
+    )
+    record = GroupRecord(
+        old.generation + 1, GroupState.STOPPING, cause, old.failures, nodes=old.nodes, rollout=old.rollout
+    )
     incident = old.incident or origin.incident
     return replace(record, longest_stall_s=old.longest_stall_s, began_at=origin.began_at, incident=incident)
 
 
 def find_coupled_records(names: Iterable[str], snapshot: Snapshot) -> dict[str, GroupRecord]:
     """Return the present records of the coupled groups that run and are neither paused nor stopped by an operator."""
-    records = {name: _get_latest_record(name, snapshot) for name in names}
+    records = {name: get_latest_record(name, snapshot) for name in names}
     return {
         name: record
         for name, record in records.items()
@@ -47,7 +49,7 @@ def find_coupled_records(names: Iterable[str], snapshot: Snapshot) -> dict[str, 
     }
 
 
-def _get_latest_record(name: str, snapshot: Snapshot) -> GroupRecord | None:
+def get_latest_record(name: str, snapshot: Snapshot) -> GroupRecord | None:
     """Return the record of a group that may have no members here. If etcd has lost data, this node's is newer."""
     stored, own = snapshot.cluster.records.get(name), snapshot.groups.get(name)
     if stored is None:

@@ -31,6 +31,8 @@ from yrnode.model.snapshot import GroupView, Snapshot
 from yrnode.policy import cache, component, operator_requests, protocol, restart, stall_limit
 from yrnode.policy.group import coupling, phase, prerequisites, serving
 from yrnode.policy.incidents import culprit, group_incident
+from yrnode.policy.revisions import group_revision, trial
+from yrnode.policy.revisions.withdrawal import is_serving
 
 PROGRESS_DELAY_S = 0.5
 """`stopping` and `starting` are published only if they last this long. No node waits for them, and every node has to
@@ -76,19 +78,40 @@ def _restore_record(group: GroupView, stored: StoredRecord | None, snapshot: Sna
     """Write this node's record to etcd, which has an older one or none."""
     if stored is None and group.record == create_first_record():
         # Nothing was lost. The group is new, and writing its first record starts it.
-        if operator_requests.is_paused(group.name, snapshot):
+        if operator_requests.is_paused(group.name, snapshot) or snapshot.revisions.is_provisional:
             return None
-        cause = group.record.cause
-    else:
-        found = f"generation {stored.record.generation}, {stored.record.state.value}" if stored else "no record"
-        cause = Cause(Reason.ETCD_DATA_LOST, "etcd lost data", f"it had {found}")
+        record = replace(group.record, rollout=group_revision.create_first_rollout(group.name, snapshot))
+        return Action(GroupOperation.RESTORE_RECORD, group.name, record.cause, record=record)
+    found = f"generation {stored.record.generation}, {stored.record.state.value}" if stored else "no record"
+    cause = Cause(Reason.ETCD_DATA_LOST, "etcd lost data", f"it had {found}")
     return Action(GroupOperation.RESTORE_RECORD, group.name, cause, record=group.record)
 
 
 def _update_record(group: GroupView, snapshot: Snapshot) -> Action | None:
-    """Restart, start or fail the group, or reset its failure count, if one of these is due."""
     if operator_requests.is_paused(group.name, snapshot):
         return None
+    # A node without members is about to join or leave the group.
+    update = _supervise_group(group, snapshot) if group.members else None
+    change = group_revision.decide_change(group, update, snapshot)
+    return update if change is None else _change_revisions(group, change, snapshot)
+
+
+def _change_revisions(group: GroupView, change: group_revision.RevisionChange, snapshot: Snapshot) -> Action:
+    """Restart the groups with their next revisions. Failures of the previous ones no longer count."""
+    first = _create_next_record(group, GroupState.STOPPING, change.cause, snapshot, 0)
+    # A group that has not started yet has no connections to the groups that are coupled with it.
+    coupled = {} if change.cause.reason is Reason.START else coupling.build_records(group, first, snapshot)
+    records = {group.name: first, **coupled}
+    for name, rollout in change.rollouts.items():
+        if old := coupling.get_latest_record(name, snapshot):
+            record = records.get(name) or coupling.create_following_record(old, group.name, first)
+            records[name] = replace(record, rollout=rollout, failures=0)
+    first = records.pop(group.name)
+    return Action(GroupOperation.RESTART, group.name, first.cause, record=first, coupled_records=records)
+
+
+def _supervise_group(group: GroupView, snapshot: Snapshot) -> Action | None:
+    """Restart, start or fail the group, or record that it is stable, if one of these is due."""
     if group.restart_request is not None and (group.should_run or group.kind is GroupKind.CACHE):
         # The components that depend on a serving group, such as the router, stop before it.
         members = snapshot.list_members(group) if group.kind is GroupKind.SERVING else ()
@@ -104,22 +127,37 @@ def _update_record(group: GroupView, snapshot: Snapshot) -> Action | None:
 
 
 def _check_running_group(group: GroupView, snapshot: Snapshot) -> Action | None:
-    """Restart the group if it has failed, should stop or must restart with its worker. Reset its failure count if it
-    has been ready for long enough."""
-    is_serving = group.kind is GroupKind.SERVING
-    if is_serving and not group.should_run:
+    """Restart the group if it has failed, should stop or must restart with its worker."""
+    has_ranks = group.kind is GroupKind.SERVING
+    if has_ranks and not group.should_run:
         # This stops the members on all nodes. The new generation starts only when the group should run again.
         return _restart_group(group, group.stop_cause or Cause(Reason.OPERATOR, "stopped by an operator"), snapshot)
-    failure = serving.find_failure(group, snapshot) if is_serving else cache.find_failure(group, snapshot)
+    failure = serving.find_failure(group, snapshot) if has_ranks else cache.find_failure(group, snapshot)
     if failure is not None:
         return _restart_or_fail_group(group, failure, snapshot)
-    worker_restart = serving.find_restart_cause(group, snapshot) if is_serving else None
+    worker_restart = serving.find_restart_cause(group, snapshot) if has_ranks else None
     if worker_restart is not None:
         return _restart_group(group, worker_restart, snapshot, failures=group.record.failures)
+    return _record_stability(group, snapshot)
+
+
+def _record_stability(group: GroupView, snapshot: Snapshot) -> Action | None:
+    """Reset the failure count, and mark the revision as good, if the group has been ready for long enough."""
     ready_s = snapshot.now - group.ready_since if group.ready_since is not None else 0.0
     if group.record.failures and ready_s >= restart.FAILURE_RESET_S:
         cause = Cause(Reason.RECOVERED, f"ready for {restart.FAILURE_RESET_S / 60:g} min")
         return Action(GroupOperation.RESET_FAILURES, group.name, cause, record=replace(group.record, failures=0))
+    state, ready_since = group.record.rollout, group.ready_since
+    if state.good == state.revision:
+        return None
+    if group.kind is GroupKind.CACHE and ready_since is None and is_serving(group.name, snapshot):
+        # With a fenced node or a stopped worker, the cache is never ready on all nodes.
+        ready_since = group.record_read_at
+    # One node writes it, because all nodes see it at the same time.
+    writer = next((node for node in group.nodes if node in snapshot.cluster.nodes), "")
+    if writer == snapshot.node_name and trial.has_become_good(state, ready_since, snapshot.now):
+        record = replace(group.record, rollout=replace(state, good=state.revision))
+        return Action(GroupOperation.MARK_GOOD, group.name, Cause(Reason.READY, ""), record=record)
     return None
 
 
@@ -156,7 +194,7 @@ def _start_group_when_clean(group: GroupView, snapshot: Snapshot) -> Action | No
         rpc_port=next((port for port in ports if port is not None), None),
         etcd_data_id=snapshot.cluster.etcd_data_id if group.kind is GroupKind.CACHE else "",
         nodes=group.nodes,
-        config_digest=group.config_digest,
+        rollout=replace(group.record.rollout, follows_current=False),
         incident=culprit.finalize_incident(group, snapshot),
     )
     return Action(GroupOperation.START, group.name, group.record.cause, record=record)
@@ -164,6 +202,8 @@ def _start_group_when_clean(group: GroupView, snapshot: Snapshot) -> Action | No
 
 def _publish_phase(group: GroupView, snapshot: Snapshot) -> Action | None:
     """Publish this node's phase if it has changed."""
+    if not group.members and snapshot.node_name not in group.record.nodes:
+        return None
     report = phase.build_report(group, snapshot)
     published = snapshot.cluster.phase_reports(group.name).get(snapshot.node_name)
     # The port is chosen when the report is published, so a new report has none.
@@ -199,6 +239,7 @@ def _create_next_record(
     record = GroupRecord(group.record.generation + 1, state, cause, failures, backoff_s, nodes=group.record.nodes)
     return replace(
         record,
+        rollout=group.record.rollout,
         longest_stall_s=stall_limit.update_longest_stall(group.record, cause),
         began_at=snapshot.to_node_time(snapshot.now),
         incident=group.record.incident or group_incident.create_incident(group, cause, snapshot),

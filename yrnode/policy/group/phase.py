@@ -18,7 +18,7 @@ def build_report(group: GroupView, snapshot: Snapshot) -> PhaseReport:
     """Return what this node should publish for its part of the group."""
     phase, detail = _determine_phase(group, snapshot)
     ended = fault_reports.list_reports(group, snapshot) if group.record.needs_reports else ()
-    return PhaseReport(group.record.generation, phase, group.config_digest, detail, ended=ended)
+    return PhaseReport(group.record.generation, phase, group.record.rollout.revision, detail, ended=ended)
 
 
 def _determine_phase(group: GroupView, snapshot: Snapshot) -> tuple[Phase, str]:
@@ -30,6 +30,9 @@ def _determine_phase(group: GroupView, snapshot: Snapshot) -> tuple[Phase, str]:
         is_stopping = any(group.must_stop(c) or c.state is ComponentState.STOPPING for c in running)
     if is_stopping:
         return Phase.STOPPING, ""
+    if not members:
+        is_leaving = not snapshot.revisions.is_outdated(group.name)
+        return (Phase.CLEAN, "") if is_leaving else (Phase.STOPPING, "its revision is not loaded")
     wanted = [member for member in members if component.should_run(member, snapshot)]
     if not wanted:
         return (Phase.STOPPING, "") if running else (Phase.STOPPED, _describe_stop_cause(members, group))

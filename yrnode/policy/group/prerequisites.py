@@ -18,7 +18,7 @@ _WITHOUT_PROCESS = frozenset({Phase.CLEAN, Phase.STOPPED, Phase.FAILED})
 def find_unmet(group: GroupView, snapshot: Snapshot) -> Iterator[str]:
     """Describe what the start waits for, one line each.
 
-    Every node of the cluster file must be clean for this generation, every other node that may still run an earlier
+    Every node of the group must be clean for this generation, every other node that may still run an earlier
     one must be clean or fenced, and the members' dependencies must be ready.
     """
     yield from (line for _, line in find_awaited_nodes(group, snapshot))
@@ -49,28 +49,26 @@ def find_awaited_nodes(group: GroupView, snapshot: Snapshot) -> Iterator[tuple[s
     for node in group.nodes:
         if line := _describe_unclean_node(group, node, reports.get(node), snapshot):
             yield node, line
-    # Nodes that are no longer in the cluster file may still run an earlier generation.
+    # Nodes that are no longer in the group may still run an earlier generation.
     present = {*group.nodes, *snapshot.cluster.fences}
     for node in (node for node in group.record.nodes if node not in present):
-        if line := _describe_unclean_node(group, node, reports.get(node), snapshot, same_config=False):
+        if line := _describe_unclean_node(group, node, reports.get(node), snapshot):
             yield node, f"{line}; it left the group: if it is powered off, run yrnode fence {node} --confirm-off"
 
 
-def _describe_unclean_node(
-    group: GroupView, node: str, report: PhaseReport | None, snapshot: Snapshot, *, same_config: bool = True
-) -> str:
+def _describe_unclean_node(group: GroupView, node: str, report: PhaseReport | None, snapshot: Snapshot) -> str:
     """Return why the node is not clean for the group's generation, or an empty string."""
     if report is None:
         # A fenced node has no worker to wait for. A missing rank is still needed.
         is_fenced = group.kind is GroupKind.CACHE and node in snapshot.cluster.fences
         return "" if is_fenced else f"{node} (absent)"
-    if report.generation != group.record.generation:
+    if (report.generation, report.revision) != (group.record.generation, group.record.rollout.revision):
         return f"{node} (has not reported for generation {group.record.generation})"
     if group.kind is GroupKind.CACHE and report.phase in _WITHOUT_PROCESS:
         return ""
     if report.phase is not Phase.CLEAN:
         return f"{node} ({report.phase.value}{': ' + report.detail if report.detail else ''})"
-    return f"{node} (its cluster file differs)" if same_config and report.config_digest != group.config_digest else ""
+    return ""
 
 
 def find_blocker(group: GroupView, snapshot: Snapshot) -> Cause | None:

@@ -76,7 +76,7 @@ ADVICE = {
         "repair the mount on {node}; everything then continues", "A mount does not answer"
     ),
     Reason.NODE_LOST: _act(
-        "switch on or reconnect {node}; only if it stays off, fence it and remove it from the cluster file",
+        "switch on or reconnect {node}; only if it stays off, fence it and roll out a revision without it",
         "A node is lost",
         "yrnode fence {node} --confirm-off",
     ),
@@ -87,17 +87,17 @@ ADVICE = {
         "give the name and the address of {node} to exactly one machine", "YrnodeNodeConflict"
     ),
     Reason.NODES_DIFFER: _act(
-        "install the same cluster file and version on all nodes, and restart yrnode there",
+        "install the same version on all nodes, and restart yrnode there",
         "YrnodeConfigurationDiffers",
         "systemctl restart yrnode",
     ),
     Reason.ETCD_FULL: _act("free space in etcd, or nothing can restart", "YrnodeEtcdRejectsWrites"),
     Reason.NOT_ROUTED: _act("read the router's log on {node}, then restart it", "YrnodeNotServing", _LOGS, _RESTART),
     Reason.CONFIGURATION: _act(
-        "correct the cluster file and restart yrnode on all nodes, then restart {target} on {node}",
-        _FAILED,
-        "systemctl restart yrnode",
-        _RESTART,
+        "correct the cluster file, apply it, and roll it out", _FAILED, "yrnode apply", "yrnode rollout"
+    ),
+    Reason.REVISION_BLOCKED: _act(
+        "remove this obstacle on {node}, or apply another revision; the start then continues", _HELD
     ),
     Reason.DATA_CORRUPTED: _act("move the damaged data away on {node}, then restart it there", _FAILED, _RESTART),
     Reason.RESTART_LIMIT: _act("find the cause on {node}, then restart it there", _FAILED, _LOGS, _RESTART),

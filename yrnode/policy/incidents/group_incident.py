@@ -57,7 +57,8 @@ def _has_recovered(group: GroupView, snapshot: Snapshot) -> bool:
     if group.kind is GroupKind.CACHE:
         # The cache also works without the workers that are stopped or absent.
         final = {(group.record.generation, phase) for phase in (Phase.READY, Phase.STOPPED)}
-        phases = {(r.generation, r.phase) for r in snapshot.cluster.phase_reports(group.name).values()}
+        reports = snapshot.cluster.phase_reports(group.name)
+        phases = {(reports[node].generation, reports[node].phase) for node in group.nodes if node in reports}
         return bool(phases) and phases <= final
     if group.ready_since is None:
         return False

@@ -13,11 +13,15 @@ from yrnode.model.lifecycle import IN_SERVICE, RUNNING, ComponentState
 from yrnode.model.routing import RouterStatus
 from yrnode.model.snapshot import ComponentView, Snapshot
 from yrnode.policy import etcd_member, operator_requests
+from yrnode.policy.component import describe_start_blockers
 from yrnode.policy.incidents.fault_reports import prepare_cause
+from yrnode.policy.revisions.report import build_revision_report
+from yrnode.policy.revisions.start_blockers import find_revision_blocker
 
 MAX_PUBLISHED_PROBLEMS = 5
 BLOCKED_AFTER_S = 2.0
 """A clean-up usually takes less than a second."""
+REVISION_BLOCKED_AFTER_S = 10.0
 REPEATED_FAILURES = 3
 PERMANENT_REASONS = (Reason.CONFIGURATION, Reason.DATA_CORRUPTED)
 COMPLETION_CHECK: CheckName = "completion"
@@ -34,7 +38,7 @@ def build_health(snapshot: Snapshot) -> NodeHealth:
         problems += [problem] if problem else _find_warnings(component, snapshot)
     problems.sort(key=lambda problem: (not problem.interrupts, not problem.blocks))
     incidents = tuple(ComponentIncident(*item) for item in snapshot.component_incidents.items())
-    return NodeHealth(incidents, tuple(problems), _list_routed_groups(snapshot))
+    return NodeHealth(incidents, tuple(problems), _list_routed_groups(snapshot), build_revision_report(snapshot))
 
 
 def collect_health(snapshot: Snapshot) -> dict[str, NodeHealth]:
@@ -46,7 +50,7 @@ def collect_health(snapshot: Snapshot) -> dict[str, NodeHealth]:
 def get_outline(health: NodeHealth) -> object:
     """Return all but the texts of the problems, which may change with every check."""
     problems = [(p.cause.reason, p.cause.component, p.blocks, p.interrupts) for p in health.problems]
-    return health.incidents, health.routed_groups, problems
+    return health.incidents, health.routed_groups, health.revisions, problems
 
 
 def explain_giving_up(cause: Cause) -> Cause:
@@ -73,7 +77,7 @@ def _find_host_problems(snapshot: Snapshot) -> Iterator[Problem]:
             reason, blocked, since = Reason.MOUNT_UNRESPONSIVE, outage.components, outage.since
         elif name in _IDENTITY_CHECKS:
             reason, blocked = Reason.NODE_CONFLICT, tuple(snapshot.components)
-        targets = _list_targets(*(snapshot.components[component] for component in blocked))
+        targets = _list_targets(*(c for c in snapshot.components.values() if c.name in blocked))
         yield _create_problem(Cause(reason, history.last_result.detail), "", since, snapshot, *targets)
     for name, task in snapshot.failed_tasks.items():
         cause = Cause(Reason.INTERNAL_ERROR, f"task {name!r} of yrnode failed", task.error)
@@ -103,6 +107,11 @@ def _find_blocker(component: ComponentView, snapshot: Snapshot) -> Cause | None:
             return cause
         if state is ComponentState.STOPPING and cause.reason is Reason.LEFTOVERS:
             return cause
+    is_waiting = state is ComponentState.STOPPED and snapshot.now - component.since >= REVISION_BLOCKED_AFTER_S
+    if is_waiting and (blocker := find_revision_blocker(component, snapshot)) in describe_start_blockers(
+        component, snapshot
+    ):
+        return Cause(Reason.REVISION_BLOCKED, f"waits for {blocker}")
     if component.spec.group is not None or state in IN_SERVICE:
         return None
     if (request := component.stop_request) is not None and request.reason is Reason.OPERATOR:

@@ -8,9 +8,9 @@ from dataclasses import dataclass, replace
 from yrnode.model.cause import HOST_PROBLEMS, Cause, Reason
 from yrnode.model.group import GroupRecord, GroupState, Phase
 from yrnode.model.incident import Affected, IncidentSummary, NodeTime, Problem
+from yrnode.model.layout import ETCD_COMPONENT
 from yrnode.model.lifecycle import ComponentState
 from yrnode.model.snapshot import Snapshot
-from yrnode.policy.etcd_member import ETCD_COMPONENT
 from yrnode.policy.incidents import node_health
 from yrnode.policy.incidents.advice import ADVICE
 from yrnode.policy.operator_requests import get_group_record

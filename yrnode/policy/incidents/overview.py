@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from yrnode.model.cause import Reason
 from yrnode.model.group import GroupKind
 from yrnode.model.incident import IncidentSummary, Problem
-from yrnode.model.layout import ROUTER
+from yrnode.model.layout import CACHE_GROUP, ROUTER
 from yrnode.model.snapshot import Connection, Snapshot
 from yrnode.policy.incidents import node_health, service
 from yrnode.policy.incidents.open_incidents import list_open_incidents
@@ -37,7 +37,7 @@ def build_overview(snapshot: Snapshot) -> Overview:
     by_target = {affected.name: summary for summary in incidents for affected in summary.affected}
     caches, groups, router = {}, {}, None
     for name in {**snapshot.group_layouts, **snapshot.groups}:
-        if name in snapshot.groups and snapshot.groups[name].kind is GroupKind.CACHE:
+        if name == CACHE_GROUP:
             caches[name] = service.evaluate_cache(name, snapshot, by_target.get(name))
         else:
             groups[name] = service.evaluate_group(name, snapshot, problems, by_target.get(name))

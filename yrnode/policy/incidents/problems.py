@@ -5,14 +5,13 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 
 from yrnode.model.cause import Cause, Reason
-from yrnode.model.group import GroupState, Phase
+from yrnode.model.group import GroupState
 from yrnode.model.incident import NodeHealth, NodeTime, Problem
-from yrnode.model.layout import ROUTER
+from yrnode.model.layout import ETCD_COMPONENT, ROUTER
 from yrnode.model.snapshot import Connection, Snapshot
 from yrnode.policy import protocol
 from yrnode.policy.cluster_sync import LEASE_TTL_S
-from yrnode.policy.etcd_member import ETCD_COMPONENT
-from yrnode.policy.operator_requests import ALL_TARGETS, get_group_record
+from yrnode.policy.operator_requests import ALL_TARGETS
 from yrnode.policy.status.postponed_work import describe_postponed_work
 
 _ABSENCES = {
@@ -32,7 +31,6 @@ def list_problems(snapshot: Snapshot, health: Mapping[str, NodeHealth]) -> list[
         *(problem for problem in published if problem.blocks or problem.interrupts),
         *_find_etcd_problems(snapshot),
         *_find_requests(snapshot),
-        *_find_different_files(snapshot),
         *(problem for problem in published if not problem.blocks and not problem.interrupts),
     ]
 
@@ -93,18 +91,6 @@ def _list_paused(target: str, snapshot: Snapshot) -> tuple[str, ...]:
     if target == ALL_TARGETS:
         return tuple(snapshot.names.targets)
     return (target, *(snapshot.groups[target].members if target in snapshot.groups else ()))
-
-
-def _find_different_files(snapshot: Snapshot) -> Iterator[Problem]:
-    for name, layout in snapshot.group_layouts.items():
-        record = get_group_record(name, snapshot)
-        if not snapshot.cluster_synced or not layout.rank_count or not record or record.state is GroupState.RUNNING:
-            continue
-        clean = {node: r for node, r in snapshot.cluster.phase_reports(name).items() if r.phase is Phase.CLEAN}
-        if others := sorted(node for node, report in clean.items() if report.config_digest != layout.config_digest):
-            message = f"the cluster files of {snapshot.node_name} and {others[0]} differ in group {name}"
-            since = record.began_at or snapshot.to_node_time(snapshot.etcd_status_since)
-            yield Problem(Cause(Reason.NODES_DIFFER, message), since, (name,))
 
 
 def describe_problem(cause: Cause) -> str:

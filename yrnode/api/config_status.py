@@ -1,0 +1,66 @@
+"""Build `config` of `GET /status`: the current revision, what the nodes have found in it, and what each target runs."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from yrnode.model.revision import get_number
+from yrnode.model.snapshot import Snapshot
+from yrnode.policy.operator_requests import get_group_record
+from yrnode.policy.revisions.current import choose_current, find_change_blocker
+from yrnode.policy.revisions.report import TargetStatus, collect_revision_reports, list_target_statuses
+from yrnode.policy.revisions.start_blockers import describe_first_revision
+from yrnode.policy.revisions.start_request import list_unapplied_notes
+
+
+def build_config_status(snapshot: Snapshot) -> dict[str, Any]:
+    """`blocker`: why nothing can be changed now. `unused_nodes`: present, but without a part in the cluster."""
+    revisions, current, reports = snapshot.revisions, choose_current(snapshot), collect_revision_reports(snapshot)
+    checks = {node: report.check for node, report in sorted(reports.items()) if report.check.revision == current}
+    flags = {
+        name: {"node": node, "result": found.result.value, "detail": found.detail}
+        for node, check in checks.items()
+        for name, found in check.flags.items()
+    }
+    return {
+        "revision": get_number(current),
+        "id": current,
+        "waiting_for": describe_first_revision(snapshot) if revisions.is_provisional else "",
+        "blocker": find_change_blocker(snapshot),
+        "rejected": {node: check.problem for node, check in checks.items() if check.problem},
+        "unapplied_files": sorted(node for node, report in reports.items() if report.has_unapplied_file),
+        "unused_nodes": sorted(reports.keys() - _list_used_nodes(snapshot)) if revisions.current else [],
+        "replicas": list(snapshot.router_layout.replicas),
+        "notes": list_unapplied_notes(snapshot),
+        "targets": [
+            _build_target(status, flags.get(status.name), snapshot) for status in list_target_statuses(snapshot)
+        ],
+    }
+
+
+def _list_used_nodes(snapshot: Snapshot) -> set[str]:
+    records = filter(None, (get_group_record(name, snapshot) for name in snapshot.group_layouts))
+    nodes = {*snapshot.revisions.rendered[snapshot.revisions.current].nodes, snapshot.router_layout.node}
+    return nodes.union(
+        *(layout.nodes for layout in snapshot.group_layouts.values()), *(record.nodes for record in records)
+    )
+
+
+def _build_target(status: TargetStatus, flags: object, snapshot: Snapshot) -> dict[str, Any]:
+    state, request = status.rollout, snapshot.operator_requests.get(status.name)
+    return {
+        "name": status.name,
+        "node": status.node,
+        "revision": get_number(state.revision),
+        "good": get_number(state.good) or None,
+        "attempt": state.attempt,
+        "progress": status.progress.value,
+        "pending": status.is_pending,
+        "removed": status.is_removed,
+        "changes": [vars(change) for change in status.changes],
+        "flags": flags if status.is_pending else None,
+        "returned": {"from": get_number(state.returned_from), "reason": state.return_reason}
+        if status.has_returned
+        else None,
+        "withdrawn": request.rollout.withdrawn if request and request.rollout and status.is_pending else "",
+    }

@@ -1,0 +1,106 @@
+"""`yrnode apply`: compares a cluster file with the current revision, asks, and makes it the current one."""
+
+from __future__ import annotations
+
+import argparse
+import json
+import time
+from collections import defaultdict
+from pathlib import Path
+from typing import Any
+
+from yrnode.cli import rollout
+from yrnode.cli.argument_types import parse_revision
+from yrnode.cli.changes import format_changes, print_progress
+from yrnode.cli.client import DaemonClient, locate_daemon
+from yrnode.cli.control import require_confirmation
+from yrnode.cli.table import shorten_names
+from yrnode.config.file_permissions import find_world_writable_files
+from yrnode.config.load import read_cluster_file
+from yrnode.config.paths import find_file
+from yrnode.model.errors import UsageError
+from yrnode.model.units import format_time_span
+
+APPLY_TIMEOUT_S = 180.0
+"""The daemon sources the scripts of env_from, and then waits for the answers of the nodes."""
+
+
+def add_arguments(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("file", metavar="FILE", nargs="?", help="the new cluster file (default: that of --config)")
+    parser.add_argument(
+        "--revision", type=parse_revision, metavar="N", help="apply the text of an earlier revision again"
+    )
+    parser.add_argument(
+        "--dry-run", action="store_true", help="show the changes and their effects, but do not apply them"
+    )
+    parser.add_argument("--rollout", action="store_true", help="then run yrnode rollout")
+    parser.add_argument(
+        "--local",
+        action="store_true",
+        help="only on this node, while it is stopped: for addresses, ports and other keys of etcd",
+    )
+
+
+def run(args: argparse.Namespace) -> int:
+    """Return 1 if a node rejects the revision, which is the current one nevertheless."""
+    if args.revision and (args.file or args.local):
+        raise UsageError("yrnode apply: --revision cannot be combined with FILE or --local")
+    if args.local and args.rollout:
+        raise UsageError("yrnode apply: --rollout needs a running yrnode, and --local a stopped one")
+    body: dict[str, Any] = (
+        {"number": args.revision} if args.revision else _read_file(args.file or find_file(args.config))
+    )
+    if args.local:
+        # Imported here, because it loads most of the daemon.
+        from yrnode.cli.apply_local import apply_locally
+
+        return apply_locally(args, body["file"], body["text"])
+    client = DaemonClient(locate_daemon(args, warn=False), APPLY_TIMEOUT_S)
+    result = client.post("/control/apply", {**body, "dry_run": True})
+    print_progress(args, *_format_comparison(result))
+    if result["changed"] and not args.dry_run:
+        if not args.yes:
+            require_confirmation("apply", f"Apply as revision {result['revision']}?")
+        result = client.post(
+            "/control/apply", {**body, "compared": result["compared"]["id"] if result["compared"] else ""}
+        )
+        print_progress(args, *_format_answers(result, [] if args.rollout else rollout.read_config(client)["targets"]))
+    if args.rollout and not args.dry_run and not result.get("rejected"):
+        result["rollout"] = rollout.roll_out_pending(args, client)
+    if args.output == "json":
+        print(json.dumps(result))
+    return 1 if result.get("rejected") else 0
+
+
+def _read_file(file: str) -> dict[str, str]:
+    if lines := find_world_writable_files(Path(file)):
+        raise UsageError(*lines)
+    return {"file": file, "text": read_cluster_file(file).text}
+
+
+def _format_comparison(result: dict[str, Any]) -> list[str]:
+    compared, changes = result["compared"], format_changes(result["changes"])
+    if not result["changed"]:
+        return [f"no change: {result['file']} equals revision {result['revision']}, the current one"]
+    if compared is None:
+        return [f"{result['file']} is the first revision of this cluster", *changes]
+    age = format_time_span(max(0.0, time.time() - compared["applied_at"]))
+    title = f"{result['file']}, compared with revision {compared['number']} (applied by {compared['applied_by']}, {age} ago):"
+    return [title, *(changes or ["  no value has changed"])]
+
+
+def _format_answers(result: dict[str, Any], targets: list[dict[str, Any]]) -> list[str]:
+    accepted, rejected, unanswered = result["accepted"], result["rejected"], result["unanswered"]
+    count, by_problem = len(accepted) + len(rejected) + len(unanswered), defaultdict(list)
+    title = f"revision {result['revision']} is current, accepted by {len(accepted)} of {count} {'node' if count == 1 else 'nodes'}."
+    for node, problem in rejected.items():
+        by_problem[problem].append(node)
+    lines = [f"  rejected by {shorten_names(nodes)}: {problem}" for problem, nodes in by_problem.items()]
+    if unanswered:
+        lines.append(
+            f"  no answer from {shorten_names(unanswered)}: groups there can roll out when yrnode runs again"
+        )
+    if rejected:
+        return [title, *lines, "Nothing was restarted. Correct that on the node, or apply a corrected file."]
+    pending = " ".join(dict.fromkeys(target["name"] for target in targets if target["pending"]))
+    return [f"{title} Next: yrnode rollout {pending}" if pending else title, *lines]

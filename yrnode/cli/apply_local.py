@@ -1,0 +1,70 @@
+"""`yrnode apply --local`: saves a revision on a stopped node, for the keys that running processes hold."""
+
+from __future__ import annotations
+
+import argparse
+import getpass
+import json
+import time
+from dataclasses import replace
+
+from yrnode.cli.changes import format_changes, print_progress
+from yrnode.cli.control import require_confirmation
+from yrnode.components.specs import create_host
+from yrnode.config.diff import diff_clusters
+from yrnode.model.errors import CommandFailed, UsageError
+from yrnode.model.layout import ETCD_COMPONENT
+from yrnode.model.revision import Revision, RolloutState
+from yrnode.node.operations.apply import reject_fixed_changes
+from yrnode.node.revisions.files import RevisionFiles
+from yrnode.node.revisions.rendering import LoadedRevision
+from yrnode.node.revisions.startup import LocalConfig, find_local_config
+from yrnode.preflight.directories import is_node_running
+from yrnode.process.lock import NodeLock, is_node_locked
+
+
+def apply_locally(args: argparse.Namespace, file: str, text: str) -> int:
+    local = find_local_config(args.config, args.node)
+    renderer, current = local.renderer, local.current
+    if not local.saved.current:
+        raise UsageError(f"apply --local: node {renderer.node} has no revision yet; it starts from {renderer.file}")
+    if is_node_locked(renderer.state_dir) or is_node_running(
+        create_host(local.cluster, renderer.node, {}, scripts=())
+    ):
+        raise CommandFailed(
+            "apply --local: yrnode or its components run on this node; first run: systemctl stop yrnode"
+        )
+    old, new = renderer.parse_text(current.text, file), renderer.parse_text(text, file)
+    reject_fixed_changes(old, new, file, is_stopped=True)
+    is_changed, changes = text != current.text, [vars(change) for change in diff_clusters(old, new)]
+    applied_by = f"{getpass.getuser()} on {renderer.node}"
+    revision = Revision(current.number + is_changed, text, applied_by, time.time(), current.scripts_changed_in)
+    renderer.render_revision(LoadedRevision(revision, new), LoadedRevision(revision, new))
+    title = (
+        f"{file}, compared with revision {current.number}:"
+        if is_changed
+        else f"no change: {file} equals revision {current.number}"
+    )
+    print_progress(args, title, *format_changes(changes))
+    if is_changed and not args.dry_run:
+        if not args.yes:
+            require_confirmation("apply", f"Apply as revision {revision.number} on this node?")
+        _save_revision(local, revision)
+        print_progress(
+            args,
+            f"revision {revision.number} is current on {renderer.node}. Next: the same on every other node; start yrnode on all; yrnode rollout",
+        )
+    if args.output == "json":
+        print(json.dumps({"file": file, "changed": is_changed, "revision": revision.number, "changes": changes}))
+    return 0
+
+
+def _save_revision(local: LocalConfig, revision: Revision) -> None:
+    """etcd gets the revision at once, because no rollout is possible without it."""
+    files, saved = RevisionFiles(local.renderer.state_dir), local.saved
+    rollouts = dict(saved.rollouts)
+    if state := rollouts.get(ETCD_COMPONENT):
+        rollouts[ETCD_COMPONENT] = RolloutState(revision.id, state.attempt, state.good)
+    with NodeLock(local.renderer.state_dir):
+        files.save_text(revision)
+        files.save_state(replace(saved, current=revision.id, rollouts=rollouts, scripts_digest=""))

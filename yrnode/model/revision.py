@@ -1,0 +1,167 @@
+"""Revisions of the cluster file, and which one a target runs. A target is a group, `cache`, `etcd` or `router`.
+
+People read a revision's number, and code compares its ID: after etcd has lost data, a number can be given twice.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import re
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from enum import Enum
+from typing import Any
+
+from yrnode.model.flag_check import FlagCheck
+from yrnode.model.lifecycle import ComponentState
+from yrnode.model.limits import Count, Name, Text, WallTime, truncate_fields
+
+_ID = re.compile(r"([1-9][0-9]{0,8})-[0-9a-f]{8}")
+
+
+@dataclass(frozen=True)
+class Revision:
+    """The text of a cluster file. `scripts_changed_in`: the last revision for which a script of `env_from` was edited."""
+
+    number: Count
+    text: str
+    applied_by: Text = ""
+    applied_at: WallTime = 0.0
+    scripts_changed_in: Count = 0
+
+    @property
+    def id(self) -> str:
+        """Example: `7-3fa9c1d2`."""
+        return f"{self.number}-{hash_text(self.text)}"
+
+
+def hash_text(text: str) -> str:
+    return hashlib.sha256(text.encode()).hexdigest()[:8]
+
+
+def get_number(revision: str) -> int:
+    """Return the number in an ID, or 0 if it is none."""
+    found = _ID.fullmatch(revision)
+    return int(found[1]) if found else 0
+
+
+def name_revision(revision: str) -> str:
+    return f"revision {get_number(revision)}"
+
+
+@dataclass(frozen=True)
+class CurrentRevision:
+    """The key in etcd that makes a revision the current one."""
+
+    id: Name
+    applied_by: Text = ""
+    applied_at: WallTime = 0.0
+    mod_revision: int = 0
+
+
+@dataclass(frozen=True)
+class ConfigChange:
+    """`key` as in the file, such as groups.serve.args.max-model-len. The values are redacted JSON, None if not set."""
+
+    key: str
+    old_value: Any
+    new_value: Any
+
+
+@dataclass(frozen=True)
+class RolloutRequest:
+    """An operator's request that a target runs `revision`. It is carried out once, if `attempt` is higher than the
+    target's.
+
+    `joined_groups`: change in the same transaction. `node`: the one member of etcd that restarts. `is_start`: made by
+    `yrnode start`. `avoids_outage`: valid only while another group serves. `withdrawn`: why `attempt` was set back.
+    """
+
+    revision: Name
+    attempt: Count
+    joined_groups: tuple[Name, ...] = ()
+    node: Name = ""
+    is_start: bool = False
+    avoids_outage: bool = False
+    withdrawn: Text = ""
+
+
+@dataclass(frozen=True)
+class RolloutState:
+    """The revision that a target runs, also after a fault.
+
+    `attempt`: of the last request that was carried out. `good`: the revision to return to. `follows_current`: the
+    group is new or was stopped, and takes the current revision until it starts. `returned_from`, `return_reason`: the
+    revision of the last rollout, if it has failed.
+    """
+
+    revision: Name = ""
+    attempt: Count = 0
+    good: Name = ""
+    follows_current: bool = False
+    returned_from: Name = ""
+    return_reason: Text = ""
+
+    def __post_init__(self) -> None:
+        truncate_fields(self, "return_reason")
+
+    @property
+    def may_return(self) -> bool:
+        return self.good not in ("", self.revision)
+
+    def roll_out(self, request: RolloutRequest) -> RolloutState:
+        return RolloutState(request.revision, request.attempt, self.good, request.is_start)
+
+    def return_to_good(self, reason: str) -> RolloutState:
+        return (
+            RolloutState(self.good, self.attempt, self.good, False, self.revision, reason)
+            if self.may_return
+            else self
+        )
+
+
+@dataclass(frozen=True)
+class RevisionCheck:
+    """A node's result for one revision. It has accepted the revision unless there is a `problem`.
+
+    `flags`: by group, on the node of rank 0.
+    """
+
+    revision: Name = ""
+    problem: Text = ""
+    flags: Mapping[Name, FlagCheck] = field(default_factory=dict)
+
+    def __post_init__(self) -> None:
+        truncate_fields(self, "problem")
+
+
+@dataclass(frozen=True)
+class ComponentRollout:
+    """etcd or the router on one node. `state`: `stopping` until its process has the revision."""
+
+    rollout: RolloutState
+    state: ComponentState
+    should_run: bool = True
+
+
+@dataclass(frozen=True)
+class RevisionReport:
+    """What a node publishes about revisions.
+
+    `current`: empty while it knows only its own file. `has_unapplied_file`: that file equals no revision. `start_s`:
+    how long a start typically takes, for the groups whose first node it is.
+    """
+
+    current: Name = ""
+    check: RevisionCheck = field(default_factory=RevisionCheck)
+    has_unapplied_file: bool = False
+    components: Mapping[Name, ComponentRollout] = field(default_factory=dict)
+    start_s: Mapping[Name, Count] = field(default_factory=dict)
+
+
+class RolloutOperation(str, Enum):
+    """Changes the `RolloutState` of etcd or the router on this node."""
+
+    ROLL_OUT = "roll-out"
+    RETURN = "return"
+    MARK_GOOD = "mark-component-good"

@@ -1,0 +1,196 @@
+"""Make a text the current revision. That stops and restarts nothing."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import time
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from typing import Any
+
+from yrnode import threads
+from yrnode.config.cluster import Cluster
+from yrnode.config.diff import diff_clusters
+from yrnode.config.fixed_keys import IDENTITY_KEYS, list_fixed_changes
+from yrnode.model.cause import Cause, Reason
+from yrnode.model.cluster import ClusterState
+from yrnode.model.errors import RequestRejected, UsageError
+from yrnode.model.event import CONFIG, EventType
+from yrnode.model.identity import Requester
+from yrnode.model.limits import Count, Name, Text
+from yrnode.model.revision import Revision, get_number, name_revision
+from yrnode.model.snapshot import Snapshot
+from yrnode.node.revisions.files import hash_scripts
+from yrnode.node.revisions.history import find_revision
+from yrnode.node.revisions.library import RevisionLibrary
+from yrnode.node.revisions.rendering import LoadedRevision, render_layouts
+from yrnode.node.revisions.revision_sync import RevisionSync, find_storage_problem
+from yrnode.node.state import NodeState
+from yrnode.policy.revisions import current as policy
+from yrnode.policy.revisions.effects import describe_effects
+from yrnode.store.errors import StoreError
+from yrnode.store.revisions import RevisionStore
+
+ANSWER_TIMEOUT_S, ANSWER_POLL_S = 30.0, 0.05
+CONFIRM_ATTEMPTS, CONFIRM_DELAY_S = 3, 1.0
+
+
+@dataclass(frozen=True)
+class ApplyRequest:
+    """Either the `text` of a `file`, or the `number` of an earlier revision. `compared`: the ID from a dry run, if
+    the request is valid only while that is the current revision."""
+
+    text: str = ""
+    file: Text = ""
+    number: Count = 0
+    compared: Name | None = None
+    dry_run: bool = False
+
+
+async def apply_revision(sync: RevisionSync, request: ApplyRequest, requester: Requester) -> dict[str, Any]:
+    """Return the comparison, and unless it is a dry run the answers of the nodes. UsageError or RequestRejected if
+    nothing was changed."""
+    state = sync.library.node_state
+    if request.number:
+        request = replace(
+            request, text=(await find_revision(sync, request.number)).text, file=f"revision {request.number}"
+        )
+    async with sync.lock:
+        snapshot = await _read_current(sync, request)
+        stored, current = snapshot.cluster.current_revision, sync.library.current
+        applied_by = f"{requester.user} on {state.node_name}"
+        revision = Revision(get_number(stored.id if stored else "") + 1, request.text, applied_by, time.time())
+        new = await asyncio.to_thread(_prepare_revision, sync.library, revision, request.file)
+        is_same = (new.revision.text, new.revision.scripts_changed_in) == (
+            current.revision.text,
+            current.revision.scripts_changed_in,
+        )
+        is_changed = not is_same or stored is None or stored.id != current.revision.id
+        if is_changed and (problem := find_storage_problem(new.revision, new.cluster, current.cluster)):
+            raise UsageError(f"{request.file}: {problem}")
+        answer = {
+            "file": request.file,
+            "changed": is_changed,
+            "revision": new.revision.number if is_changed else current.revision.number,
+            "compared": {**vars(stored), "number": get_number(stored.id)} if stored else None,
+            "changes": await asyncio.to_thread(_list_changes, sync.library, new, snapshot) if is_changed else [],
+        }
+        if request.dry_run or not is_changed:
+            return answer
+        await _store_revision(sync, new.revision, snapshot.cluster)
+        sync.events.emit(
+            CONFIG,
+            EventType.OPERATOR_APPLY,
+            Cause(Reason.OPERATOR, f"revision {revision.number}, by {requester.identity}"),
+        )
+        await sync.load_revisions(new.revision.id)
+    with contextlib.suppress(StoreError):
+        await sync.store.remove_old_revisions(policy.list_needed_revisions(state.create_snapshot(0.0)))
+    return answer | await _wait_for_answers(state, new.revision.id, tuple(new.cluster.nodes))
+
+
+async def _read_current(sync: RevisionSync, request: ApplyRequest) -> Snapshot:
+    """Return the snapshot that the change is based on."""
+    state = sync.library.node_state
+    snapshot = state.create_snapshot(time.monotonic())
+    stored = snapshot.cluster.current_revision
+    if blocker := policy.find_change_blocker(snapshot):
+        raise RequestRejected(f"apply: {blocker}")
+    if request.compared not in (None, stored.id if stored else ""):
+        raise RequestRejected(_OVERTAKEN)
+    if stored is not None and stored.id != state.revisions.current:
+        await sync.load_revisions(stored.id)
+    if waiting := sync.library.next_current:
+        raise RequestRejected(
+            f"apply: this node cannot use {name_revision(waiting)}: {state.revisions.unavailable.get(waiting)}"
+        )
+    return replace(snapshot, revisions=state.revisions)
+
+
+_OVERTAKEN = "apply: another revision has just been applied; run this command again to compare with it"
+
+
+def _prepare_revision(library: RevisionLibrary, revision: Revision, file: str) -> LoadedRevision:
+    """Validate the text without running its scripts. Blocks."""
+    renderer, current = library.renderer, library.current
+    cluster = renderer.parse_text(revision.text, file)
+    reject_fixed_changes(renderer.parse_text(current.revision.text, file), cluster, file)
+    is_edited = (
+        cluster.env_from == current.cluster.env_from and hash_scripts(cluster.env_from) != library.scripts_digest
+    )
+    revision = replace(
+        revision, scripts_changed_in=revision.number if is_edited else current.revision.scripts_changed_in
+    )
+    new = LoadedRevision(revision, renderer.keep_state_dir(cluster))
+    try:
+        renderer.render_revision(new, new)
+    except ValueError as e:
+        raise UsageError(f"{file}: {e}") from None
+    return new
+
+
+def reject_fixed_changes(old: Cluster, new: Cluster, file: str, *, is_stopped: bool = False) -> None:
+    """`is_stopped`: nothing runs on this node."""
+    keys = list_fixed_changes(old, new)
+    for key in keys:
+        if key.rpartition(".")[2] in IDENTITY_KEYS:
+            raise UsageError(f"{file}: {key} can never change: that would be another cluster")
+    if keys and not is_stopped:
+        advice = "stop yrnode on all nodes, run yrnode apply --local FILE on each, and start them"
+        raise UsageError(f"{file}: {', '.join(keys)} cannot change while the cluster runs; {advice}")
+
+
+def _list_changes(library: RevisionLibrary, new: LoadedRevision, snapshot: Snapshot) -> list[dict[str, Any]]:
+    rendered = {revision: render_layouts(loaded, new) for revision, loaded in library.loaded.items()}
+    rendered[new.revision.id] = library.renderer.render_revision(new, new)
+    after = replace(snapshot, revisions=replace(snapshot.revisions, current=new.revision.id, rendered=rendered))
+    effects = describe_effects(diff_clusters(library.current.cluster, new.cluster), snapshot.revisions.current, after)
+    return [{**vars(change), "effect": effect} for change, effect in effects]
+
+
+async def _store_revision(sync: RevisionSync, revision: Revision, seen: ClusterState) -> None:
+    """First on this node's disk: otherwise an accepted change could vanish when etcd loses its last writes."""
+    library = sync.library
+    try:
+        await asyncio.to_thread(library.files.save_text, revision)
+        library.next_current = revision.id
+        await threads.wait_until_done(save := library.save_state())
+        save.result()
+        await _make_current(sync.store, revision, seen)
+    except (OSError, RequestRejected) as e:
+        library.next_current = ""
+        await threads.wait_until_done(library.save_state())
+        await asyncio.to_thread(library.files.remove_text, revision.id)
+        if isinstance(e, OSError):
+            raise RequestRejected(f"apply: cannot save {e.filename}: {e.strerror}; nothing was changed") from None
+        raise
+
+
+async def _make_current(store: RevisionStore, revision: Revision, seen: ClusterState) -> None:
+    try:
+        if not await store.make_current(revision, seen):
+            raise RequestRejected(_OVERTAKEN)
+    except StoreError as e:
+        # Only the answer may have been lost.
+        for _ in range(CONFIRM_ATTEMPTS):
+            with contextlib.suppress(StoreError):
+                if await store.read_current() == revision.id:
+                    return
+            await asyncio.sleep(CONFIRM_DELAY_S)
+        raise RequestRejected(f"apply: etcd did not confirm the write: {e}; run this command again") from None
+
+
+async def _wait_for_answers(state: NodeState, revision: str, nodes: Sequence[str]) -> dict[str, Any]:
+    """Absent nodes are not waited for."""
+    deadline = time.monotonic() + ANSWER_TIMEOUT_S
+    while True:
+        await asyncio.sleep(ANSWER_POLL_S)
+        present = {name: node.health.revisions.check for name, node in state.cluster.nodes.items()}
+        answers = {name: check.problem for name, check in present.items() if check.revision == revision}
+        if answers.keys() >= present.keys() or time.monotonic() >= deadline or state.revisions.current != revision:
+            return {
+                "accepted": [node for node in nodes if answers.get(node) == ""],
+                "rejected": {node: answers[node] for node in nodes if answers.get(node)},
+                "unanswered": [node for node in nodes if node not in answers],
+            }

@@ -1,0 +1,87 @@
+"""Request that one target restarts with the current revision. `yrnode rollout` does so for one target after another."""
+
+from __future__ import annotations
+
+from dataclasses import asdict, dataclass
+from typing import Any
+
+from yrnode.model.cause import Cause
+from yrnode.model.cluster import RestartRequest
+from yrnode.model.errors import RequestRejected, UsageError
+from yrnode.model.limits import Delay, Name, Text
+from yrnode.model.revision import RolloutRequest, name_revision
+from yrnode.model.snapshot import Snapshot
+from yrnode.node.operations.operator_requests import record_request
+from yrnode.node.state import NodeState
+from yrnode.policy.revisions import rollout_plan
+from yrnode.policy.revisions.current import find_change_blocker
+from yrnode.policy.revisions.effects import describe_outage
+from yrnode.policy.revisions.group_revision import get_last_attempt
+from yrnode.policy.revisions.report import list_target_statuses
+
+
+@dataclass(frozen=True)
+class RolloutStep:
+    """`node`: for a member of etcd. `revision`: the ID that must still be the current one, if any. `force`: ignore the
+    results of the checks. `allow_outage`: the operator has confirmed one."""
+
+    target: Name
+    node: Name = ""
+    revision: Name = ""
+    drain_s: Delay = 60.0
+    force: bool = False
+    allow_outage: bool = False
+    reason: Text = ""
+    dry_run: bool = False
+
+
+def request_rollout(state: NodeState, step: RolloutStep, cause: Cause, now: float) -> dict[str, Any]:
+    """Return the plan. `attempt`: of the request; 0 for a dry run, and while `waiting_for` has unfinished checks."""
+    snapshot = state.create_snapshot(now)
+    if blocker := find_change_blocker(snapshot):
+        raise RequestRejected(f"rollout {step.target}: {blocker}")
+    statuses = [status for status in list_target_statuses(snapshot) if status.name == step.target]
+    if not any(status.node == step.node for status in statuses):
+        raise UsageError(f"rollout: there is no target {step.target}{step.node and f' on {step.node}'}")
+    plan = rollout_plan.plan_rollout(step.target, snapshot)
+    unfinished = _validate_step(step, plan, snapshot)
+    answer = {
+        **asdict(plan),
+        "node": step.node,
+        "outage": describe_outage(plan) if plan.has_outage else "",
+        "waiting_for": unfinished,
+        "attempt": 0,
+    }
+    if step.dry_run or unfinished:
+        return answer
+    attempt = 1 + max(get_last_attempt(step.target, snapshot), *(status.rollout.attempt for status in statuses))
+    request = RolloutRequest(
+        snapshot.revisions.current, attempt, tuple(plan.joined), step.node, avoids_outage=bool(plan.substitutes)
+    )
+    drain_s = step.drain_s if set(plan.interrupted) & {step.target, *plan.joined} else 0.0
+    restart = RestartRequest(0, drain_s, tuple(plan.joined), state.node_name, cause.message)
+    record_request(
+        state, step.target, cause, restart=restart if step.target in state.group_layouts else None, rollout=request
+    )
+    return answer | {"attempt": attempt}
+
+
+def _validate_step(step: RolloutStep, plan: rollout_plan.RolloutPlan, snapshot: Snapshot) -> list[str]:
+    """Raise RequestRejected, or return the checks that have not ended yet."""
+    current = snapshot.revisions.current
+    if step.revision not in ("", current):
+        raise RequestRejected(
+            f"rollout {step.target}: {name_revision(current)} was applied meanwhile; run this command again"
+        )
+    if rejection := rollout_plan.find_rejection(plan, step.node, snapshot):
+        raise RequestRejected(f"rollout {step.target}: {rejection}")
+    problems, unfinished = ([], []) if step.force else rollout_plan.evaluate_checks(plan, step.node, snapshot)
+    if problems:
+        raise RequestRejected(
+            f"rollout {step.target}: {problems[0]}; {step.target} was not restarted (--force skips this check)"
+        )
+    if plan.has_outage and not step.allow_outage and not step.dry_run:
+        raise RequestRejected(
+            f"rollout {step.target}: no other group serves any more; {step.target} was not restarted"
+        )
+    return unfinished

@@ -1,0 +1,76 @@
+"""The revisions in `state_dir`: one file for each text, and one that says which of them are in use. All calls block."""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import TypeVar
+
+from yrnode.model.limits import Name
+from yrnode.model.revision import Revision, RolloutState, get_number
+from yrnode.process import json_file
+from yrnode.store import codec
+
+T = TypeVar("T")
+
+
+@dataclass(frozen=True)
+class SavedRevisions:
+    """See `RevisionView`. `current`: empty until the node knows a revision. `file`, `node`: what the daemon was
+    started with. `scripts_digest`: of the scripts of `env_from`, when the revision became the current one."""
+
+    current: Name = ""
+    installed: Mapping[Name, Name] = field(default_factory=dict)
+    rollouts: Mapping[Name, RolloutState] = field(default_factory=dict)
+    scripts_digest: Name = ""
+    file: str = ""
+    node: Name = ""
+
+
+class RevisionFiles:
+    """A damaged file counts as absent: etcd and the other nodes have its content too."""
+
+    def __init__(self, state_dir: Path) -> None:
+        self._texts, self._state = state_dir / "revisions", state_dir / "revisions.json"
+
+    def list_ids(self) -> list[str]:
+        """The newest one is first."""
+        return sorted(
+            filter(get_number, (path.stem for path in self._texts.glob("*.json"))), key=get_number, reverse=True
+        )
+
+    def load_text(self, revision_id: str) -> Revision | None:
+        revision = _load(self._texts / f"{revision_id}.json", Revision) if get_number(revision_id) else None
+        return revision if revision is not None and revision.id == revision_id else None
+
+    def save_text(self, revision: Revision) -> None:
+        if self.load_text(revision.id) != revision:
+            json_file.write_json(self._texts / f"{revision.id}.json", codec.dump_record(revision))
+
+    def remove_text(self, revision_id: str) -> None:
+        with contextlib.suppress(OSError):
+            (self._texts / f"{revision_id}.json").unlink()
+
+    def load_state(self) -> SavedRevisions:
+        return _load(self._state, SavedRevisions) or SavedRevisions()
+
+    def save_state(self, state: SavedRevisions) -> None:
+        json_file.write_json(self._state, codec.dump_record(state))
+
+
+def _load(path: Path, kind: type[T]) -> T | None:
+    try:
+        return codec.load_record(kind, json_file.read_json(path))
+    except (json_file.UnreadableFile, codec.InvalidValueError):
+        return None
+
+
+def hash_scripts(scripts: Iterable[Path]) -> str:
+    digest = hashlib.sha256()
+    for script in scripts:
+        with contextlib.suppress(OSError):
+            digest.update(script.read_bytes() if script.is_file() else b"")
+    return digest.hexdigest()

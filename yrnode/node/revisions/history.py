@@ -1,0 +1,75 @@
+"""The earlier revisions, from this node's disk and from etcd. Secrets are redacted in all that is shown."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass
+from typing import Any
+
+from yrnode.components.known_secrets import create_redactor
+from yrnode.config.diff import diff_clusters
+from yrnode.model.errors import UsageError
+from yrnode.model.limits import Count
+from yrnode.model.revision import Revision
+from yrnode.node.revisions.library import RevisionLibrary
+from yrnode.node.revisions.revision_sync import RevisionSync
+from yrnode.store.errors import StoreError
+
+
+@dataclass(frozen=True)
+class HistoryRequest:
+    """`numbers`: none for the history, one for its text, two for their differences."""
+
+    numbers: tuple[Count, ...] = ()
+
+
+async def list_revisions(sync: RevisionSync) -> list[Revision]:
+    """The oldest one is first. Of two with the same number, the one that has replaced the other is last."""
+    library = sync.library
+    found = await asyncio.to_thread(lambda: list(map(library.files.load_text, library.files.list_ids())))
+    stored: list[Revision] = []
+    with contextlib.suppress(StoreError):
+        stored = await sync.store.list_revisions() if sync.trusts_etcd else []
+    by_id = {revision.id: revision for revision in (library.current.revision, *found, *stored) if revision}
+    return sorted(
+        by_id.values(), key=lambda r: (r.number, r.id == library.current.revision.id, r in stored, r.applied_at)
+    )
+
+
+async def find_revision(sync: RevisionSync, number: int) -> Revision:
+    """UsageError if there is none."""
+    known = {revision.number: revision for revision in await list_revisions(sync)}
+    if number not in known:
+        raise UsageError(f"there is no revision {number}; there are: {', '.join(map(str, known))}")
+    return known[number]
+
+
+async def describe_revisions(sync: RevisionSync, request: HistoryRequest) -> list[dict[str, Any]]:
+    """Each revision has its text, and its changes from the previous one in the list."""
+    revisions = [await find_revision(sync, number) for number in request.numbers[:2]] or await list_revisions(sync)
+    return await asyncio.to_thread(lambda: list(_describe(sync.library, revisions, with_text=bool(request.numbers))))
+
+
+def _describe(
+    library: RevisionLibrary, revisions: Iterable[Revision], *, with_text: bool
+) -> Iterator[dict[str, Any]]:
+    previous, redact = None, library.node_state.redact
+    for revision in revisions:
+        cluster, text = None, revision.text
+        with contextlib.suppress(UsageError):
+            cluster = library.renderer.parse_revision(revision)
+            text = create_redactor(cluster, library.renderer.file, ())(text)
+        yield {
+            "id": revision.id,
+            "number": revision.number,
+            "applied_by": revision.applied_by,
+            "applied_at": revision.applied_at,
+            "scripts_edited": revision.scripts_changed_in == revision.number,
+            "changes": [vars(change) for change in diff_clusters(previous, cluster)]
+            if previous and cluster
+            else None,
+            **({"text": redact(text)} if with_text else {}),
+        }
+        previous = cluster

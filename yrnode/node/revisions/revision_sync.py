@@ -1,0 +1,241 @@
+"""Load the revisions that this node needs, follow the current one, and write back what etcd has lost."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import replace
+
+from yrnode.__init__ import __version__
+from yrnode.components.known_secrets import find_secret_key
+from yrnode.config.cluster import Cluster
+from yrnode.config.fixed_keys import list_fixed_changes
+from yrnode.model.cause import Cause, Reason
+from yrnode.model.errors import RequestRejected, UsageError
+from yrnode.model.event import CONFIG, EventType
+from yrnode.model.rendered import RevisionView
+from yrnode.model.revision import Revision, get_number, name_revision
+from yrnode.model.snapshot import Snapshot
+from yrnode.node import background
+from yrnode.node.revisions.files import hash_scripts
+from yrnode.node.revisions.installation import set_current_revision
+from yrnode.node.revisions.library import RevisionLibrary
+from yrnode.node.revisions.rendering import LoadedRevision
+from yrnode.node.revisions.validation import RevisionValidator
+from yrnode.policy.revisions import current as policy
+from yrnode.store import codec
+from yrnode.store.backoff import run_with_timeout
+from yrnode.store.errors import StoreError
+from yrnode.store.revisions import RevisionStore, list_old_revisions
+from yrnode.telemetry.events import EventLog
+
+log = logging.getLogger("yrnode.node")
+
+MIN_RETRY_DELAY_S, MAX_RETRY_DELAY_S = 0.5, 10.0
+
+
+class RevisionSync:
+    """`get_connection`: returns a value that changes when etcd may have lost data. `lock`: held during a change."""
+
+    def __init__(
+        self,
+        library: RevisionLibrary,
+        store: RevisionStore,
+        events: EventLog,
+        validator: RevisionValidator,
+        get_connection: Callable[[], object],
+    ) -> None:
+        self.library, self.store, self.events, self.validator = library, store, events, validator
+        self._state, self._get_connection = library.node_state, get_connection
+        self.lock, self._wake = asyncio.Lock(), asyncio.Event()
+        self._inputs: object = None
+        self._seen_in_etcd: dict[str, object] = {}
+        """By revision: the connection over which its text was last found in etcd."""
+        self._task = background.start_task("revisions", self._run)
+
+    @property
+    def trusts_etcd(self) -> bool:
+        """A single node has applied all revisions itself, while every user of its host may write to its etcd."""
+        cluster = self.library.current.cluster
+        return cluster.etcd.is_protected or bool(cluster.etcd.external) or not cluster.has_one_node
+
+    def follow_cluster(self, snapshot: Snapshot) -> None:
+        """Called on each reconcile."""
+        self.library.save_state()
+        self.validator.follow_cluster(snapshot)
+        needed, should_store = policy.list_needed_revisions(snapshot), policy.should_store_current(snapshot)
+        inputs = (
+            needed,
+            should_store,
+            snapshot.cluster.current_revision,
+            snapshot.cluster_synced,
+            self._get_connection(),
+        )
+        if inputs != self._inputs:
+            self._inputs = inputs
+            self._wake.set()
+
+    async def _run(self) -> None:
+        delay_s = MIN_RETRY_DELAY_S
+        while True:
+            self._wake.clear()
+            if await self._synchronize():
+                delay_s = MIN_RETRY_DELAY_S
+                await self._wake.wait()
+                continue
+            with contextlib.suppress(asyncio.TimeoutError):
+                await run_with_timeout(self._wake.wait(), delay_s)
+            delay_s = min(2 * delay_s, MAX_RETRY_DELAY_S)
+
+    async def _synchronize(self) -> bool:
+        """Return False if something has to be tried again."""
+        try:
+            async with self.lock:
+                snapshot = self._state.create_snapshot(0.0)
+                await self.load_revisions(
+                    policy.choose_current(snapshot), is_stored=snapshot.cluster.current_revision is not None
+                )
+                await self._write_back()
+        except (StoreError, OSError) as e:
+            log.info("cannot synchronize the revisions: %s", e)
+            return False
+        return not self._state.revisions.unavailable and not any(
+            loaded.error for loaded in self.library.loaded.values()
+        )
+
+    async def load_revisions(self, wanted: str, *, is_stored: bool = True) -> None:
+        """Load what is needed, and make `wanted` the current revision if it can be used. `is_stored`: in etcd."""
+        library, before = self.library, self._state.revisions
+        loaded, unavailable = await self._load_needed(
+            policy.list_needed_revisions(self._state.create_snapshot(0.0)) | {wanted}
+        )
+        if (
+            wanted in loaded
+            and wanted != before.current
+            and (keys := list_fixed_changes(library.current.cluster, loaded[wanted].cluster))
+        ):
+            unavailable[wanted] = (
+                f"it has another {keys[0]} than yrnode was started with; stop yrnode here and start it again"
+            )
+            library.next_current = loaded.pop(wanted).revision.id
+        current, rendered = wanted if wanted in loaded else before.current, before.rendered
+        if current != before.current or loaded.keys() != rendered.keys() or loaded != library.loaded:
+            rendered, errors = await asyncio.to_thread(library.render_revisions, loaded, current)
+            unavailable |= errors
+            if current in errors:
+                current = before.current
+                rendered, _ = await asyncio.to_thread(library.render_revisions, loaded, current)
+        is_new = (
+            current == wanted
+            and (current != before.current or not before.rollouts)
+            and (is_stored or not before.is_provisional)
+        )
+        if is_new:
+            await asyncio.to_thread(self._save_texts, loaded, current)
+            set_current_revision(self._state, current, rendered)
+            self._report_current(loaded[current].revision, before)
+            library.next_current = ""
+        library.loaded = loaded
+        self._state.revisions = replace(self._state.revisions, rendered=rendered, unavailable=unavailable)
+        self._state.wake.set()
+
+    async def _load_needed(self, needed: Iterable[str]) -> tuple[dict[str, LoadedRevision], dict[str, str]]:
+        """Return by ID the loaded revisions, and why the others cannot be loaded. Failed scripts run again."""
+        loaded, unavailable = {}, {}
+        for revision_id in needed:
+            known = self.library.loaded.get(revision_id)
+            try:
+                if known is None or known.error:
+                    revision = known.revision if known else await self.fetch_revision(revision_id)
+                    known = await asyncio.to_thread(self.library.renderer.load_revision, revision)
+                loaded[revision_id] = known
+            except UsageError as e:
+                unavailable[revision_id] = self._state.redact(
+                    f"yrnode {__version__} cannot read it, and may need an upgrade: {e.lines[0]}"
+                )
+            except (RequestRejected, StoreError) as e:
+                unavailable[revision_id] = str(e)
+            except OSError as e:
+                unavailable[revision_id] = f"it cannot be saved: {e.filename}: {e.strerror}"
+        return loaded, unavailable
+
+    async def fetch_revision(self, revision_id: str) -> Revision:
+        """Read it from the disk, or else from etcd or this node's file, and save it. RequestRejected if none has it."""
+        library, is_trusted = self.library, self.trusts_etcd
+        if revision := await asyncio.to_thread(library.files.load_text, revision_id):
+            return revision
+        connection = self._get_connection()
+        if is_trusted and (revision := await self.store.read_revision(revision_id)):
+            self._seen_in_etcd[revision_id] = connection
+        revision = revision or Revision(get_number(revision_id), await self.validator.read_own_file())
+        if revision.id != revision_id:
+            problem = (
+                "its text is neither in etcd nor in this node's file"
+                if is_trusted
+                else "it was not applied on this node"
+            )
+            raise RequestRejected(f"{problem}; run yrnode apply")
+        await asyncio.to_thread(library.files.save_text, revision)
+        return revision
+
+    def _save_texts(self, loaded: Mapping[str, LoadedRevision], current: str) -> None:
+        """Also remove old ones, except the text of this node's file, which would count as an edit otherwise."""
+        library, own = self.library, self._state.revisions.current
+        library.files.save_text(loaded[current].revision)
+        if (
+            loaded[own].cluster.etcd != loaded[current].cluster.etcd
+            or library.renderer.node not in loaded[current].cluster.nodes
+        ):
+            # A later daemon needs it, also if it was only this node's file.
+            library.files.save_text(loaded[own].revision)
+        library.scripts_digest = hash_scripts(loaded[current].cluster.env_from)
+        for old in list_old_revisions(library.files.list_ids(), loaded):
+            if not old.endswith(self.validator.file_hash):
+                library.files.remove_text(old)
+
+    def _report_current(self, revision: Revision, before: RevisionView) -> None:
+        if revision.id != before.current:
+            replaced = "this node's file" if before.is_provisional else name_revision(before.current)
+            if not before.is_provisional and revision.number == get_number(before.current):
+                replaced = "another one with this number, which etcd has lost"
+            message = f"revision {revision.number} replaces {replaced}; applied by {revision.applied_by or 'an unknown user'}"
+            self.events.emit(CONFIG, EventType.REVISION_CURRENT, Cause(Reason.CONFIGURATION, message))
+
+    async def _write_back(self) -> None:
+        snapshot, connection, current = self._state.create_snapshot(0.0), self._get_connection(), self.library.current
+        if policy.should_store_current(snapshot):
+            await asyncio.to_thread(self.library.files.save_text, current.revision)
+            is_written = await self.store.make_current(
+                current.revision, snapshot.cluster, with_text=self._may_store(current)
+            )
+            if is_written and not snapshot.revisions.is_provisional:
+                stored = snapshot.cluster.current_revision
+                message = f"revision {current.revision.number} is current; etcd had {name_revision(stored.id) if stored else 'none'}"
+                self.events.emit(CONFIG, EventType.REVISION_RESTORED, Cause(Reason.CONFIGURATION, message))
+        if not snapshot.cluster_synced or snapshot.revisions.is_provisional:
+            return
+        for revision_id in policy.list_needed_revisions(snapshot) & self.library.loaded.keys():
+            loaded = self.library.loaded[revision_id]
+            if self._seen_in_etcd.get(revision_id) != connection and self._may_store(loaded):
+                await self.store.restore_text(loaded.revision)
+                self._seen_in_etcd[revision_id] = connection
+
+    def _may_store(self, loaded: LoadedRevision) -> bool:
+        return not find_storage_problem(loaded.revision, loaded.cluster, self.library.current.cluster)
+
+    async def close(self) -> None:
+        await background.cancel_tasks(self._task)
+        await self.validator.close()
+        self.library.save_state()
+
+
+def find_storage_problem(revision: Revision, cluster: Cluster, current: Cluster) -> str:
+    """Return why the text must not be written to etcd. The nodes can still start with it as their first file."""
+    if len(codec.encode(revision)) > codec.MAX_VALUE_BYTES:
+        return f"it needs more than {codec.MAX_VALUE_BYTES // 1024} KB in etcd; shorten it"
+    key = "" if current.etcd.is_protected else find_secret_key(cluster.model_dump(mode="json"))
+    return (
+        key and f"{key}: it is a secret, and every client of this etcd could read it; set it in a script of env_from"
+    )

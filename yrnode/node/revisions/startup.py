@@ -1,0 +1,141 @@
+"""Find the configuration that a daemon starts with: the revisions in `state_dir`, or else its cluster file."""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import os
+import re
+import time
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from pathlib import Path
+
+from yrnode.components.known_secrets import KnownSecrets
+from yrnode.config.cluster import Cluster
+from yrnode.config.fixed_keys import merge_current_keys
+from yrnode.config.layout import get_node_directories
+from yrnode.config.load import read_cluster_file, read_content
+from yrnode.config.local_node import identify_node
+from yrnode.config.paths import find_file
+from yrnode.model.errors import UsageError
+from yrnode.model.rendered import RevisionView
+from yrnode.model.revision import Revision, RevisionCheck
+from yrnode.node.revisions.files import RevisionFiles, SavedRevisions, hash_scripts
+from yrnode.node.revisions.installation import install_saved_revisions
+from yrnode.node.revisions.library import RevisionLibrary
+from yrnode.node.revisions.rendering import LoadedRevision, Renderer
+from yrnode.node.state import NodeState
+
+WaitForMount = Callable[[str, Path], None]
+
+
+@dataclass(frozen=True)
+class LocalConfig:
+    """`saved.current` is empty if `current` is only the file. `cluster`: the newest revision that has this node, for
+    its address and directories."""
+
+    renderer: Renderer
+    saved: SavedRevisions
+    current: Revision
+    cluster: Cluster
+
+    @property
+    def is_in_use(self) -> bool:
+        """Whether no component here waits for a rollout. Otherwise the current revision may be a faulty one."""
+        return set(self.saved.installed.values()) <= {self.current.id}
+
+
+def find_local_config(
+    config: str | None, node: str | None, wait_for_mount: WaitForMount = lambda *_: None
+) -> LocalConfig:
+    """For `--config` and `--node`. Runs no script. UsageError if the file is invalid and no revision is saved."""
+    file = find_file(config)
+    try:
+        found = read_cluster_file(file)
+        # It may contain the node's name.
+        wait_for_mount("state_dir", found.cluster.state_dir)
+        name = identify_node(found.cluster, node, prefer_saved=True)
+    except UsageError:
+        # An edit that was never applied must not keep the node from starting.
+        if local := _find_without_file(os.path.abspath(file), node or os.environ.get("YRNODE_NODE"), wait_for_mount):
+            return local
+        raise
+    renderer = Renderer(os.path.abspath(file), name, get_node_directories(found.cluster, name).state_dir, os.environ)
+    wait_for_mount("state_dir", renderer.state_dir)
+    local = _load_saved(renderer)
+    if local is None:
+        return LocalConfig(
+            renderer,
+            SavedRevisions(),
+            Revision(1, found.text, f"the first start on {name}", time.time()),
+            found.cluster,
+        )
+    if local.cluster.cluster != found.cluster.cluster:
+        raise UsageError(
+            f"{file}: cluster: {renderer.state_dir} belongs to cluster {local.cluster.cluster}; write that name, or use another state_dir"
+        )
+    return local
+
+
+def _find_without_file(file: str, node: str | None, wait_for_mount: WaitForMount) -> LocalConfig | None:
+    """Try the directories that the text mentions. One counts if its daemon was started with this file."""
+    text, found = "", []
+    with contextlib.suppress(UsageError):
+        text = read_content(file).decode(errors="replace")
+    mentioned = re.findall(r"""state_dir["']?: *["']?([\w./-]+)""", text)
+    for state_dir in {
+        Path(os.path.normpath(Path(file).parent / path))
+        for path in (*mentioned, Cluster.model_fields["state_dir"].default)
+    }:
+        wait_for_mount("state_dir", state_dir)
+        saved = RevisionFiles(state_dir).load_state()
+        if saved.file == file and node in (None, saved.node):
+            found.append(Renderer(file, saved.node, state_dir, os.environ))
+    return _load_saved(found[0]) if len(found) == 1 else None
+
+
+def _load_saved(renderer: Renderer) -> LocalConfig | None:
+    files = RevisionFiles(renderer.state_dir)
+    saved = files.load_state()
+    if saved.node != renderer.node or (current := files.load_text(saved.current)) is None:
+        return None
+    # An older yrnode may be unable to read it, and then starts from its file.
+    with contextlib.suppress(UsageError):
+        newest = renderer.parse_revision(current)
+        older = map(renderer.parse_revision, filter(None, map(files.load_text, files.list_ids())))
+        for cluster in itertools.chain([newest], older):
+            if renderer.node in cluster.nodes:
+                return LocalConfig(renderer, saved, current, merge_current_keys(cluster, newest))
+    return None
+
+
+def load_revisions(local: LocalConfig) -> dict[str, LoadedRevision]:
+    """Load the current revision, and those of the components that may run."""
+    renderer, files = local.renderer, RevisionFiles(local.renderer.state_dir)
+    loaded = {local.current.id: renderer.load_revision(local.current, None if local.saved.current else local.cluster)}
+    for revision in filter(None, map(files.load_text, set(local.saved.installed.values()) - loaded.keys())):
+        with contextlib.suppress(UsageError):
+            loaded[revision.id] = renderer.load_revision(revision)
+    return loaded
+
+
+def create_library(
+    local: LocalConfig, loaded: Mapping[str, LoadedRevision], secrets: KnownSecrets
+) -> RevisionLibrary:
+    """Create the state of the node, with the components that an earlier daemon may have left running."""
+    now, current, saved = time.monotonic(), local.current.id, local.saved
+    state = NodeState({}, node_name=local.renderer.node, redact=secrets, etcd_status_since=now)
+    library = RevisionLibrary(local.renderer, state, secrets)
+    library.loaded = loaded
+    library.scripts_digest = saved.scripts_digest or hash_scripts(loaded[current].cluster.env_from)
+    rendered, unavailable = library.render_revisions(loaded, current)
+    if current in unavailable:
+        raise UsageError(unavailable[current])
+    # The checks before the start have covered a revision that is in use.
+    check = RevisionCheck(current if local.is_in_use else "")
+    state.revisions = RevisionView(
+        current, not saved.current, rendered, unavailable, rollouts=saved.rollouts, check=check
+    )
+    install_saved_revisions(state, saved.installed, now)
+    return library

@@ -1,0 +1,135 @@
+"""Check whether this node can run the current revision, and whether its own file has been edited."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Callable, Iterable
+from dataclasses import replace
+from functools import partial
+
+from yrnode.config.load import read_content
+from yrnode.model.cause import Cause, Reason
+from yrnode.model.errors import UsageError
+from yrnode.model.event import CONFIG, EventType
+from yrnode.model.flag_check import FlagCheck, FlagResult
+from yrnode.model.revision import RevisionCheck, get_number, hash_text, name_revision
+from yrnode.model.snapshot import Snapshot
+from yrnode.model.spec import ComponentSpec
+from yrnode.node import background
+from yrnode.node.revisions.library import RevisionLibrary
+from yrnode.policy.revisions.current import choose_current
+from yrnode.preflight.finding import PreflightContext
+from yrnode.preflight.runner import find_revision_problem
+from yrnode.store.backoff import run_with_timeout
+from yrnode.telemetry.events import EventLog
+from yrnode.threads import Lane
+
+FILE_PERIOD_S, RETRY_DELAY_S = 5.0, 5.0
+FILE_TIMEOUT_S = 1.0
+
+
+class RevisionValidator:
+    """`on_accepted`: called after all checks of a new revision. `file_hash`: of this node's cluster file."""
+
+    def __init__(
+        self, library: RevisionLibrary, events: EventLog, on_accepted: Callable[[PreflightContext], None]
+    ) -> None:
+        self._library, self._state, self._events, self._on_accepted = library, library.node_state, events, on_accepted
+        self._subject: object = (self._state.revisions.check.revision, "")
+        self._file_lane, self._ids_lane, self._flags_lane, self.file_hash = Lane(), Lane(), Lane(), ""
+        self._tasks = {"file": background.start_periodic_task("cluster file", self.compare_own_file, FILE_PERIOD_S)}
+
+    def follow_cluster(self, snapshot: Snapshot) -> None:
+        """Begin to check a new revision, and end the checks of the previous one."""
+        revisions, wanted = snapshot.revisions, choose_current(snapshot)
+        error = revisions.rendered[wanted].error if wanted == revisions.current else revisions.unavailable.get(wanted)
+        if error is None or self._subject == (wanted, error):
+            return
+        self._subject = wanted, error
+        if previous := self._tasks.pop("check", None):
+            previous.cancel()
+        if error:
+            self._record_check(RevisionCheck(wanted, error))
+        else:
+            self._tasks["check"] = background.start_task(
+                "revision check", partial(self._check_revision, wanted), may_end=True
+            )
+
+    async def _check_revision(self, revision: str) -> None:
+        await self.compare_own_file()
+        running = sorted(set(self._state.revisions.installed.values()) - {revision}, key=get_number)
+        context = await asyncio.to_thread(self.create_context, revision)
+        previous = await asyncio.to_thread(self.create_context, running[-1]) if running else None
+        while context is not None and (problem := await asyncio.to_thread(find_revision_problem, context, previous)):
+            self._record_check(RevisionCheck(revision, self._state.redact(problem)))
+            await asyncio.sleep(RETRY_DELAY_S)
+        await self._check_flags(revision, context.specs if context else ())
+        if context is not None:
+            # Not while `apply` waits for the other nodes.
+            await asyncio.sleep(RETRY_DELAY_S)
+            self._on_accepted(context)
+
+    def create_context(self, revision: str) -> PreflightContext | None:
+        """None if this node runs nothing in the revision."""
+        library, rendered = self._library, self._state.revisions.rendered.get(revision)
+        if rendered is None or not rendered.specs or revision not in library.loaded:
+            return None
+        return PreflightContext(
+            library.renderer.create_host(library.loaded[revision], library.current.cluster),
+            rendered.specs,
+            node_running=True,
+        )
+
+    async def _check_flags(self, revision: str, specs: Iterable[ComponentSpec]) -> None:
+        """Accept the revision, and then let vLLM parse the changed command lines of the ranks 0."""
+        revisions = self._state.revisions
+        heads = {spec.rollout_target: spec for spec in specs if spec.rank == 0}
+        changed = [
+            name for name in heads if revisions.is_different(name, revisions.assigned.get(name, revision), revision)
+        ]
+        flags = dict.fromkeys(changed, FlagCheck(FlagResult.CHECKING))
+        self._record_check(RevisionCheck(revision, "", flags))
+        for name in changed:
+            ranks = (view.spec for view in self._state.components.values() if view.spec.group == name)
+            flags = {**flags, name: await self._flags_lane.run(_check_flags, heads[name], next(ranks, None))}
+            self._record_check(RevisionCheck(revision, "", flags))
+
+    def _record_check(self, check: RevisionCheck) -> None:
+        previous = self._state.revisions.check
+        if check.problem and (previous.revision != check.revision or not previous.problem):
+            cause = Cause(Reason.CONFIGURATION, f"{name_revision(check.revision)}: {check.problem}")
+            self._events.emit(CONFIG, EventType.REVISION_REJECTED, cause)
+        self._state.revisions = replace(self._state.revisions, check=check)
+        self._state.wake.set()
+
+    async def read_own_file(self) -> str:
+        """Return the text, or an empty string if the file cannot be read in time."""
+        try:
+            return (
+                await run_with_timeout(self._file_lane.run(read_content, self._library.renderer.file), FILE_TIMEOUT_S)
+            ).decode(errors="replace")
+        except (UsageError, asyncio.TimeoutError):
+            return ""
+
+    async def compare_own_file(self) -> None:
+        """A copy of an older revision is no edit."""
+        text = await self.read_own_file()
+        self.file_hash, is_edited = hash_text(text), False
+        if text and not self._state.revisions.current.endswith(self.file_hash):
+            with contextlib.suppress(asyncio.TimeoutError):
+                known = await run_with_timeout(self._ids_lane.run(self._library.files.list_ids), FILE_TIMEOUT_S)
+                is_edited = not any(revision.endswith(self.file_hash) for revision in known)
+        if is_edited != self._state.revisions.has_unapplied_file:
+            self._state.revisions = replace(self._state.revisions, has_unapplied_file=is_edited)
+            self._state.wake.set()
+
+    async def close(self) -> None:
+        await background.cancel_tasks(*self._tasks.values())
+
+
+def _check_flags(new: ComponentSpec, running: ComponentSpec | None) -> FlagCheck:
+    # Imported here, because the daemon does not need it for its start.
+    from yrnode.preflight.vllm_flags import check_flags
+
+    return check_flags(new, running)

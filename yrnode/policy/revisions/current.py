@@ -1,0 +1,65 @@
+"""Decide which revision is the current one, and which texts this node needs.
+
+The highest number counts. For equal numbers the one in etcd counts, and so does any revision against a mere file.
+"""
+
+from __future__ import annotations
+
+from yrnode.model.layout import ETCD_COMPONENT, ROUTER
+from yrnode.model.revision import ComponentRollout, get_number
+from yrnode.model.snapshot import Snapshot
+from yrnode.policy import protocol
+
+
+def choose_current(snapshot: Snapshot) -> str:
+    """Return the revision that this node should have as the current one."""
+    own, stored = snapshot.revisions.current, snapshot.cluster.current_revision
+    return stored.id if stored is not None and get_number(stored.id) >= get_number(own) else own
+
+
+def should_store_current(snapshot: Snapshot) -> bool:
+    """Whether this node writes its revision to etcd: the first one of the cluster, or one that etcd has lost."""
+    revisions, stored = snapshot.revisions, snapshot.cluster.current_revision
+    if not snapshot.cluster_synced or (stored is not None and stored.id == choose_current(snapshot)):
+        return False
+    if not revisions.is_provisional:
+        return True
+    is_known = any(node.health.revisions.current for node in snapshot.cluster.nodes.values())
+    return not is_known and snapshot.node_name == revisions.rendered[revisions.current].nodes[0]
+
+
+def list_needed_revisions(snapshot: Snapshot) -> frozenset[str]:
+    """Return the current revision, and all that a target runs, is about to run or needs for a return."""
+    revisions = snapshot.revisions
+    states = [known.record.rollout for known in snapshot.groups.values()]
+    states += [stored.record.rollout for stored in snapshot.cluster.records.values()]
+    states += revisions.rollouts.values()
+    for name in (ETCD_COMPONENT, ROUTER):
+        states += (reported.rollout for reported in list_component_rollouts(name, snapshot).values())
+    needed = {revisions.current, choose_current(snapshot), *revisions.installed.values()}
+    needed.update(revision for state in states for revision in (state.revision, state.good, state.returned_from))
+    needed.update(request.rollout.revision for request in snapshot.operator_requests.values() if request.rollout)
+    return frozenset(filter(get_number, needed))
+
+
+def list_component_rollouts(name: str, snapshot: Snapshot) -> dict[str, ComponentRollout]:
+    """Return by node what the present nodes of etcd or the router have published."""
+    nodes = snapshot.cluster.nodes
+    present = (node for node in snapshot.names.component_nodes.get(name, ()) if node in nodes)
+    return {node: found for node in present if (found := nodes[node].health.revisions.components.get(name))}
+
+
+def find_change_blocker(snapshot: Snapshot) -> str:
+    """Return why `apply` and `rollout` are rejected at present, or an empty string."""
+    if not snapshot.etcd_available or not snapshot.cluster_synced:
+        return "etcd is unreachable; nothing was changed; retry when it is back"
+    if snapshot.write_rejection is not None:
+        return "etcd rejects writes; see yrnode status"
+    stored = snapshot.cluster.current_revision
+    known = [node.health.revisions.current for node in snapshot.cluster.nodes.values()]
+    known += [] if snapshot.revisions.is_provisional else [snapshot.revisions.current]
+    if not snapshot.records_restored or max(map(get_number, known), default=0) > get_number(
+        stored.id if stored else ""
+    ):
+        return "etcd lost data, which the nodes are restoring; retry in a few seconds"
+    return protocol.describe_incompatible_nodes(snapshot)

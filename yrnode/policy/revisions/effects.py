@@ -1,0 +1,75 @@
+"""Describe when each change of a new revision takes effect."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from yrnode.model.revision import ConfigChange
+from yrnode.model.snapshot import Snapshot
+from yrnode.model.units import format_time_span
+from yrnode.policy.revisions.joined_groups import get_group_rollout
+from yrnode.policy.revisions.report import list_target_statuses
+from yrnode.policy.revisions.rollout_plan import RolloutPlan, plan_rollout
+
+
+def describe_effects(
+    changes: Sequence[ConfigChange], compared: str, snapshot: Snapshot
+) -> list[tuple[ConfigChange, str]]:
+    """Return the changes of the file and then the derived ones, each with its effect.
+
+    `snapshot`: as if the new revision were the current one. `compared`: the revision that it replaces.
+    """
+    revisions = snapshot.revisions
+    by_target = {
+        status.name: revisions.rendered[compared].changes.get(status.name, ())
+        for status in list_target_statuses(snapshot)
+        if status.is_pending and revisions.is_different(status.name, compared, revisions.current)
+    }
+    rollouts = {target: _describe_rollout(target, snapshot) for target in by_target}
+    derived = {
+        own.key: own
+        for found in by_target.values()
+        for own in found
+        if not any(_overlap(own.key, change.key) for change in changes)
+    }
+    effects = []
+    for change in (*changes, *derived.values()):
+        targets = [
+            rollouts[target]
+            for target, found in by_target.items()
+            if any(_overlap(own.key, change.key) for own in found)
+        ]
+        effects.append(
+            (change, f"needs a rollout of {', '.join(targets)}" if targets else _describe_other(change, snapshot))
+        )
+    return effects
+
+
+def _overlap(one: str, other: str) -> bool:
+    return f"{one}.".startswith(f"{other}.") or f"{other}.".startswith(f"{one}.")
+
+
+def _describe_rollout(target: str, snapshot: Snapshot) -> str:
+    plan = plan_rollout(target, snapshot)
+    return f"{target} ({describe_outage(plan)})" if plan.has_outage else target
+
+
+def describe_outage(plan: RolloutPlan) -> str:
+    return (
+        "no service until it has restarted"
+        if plan.typical_s is None
+        else f"about {format_time_span(max(1, plan.typical_s))} without service"
+    )
+
+
+def _describe_other(change: ConfigChange, snapshot: Snapshot) -> str:
+    match change.key.split("."):
+        case ["groups", name] if change.new_value is None:
+            return f"runs until: yrnode stop {name}"
+        case ["groups", name]:
+            return "changes no running process" if get_group_rollout(name, snapshot).revision else "starts now"
+        case ["groups", _, "restart_with"] | ["checks" | "restarts" | "network", *_]:
+            return "takes effect now"
+        case ["api", *_] | ["nodes", _, "api", *_]:
+            return "takes effect when yrnode restarts, which stops nothing else"
+    return "changes no running process"

@@ -1,0 +1,126 @@
+"""Decide when a group gets another revision: for a rollout, for a return, or because it has not started yet.
+
+Every other restart keeps the revision.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
+
+from yrnode.model.action import Action
+from yrnode.model.cause import Cause, Reason
+from yrnode.model.group import GroupOperation
+from yrnode.model.layout import CACHE_GROUP
+from yrnode.model.revision import RolloutState, get_number, name_revision
+from yrnode.model.snapshot import GroupView, Snapshot
+from yrnode.policy import operator_requests
+from yrnode.policy.revisions import trial
+from yrnode.policy.revisions.joined_groups import (
+    changes_block_format,
+    find_joined_groups,
+    get_group_rollout,
+    list_active_groups,
+)
+from yrnode.policy.revisions.withdrawal import must_withdraw
+
+
+@dataclass(frozen=True)
+class RevisionChange:
+    """`rollouts`: by group, the state in its next generation."""
+
+    cause: Cause
+    rollouts: Mapping[str, RolloutState]
+
+
+def decide_change(group: GroupView, update: Action | None, snapshot: Snapshot) -> RevisionChange | None:
+    """`update`: what is due for the group's record apart from revisions."""
+    restart = update if update and update.operation in (GroupOperation.RESTART, GroupOperation.FAIL) else None
+    change = _roll_out(group, restart, snapshot) or _return_to_good(group, restart, snapshot)
+    change = change or _follow_current(group, snapshot)
+    is_writable = change and all(name in snapshot.cluster.records for name in change.rollouts)
+    return change if is_writable else None
+
+
+def _roll_out(group: GroupView, restart: Action | None, snapshot: Snapshot) -> RevisionChange | None:
+    """Carry out a request after its drain, or as soon as one of its groups restarts anyway."""
+    for name, rollout in operator_requests.find_requested_rollouts(snapshot).items():
+        request, names = snapshot.operator_requests[name], (name, *rollout.joined_groups)
+        is_drained = not (request.restart and request.restart.drain_s) or group.restart_request is not None
+        restarts = restart is not None and not {group.name, *restart.coupled_records}.isdisjoint(names)
+        if restarts or (name == group.name and is_drained and not must_withdraw(name, rollout, snapshot)):
+            states = {
+                other: get_group_rollout(other, snapshot).roll_out(
+                    replace(
+                        rollout,
+                        attempt=get_last_attempt(other, snapshot),
+                        is_start=rollout.is_start and other == name,
+                    )
+                )
+                for other in names
+            }
+            reason = request.restart.reason if request.restart else request.reason
+            return RevisionChange(restart.cause if restart else Cause(Reason.OPERATOR, reason), states)
+    return None
+
+
+def get_last_attempt(name: str, snapshot: Snapshot) -> int:
+    """Return the highest attempt in the request and the record of a target."""
+    request = snapshot.operator_requests.get(name)
+    return max(
+        get_group_rollout(name, snapshot).attempt, request.rollout.attempt if request and request.rollout else 0
+    )
+
+
+def create_first_rollout(name: str, snapshot: Snapshot) -> RolloutState:
+    """Return the state of a new group. An old request for a group of the same name does not apply to it."""
+    current = snapshot.revisions.current
+    return RolloutState(current, get_last_attempt(name, snapshot), follows_current=bool(current))
+
+
+def _follow_current(group: GroupView, snapshot: Snapshot) -> RevisionChange | None:
+    state, revisions = group.record.rollout, snapshot.revisions
+    layout = revisions.get_layout(revisions.current, group.name)
+    if not state.follows_current or layout is None or revisions.is_provisional:
+        return None
+    # A node that has not read the current revision yet must not take the group back to an older one.
+    is_newer = get_number(revisions.current) > get_number(state.revision)
+    if not is_newer or not revisions.is_different(group.name, state.revision, revisions.current):
+        return None
+    if state.good and all(
+        changes_block_format(revisions.get_layout(r, group.name), layout) for r in (state.revision, state.good)
+    ):
+        return None
+    cause = Cause(Reason.START, f"first start with {name_revision(revisions.current)}")
+    return RevisionChange(cause, {group.name: replace(state, revision=revisions.current)})
+
+
+def _return_to_good(group: GroupView, restart: Action | None, snapshot: Snapshot) -> RevisionChange | None:
+    cause = trial.find_group_failure(group, restart, snapshot) if group.record.rollout.may_return else None
+    if cause is None:
+        return None
+    cause = replace(cause, node=cause.node or snapshot.node_name)
+
+    def get_next(name: str) -> RolloutState:
+        return get_group_rollout(name, snapshot).return_to_good(str(cause))
+
+    joined = find_joined_groups(group.name, lambda name: get_next(name).revision, snapshot)
+    states = {name: get_next(name) for name in (group.name, *joined)}
+    return RevisionChange(cause, states) if _can_run(states, group.record.rollout.good, snapshot) else None
+
+
+def _can_run(states: Mapping[str, RolloutState], good: str, snapshot: Snapshot) -> bool:
+    """Whether the nodes are present, the ports and devices free, and the blocks in the cache of one format."""
+    revisions, cluster = snapshot.revisions, snapshot.cluster
+    layouts = {name: found for name, state in states.items() if (found := revisions.get_layout(state.revision, name))}
+    if len(layouts) < len(states) or any(operator_requests.is_paused(name, snapshot) for name in states):
+        return False
+    active = list_active_groups(snapshot) | layouts
+    workers = active.get(CACHE_GROUP)
+    for name, layout in layouts.items():
+        absent = layout.node_set - cluster.nodes.keys() - set(cluster.fences if name == CACHE_GROUP else ())
+        is_taken = any(layout.find_overlap(theirs) for other, theirs in active.items() if other != name)
+        lacks_workers = workers is not None and not layout.node_set <= workers.node_set
+        if absent or is_taken or lacks_workers or changes_block_format(revisions.get_layout(good, name), layout):
+            return False
+    return True

@@ -1,0 +1,68 @@
+"""Find the groups that have to change their revisions in one transaction."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from yrnode.model.layout import CACHE_GROUP, GroupLayout
+from yrnode.model.revision import RolloutState
+from yrnode.model.snapshot import Snapshot
+from yrnode.policy.operator_requests import get_group_record, is_stopped
+
+
+def get_group_rollout(name: str, snapshot: Snapshot) -> RolloutState:
+    record = get_group_record(name, snapshot)
+    return record.rollout if record else RolloutState()
+
+
+def list_active_groups(snapshot: Snapshot) -> dict[str, GroupLayout]:
+    """Return the groups that hold their ports and devices: they have been started, and no operator has stopped them."""
+    return {
+        name: layout
+        for name, layout in snapshot.group_layouts.items()
+        if (state := get_group_rollout(name, snapshot)).revision
+        and not state.follows_current
+        and not is_stopped(name, snapshot)
+    }
+
+
+def find_joined_groups(first: str, get_next: Callable[[str], str], snapshot: Snapshot) -> dict[str, str]:
+    """Return the groups that change together with the first one, and why. `get_next`: the revision for a group."""
+    joined, unvisited = {first: ""}, [first]
+    while unvisited:
+        name = unvisited.pop()
+        for other in list_active_groups(snapshot):
+            if other not in joined and (reason := _find_reason(name, other, get_next, snapshot)):
+                joined[other] = reason
+                unvisited.append(other)
+    del joined[first]
+    return joined
+
+
+def _find_reason(name: str, other: str, get_next: Callable[[str], str], snapshot: Snapshot) -> str:
+    """Return why the other group cannot go on as it is when this one changes, or an empty string."""
+    revisions, theirs = snapshot.revisions, snapshot.group_layouts[other]
+    old, new = snapshot.group_layouts[name], revisions.get_layout(get_next(name), name)
+    if new is None:
+        return ""
+    if other in old.coupled_groups:
+        return f"it restarts with {name}"
+    if other in (*old.peers, *new.peers) and all(_changes(group, get_next, snapshot) for group in (name, other)):
+        return f"it is the peer of {name}"
+    if overlap := new.find_overlap(theirs):
+        return f"{name} needs its {overlap}"
+    if changes_block_format(old, new) and (other == CACHE_GROUP or theirs.block_format):
+        return f"the cached blocks are not valid for the other model or data type of {name}"
+    workers, ranks = (new, theirs) if name == CACHE_GROUP else (theirs, new)
+    if CACHE_GROUP in (name, other) and (missing := ranks.node_set - workers.node_set):
+        return f"the ranks on {min(missing)} need a worker"
+    return ""
+
+
+def _changes(name: str, get_next: Callable[[str], str], snapshot: Snapshot) -> bool:
+    return snapshot.revisions.is_different(name, get_group_rollout(name, snapshot).revision, get_next(name))
+
+
+def changes_block_format(old: GroupLayout | None, new: GroupLayout | None) -> bool:
+    """The keys of cached blocks contain neither the weights nor the data type."""
+    return bool(old and new and old.block_format and new.block_format and old.block_format != new.block_format)

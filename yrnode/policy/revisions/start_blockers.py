@@ -1,0 +1,64 @@
+"""Find why a component cannot start from the revision that is assigned to it."""
+
+from __future__ import annotations
+
+from yrnode.model.group import GroupKind
+from yrnode.model.layout import CACHE_GROUP
+from yrnode.model.lifecycle import WITH_PROCESS, Tier
+from yrnode.model.revision import get_number, name_revision
+from yrnode.model.snapshot import ComponentView, GroupView, Snapshot
+
+
+def find_revision_blocker(component: ComponentView, snapshot: Snapshot) -> str:
+    """Return what the start needs, or an empty string."""
+    revisions, target = snapshot.revisions, component.spec.rollout_target
+    revision = revisions.assigned.get(target)
+    if revision is None:
+        return ""
+    if revisions.is_provisional and component.tier is not Tier.ETCD:
+        return describe_first_revision(snapshot)
+    name, group = name_revision(revision), snapshot.groups.get(target)
+    if revision not in revisions.rendered or revisions.is_outdated(target):
+        return f"{name} ({revisions.unavailable.get(revision, 'not loaded yet')})"
+    if (error := revisions.rendered[revision].error) and component.tier in (Tier.ENGINE, Tier.ROUTER):
+        return f"{name} ({error})"
+    if group is None or group.kind is GroupKind.CACHE:
+        return ""
+    if group.record.rollout.follows_current and revision == revisions.current:
+        check = revisions.check
+        if problem := check.problem if check.revision == revision else "not checked yet":
+            return f"{name} ({problem})"
+    workers = snapshot.group_layouts.get(CACHE_GROUP)
+    if workers is not None and snapshot.node_name not in workers.node_set:
+        return f"a worker on this node (run: yrnode rollout {CACHE_GROUP})"
+    return _find_used_resource(group, snapshot)
+
+
+def describe_first_revision(snapshot: Snapshot) -> str:
+    """Return what a node waits for that knows only its own file."""
+    revisions, stored = snapshot.revisions, snapshot.cluster.current_revision
+    if stored is not None:
+        return f"{name_revision(stored.id)} ({revisions.unavailable.get(stored.id, 'not loaded yet')})"
+    return f"the first revision (from {revisions.rendered[revisions.current].nodes[0]}, or from yrnode apply)"
+
+
+def _find_used_resource(group: GroupView, snapshot: Snapshot) -> str:
+    """Groups of different revisions may have the same port or device. The one that had it first keeps it."""
+    needed = _list_resources(group, snapshot)
+    for other in snapshot.groups.values():
+        if other is group or not (shared := needed & _list_resources(other, snapshot)):
+            continue
+        is_first = other.should_run and _get_seniority(other) < _get_seniority(group)
+        if is_first or any(member.state in WITH_PROCESS for member in snapshot.list_members(other)):
+            return f"{min(shared)} (used by {other.name} until it is stopped or rolled out)"
+    return ""
+
+
+def _list_resources(group: GroupView, snapshot: Snapshot) -> frozenset[str]:
+    layout = snapshot.revisions.get_layout(snapshot.revisions.installed.get(group.name, ""), group.name)
+    return layout.resources.get(snapshot.node_name, frozenset()) if layout else frozenset()
+
+
+def _get_seniority(group: GroupView) -> tuple[bool, int, str]:
+    state = group.record.rollout
+    return state.follows_current or not state.revision, get_number(state.revision), group.name

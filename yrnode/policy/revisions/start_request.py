@@ -1,0 +1,58 @@
+"""What `yrnode start` and `yrnode restart` mean for revisions. Only a start after a stop takes the current one."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+
+from yrnode.model.errors import RequestRejected
+from yrnode.model.layout import CACHE_GROUP
+from yrnode.model.revision import RolloutRequest, name_revision
+from yrnode.model.snapshot import Snapshot
+from yrnode.policy.operator_requests import is_stopped
+from yrnode.policy.revisions.group_revision import get_last_attempt
+from yrnode.policy.revisions.joined_groups import changes_block_format, get_group_rollout, list_active_groups
+from yrnode.policy.revisions.report import RolloutProgress, collect_revision_reports, list_target_statuses
+
+
+def create_start_rollout(name: str, snapshot: Snapshot) -> RolloutRequest | None:
+    """None if the group keeps its revision. RequestRejected if groups that serve would have to restart too."""
+    revisions, running = snapshot.revisions, get_group_rollout(name, snapshot).revision
+    layout = revisions.get_layout(revisions.current, name)
+    if (
+        not is_stopped(name, snapshot)
+        or layout is None
+        or not running
+        or not revisions.is_different(name, running, revisions.current)
+    ):
+        return None
+    active = list_active_groups(snapshot)
+    needs_empty_cache = CACHE_GROUP in active and changes_block_format(revisions.get_layout(running, name), layout)
+    if needs_empty_cache and (others := [other for other, theirs in active.items() if theirs.block_format]):
+        problem = f"its other model or data type needs an empty cache, so {', '.join(others)} must restart too"
+        raise RequestRejected(f"start {name}: {problem}; first run: yrnode rollout {name}")
+    joined = (CACHE_GROUP,) if needs_empty_cache else ()
+    return RolloutRequest(revisions.current, get_last_attempt(name, snapshot) + 1, joined, is_start=True)
+
+
+def list_revision_notes(verb: str, targets: Collection[str], snapshot: Snapshot) -> list[str]:
+    """Return what an operator should know about revisions before a start or a restart of these targets."""
+    notes, current = [], name_revision(snapshot.revisions.current)
+    for status in list_target_statuses(snapshot):
+        if status.name not in targets or not status.is_pending or status.node not in ("", snapshot.node_name):
+            continue
+        running = name_revision(status.rollout.revision)
+        if status.progress is RolloutProgress.REQUESTED or (verb == "start" and is_stopped(status.name, snapshot)):
+            notes.append(f"{status.name} changes from {running} to {current}")
+        else:
+            notes.append(f"{status.name} keeps {running}; for {current}, run: yrnode rollout {status.name}")
+    return notes + list_unapplied_notes(snapshot)
+
+
+def list_unapplied_notes(snapshot: Snapshot) -> list[str]:
+    nodes = sorted(node for node, report in collect_revision_reports(snapshot).items() if report.has_unapplied_file)
+    more = f" and {len(nodes) - 1} more" if len(nodes) > 1 else ""
+    return (
+        [f"the cluster file on {nodes[0]}{more} has changes that were not applied; see there: yrnode apply --dry-run"]
+        if nodes
+        else []
+    )

@@ -1,0 +1,53 @@
+"""Decide whether a new revision has failed, or has become the good one.
+
+It has failed with the first failure before it is ready, or with the third one. Only failures that count against the
+restart limit matter. It is good after 10 minutes ready, or at once if there is no good revision yet.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from yrnode.model.action import Action
+from yrnode.model.cause import COUNTED_REASONS, Cause, Reason
+from yrnode.model.group import GroupKind, GroupState
+from yrnode.model.lifecycle import ComponentState
+from yrnode.model.revision import RolloutState
+from yrnode.model.snapshot import ComponentView, GroupView, Snapshot
+from yrnode.policy import restart
+from yrnode.policy.component import find_exemption
+
+MAX_FAILURES = 3
+_START_FAILURES = (Reason.CONFIGURATION, Reason.START_FAILED, Reason.START_TIMEOUT)
+_AFTER_FAILURE = (ComponentState.STOPPING, ComponentState.BACKOFF, ComponentState.FAILED)
+
+
+def has_become_good(state: RolloutState, ready_since: float | None, now: float) -> bool:
+    if ready_since is None or state.good == state.revision:
+        return False
+    return not state.good or now - ready_since >= restart.FAILURE_RESET_S
+
+
+def find_group_failure(group: GroupView, update: Action | None, snapshot: Snapshot) -> Cause | None:
+    """`update`: the restart or failure of the group that is due, if any."""
+    members = snapshot.list_members(group)
+    if update is not None and update.record is not None:
+        cause, record = update.cause, update.record
+        is_counted = record.failures > group.record.failures or cause.reason is Reason.CONFIGURATION
+        is_early = cause.reason in _START_FAILURES or any(member.ready_at is None for member in members)
+        is_last = record.failures >= MAX_FAILURES or record.state is GroupState.FAILED
+        return cause if is_counted and (is_early or is_last) else None
+    workers = members if group.kind is GroupKind.CACHE else ()
+    return next(filter(None, (find_component_failure(worker, snapshot) for worker in workers)), None)
+
+
+def find_component_failure(component: ComponentView, snapshot: Snapshot) -> Cause | None:
+    """For a component that restarts alone."""
+    cause, state = component.stop_cause or component.cleanup_blocker, component.state
+    if cause is None or state not in _AFTER_FAILURE or snapshot.revisions.is_outdated(component.spec.rollout_target):
+        return None
+    has_given_up = state is ComponentState.FAILED
+    if cause.reason not in COUNTED_REASONS or (find_exemption(component, snapshot) and not has_given_up):
+        return None
+    has_failed = component.ready_at is None or component.failure_count >= MAX_FAILURES or has_given_up
+    return replace(cause, component=component.name) if has_failed else None

@@ -1,0 +1,64 @@
+"""Withdraw a rollout during its drain if no other group serves any more. Its group then returns to the router."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator
+from dataclasses import replace
+
+from yrnode.model.action import Action
+from yrnode.model.cause import Cause, Reason
+from yrnode.model.cluster import ClusterOperation
+from yrnode.model.group import GroupState, Phase
+from yrnode.model.layout import CACHE_GROUP
+from yrnode.model.limits import END
+from yrnode.model.revision import RolloutRequest
+from yrnode.model.snapshot import Snapshot
+from yrnode.policy import operator_requests
+from yrnode.policy.group.phase import describe_unready_nodes
+from yrnode.policy.protocol import find_incompatible_nodes
+
+
+def is_serving(name: str, snapshot: Snapshot) -> bool:
+    """Whether all nodes of the group have reported that they are ready."""
+    record, layout = operator_requests.get_group_record(name, snapshot), snapshot.group_layouts.get(name)
+    if record is None or layout is None or record.state is not GroupState.RUNNING:
+        return False
+    # The cache also works without the workers that are stopped or fenced.
+    reports = snapshot.cluster.phase_reports(name)
+    stopped = {node for node, report in reports.items() if report.phase is Phase.STOPPED}
+    excused = stopped | snapshot.cluster.fences.keys() if name == CACHE_GROUP else set()
+    return not describe_unready_nodes(layout.node_set - excused, reports, record.generation)
+
+
+def list_substitutes(groups: Collection[str], snapshot: Snapshot) -> list[str]:
+    """Return the groups behind the router that serve while these restart."""
+    restarts, requests = operator_requests.find_requested_restarts(snapshot), snapshot.operator_requests
+    leaving = {*groups, *restarts, *(name for restart in restarts.values() for name in restart.coupled_groups)}
+    return [
+        name
+        for name in snapshot.router_layout.replicas
+        if name not in leaving
+        and is_serving(name, snapshot)
+        and not operator_requests.is_stopped(name, snapshot)
+        and not operator_requests.find_draining_nodes(snapshot.group_layouts[name].nodes, requests)
+    ]
+
+
+def must_withdraw(name: str, rollout: RolloutRequest, snapshot: Snapshot) -> bool:
+    return rollout.avoids_outage and not list_substitutes((name, *rollout.joined_groups), snapshot)
+
+
+def decide_withdrawals(snapshot: Snapshot) -> Iterator[Action]:
+    """The attempt is set back. Otherwise the next fault would roll out the revision."""
+    if not snapshot.cluster_synced or not snapshot.records_restored or find_incompatible_nodes(snapshot):
+        return
+    for name, rollout in operator_requests.find_requested_rollouts(snapshot).items():
+        request = snapshot.operator_requests[name]
+        is_stored = request == snapshot.cluster.operator_requests.get(name) and name not in snapshot.pending_writes
+        if name in snapshot.groups and is_stored and must_withdraw(name, rollout, snapshot):
+            withdrawn = replace(rollout, attempt=0, withdrawn="no other group serves any more")
+            cause = Cause(Reason.OPERATOR, f"rollout withdrawn: {withdrawn.withdrawn}")
+            request = replace(
+                request, seq=(request.seq + 1) % END, reason=cause.message, restart=None, rollout=withdrawn
+            )
+            yield Action(ClusterOperation.PUBLISH_REQUEST, name, cause, request=request)

@@ -1,0 +1,68 @@
+"""The revisions of the cluster file in etcd. Every method may raise a StoreError."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Collection, Iterable
+from dataclasses import dataclass
+
+from yrnode.model.cluster import ClusterState
+from yrnode.model.revision import CurrentRevision, Revision, get_number
+from yrnode.store import codec
+from yrnode.store.etcd import Store
+from yrnode.store.interface import Delete, KeyValue, Put, mod_is
+from yrnode.store.keys import ClusterKeys
+
+KEPT_REVISIONS = 20
+"""Apart from those that are in use."""
+
+
+@dataclass(frozen=True)
+class RevisionStore:
+    store: Store
+    keys: ClusterKeys
+
+    async def read_revision(self, revision_id: str) -> Revision | None:
+        return self._decode(await self.store.get(self.keys.revisions + revision_id))
+
+    async def list_revisions(self) -> list[Revision]:
+        return list(filter(None, map(self._decode, (await self.store.list(self.keys.revisions)).items)))
+
+    def _decode(self, kv: KeyValue | None) -> Revision | None:
+        """A text that does not match the hash in its key counts as absent."""
+        with contextlib.suppress(codec.InvalidValueError):
+            if (
+                kv is not None
+                and self.keys.revisions + (revision := codec.decode_as(Revision, kv.value)).id == kv.key
+            ):
+                return revision
+        return None
+
+    async def restore_text(self, revision: Revision) -> None:
+        """Write the text unless etcd has it."""
+        if await self.read_revision(revision.id) is None:
+            await self.store.put(self.keys.revisions + revision.id, codec.encode(revision))
+
+    async def read_current(self) -> str:
+        """Return the ID, or an empty string."""
+        kv = await self.store.get(self.keys.current_revision)
+        try:
+            return codec.decode_as(CurrentRevision, kv.value).id if kv else ""
+        except codec.InvalidValueError:
+            return ""
+
+    async def make_current(self, revision: Revision, seen: ClusterState, *, with_text: bool = True) -> bool:
+        """Return False if the current revision is no longer the one in `seen`."""
+        key = self.keys.current_revision
+        known = seen.current_revision or seen.invalid_values.get(key)
+        operations = [Put(key, codec.encode(CurrentRevision(revision.id, revision.applied_by, revision.applied_at)))]
+        operations += [Put(self.keys.revisions + revision.id, codec.encode(revision))] if with_text else []
+        return (await self.store.txn([mod_is(key, known.mod_revision if known else 0)], operations)).succeeded
+
+    async def remove_old_revisions(self, needed: Collection[str]) -> None:
+        for revision_id in list_old_revisions((revision.id for revision in await self.list_revisions()), needed):
+            await self.store.txn([], [Delete(self.keys.revisions + revision_id)])
+
+
+def list_old_revisions(known: Iterable[str], needed: Collection[str]) -> list[str]:
+    return [revision for revision in sorted(known, key=get_number)[:-KEPT_REVISIONS] if revision not in needed]
