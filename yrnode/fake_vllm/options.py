@@ -27,6 +27,8 @@ IGNORED_WITH_VALUE = (
     "scheduling-policy", "seed", "speculative-config", "swap-space", "tokenizer", "tokenizer-mode",
     "tool-call-parser", "uvicorn-log-level",
 )  # fmt: skip
+IGNORED_TYPES = {"api-server-count": int, "gpu-memory-utilization": float, "pipeline-parallel-size": int, "seed": int}
+IGNORED_CHOICES = {"dtype": ("auto", "bfloat16", "float", "float16", "float32", "half")}
 IGNORED_SWITCHES = (
     "async-scheduling", "calculate-kv-scales", "data-parallel-external-lb", "disable-cascade-attn",
     "disable-custom-all-reduce", "disable-frontend-multiprocessing", "disable-hybrid-kv-cache-manager",
@@ -172,7 +174,7 @@ def _add_options(parser: argparse.ArgumentParser) -> None:
         else:
             parser.add_argument(*flags, type=parsers.get(kind, str), default=default)
     for name in IGNORED_WITH_VALUE:
-        parser.add_argument(f"--{name}")
+        parser.add_argument(f"--{name}", type=IGNORED_TYPES.get(name, str), choices=IGNORED_CHOICES.get(name))
     for name in IGNORED_SWITCHES:
         parser.add_argument(f"--{name}", action=switch)
 

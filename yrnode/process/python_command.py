@@ -14,7 +14,12 @@ _MAIN = Path(__file__).resolve().parents[1] / "__main__.py"
 
 def build_yrnode_command(*arguments: str) -> list[str]:
     """`yrnode ARGUMENTS…`, run by this installation."""
-    return build_isolated_command(sys.executable, _MAIN, *arguments)
+    return build_script_command(_MAIN, *arguments)
+
+
+def build_script_command(script: Path, *arguments: str) -> list[str]:
+    """A script of yrnode, run by yrnode's own interpreter."""
+    return build_isolated_command(sys.executable, script, *arguments)
 
 
 def build_isolated_command(python: str, script: Path, *arguments: str) -> list[str]:

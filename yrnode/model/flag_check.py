@@ -1,0 +1,23 @@
+"""The result of checking a rank's command line with vLLM's own parser."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from enum import Enum
+
+from yrnode.model.limits import Text
+
+
+class FlagResult(str, Enum):
+    CHECKING = "checking"
+    ACCEPTED = "accepted"
+    REJECTED = "rejected"
+    NOT_CHECKED = "not-checked"
+
+
+@dataclass(frozen=True)
+class FlagCheck:
+    """`detail`: one line without secrets that names the rejected flag, or why the flags were not checked."""
+
+    result: FlagResult
+    detail: Text = ""
