@@ -1,4 +1,4 @@
-"""Build `config` of `GET /status`: the current revision, what the nodes have found in it, and what each target runs."""
+"""Build `config` of `GET /status`: the current revision, the nodes' checks of it, and what each target runs."""
 
 from __future__ import annotations
 

@@ -85,14 +85,16 @@ def _format_comparison(result: dict[str, Any]) -> list[str]:
     if compared is None:
         return [f"{result['file']} is the first revision of this cluster", *changes]
     age = format_time_span(max(0.0, time.time() - compared["applied_at"]))
-    title = f"{result['file']}, compared with revision {compared['number']} (applied by {compared['applied_by']}, {age} ago):"
+    origin = f"applied by {compared['applied_by']}, {age} ago"
+    title = f"{result['file']}, compared with revision {compared['number']} ({origin}):"
     return [title, *(changes or ["  no value has changed"])]
 
 
 def _format_answers(result: dict[str, Any], targets: list[dict[str, Any]]) -> list[str]:
     accepted, rejected, unanswered = result["accepted"], result["rejected"], result["unanswered"]
     count, by_problem = len(accepted) + len(rejected) + len(unanswered), defaultdict(list)
-    title = f"revision {result['revision']} is current, accepted by {len(accepted)} of {count} {'node' if count == 1 else 'nodes'}."
+    share = f"{len(accepted)} of {count} {'node' if count == 1 else 'nodes'}"
+    title = f"revision {result['revision']} is current, accepted by {share}."
     for node, problem in rejected.items():
         by_problem[problem].append(node)
     lines = [f"  rejected by {shorten_names(nodes)}: {problem}" for problem, nodes in by_problem.items()]

@@ -52,7 +52,8 @@ def apply_locally(args: argparse.Namespace, file: str, text: str) -> int:
         _save_revision(local, revision)
         print_progress(
             args,
-            f"revision {revision.number} is current on {renderer.node}. Next: the same on every other node; start yrnode on all; yrnode rollout",
+            f"revision {revision.number} is current on {renderer.node}.",
+            "Next: the same on every other node; start yrnode on all; yrnode rollout",
         )
     if args.output == "json":
         print(json.dumps({"file": file, "changed": is_changed, "revision": revision.number, "changes": changes}))

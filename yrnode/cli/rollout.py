@@ -137,7 +137,8 @@ class Rollout:
         returned = {t["name"]: t["returned"] for t in targets if t["returned"]}
         for name, found in returned.items():
             self._print(
-                f"skipping {name}: revision {found['from']} has failed ({found['reason']}); to try again: yrnode rollout {name}"
+                f"skipping {name}: revision {found['from']} has failed: {found['reason']}",
+                f"  to try again: yrnode rollout {name}",
             )
         pending = [t for t in targets if t["pending"] and t["name"] not in returned]
         # A group that does not serve is first, so that it can serve while the others restart.
@@ -178,7 +179,8 @@ class Rollout:
                 if drain_s
                 else "unfinished requests are cut"
             )
-        yield f"  {_name_target(target)} (now revision {target['revision']}): {'; '.join(effects) or 'no request is affected'}"
+        effect = "; ".join(effects) or "no request is affected"
+        yield f"  {_name_target(target)} (now revision {target['revision']}): {effect}"
         yield from (f"  {line}" for line in format_changes(target["changes"]))
         yield from (f"    also {name}, because {reason}" for name, reason in plan["joined"].items())
 
@@ -196,9 +198,8 @@ class Rollout:
                 self._print_once(f"{name}: {'draining' if plan['interrupted'] else 'restarting'}")
                 continue
             if own["attempt"] < plan["attempt"]:
-                raise CommandFailed(
-                    f"rollout {name}: withdrawn, because {own['withdrawn'] or 'another request has replaced it'}; {name} keeps revision {own['revision']}"
-                )
+                reason, kept = own["withdrawn"] or "another request has replaced it", own["revision"]
+                raise CommandFailed(f"rollout {name}: withdrawn, because {reason}; {name} keeps revision {kept}")
             self._print_progress(name, plan, status)
             for part in found:
                 self._raise_failure(part, status)
@@ -225,8 +226,9 @@ class Rollout:
     def _raise_failure(self, target: Json, status: Json) -> None:
         name = _name_target(target)
         if returned := target["returned"]:
+            failure = f"revision {returned['from']} has failed: {returned['reason']}"
             raise CommandFailed(
-                f"rollout {name}: revision {returned['from']} has failed: {returned['reason']}; {name} returns to revision {target['revision']} by itself"
+                f"rollout {name}: {failure}; {name} returns to revision {target['revision']} by itself"
             )
         if target["progress"] == "failing":
             cause = next(

@@ -27,7 +27,7 @@ class _ShrunkCluster(Cluster):
 
 
 def list_fixed_changes(old: Cluster, new: Cluster) -> list[str]:
-    """List the changed keys whose values running processes hold. etcd cannot repair a revision that has cut it off."""
+    """List the changed keys whose values running processes hold."""
     staying = [node for node in old.nodes if node in new.nodes]
     keys = [change.key for change in diff_settings(_select_fixed(old, staying), _select_fixed(new, staying))]
     has_moved = layout.list_etcd_endpoints(old) != layout.list_etcd_endpoints(new)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 from functools import cached_property
 
@@ -20,7 +20,7 @@ class GroupLayout:
     it, and the number of its ranks on all nodes.
 
     `resources`: by node, its ports and devices, such as "NPU 3". `block_format`: a digest of what determines the
-    content of its blocks in the external cache, if it uses that. `peers`: the other group of its prefill and decode pair.
+    content of its blocks in the external cache, if it uses that. `peers`: its prefill or decode group.
     """
 
     nodes: tuple[str, ...]
@@ -43,7 +43,17 @@ class GroupLayout:
 
 @dataclass(frozen=True)
 class RouterLayout:
-    """Both are empty if the cluster has no router."""
+    """All are empty if the cluster has no router. `groups`: all behind it. `replicas`: the same groups if there are
+    several and any one of them is enough, otherwise none."""
 
     node: str = ""
     groups: tuple[str, ...] = ()
+    replicas: tuple[str, ...] = ()
+
+    def can_serve_with(self, groups: Collection[str]) -> bool:
+        """Whether these groups are enough to answer a request."""
+        return any(name in groups for name in self.replicas) or all(name in groups for name in self.groups)
+
+    def can_start_without(self, group: str | None) -> bool:
+        """Whether the router is independent of this group: it is a replica, or not behind the router."""
+        return bool(self.node and group) and (group in self.replicas or group not in self.groups)

@@ -21,7 +21,7 @@ _ID = re.compile(r"([1-9][0-9]{0,8})-[0-9a-f]{8}")
 
 @dataclass(frozen=True)
 class Revision:
-    """The text of a cluster file. `scripts_changed_in`: the last revision for which a script of `env_from` was edited."""
+    """The text of a cluster file. `scripts_changed_in`: the last revision with an edited script of `env_from`."""
 
     number: Count
     text: str
@@ -73,7 +73,7 @@ class RolloutRequest:
     """An operator's request that a target runs `revision`. It is carried out once, if `attempt` is higher than the
     target's.
 
-    `joined_groups`: change in the same transaction. `node`: the one member of etcd that restarts. `is_start`: made by
+    `joined_groups`: change in the same transaction. `node`: the one member of etcd that restarts. `is_start`: from
     `yrnode start`. `avoids_outage`: valid only while another group serves. `withdrawn`: why `attempt` was set back.
     """
 

@@ -1,4 +1,4 @@
-"""Request that one target restarts with the current revision. `yrnode rollout` does so for one target after another."""
+"""Request that one target restarts with the current revision. `yrnode rollout` does so for each target."""
 
 from __future__ import annotations
 
@@ -22,8 +22,8 @@ from yrnode.policy.revisions.report import list_target_statuses
 
 @dataclass(frozen=True)
 class RolloutStep:
-    """`node`: for a member of etcd. `revision`: the ID that must still be the current one, if any. `force`: ignore the
-    results of the checks. `allow_outage`: the operator has confirmed one."""
+    """`node`: for a member of etcd. `revision`: the ID that must still be the current one, if any. `force`: ignore
+    the results of the checks. `allow_outage`: the operator has confirmed one."""
 
     target: Name
     node: Name = ""

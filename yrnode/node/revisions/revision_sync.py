@@ -162,7 +162,7 @@ class RevisionSync:
         return loaded, unavailable
 
     async def fetch_revision(self, revision_id: str) -> Revision:
-        """Read it from the disk, or else from etcd or this node's file, and save it. RequestRejected if none has it."""
+        """Read it from the disk, etcd or this node's file, and save it. RequestRejected if none has it."""
         library, is_trusted = self.library, self.trusts_etcd
         if revision := await asyncio.to_thread(library.files.load_text, revision_id):
             return revision
@@ -200,7 +200,7 @@ class RevisionSync:
             replaced = "this node's file" if before.is_provisional else name_revision(before.current)
             if not before.is_provisional and revision.number == get_number(before.current):
                 replaced = "another one with this number, which etcd has lost"
-            message = f"revision {revision.number} replaces {replaced}; applied by {revision.applied_by or 'an unknown user'}"
+            message = f"revision {revision.number} replaces {replaced}; applied by {revision.applied_by or '?'}"
             self.events.emit(CONFIG, EventType.REVISION_CURRENT, Cause(Reason.CONFIGURATION, message))
 
     async def _write_back(self) -> None:
@@ -212,7 +212,8 @@ class RevisionSync:
             )
             if is_written and not snapshot.revisions.is_provisional:
                 stored = snapshot.cluster.current_revision
-                message = f"revision {current.revision.number} is current; etcd had {name_revision(stored.id) if stored else 'none'}"
+                found = name_revision(stored.id) if stored else "none"
+                message = f"revision {current.revision.number} is current; etcd had {found}"
                 self.events.emit(CONFIG, EventType.REVISION_RESTORED, Cause(Reason.CONFIGURATION, message))
         if not snapshot.cluster_synced or snapshot.revisions.is_provisional:
             return

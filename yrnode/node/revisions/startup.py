@@ -72,9 +72,8 @@ def find_local_config(
             found.cluster,
         )
     if local.cluster.cluster != found.cluster.cluster:
-        raise UsageError(
-            f"{file}: cluster: {renderer.state_dir} belongs to cluster {local.cluster.cluster}; write that name, or use another state_dir"
-        )
+        problem = f"{renderer.state_dir} belongs to cluster {local.cluster.cluster}"
+        raise UsageError(f"{file}: cluster: {problem}; write that name, or use another state_dir")
     return local
 
 

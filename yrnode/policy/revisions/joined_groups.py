@@ -16,7 +16,7 @@ def get_group_rollout(name: str, snapshot: Snapshot) -> RolloutState:
 
 
 def list_active_groups(snapshot: Snapshot) -> dict[str, GroupLayout]:
-    """Return the groups that hold their ports and devices: they have been started, and no operator has stopped them."""
+    """Return the groups that hold their ports and devices: they have started, and were not stopped since."""
     return {
         name: layout
         for name, layout in snapshot.group_layouts.items()

@@ -19,8 +19,8 @@ from yrnode.policy.revisions.withdrawal import list_substitutes
 
 @dataclass(frozen=True)
 class RolloutPlan:
-    """`joined`: the groups that change too, with the reason. `interrupted`: serving groups that restart. `substitutes`:
-    groups that serve meanwhile. `has_outage`: requests that are answered now fail for a while."""
+    """`joined`: the groups that change too, with the reason. `interrupted`: serving groups that restart.
+    `substitutes`: groups that serve meanwhile. `has_outage`: requests fail for a while."""
 
     target: str
     joined: Mapping[str, str]
