@@ -61,7 +61,7 @@ class CurrentRevision:
 
 @dataclass(frozen=True)
 class ConfigChange:
-    """`key` as in the file, such as groups.serve.args.max-model-len. The values are redacted JSON, None if not set."""
+    """`key` as in the file, such as groups.serve.args.dtype. The values are redacted JSON, None if not set."""
 
     key: str
     old_value: Any
@@ -73,7 +73,7 @@ class RolloutRequest:
     """An operator's request that a target runs `revision`. It is carried out once, if `attempt` is higher than the
     target's.
 
-    `joined_groups`: change in the same transaction. `node`: the one member of etcd that restarts. `is_start`: from
+    `joined_groups`: change in the same transaction. `node`: the member of etcd that restarts. `is_start`: from
     `yrnode start`. `avoids_outage`: valid only while another group serves. `withdrawn`: why `attempt` was set back.
     """
 

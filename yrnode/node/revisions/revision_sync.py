@@ -8,7 +8,7 @@ import logging
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import replace
 
-from yrnode.__init__ import __version__
+from yrnode import __version__
 from yrnode.components.known_secrets import find_secret_key
 from yrnode.config.cluster import Cluster
 from yrnode.config.fixed_keys import list_fixed_changes

@@ -1,0 +1,86 @@
+"""`apply`, `rollout` and the return on real nodes with a real etcd."""
+
+from __future__ import annotations
+
+import os
+import signal
+
+import pytest
+
+from tests.support.cluster import cluster, cluster_of
+from tests.support.revisions import (
+    apply_edit,
+    edit_file,
+    read_command_line,
+    remove_datasystem,
+    run_command,
+    wait_for_target,
+)
+
+pytestmark = [pytest.mark.timeout(400), pytest.mark.long]
+
+
+def test_only_a_rollout_changes_the_revision_and_a_wrong_flag_returns() -> None:
+    with cluster(remove_datasystem(cluster_of(2, args=", max-num-seqs: 8")), 2) as nodes:
+        nodes.wait_ready()
+        n0, n1, pids = nodes["n0"], nodes["n1"], nodes.pids()
+        wait_for_target(n1, "serve", good=1)
+        assert "no change" in run_command(n1, "apply")
+        edit_file(n1, "max-num-seqs: 8", "max-num-seqs: 16")
+        assert "changes that were not applied" in run_command(n1, "restart", "serve", "--dry-run")
+        assert "8 -> 16   needs a rollout of serve" in run_command(n1, "apply", "--dry-run")
+        assert "revision 2 is current, accepted by 2 of 2 nodes. Next: yrnode rollout serve" in run_command(
+            n1, "apply"
+        )
+        assert nodes.pids() == pids
+
+        def wait_for_generation(generation: int, flag: str) -> None:
+            nodes.wait("restart", lambda: nodes.get_generations() == {(generation, "running")} and nodes.is_serving())
+            assert all(flag in read_command_line(pid) for pid in nodes.pids("rank").values())
+
+        assert "serve keeps revision 1" in run_command(n0, "restart", "serve")
+        wait_for_generation(2, "--max-num-seqs 8")
+        n1.kill()
+        n1.start()
+        nodes.wait_ready()
+        os.kill(n1.pids()["rank/serve/1"], signal.SIGKILL)
+        wait_for_generation(3, "--max-num-seqs 8")
+
+        assert "OUTAGE" in run_command(n0, "rollout")
+        wait_for_generation(4, "--max-num-seqs 16")
+        assert "nothing to roll out" in run_command(n0, "rollout")
+
+        apply_edit(n1, "max-num-seqs", "max-num-seqz")
+        rejection = run_command(n1, "rollout", code=1).splitlines()[-1]
+        assert "vLLM on n0 rejects the flags of serve" in rejection
+        assert "--max-num-seqz" in rejection
+        # Revision 2 has not been ready for 10 minutes.
+        assert "serve returns to revision 1" in run_command(n1, "rollout", "--force", code=1)
+        wait_for_generation(6, "--max-num-seqs 8")
+        assert nodes.pids("etcd").items() <= pids.items()
+        assert "skipping serve" in run_command(n0, "rollout", "--force")
+
+        run_command(n0, "apply", "--revision", "2", "--rollout")
+        wait_for_generation(7, "--max-num-seqs 16")
+        assert "4 (current)" in run_command(n1, "config", "history")
+        assert "8 -> 16" in run_command(n1, "config", "diff", "1")
+        assert "max-num-seqz" in run_command(n1, "config", "show", "3")
+        assert not any("Traceback" in node.output.read_text() for node in (n0, n1))
+
+
+def test_etcd_and_cache_roll_out_and_return() -> None:
+    with cluster(cluster_of(1), 1) as nodes:
+        nodes.wait_ready()
+        node, ranks = nodes["n0"], nodes.pids("rank")
+        for target, component, key, flag in (
+            ("etcd", "etcd", "etcd: {", "snapshot-count"),
+            ("cache", "worker", "datasystem: {", "max_client_num"),
+        ):
+            wait_for_target(node, target, good=1)
+            apply_edit(node, key, f"{key}args: {{{flag}z: 150}}, ")
+            assert "returns to revision 1" in run_command(node, "rollout", target, code=1)
+            wait_for_target(node, target, revision=1, progress="ready")
+            nodes.wait("etcd", lambda: not node.status()["config"]["blocker"])
+            apply_edit(node, f"{flag}z", flag, "--rollout")
+            assert f"{flag}=150" in read_command_line(node.pids()[component])
+        assert nodes.pids("rank") == ranks

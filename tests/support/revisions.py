@@ -1,0 +1,48 @@
+"""Change the configuration of running nodes, as an operator does."""
+
+from __future__ import annotations
+
+import re
+from typing import Any
+
+from tests.support.node import RunningNode
+
+
+def remove_datasystem(text: str) -> str:
+    return re.sub(r"datasystem: .*", "datasystem: false", text).replace("    kv_connector: {ascend_store: {}}", "")
+
+
+def run_command(node: RunningNode, *words: str, code: int = 0, timeout: float = 180) -> str:
+    """Confirm the command, and return its stdout and stderr."""
+    result = node.cli(*words, "--yes", timeout=timeout)
+    output = result.stdout + result.stderr
+    print(f"$ yrnode {' '.join(words)}\n{output}")
+    assert result.returncode == code, f"{output}\n{node.tail()}"
+    return output
+
+
+def edit_file(node: RunningNode, old: str, new: str) -> None:
+    text = node.config.read_text()
+    assert old in text
+    node.config.write_text(text.replace(old, new))
+
+
+def apply_edit(node: RunningNode, old: str, new: str, *options: str, code: int = 0) -> str:
+    edit_file(node, old, new)
+    return run_command(node, "apply", *options, code=code)
+
+
+def get_target(node: RunningNode, name: str) -> dict[str, Any]:
+    """The entry in `config.targets` of the status, or an empty one."""
+    return next(
+        (target for target in node.status().get("config", {}).get("targets", ()) if target["name"] == name), {}
+    )
+
+
+def wait_for_target(node: RunningNode, name: str, **expected: object) -> None:
+    node.wait(f"{name} with {expected}", lambda: expected.items() <= get_target(node, name).items(), 120)
+
+
+def read_command_line(pid: int) -> str:
+    with open(f"/proc/{pid}/cmdline") as file:
+        return file.read().replace("\0", " ")
