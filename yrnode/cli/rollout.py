@@ -183,6 +183,10 @@ class Rollout:
         yield f"  {_name_target(target)} (now revision {target['revision']}): {effect}"
         yield from (f"  {line}" for line in format_changes(target["changes"]))
         yield from (f"    also {name}, because {reason}" for name, reason in plan["joined"].items())
+        if target["good"] is None:
+            yield "    it has never been ready, so there is no revision to return to"
+        elif target["good"] != target["revision"]:
+            yield f"    if it fails, it returns to revision {target['good']}: no later one was ready for 10 min"
 
     def _roll_out(self, target: Json, *, allow_outage: bool) -> None:
         name, started_at = _name_target(target), time.monotonic()

@@ -1,0 +1,235 @@
+"""What a change of the cluster file means: pending targets, joined groups, rejections and returns."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from tests.revisions.two_revisions import Edits, TwoRevisions, load
+from yrnode.components.known_secrets import find_secret_key
+from yrnode.config.diff import diff_clusters
+from yrnode.config.fixed_keys import list_fixed_changes, merge_current_keys
+from yrnode.model.cause import Cause, Reason
+from yrnode.model.errors import RequestRejected
+from yrnode.model.group import GroupOperation
+from yrnode.model.lifecycle import ComponentOperation
+from yrnode.model.revision import RolloutState
+from yrnode.node.operations.operator_requests import apply_request
+from yrnode.node.operations.rollout import RolloutStep, request_rollout
+from yrnode.policy.plan import decide_actions
+from yrnode.policy.revisions.effects import describe_effects
+from yrnode.policy.revisions.report import list_target_statuses
+
+FLAG = {"groups.blue.args.max-num-seqs": 16}
+NEW_NODE = {"nodes.d": {"address": "10.0.0.4"}}
+SECOND_GROUP = {"groups.red": {"ranks": {"a": 2}, "model": "r", "port": 7000, "devices": {"a": [4, 5]}}}
+PAIR = {
+    "router": None,
+    "groups.blue.role": "producer",
+    "groups.blue.peer": "green",
+    "groups.green.role": "consumer",
+    "groups.green.peer": "blue",
+}
+OPERATOR = Cause(Reason.OPERATOR, "requested")
+KILLED = Cause(Reason.KILLED, "was killed")
+
+
+def roll_out(node: TwoRevisions, target: str, **options: Any) -> dict[str, Any]:
+    return request_rollout(node.state, RolloutStep(target, **options), OPERATOR, 1.0)
+
+
+@pytest.mark.parametrize(
+    ("edits", "pending"),
+    [
+        ({}, ""),
+        (FLAG, "blue"),
+        ({"env.A": "1"}, "blue green"),
+        ({"nodes.c.env.A": "1"}, "green"),
+        ({"bin.vllm": "/opt/new/vllm"}, "blue green"),
+        ({"env_from": ["/opt/new.sh"]}, "blue green router"),
+        ({"groups.blue.ranks": {"b": 1, "a": 1}}, "blue"),
+        ({"datasystem.shared_memory": "2048MB"}, "cache"),
+        ({"bin.dscli": "/opt/new/dscli"}, "cache"),
+        (NEW_NODE, "cache"),
+        ({"etcd.args.snapshot-count": 5}, "etcd"),
+        ({"bin.etcd": "/opt/new/etcd"}, "etcd"),
+        ({"router.args.policy": "random"}, "router"),
+        ({"router": None}, "router"),
+        (SECOND_GROUP, "blue"),
+        ({"checks": {"rank.canary": {"period": "10s"}}, "restarts.limit": 3, "api.listen": "127.0.0.1:9"}, ""),
+        ({"groups.blue.devices": {"a": [0]}, "groups.blue.port": 6600}, ""),
+        ({"groups.green.nodes.c.args.served-model-name": "m"}, ""),
+    ],
+)
+def test_a_target_is_pending_if_its_processes_differ(edits: Edits, pending: str) -> None:
+    snapshot = TwoRevisions(edits).create_snapshot()
+    found = [status for status in list_target_statuses(snapshot) if status.is_pending]
+    assert [status.name for status in found] == pending.split()
+    assert all(status.changes for status in found)
+    assert not {action.operation for action in decide_actions(snapshot)} & {
+        ComponentOperation.STOP,
+        GroupOperation.RESTART,
+    }
+
+
+def test_apply_shows_derived_values() -> None:
+    node = TwoRevisions(SECOND_GROUP)
+    changes = diff_clusters(*(loaded.cluster for loaded in node.loaded))
+    effects = {change.key: effect for change, effect in describe_effects(changes, node.old, node.create_snapshot())}
+    assert effects == {"groups.red": "starts now", "first HCCL port of blue": "needs a rollout of blue"}
+
+
+@pytest.mark.parametrize(
+    ("key", "value"),
+    [
+        ("cluster", "other"),
+        ("state_dir", "/x"),
+        ("run_dir", "/x"),
+        ("log_dir", "/x"),
+        ("etcd.client_port", 3000),
+        ("etcd.nodes", ["b"]),
+        ("datasystem.port", 3000),
+        ("datasystem.cluster_name", "x"),
+        ("nodes.b.address", "10.0.0.9"),
+    ],
+)
+def test_fixed_keys_always_come_from_the_current_revision(key: str, value: object) -> None:
+    old, new = load(1).cluster, load(2, {key: value}, FLAG).cluster
+    assert list_fixed_changes(old, new) == [key]
+    merged = merge_current_keys(old, new)
+    assert (list_fixed_changes(merged, new), merged.groups) == ([], old.groups)
+
+
+@pytest.mark.parametrize(
+    ("edits", "key"),
+    [
+        ({"env.HF_TOKEN": "hunter22"}, "env.HF_TOKEN"),
+        ({"router": None, "groups.blue.args.api-key": "hunter22"}, "groups.blue.args.api-key"),
+        ({"nodes.b.env.https_proxy": "http://me:hunter22@proxy"}, "nodes.b.env.https_proxy"),
+        ({"env.HF_TOKEN": "${MY_TOKEN}", "groups.blue.args.max-num-batched-tokens": 131072}, ""),
+        ({"groups.blue.args.long-prefill-token-threshold": 131072}, ""),
+        ({"nodes.secret-1": {"address": "10.0.0.4"}, "etcd.tls": "/etc/yrnode/certs"}, ""),
+    ],
+)
+def test_the_key_of_a_secret_is_found(edits: Edits, key: str) -> None:
+    assert find_secret_key(load(1, edits).cluster.model_dump(mode="json")) == key
+
+
+@pytest.mark.parametrize(
+    ("edits", "both", "changed"),
+    [
+        ({"env.A": "1"}, {}, "blue"),
+        (FLAG, {"router": None, "groups.blue.restart_with": ["green"]}, "blue green"),
+        (FLAG, PAIR, "blue"),
+        ({"env.A": "1"}, PAIR, "blue green"),
+        ({"groups.blue.ranks": {"a": 1, "c": 1}, "groups.green.ranks": {"b": 1}}, {}, "blue green"),
+        ({"groups.blue.args.kv-cache-dtype": "fp8"}, {}, "blue green cache"),
+        ({"groups.blue.model": "n"}, {"groups.green.kv_connector": None}, "blue cache"),
+        ({"groups.blue.model": "n"}, {"groups.blue.kv_connector": None}, "blue"),
+    ],
+)
+def test_joined_groups_roll_out_and_return_in_one_transaction(edits: Edits, both: Edits, changed: str) -> None:
+    node, names = TwoRevisions(edits, both), changed.split()
+    roll_out(node, "blue", drain_s=0.0, allow_outage=True)
+    assert node.decide_revisions() == dict.fromkeys(names, 2)
+    node.run(dict.fromkeys(names, RolloutState(node.new, 1, node.old)))
+    node.change("rank/blue/0", exit_cause=KILLED, ready_at=None)
+    assert node.decide_revisions() == dict.fromkeys(names, 1)
+
+
+@pytest.mark.parametrize(
+    ("reason", "fields", "failures", "revision"),
+    [
+        (Reason.KILLED, {"ready_at": None}, 0, 1),
+        (Reason.CONFIGURATION, {"ready_at": None}, 0, 1),
+        (Reason.KILLED, {}, 1, 2),
+        (Reason.KILLED, {}, 2, 1),
+        (Reason.KILLED, {"fault_injected": True}, 2, 2),
+        (Reason.PORT_IN_USE, {"ready_at": None}, 0, 2),
+        (Reason.HOST_KILLED, {"ready_at": None}, 2, 2),
+    ],
+)
+def test_a_group_returns_after_a_failed_start_or_the_third_failure(
+    reason: Reason, fields: Edits, failures: int, revision: int
+) -> None:
+    node = TwoRevisions(FLAG)
+    node.run({"blue": RolloutState(node.new, 1, node.old)}, failures)
+    node.change("rank/blue/0", exit_cause=Cause(reason, "failed"), **fields)
+    assert node.decide_revisions() == {"blue": revision}
+
+
+@pytest.mark.parametrize("obstacle", ["absent node", "device in use"])
+def test_a_group_is_retried_if_its_good_revision_cannot_run(obstacle: str) -> None:
+    node = TwoRevisions({"groups.blue.ranks.b": None, "groups.green.ranks": {"b": 1}})
+    node.run({"blue": RolloutState(node.new, 1, node.old)})
+    if obstacle == "absent node":
+        node.remove_node("b")
+    else:
+        node.run({"green": RolloutState(node.new, 1, node.new)})
+    node.change("rank/blue/0", exit_cause=KILLED, ready_at=None)
+    assert node.decide_revisions() == {"blue": 2}
+
+
+def test_a_new_node_gets_its_worker_with_the_rollout_of_its_group() -> None:
+    node = TwoRevisions({**NEW_NODE, "groups.blue.ranks.d": 1})
+    assert roll_out(node, "blue", drain_s=0.0)["joined"] == {"cache": "the ranks on d need a worker"}
+    assert node.decide_revisions() == {"blue": 2, "cache": 2}
+
+
+def test_a_revision_is_good_after_ten_minutes() -> None:
+    node = TwoRevisions(FLAG)
+    node.run({"blue": RolloutState(node.new, 1, node.old)})
+    assert not node.decide_revisions(599.0)
+    (record,) = (action.record for action in decide_actions(node.create_snapshot(600.0)) if action.record)
+    assert (record.generation, record.rollout.good) == (1, node.new)
+
+
+@pytest.mark.parametrize(
+    ("verbs", "target", "revision"),
+    [
+        ("restart", "blue", 1),
+        ("stop restart", "blue", 1),
+        ("stop start", "blue", 2),
+        ("stop start", "all", 2),
+        ("stop start", "a", None),
+        ("pause resume start", "blue", None),
+    ],
+)
+def test_only_a_start_after_a_stop_takes_the_current_revision(verbs: str, target: str, revision: int | None) -> None:
+    node = TwoRevisions(FLAG)
+    for verb in verbs.split():
+        apply_request(node.state, verb, target, OPERATOR)
+    assert node.decide_revisions().get("blue") == revision
+
+
+def test_a_withdrawn_rollout_is_not_carried_out_by_the_next_fault() -> None:
+    node = TwoRevisions(FLAG)
+    assert roll_out(node, "blue")["substitutes"] == ("green",)
+    assert not node.decide_revisions()
+    node.remove_node("c")
+    (request,) = (action.request for action in decide_actions(node.create_snapshot()) if action.request)
+    node.state.accept_request("blue", request)
+    node.change("rank/blue/0", exit_cause=KILLED)
+    assert node.decide_revisions() == {"blue": 1}
+
+
+@pytest.mark.parametrize(
+    ("edits", "absent", "message"),
+    [
+        (FLAG, "b", "needs node b, which is absent"),
+        (FLAG, "c", "no other group serves"),
+        ({"groups.blue.ranks.b": None}, "b", "yrnode fence b"),
+        (
+            {"groups.green": None, "router": None, "groups.blue.ranks.c": 1},
+            "",
+            "NPU 0 on c; first run: yrnode stop green",
+        ),
+    ],
+)
+def test_a_rejected_rollout_records_no_request(edits: Edits, absent: str, message: str) -> None:
+    node = TwoRevisions(edits)
+    node.remove_node(absent)
+    with pytest.raises(RequestRejected, match=message):
+        roll_out(node, "blue", force=True)
+    assert not node.state.operator_requests
