@@ -88,7 +88,7 @@ def make(stage: str, ranks: int = 1, nodes: int = 1, name: Callable[[str], str] 
     # The last node is late, so all others must be checked, too.
     if stage in ("stopping", "gathering"):
         members[names[-1]] = PhaseReport(record.generation, Phase.STOPPING)
-    peers = {n: NodeRegistration("i", config_digests={GROUP: ""}) for n in names}
+    peers = {n: NodeRegistration("i") for n in names}
     w.cluster = ClusterState(9, "uuid", {GROUP: StoredRecord(record, 5)}, {GROUP: members}, nodes=peers)
     own = phase.build_report(w.groups[GROUP], w.create_snapshot(NOW))
     w.cluster = w.cluster.with_phase_report(GROUP, ME, own)

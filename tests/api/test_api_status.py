@@ -171,9 +171,9 @@ def test_other_nodes_and_their_differences():
         "uuid",
         reports_by_group={"serve": reports},
         nodes={
-            "n0": NodeRegistration("a", version="1.0", config_digests={"serve": "x"}),
-            "n1": NodeRegistration("b", version="1.0", config_digests={"serve": "x"}),
-            "n2": NodeRegistration("c", version="1.1", config_digests={"serve": "y"}, api_address="10.0.0.2:8470"),
+            "n0": NodeRegistration("a", version="1.0"),
+            "n1": NodeRegistration("b", version="1.0"),
+            "n2": NodeRegistration("c", version="1.1", api_address="10.0.0.2:8470"),
         },
     )
     s = snapshot(cluster=cluster, absent_nodes={"n3": NodeAbsence(990.0)})

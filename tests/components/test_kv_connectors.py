@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 
 from tests.components.conftest import HostOf, by_name, flags
+from tests.support.rendering import compute_group_digest
 from yrnode.components import vllm
-from yrnode.config.digest import compute_group_digest
 
 PD = """
 cluster: c

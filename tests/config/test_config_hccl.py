@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.rendering import compute_group_digest
 from yrnode.config import hccl
 from yrnode.config.cluster import Cluster
-from yrnode.config.digest import compute_group_digest
 from yrnode.config.load import load_cluster
 from yrnode.config.ports import find_possible_overlaps
 from yrnode.preflight import ports as check

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
 import threading
 from collections.abc import AsyncIterator
 from dataclasses import replace
@@ -15,18 +14,17 @@ import pytest
 
 from tests.policy.snapshots import record
 from tests.support.agent import until
-from yrnode.components import specs
+from yrnode.components.known_secrets import KnownSecrets
 from yrnode.config.layout import list_group_backends
-from yrnode.config.load import load_cluster
 from yrnode.model.cluster import PROTOCOL_VERSION, ClusterState, NodeRegistration, RestartRequest
 from yrnode.model.errors import RequestRejected, UsageError
 from yrnode.model.group import Phase, PhaseReport
 from yrnode.model.identity import DaemonIdentity, Requester
 from yrnode.model.routing import Desired
-from yrnode.node.coordination.group_coordinator import GroupCoordinator, build_group_layouts, list_known_names
-from yrnode.node.initial_state import create_node_state
+from yrnode.node.coordination.group_coordinator import GroupCoordinator
 from yrnode.node.node_service import LocalNodeService
 from yrnode.node.persisted_state import PersistedState
+from yrnode.node.revisions.startup import create_library, find_local_config, load_revisions
 from yrnode.node.routing.draining import Draining
 from yrnode.node.warning_events import WarningEvents
 from yrnode.policy import operator_requests as policy
@@ -69,14 +67,10 @@ class Lab:
     def __init__(self, directory: Path, text: str = CLUSTER_FILE) -> None:
         file = directory / "cluster.yaml"
         file.write_text(text)
-        cluster = self.cluster = load_cluster(str(file))
-        self.node_state = create_node_state(
-            specs.build_specs(specs.create_host(cluster, "n0", os.environ)),
-            0.0,
-            "n0",
-            build_group_layouts(cluster),
-            list_known_names(cluster),
-        )
+        local = find_local_config(str(file), "n0")
+        library = create_library(local, load_revisions(local), KnownSecrets())
+        cluster = self.cluster = local.cluster
+        self.node_state = library.node_state
         self.node_state.cluster_synced = True
         self.events, self.coordination = EventLog(None), FakeCoordination()
         coordination, unused = self.coordination, None

@@ -57,7 +57,6 @@ PEER = NodeRegistration(
     "boot",
     "1.0",
     published_at=1.7e9,
-    config_digests={"serve": "x"},
     accepted_requests={"serve": 1},
     facts={"CANN": "8.5"},
     health=NodeHealth((ComponentIncident("worker", incident(FAULT, "n1/7")),), (Problem(FAULT.cause, FAULT.at),)),

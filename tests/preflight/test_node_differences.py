@@ -23,9 +23,7 @@ from yrnode.store import codec
 from yrnode.store.gateway import GatewayStore
 from yrnode.store.keys import ClusterKeys
 
-OWN = NodeRegistration(
-    "a", version="1.0", config_digests={"serve": "x"}, facts={"model of serve": "m1", "vllm": "0.18.0"}
-)
+OWN = NodeRegistration("a", version="1.0", facts={"model of serve": "m1", "vllm": "0.18.0"})
 
 
 @pytest.mark.parametrize(
@@ -33,10 +31,9 @@ OWN = NodeRegistration(
     [
         (NodeRegistration("b", version="1.0"), []),
         (
-            NodeRegistration("b", version="1.0", config_digests={"serve": "x", "more": "z"}, facts={"CANN": "8.5.0"}),
+            NodeRegistration("b", version="1.0", facts={"CANN": "8.5.0"}),
             [],
         ),
-        (NodeRegistration("b", version="1.0", config_digests={"serve": "y"}), ["group serve"]),
         (NodeRegistration("b", version="1.1"), ["version 1.1 instead of 1.0"]),
         (NodeRegistration("b", version="1.0", protocol_version=7), [f"protocol 7 instead of {PROTOCOL_VERSION}"]),
         (NodeRegistration("b", version="1.0", facts={"model of serve": "m2"}), ["model of serve m2 instead of m1"]),
@@ -128,19 +125,13 @@ def test_nodes_are_compared_in_etcd_without_a_daemon(tmp_path: Path) -> None:
         assert list_severities(node_differences.check_node_differences(here)) == ["not here"]
         mine = node_differences.create_own_registration(here.host.cluster, node_facts.collect_node_facts(here))
         assert mine.facts["PYTHONHASHSEED of serve"] == "0"
-        theirs = NodeRegistration(
-            "x", version=yrnode.__version__, config_digests=mine.config_digests, facts={**mine.facts}
-        )
+        theirs = NodeRegistration("x", version=yrnode.__version__, facts={**mine.facts})
         put(etcd.url, {"n0": mine, "n1": theirs})
         assert list_severities(node_differences.check_node_differences(here)) == ["good", "not here"]
         changed = {**mine.facts, "PYTHONHASHSEED of serve": "7", "model of serve": "0123456789ab"}
         put(
             etcd.url,
-            {
-                "n1": NodeRegistration(
-                    "x", version="0.0", config_digests={**mine.config_digests, "cache": "y"}, facts=changed
-                )
-            },
+            {"n1": NodeRegistration("x", version="0.0", facts=changed)},
         )
         found = [f.message for f in node_differences.check_node_differences(here)][:-1]
         assert len(found) == 4

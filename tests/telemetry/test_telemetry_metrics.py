@@ -33,7 +33,7 @@ def metrics():
         node_checks={"log_dir": BAD},
         cluster=ClusterState(
             nodes={
-                "n0": NodeRegistration("i0", version="1", config_digests={"serve": "x"}),
+                "n0": NodeRegistration("i0", version="1"),
                 "n1": NodeRegistration("i1", version="2", protocol_version=0),
             },
             reports_by_group={
