@@ -14,10 +14,10 @@ import pytest
 import pytest_asyncio
 
 from tests.process.process_lab import PATH, clean_up, gone, marks_of, until
-from yrnode.cleanup.orphans import build_mark_prefix, find_own_processes
+from yrnode.cleanup.orphans import build_mark_prefix, find_own_processes, find_unlisted_processes
 from yrnode.model.lifecycle import Tier
 from yrnode.model.spec import ComponentSpec
-from yrnode.process import termination
+from yrnode.process import process_table, termination
 from yrnode.process.launch import InstanceOwner
 from yrnode.process.process_table import ProcessInfo
 
@@ -132,3 +132,10 @@ async def test_components_that_the_cluster_file_no_longer_has_are_ended_before_a
     assert await clean_up(own, InstanceOwner("c/n0", tmp_path, tmp_path / "run"), names) is None
     assert not gone(here)
     await until(lambda: gone(gone_from_file))
+
+
+async def test_a_component_that_a_rollout_adds_during_a_clean_up_is_not_ended(orphan: Orphan, tmp_path: Path) -> None:
+    before = process_table.read_ticks() - 1
+    added = await orphan("rank/new/0")
+    assert not find_unlisted_processes("c/n0", tmp_path, ["router"], before)
+    assert added in [p.pid for p in find_unlisted_processes("c/n0", tmp_path, ["router"], process_table.read_ticks())]

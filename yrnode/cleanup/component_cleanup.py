@@ -12,7 +12,7 @@ from functools import partial
 from yrnode.cleanup import directory_users, orphans, ports, shared_memory, stale_files
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.spec import ComponentSpec
-from yrnode.process import instance_token
+from yrnode.process import instance_token, process_table
 from yrnode.process.launch import InstanceOwner
 from yrnode.process.process_table import ProcessInfo
 from yrnode.process.termination import FindProcesses, end_processes
@@ -60,6 +60,7 @@ async def _end_earlier_instances(
 ) -> str:
     """Returns an empty string, or why the component cannot start. So do the functions below."""
     prefix, state_dir = orphans.build_mark_prefix(owner.name, spec.name), owner.state_dir
+    listed_ticks = process_table.read_ticks()
     marks = await asyncio.to_thread(instance_token.scan_marked_processes, f"{owner.name}/", state_dir)
     running = set(map(orphans.get_marked_component, marks))
     if spec.name not in running and (not components or running <= set(components)):
@@ -68,7 +69,7 @@ async def _end_earlier_instances(
     find_own = partial(orphans.find_own_processes, prefix, state_dir, spec.log_file)
     remaining = await _end_processes(find_own, spec.stop_grace_s, count_removed)
     if components:
-        find_unlisted = partial(orphans.find_unlisted_processes, owner.name, state_dir, components)
+        find_unlisted = partial(orphans.find_unlisted_processes, owner.name, state_dir, components, listed_ticks)
         remaining += await _end_processes(find_unlisted, UNLISTED_GRACE_S, count_removed)
     if remaining:
         return f"{_join(remaining)} of an earlier instance still runs after SIGKILL; the start waits for its end"

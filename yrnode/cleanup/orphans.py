@@ -38,7 +38,13 @@ def find_uncertain_processes(prefix: str, state_dir: Path, log: Path | None = No
     return [p for marked in find_marked_processes(prefix, state_dir, log).values() for p in marked.uncertain]
 
 
-def find_unlisted_processes(owner: str, state_dir: Path, components: Collection[str]) -> list[ProcessInfo]:
-    """The processes of this node's components that are not among `components`, those of the present cluster file."""
+def find_unlisted_processes(
+    owner: str, state_dir: Path, components: Collection[str], listed_ticks: int
+) -> list[ProcessInfo]:
+    """The processes of this node's components that are not among `components`, as listed at `listed_ticks`.
+
+    A rollout may have added and started another component since then.
+    """
     found = find_marked_processes(f"{owner}/", state_dir)
-    return [p for mark, marked in found.items() if get_marked_component(mark) not in components for p in marked.own]
+    unlisted = (marked.own for mark, marked in found.items() if get_marked_component(mark) not in components)
+    return [p for own in unlisted if any(p.start_ticks <= listed_ticks for p in own) for p in own]
