@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
@@ -162,8 +161,5 @@ def create_routing(w: NodeState) -> Callable[[], object]:
 
 def measure_keys(w: NodeState) -> int:
     """The size of all keys of the cluster in etcd, in bytes. Every node reads each of them once."""
-    peers = sum(
-        len(json.dumps({"instance": p.daemon_id, "digests": dict(p.config_digests)}))
-        for p in w.cluster.nodes.values()
-    )
+    peers = sum(len(codec.encode(node)) for node in w.cluster.nodes.values())
     return peers + sum(len(codec.encode(m)) for m in w.cluster.phase_reports(GROUP).values())

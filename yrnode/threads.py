@@ -114,6 +114,12 @@ def _run_call(future: Future[T], function: Callable[[], T]) -> None:
             future.set_exception(e)
 
 
+def call_with_timeout(function: Callable[[], T], timeout_s: float) -> T | None:
+    """For commands, which have no event loop. Return None if the call has not ended in time."""
+    future = POOL.submit(function)
+    return future.result() if wait([future], timeout_s).done else None
+
+
 def call_when_done(future: Future[Any], callback: Callable[[], object]) -> None:
     """Call back on the running event loop, unless that is closed by then."""
     # Not at the top: the first process of a container uses this module too, and asyncio needs 6 MB.

@@ -183,7 +183,7 @@ def test_other_nodes_and_their_differences():
     assert group["phases"] == {"n0": "ready", "n1": "ready", "n2": "starting", "n3": "unknown"}
     assert group["waiting_for"] == ["n2 (starting)", "n3 has not reported for generation 1"]
     assert [(name, peer["up"]) for name, peer in peers.items()] == [("n1", True), ("n2", True), ("n3", False)]
-    assert (len(peers["n1"]["differences"]), len(peers["n2"]["differences"])) == (0, 2)
+    assert (len(peers["n1"]["differences"]), len(peers["n2"]["differences"])) == (0, 1)
     assert peers["n3"]["absent_since"].startswith("20")
     unsynced = get_status(replace(s, cluster_synced=False))
     assert [peer["up"] for peer in unsynced["peers"].values()] == [None, None, None]

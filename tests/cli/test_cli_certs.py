@@ -81,10 +81,7 @@ def test_without_tls_in_the_file_it_explains_what_to_write(file: Path, capsys: p
     create, copy = "ssh root@203.0.113.2 'mkdir -p /etc/yrnode'", f"scp -pr {file.parent}/ca/n0/certs"
     assert f"  {create} && {copy} root@203.0.113.2:/etc/yrnode/" in out
     assert any("tls: /etc/yrnode/certs" in line for line in out)
-    assert [line.strip() for line in out if "restart" in line][-2:] == [
-        "yrnode restart etcd",
-        "yrnode restart worker",
-    ]
+    assert out[-3:] == ["  systemctl stop yrnode", "  yrnode apply --local", "  systemctl start yrnode"]
     assert main(["certs", "--config", str(file), "-o", "json"]) == 0
     assert set(json.loads(capsys.readouterr().out)) == {"directory", "valid_until", "copy"}
 

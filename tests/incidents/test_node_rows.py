@@ -104,9 +104,8 @@ def test_a_machine_that_stays_off_is_fenced_and_removed(lab: Lab) -> None:
     lab.expect("not-serving", LOST, on=OTHERS)
     file = lab["n0"].config
     file.write_text(re.sub(r"  n2: .*\n|, n2: 1|, nodes: {n2: .*?}}}", "", file.read_text()))
-    for name in OTHERS:
-        lab[name].kill()
-        lab[name].start()
+    lab.run("n0", "apply")
+    lab.run("n0", "rollout")
     lab.expect("serving", on=OTHERS)
     lab["n0"].complete("served again", ROUTER_PORT)
 

@@ -28,15 +28,16 @@ class NodeWithCerts(RunningNode):
 
     def __init__(self, text: str, name: str, where: Path) -> None:
         super().__init__(text, name, where)
-        self.config = where / f"{name}.yaml"
-        self.config.write_text(text.replace("HERE", name))
+        self.config = where / name / "cluster.yaml"
+        self.config.parent.mkdir()
+        self.config.write_text(text.replace("_dir: ./", f"_dir: {where}/"))
         self._which = ("--config", str(self.config), "--node", name)
 
 
 @pytest.fixture(scope="module")
 def cluster() -> Iterator[RunningCluster]:
     user = f"user: {ETCD_USER}, " if ETCD_USER else ""
-    text = cluster_of(2).replace("etcd: {", f"etcd: {{{user}tls: ./HERE/certs, ")
+    text = cluster_of(2).replace("etcd: {", f"etcd: {{{user}tls: ./certs, ")
     text = text.replace("bin: {", f"bin: {{etcd: {ETCD}, ")
     found = RunningCluster(text, ["n0", "n1"], NodeWithCerts)
     found.dir.chmod(0o711)
@@ -53,7 +54,7 @@ def copy_certificates(cluster: RunningCluster) -> None:
     done = cluster["n0"].cli("certs", "-o", "json")
     assert done.returncode == 0, done.stderr
     for name in cluster.nodes:
-        shutil.copytree(cluster.dir / "ca" / name / "certs", cluster.dir / name / "certs", dirs_exist_ok=True)
+        shutil.copytree(cluster.dir / "n0/ca" / name / "certs", cluster.dir / name / "certs", dirs_exist_ok=True)
 
 
 def endpoint(cluster: RunningCluster) -> str:
@@ -96,7 +97,7 @@ def test_a_key_of_one_worker_is_read_from_the_other(cluster: RunningCluster) -> 
 
 def test_replaced_certificates_are_used_without_a_new_daemon(cluster: RunningCluster) -> None:
     """All keys are new, so the old certificates no longer work."""
-    shutil.rmtree(cluster.dir / "ca")
+    shutil.rmtree(cluster.dir / "n0/ca")
     copy_certificates(cluster)
     before = cluster.pids()
     assert cluster["n0"].cli("restart", "etcd", "--yes").returncode == 0

@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 
 from tests.support import guarded_daemon
+from tests.support.revisions import apply_edit, run_command
 from tests.support.routed_node import D, Node, split
 from yrnode.api import routes
 
@@ -68,7 +69,11 @@ def test_the_event_loop_uses_no_file_in_the_life_of_a_node(request: pytest.Fixtu
     node.wait("a new control socket", socket.exists)
     assert node.process is not None
     node.process.send_signal(signal.SIGHUP)
-    for command in ("reload", "pause all --yes", "resume all --yes"):
+    (node.dir / "env.sh").write_text("export GUARDED=1\n")
+    apply_edit(node, "\nstate_dir:", "\nenv_from: [./env.sh]\nstate_dir:")
+    run_command(node, "rollout")
+    node.wait_ready()
+    for command in ("config history", "config diff 1 2", "pause all --yes", "resume all --yes"):
         assert node.cli(*command.split()).returncode == 0, command
     for name in (D, "worker"):
         os.kill(pid := node.pids()[name], signal.SIGKILL)

@@ -26,6 +26,7 @@ from yrnode.node.node_service import LocalNodeService
 from yrnode.node.persisted_state import PersistedState
 from yrnode.node.revisions.startup import create_library, find_local_config, load_revisions
 from yrnode.node.routing.draining import Draining
+from yrnode.node.routing.router_access import RouterAccess
 from yrnode.node.warning_events import WarningEvents
 from yrnode.policy import operator_requests as policy
 from yrnode.policy.backends import evaluate_backends
@@ -69,7 +70,7 @@ class Lab:
         file.write_text(text)
         local = find_local_config(str(file), "n0")
         library = create_library(local, load_revisions(local), KnownSecrets())
-        cluster = self.cluster = local.cluster
+        self.cluster = local.cluster
         self.node_state = library.node_state
         self.node_state.cluster_synced = True
         self.events, self.coordination = EventLog(None), FakeCoordination()
@@ -82,7 +83,7 @@ class Lab:
             coordination,  # type: ignore[arg-type]
             coordination,  # type: ignore[arg-type]
         )
-        self.draining = Draining(cluster, unused, self.groups)  # type: ignore[arg-type]
+        self.draining = Draining(RouterAccess(library, unused), self.groups)  # type: ignore[arg-type]
         routing = SimpleNamespace(draining=self.draining)
         supervisor = SimpleNamespace(
             node_state=self.node_state, groups=self.groups, cluster_sync=coordination, routing=routing

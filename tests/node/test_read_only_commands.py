@@ -1,4 +1,4 @@
-"""Commands that only read, such as `reload` and `collect`, restart nothing."""
+"""Commands that only read, such as `apply --dry-run` and `collect`, restart nothing."""
 
 from __future__ import annotations
 
@@ -37,17 +37,14 @@ def test_read_only_commands_before_and_after_a_restart_of_yrnode() -> None:
         assert node.wait("start times", lambda: get_start_times(node), 30) == first, "an adoption is no start"
 
         good = node.config.read_text()
-        assert "no differences" in node.cli("reload").stdout
-        node.config.write_text(good.replace("hush-hush-1", "hush-hush-2"))
-        done = node.cli("reload", "-o", "json")
-        assert (done.returncode, "hush" in done.stdout) == (0, False)
-        found = json.loads(done.stdout)
-        assert found["changed"] == [{"key": "groups.serve.args.api-key", "old_value": "***", "new_value": "***"}]
-        assert (found["components"], found["groups"]) == ({"n0": ["rank/serve/0"]}, ["serve"])
+        assert "no change" in node.cli("apply", "--dry-run").stdout
+        node.config.write_text(good.replace(", api-key: hush-hush-1", ""))
+        done = node.cli("apply", "--dry-run")
+        assert (done.returncode, "args.api-key" in done.stdout, "hush" in done.stdout) == (0, True, False), done
         node.config.write_text(good + "surprise: 1\n")
-        assert node.cli("reload").returncode == 2
-        node.config.write_text(good)
-        assert "no differences" in node.cli("reload").stdout
+        assert node.cli("apply", "--dry-run").returncode == 2
+        node.config.write_text(good.replace("hush-hush-1", "hush-hush-2"))
+        assert node.status()["config"]["revision"] == 1
 
         done = node.cli("collect", str(node.dir / "a.tar.gz"), "-o", "json", timeout=110)
         assert done.returncode == 0, done.stderr

@@ -60,18 +60,12 @@ def test_a_new_daemon_adopts_components_and_restarts_those_that_have_exited() ->
         assert node.left() == []
 
 
-def test_sighup_logs_changes_of_the_cluster_file_and_stops_nothing() -> None:
+def test_sighup_logs_how_to_apply_a_file_and_stops_nothing() -> None:
     with yrnode(cluster_text(ranks=1)) as node:
         node.wait("etcd", lambda: node.component("etcd").get("state") == "ready")
-        before, good = node.component("etcd")["pid"], node.config.read_text()
-        for text, words in (
-            (good, "no differences"),
-            (good + "surprise: 1\n", "surprise"),
-            (good.replace("node_timeout: 5s", "node_timeout: 6s"), f"kill -USR1 {node.process.pid}"),
-        ):
-            node.config.write_text(text)
-            node.process.send_signal(signal.SIGHUP)
-            node.wait(words, lambda words=words: "reload: " in node.tail() and words in node.tail(), 30)
+        before = node.component("etcd")["pid"]
+        node.process.send_signal(signal.SIGHUP)
+        node.wait("the advice", lambda: "run: yrnode apply" in node.output.read_text(), 30)
         assert node.component("etcd")["pid"] == before
         assert node.stop() == 0
         assert node.left() == []

@@ -32,7 +32,7 @@ def test_a_group_serves_and_heals() -> None:
     with cluster(re.sub("kv_connector: .*", "", create_text()), 2) as pair:
         pair.wait("serving", pair.is_serving, 120)
         assert set(pair.pids()) == {"n0 etcd", "n0 rank/serve/0", "n1 rank/serve/1"}
-        for command, code in {"status": 0, "verify": 0, "cache": 0, "render": 0, "reload": 0, "kv-check": 2}.items():
+        for command, code in {"status": 0, "verify": 0, "cache": 0, "render": 0, "apply": 0, "kv-check": 2}.items():
             done = pair["n1"].cli(command, timeout=90)
             assert done.returncode == code, done
         os.kill(pair.pids()["n1 rank/serve/1"], signal.SIGKILL)

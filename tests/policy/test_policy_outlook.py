@@ -139,10 +139,6 @@ OBSTACLES = [
     (R.ETCD_UNAVAILABLE, replace(STOPPING, **NO_ETCD)),
     (R.ETCD_FULL, replace(STOPPING, write_rejection=WriteRejection(90.0, "NOSPACE"))),
     (R.NODES_DIFFER, replace(STOPPING, protocol_version=99)),
-    (
-        R.NODES_DIFFER,
-        replace(STOPPING, group_layouts={"serve": replace(STOPPING.group_layouts["serve"], config_digest="x")}),
-    ),
     (R.NODE_CONFLICT, replace(STOPPING, node_checks={"address": FAILING})),
     (R.PAUSED, request(STOPPING, "all", paused=True)),
     (R.OPERATOR, request(STOPPING, "n2", should_run=False)),

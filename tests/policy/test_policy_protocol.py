@@ -22,6 +22,7 @@ from yrnode.model.incident import Incident, NodeTime
 from yrnode.model.layout import GroupLayout
 from yrnode.model.lifecycle import ComponentOperation, ComponentState
 from yrnode.model.rendered import RecoverySettings
+from yrnode.model.revision import RolloutState
 from yrnode.model.snapshot import Snapshot
 from yrnode.node import state
 from yrnode.node.initial_state import create_node_state
@@ -57,6 +58,9 @@ WRITING = {
     "requested restart": snapshot(group=serve(record(), restart_request=RESTART)),
     G.START: snapshot(*CLEAN, group=serve(record(GroupState.STOPPING))),
     G.RESET_FAILURES: snapshot(group=serve(record(failures=1), ready_since=-600.0)),
+    G.MARK_GOOD: add_node(
+        snapshot(group=serve(record(rollout=RolloutState(good="1-00000000")), ready_since=-600.0)), PROTOCOL_VERSION
+    ),
     G.CLOSE_INCIDENT: snapshot(
         group=serve(record(incident=Incident("serve/1", NodeTime(), (DEATH,))), ready_since=0.0)
     ),

@@ -123,7 +123,7 @@ def test_nodes_are_compared_in_etcd_without_a_daemon(tmp_path: Path) -> None:
     with start_etcd(tmp_path / "etcd", ETCD_35) as etcd:
         here = create_context(tmp_path, TWO.replace("URL", etcd.url).replace("MODEL", str(model)))
         assert list_severities(node_differences.check_node_differences(here)) == ["not here"]
-        mine = node_differences.create_own_registration(here.host.cluster, node_facts.collect_node_facts(here))
+        mine = NodeRegistration("own", version=yrnode.__version__, facts=node_facts.collect_node_facts(here))
         assert mine.facts["PYTHONHASHSEED of serve"] == "0"
         theirs = NodeRegistration("x", version=yrnode.__version__, facts={**mine.facts})
         put(etcd.url, {"n0": mine, "n1": theirs})
@@ -134,9 +134,9 @@ def test_nodes_are_compared_in_etcd_without_a_daemon(tmp_path: Path) -> None:
             {"n1": NodeRegistration("x", version="0.0", facts=changed)},
         )
         found = [f.message for f in node_differences.check_node_differences(here)][:-1]
-        assert len(found) == 4
+        assert len(found) == 3
         assert all(message.startswith("n1 has ") for message in found)
-        for part in ("group cache", "version 0.0", "PYTHONHASHSEED of serve 7", "model of serve 0123456789ab"):
+        for part in ("version 0.0", "PYTHONHASHSEED of serve 7", "model of serve 0123456789ab"):
             assert any(part in message for message in found)
 
 

@@ -25,18 +25,19 @@ from yrnode.process.process_table import ProcessInfo, describe_process
 from yrnode.process.shared_memory import SHARED_MEMORY_PREFIXES, SharedMemorySegment, find_segment, list_shared_memory
 
 PROCESSES, PORT, MEMORY, FILES, ETCD_DATA, LOGS = "processes", "port", "shared memory", "files", "etcd data", "logs"
-_NOT_LISTED = "the cluster file has no such component"
+_NOT_LISTED = "no revision in use has such a component"
 _SHARED_LOGS = {".datasystem/logs": "every client of the datasystem", "ascend/log": "every process that uses an NPU"}
 """Directories below the home directory, and what writes to them."""
 
 
 @dataclass(frozen=True)
 class InventoryScope:
-    """The node whose leftovers are listed. `specs`: its components."""
+    """The node whose leftovers are listed. `specs`: its components. `is_complete`: it has no others."""
 
     owner: InstanceOwner
     specs: tuple[ComponentSpec, ...]
     daemon_running: bool
+    is_complete: bool = True
 
     @property
     def names(self) -> set[str]:
@@ -96,7 +97,8 @@ class _NodeInstances:
 
 def _find_processes(scope: InventoryScope, instances: _NodeInstances) -> Iterator[Leftover]:
     for component, processes in instances.processes.items():
-        is_listed = component in scope.names
+        # A daemon may have started a component of a new revision just now.
+        is_listed = component in scope.names or scope.daemon_running or not scope.is_complete
         status = LeftoverStatus.IN_USE if is_listed else LeftoverStatus.REMOVABLE
         reason = "the present instance" if is_listed else _NOT_LISTED
         yield _describe_processes(processes, instances.records[component].mark, status, reason)

@@ -30,17 +30,19 @@ def run(args: argparse.Namespace) -> int:
     client, path = DaemonClient(locate_daemon(args)), f"/cache?window={args.window:.0f}"
     answer = client.get_json(path)
     if args.all:
-        answer = _add_other_nodes(answer, client, args.config, path)
+        answer = _add_other_nodes(answer, client, args, path)
     print_result(args, answer, format_text(answer))
     nodes = answer.get("nodes", {"": answer}).values()
     has_problem = any(rank["use"] in CACHE_PROBLEMS for node in nodes for rank in node.get("ranks", {}).values())
     return 1 if has_problem or any("error" in node for node in nodes) else 0
 
 
-def _add_other_nodes(own: dict[str, Any], client: DaemonClient, config: str | None, path: str) -> dict[str, Any]:
+def _add_other_nodes(
+    own: dict[str, Any], client: DaemonClient, args: argparse.Namespace, path: str
+) -> dict[str, Any]:
     from yrnode.api.cache_stats import format_hit_rates
 
-    nodes = {own["node"]: own, **_query_other_nodes(client, config, path)}
+    nodes = {own["node"]: own, **_query_other_nodes(client, args, path)}
     tokens = [rank["tokens"] for answer in nodes.values() for rank in answer.get("ranks", {}).values()]
     sums = (sum_counts(CacheCounts(**counts[period]) for counts in tokens) for period in ("window", "total"))
     answer = {"cluster": own["cluster"], "window_s": own["window_s"], "nodes": dict(sorted(nodes.items()))}
@@ -61,12 +63,12 @@ def format_text(answer: dict[str, Any]) -> list[str]:
     return [*format_table(("node", "rank", *_RATES, "meaning"), rows), "", *errors, explanation]
 
 
-def _query_other_nodes(client: DaemonClient, config: str | None, path: str) -> dict[str, Any]:
-    """The JSON of each node in the cluster file, or `{"error": why there is none}`."""
-    from yrnode.config.load import load_cluster
+def _query_other_nodes(client: DaemonClient, args: argparse.Namespace, path: str) -> dict[str, Any]:
+    """The JSON of each other node, or `{"error": why there is none}`."""
+    from yrnode.cli.running_config import find_running_config
 
     status = client.get_json("/status")
-    cluster = load_cluster(config)
+    cluster = find_running_config(args).cluster
     addresses = {name: node.address for name, node in cluster.nodes.items() if name != status["node"]}
 
     def query(node: str) -> dict[str, Any]:

@@ -5,6 +5,7 @@ import shlex
 import time
 from pathlib import Path
 
+from yrnode.cli.running_config import find_running_config
 from yrnode.cli.table import print_result
 from yrnode.config.certificates import read_expiry
 from yrnode.config.cluster import Cluster
@@ -18,10 +19,10 @@ from yrnode.store.certificate_authority import CA_KEY, issue_certificates
 CREATED = "Created a new CA: nodes with files of an earlier CA cannot connect until they have the new files."
 RENEWED = "Renewed with the existing CA."
 RESTART = """\
-If yrnode runs already, run each of these commands on all nodes before the next one:
-  systemctl restart yrnode
-  yrnode restart etcd
-  yrnode restart worker"""
+If the cluster has run before, this interrupts the service. Run each command on all nodes before the next one:
+  systemctl stop yrnode
+  yrnode apply --local
+  systemctl start yrnode"""
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -34,7 +35,14 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 def run(args: argparse.Namespace) -> int:
     """Create the files, and print the command that copies them to each node."""
     file = Path(find_file(args.config)).absolute()
-    cluster = load_cluster(file)
+    written = load_cluster(file)
+    try:
+        running = find_running_config(args).cluster
+    except UsageError:
+        running = written
+    # A new node needs its files before `apply`, and a renewal must not miss a node that the file lacks.
+    etcd = written.etcd if written.etcd.tls else running.etcd
+    cluster = written.model_copy(update={"nodes": running.nodes | written.nodes, "etcd": etcd})
     target, ca_dir = _find_target_dir(cluster), file.parent / "ca"
     title = RENEWED if (ca_dir / CA_KEY).exists() else CREATED
     issue_certificates(ca_dir, {f"{name}/{target.name}": node.address for name, node in cluster.nodes.items()})
@@ -46,7 +54,9 @@ def run(args: argparse.Namespace) -> int:
     lines = [f"{ca_dir}: certificates for {', '.join(cluster.nodes)}, valid until {valid_until}.", title]
     lines += ["Copy them to the nodes:", *(f"  {command}" for command in commands.values())]
     if cluster.etcd.tls is None:
-        lines += [f"Then write `tls: {target}` below `etcd:` in the cluster file of every node.", RESTART]
+        lines += [f"Then write `tls: {target}` below `etcd:` in the cluster file of every node."]
+    if running.etcd.tls is None:
+        lines.append(RESTART)
     print_result(args, {"directory": str(ca_dir), "valid_until": valid_until, "copy": commands}, lines)
     return 0
 

@@ -7,6 +7,7 @@ import sys
 
 from yrnode.checks.address import check_address
 from yrnode.cli.client import CONTROL_SOCKET, DaemonClient, locate_daemon
+from yrnode.cli.running_config import describe_file_difference
 from yrnode.cli.table import print_result, sanitize_text
 from yrnode.components import specs as components
 from yrnode.components.host import Host
@@ -49,6 +50,7 @@ def run(args: argparse.Namespace) -> int:
             print(json.dumps({"ok": False, "file": file, "errors": list(e.lines), "host": [], "checks": []}))
         print("\n".join(e.lines), file=sys.stderr)
         return 2
+    notes += describe_file_difference(args)
     blockers = [finding.line for finding in findings if finding.severity == "blocker"]
     content = {"cluster": cluster.cluster, "nodes": list(cluster.nodes), "groups": list(cluster.groups)}
     keys = ("name", "severity", "message", "needed", "advice")

@@ -13,16 +13,14 @@ from yrnode.cleanup.leftover import Leftover, LeftoverStatus
 from yrnode.cleanup.removal import remove_leftover
 from yrnode.cli.client import DaemonClient, locate_daemon
 from yrnode.cli.control import require_confirmation
+from yrnode.cli.running_config import find_running_config
 from yrnode.cli.table import format_bytes, format_table, print_result
-from yrnode.components import specs as components
-from yrnode.config.load import load_cluster_to_run
-from yrnode.config.local_node import identify_node
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.errors import CommandFailed, UsageError
 from yrnode.model.event import EventType
 from yrnode.model.redaction import Redactor, shorten_text
 from yrnode.model.units import format_time_span
-from yrnode.preflight.directories import get_owner
+from yrnode.process.launch import InstanceOwner
 from yrnode.process.lock import NodeLock, is_node_locked
 from yrnode.telemetry.event_file import EVENTS_FILE
 from yrnode.telemetry.events import EventLog
@@ -44,10 +42,10 @@ def run(args: argparse.Namespace) -> int:
     """
     if args.move_etcd_data and not (args.yes or args.dry_run):
         raise UsageError("clean --move-etcd-data: etcd can no longer use this data; pass --yes to confirm")
-    cluster = load_cluster_to_run(args.config)
-    host = components.create_host(cluster, identify_node(cluster, args.node), os.environ)
-    state_dir = host.directories.state_dir
-    scope = InventoryScope(get_owner(host), tuple(components.build_specs(host)), is_node_locked(state_dir))
+    running = find_running_config(args)
+    location, state_dir = running.location, running.location.state_dir
+    owner = InstanceOwner(f"{location.cluster}/{location.node}", state_dir, location.run_dir)
+    scope = InventoryScope(owner, tuple(running.build_specs()), is_node_locked(state_dir), running.is_complete)
     with contextlib.ExitStack() as stack:
         if not scope.daemon_running and not args.dry_run and state_dir.exists():
             # No daemon can start until the leftovers are removed.

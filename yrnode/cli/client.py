@@ -14,7 +14,7 @@ import sys
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
@@ -27,7 +27,7 @@ MAX_RESPONSE_BYTES = 64 * 1024**2
 """Of a response, or of one event of a stream."""
 STREAM_TIMEOUT_S = 45.0
 """The daemon sends a comment every 15 s."""
-_SEARCH_TIMEOUT_S = 2.0
+_SEARCH_TIMEOUT_S, _CORRECTION_TIMEOUT_S = 2.0, 1.0
 CONTROL_SOCKET = "yrnode.sock"
 """The control socket's name in run_dir."""
 
@@ -71,12 +71,13 @@ def locate_daemon(args: argparse.Namespace, *, must_run: bool = True, warn: bool
     from yrnode.config.load import load_cluster
     from yrnode.config.local_node import identify_node
     from yrnode.config.paths import find_file
+    from yrnode.threads import call_with_timeout
 
     file = find_file(args.config)
     try:
         cluster = load_cluster(file)
     except UsageError as e:
-        location = _find_running_daemon(file, args.node) or _locate_leniently(file, args.node)
+        location = _locate_without_file(file, args.node) or _locate_leniently(file, args.node)
         if location is None or (must_run and not location.socket.exists()):
             raise
         if warn:
@@ -87,11 +88,14 @@ def locate_daemon(args: argparse.Namespace, *, must_run: bool = True, warn: bool
         node = identify_node(cluster, args.node)
     except UsageError:
         # The error may be in this node's name or address.
-        if location := _find_running_daemon(file, args.node):
+        if location := _locate_without_file(file, args.node):
             return location
         raise
     own, api = get_node_directories(cluster, node), get_api_settings(cluster, node)
-    return DaemonLocation(file, cluster.cluster, node, own.run_dir, own.state_dir, own.log_dir, api.host, api.port)
+    location = DaemonLocation(file, cluster.cluster, node, own.run_dir, own.state_dir, own.log_dir)
+    # The file may have other names and directories than the revision that the daemon runs.
+    running = call_with_timeout(lambda: _find_running_daemon(file, args.node, location.socket), _CORRECTION_TIMEOUT_S)
+    return replace(running or location, host=api.host, port=api.port)
 
 
 def locate_quickly(args: argparse.Namespace) -> DaemonLocation | None:
@@ -105,10 +109,25 @@ def locate_quickly(args: argparse.Namespace) -> DaemonLocation | None:
     return DaemonLocation(file, "", "", run_dir, run_dir, run_dir)
 
 
-def _find_running_daemon(file: str, node_name: str | None) -> DaemonLocation | None:
-    """The one daemon on this host that was started with the file. The content of the file is not needed."""
+def _locate_without_file(file: str, node_name: str | None) -> DaemonLocation | None:
+    """From the running daemon, or else from the revisions that the last one has saved."""
+    if location := _find_running_daemon(file, node_name):
+        return location
+    from yrnode.config.layout import get_node_directories
+    from yrnode.node.revisions.startup import find_local_config
+
+    try:
+        local = find_local_config(file, node_name)
+    except UsageError:
+        return None
+    own = get_node_directories(local.cluster, local.renderer.node)
+    return DaemonLocation(file, local.cluster.cluster, local.renderer.node, own.run_dir, own.state_dir, own.log_dir)
+
+
+def _find_running_daemon(file: str, node_name: str | None, expected: Path | None = None) -> DaemonLocation | None:
+    """The one daemon that was started with the file. If the `expected` socket exists, no other is tried."""
     node_name, found = node_name or os.environ.get("YRNODE_NODE"), []
-    for path in _list_control_sockets():
+    for path in [expected] if expected and os.path.exists(expected) else _list_control_sockets():
         with contextlib.suppress(OSError, CommandFailed, UsageError, KeyError):
             client = DaemonClient(
                 DaemonLocation(file, "", "", path.parent, path.parent, path.parent), _SEARCH_TIMEOUT_S

@@ -15,13 +15,13 @@ from yrnode import __version__
 from yrnode.cleanup import inventory
 from yrnode.cli.client import DaemonClient, DaemonLocation, locate_daemon
 from yrnode.cli.render import render_node
+from yrnode.cli.running_config import find_running_config, list_configured_secrets
 from yrnode.cli.table import format_bytes, print_result, sanitize_text
 from yrnode.collect.archive import create_archive
 from yrnode.collect.collector import Entry, Source, SourceUnavailable, collect_sources, read_command
 from yrnode.collect.sources import CollectedNode, list_sources
 from yrnode.components import known_secrets
-from yrnode.components import specs as components
-from yrnode.config.load import load_cluster_to_run, parse_leniently
+from yrnode.config.load import load_cluster_to_run
 from yrnode.model.errors import CommandFailed, UsageError
 from yrnode.model.redaction import Redactor, find_secret_values
 from yrnode.model.units import parse_size
@@ -43,6 +43,8 @@ def run(args: argparse.Namespace) -> int:
     """Return 0 once the archive is complete. What could not be read is listed in it with the reason."""
     max_log_bytes = _parse_log_size(args.log_size)
     location = locate_daemon(args, must_run=False)
+    with contextlib.suppress(UsageError):
+        location = find_running_config(args).location
     node, secrets, error = _describe_node(args, location)
     path = _choose_path(args.to, location)
     at = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime())
@@ -87,18 +89,22 @@ def _describe_node(args: argparse.Namespace, location: DaemonLocation) -> tuple[
     file = location.file
     node = CollectedNode(Path(file), location.state_dir, location.run_dir, location.log_dir)
     secrets = [*find_secret_values(dict(os.environ)), *known_secrets.list_running_secrets(location.run_dir)]
+    secrets += list_configured_secrets(location)
+    errors = []
     try:
-        cluster = load_cluster_to_run(file)
+        load_cluster_to_run(file)
     except UsageError as e:
-        return node, [*secrets, *known_secrets.list_file_secrets(parse_leniently(file), file)], e.lines[0]
-    node = replace(node, cluster=cluster)
-    secrets += known_secrets.list_file_secrets(cluster.model_dump(mode="json"), file)
+        errors.append(e.lines[0])
     try:
-        scripts = [script for script in cluster.env_from if script.exists()]
-        specs = components.build_specs(components.create_host(cluster, location.node, os.environ, scripts))
+        running = find_running_config(args)
+        running.reject_writable_files()
+        node = replace(node, cluster=running.cluster, revisions=running.revisions)
+        for cluster in running.clusters.values():
+            secrets += known_secrets.list_file_secrets(cluster.model_dump(mode="json"), file)
+        node = replace(node, specs=running.build_specs(skip_missing_scripts=True))
     except UsageError as e:
-        return node, secrets, e.lines[0]
-    return replace(node, specs=specs), [*secrets, *known_secrets.list_spec_secrets(specs)], ""
+        errors.append(e.lines[0])
+    return node, [*secrets, *known_secrets.list_spec_secrets(node.specs)], next(iter(errors), "")
 
 
 def _list_yrnode_sources(node: CollectedNode, location: DaemonLocation) -> dict[str, Source]:

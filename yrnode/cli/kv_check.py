@@ -9,15 +9,17 @@ from pathlib import Path
 from typing import Any
 
 from yrnode.checks.kv_benchmark import MAX_CONCURRENCY, BenchmarkError, KvBenchmark, explain_size_limit, run_benchmark
+from yrnode.cli.running_config import find_running_config
 from yrnode.cli.table import format_table, print_result, sanitize_text
 from yrnode.components import environment, proxy_variables
 from yrnode.components.datasystem import find_sdk_python
 from yrnode.config.cluster import Cluster
 from yrnode.config.error_messages import suggest_word
+from yrnode.config.fixed_keys import merge_current_keys
 from yrnode.config.layout import get_worker_address
 from yrnode.config.load import load_cluster_to_run
-from yrnode.config.local_node import identify_node
 from yrnode.model.errors import CommandFailed, UsageError
+from yrnode.model.layout import CACHE_GROUP
 from yrnode.model.units import format_size, parse_size
 
 INTERRUPTED = 130
@@ -33,10 +35,10 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 def run(args: argparse.Namespace) -> int:
     """Return 0 if all values were read as written, 1 if not, 130 after Ctrl-C. The keys are deleted in any case."""
-    cluster = load_cluster_to_run(args.config)
+    cluster, own_node = _find_cache(args)
     if not cluster.datasystem.enabled:
-        raise UsageError("kv-check: the cluster file disables the datasystem, so there is no worker to check")
-    writer = _validate_node(cluster, "--from", args.writer) if args.writer else identify_node(cluster, args.node)
+        raise UsageError("kv-check: the configuration disables the datasystem, so there is no worker to check")
+    writer = _validate_node(cluster, "--from", args.writer or own_node)
     names = list(cluster.nodes)
     next_node = names[(names.index(writer) + 1) % len(names)]
     reader = _validate_node(cluster, "--to", args.reader) if args.reader else next_node
@@ -50,6 +52,23 @@ def run(args: argparse.Namespace) -> int:
     report = {"good": passed, **nodes, "sizes": [size.to_dict() for size in sizes], "not_deleted": not_deleted}
     print_result(args, report, format_text(report))
     return 0 if passed else 1
+
+
+def _find_cache(args: argparse.Namespace) -> tuple[Cluster, str]:
+    """Return the revision that the workers run, with only their nodes, and the name of this node."""
+    try:
+        running = find_running_config(args)
+    except UsageError:
+        if not args.writer:
+            raise
+        # With --from, this host need not be a node.
+        return load_cluster_to_run(args.config), ""
+    running.reject_writable_files()
+    own = running.get_target_cluster(CACHE_GROUP)
+    cluster = merge_current_keys(own, running.current)
+    return cluster.model_copy(
+        update={"nodes": {name: cluster.nodes[name] for name in own.nodes}}
+    ), running.location.node
 
 
 def _validate_node(cluster: Cluster, option: str, name: str) -> str:

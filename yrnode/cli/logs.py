@@ -16,8 +16,8 @@ from yrnode.cli.argument_types import parse_count
 from yrnode.cli.client import DaemonClient, DaemonUnreachable, locate_daemon
 from yrnode.cli.log_follower import LogFollower
 from yrnode.cli.names import reject_remote_component
-from yrnode.components.known_secrets import list_file_secrets, list_running_secrets
-from yrnode.config.load import parse_leniently
+from yrnode.cli.running_config import list_configured_secrets
+from yrnode.components.known_secrets import list_running_secrets
 from yrnode.model.errors import CommandFailed, UsageError
 from yrnode.model.redaction import Redactor
 from yrnode.process.log_rotation import list_rotated_files
@@ -51,8 +51,7 @@ def run(args: argparse.Namespace) -> int:
     """Print the lines with secrets redacted, as text or one JSON object each."""
     location = locate_daemon(args)
     client, path = DaemonClient(location), f"/logs?name={quote(os.fsencode(args.name), safe='')}"
-    file_secrets = list_file_secrets(parse_leniently(location.file), location.file)
-    redact = Redactor([*file_secrets, *list_running_secrets(location.run_dir)])
+    redact = Redactor([*list_configured_secrets(location), *list_running_secrets(location.run_dir)])
     is_terminal, log_file = sys.stdout.isatty(), location.log_dir / f"{args.name.replace('/', '-')}.log"
 
     def list_files() -> list[Path]:

@@ -7,6 +7,7 @@ import sys
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+from yrnode.cli.running_config import describe_file_difference
 from yrnode.cli.table import print_result
 from yrnode.components import specs as components
 from yrnode.config.load import load_cluster_to_run
@@ -25,6 +26,8 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 def run(args: argparse.Namespace) -> int:
     cluster = load_cluster_to_run(args.config)
     nodes = list(cluster.nodes) if args.all else [identify_node(cluster, args.node)]
+    for line in describe_file_difference(args):
+        print(line, file=sys.stderr)
     scripts = [script for script in cluster.env_from if script.exists()]
     for script in cluster.env_from:
         if script not in scripts:

@@ -8,16 +8,16 @@ from dataclasses import replace
 from yrnode.checks import functional
 from yrnode.checks.completion import ModelServer
 from yrnode.checks.functional import NOT_CONFIGURED, VerificationReport
+from yrnode.cli.running_config import RunningConfig, find_running_config, list_configured_secrets
 from yrnode.cli.table import format_table, print_result
 from yrnode.components import specs as components
-from yrnode.components.known_secrets import create_redactor
+from yrnode.components.known_secrets import list_spec_secrets
 from yrnode.components.router import get_completion_target
 from yrnode.components.vllm import create_rank_target
-from yrnode.config.layout import get_router_url
-from yrnode.config.load import load_cluster_to_run
-from yrnode.config.local_node import identify_node
-from yrnode.config.paths import find_file
+from yrnode.config.layout import get_router_url, list_router_groups
 from yrnode.model.errors import UsageError
+from yrnode.model.layout import ROUTER
+from yrnode.model.redaction import Redactor
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -33,18 +33,29 @@ def run(args: argparse.Namespace) -> int:
 
 def run_verification(config: str | None, *nodes: str | None) -> VerificationReport:
     """The report on the ranks of the nodes, with secrets redacted: it has responses of other programs."""
-    cluster = load_cluster_to_run(config)
-    hosts = [components.create_host(cluster, identify_node(cluster, node), os.environ) for node in nodes]
-    specs = [spec for host in hosts for spec in components.build_specs(host)]
+    configs = [find_running_config(argparse.Namespace(config=config, node=node)) for node in nodes]
+    cluster, specs = configs[0].cluster, [spec for running in configs for spec in running.build_specs()]
     targets = [create_rank_target(spec) for spec in specs if spec.kind == "rank"]
     url = get_router_url(cluster)
     if not targets and not url:
         raise UsageError("verify: this node has no ranks; run it on a node with ranks")
-    router = ModelServer(**get_completion_target(hosts[0], url)) if url else None
+    router = _create_router_target(configs[0], url) if url else None
     report = asyncio.run(functional.verify_ranks(targets, router))
-    redact = create_redactor(cluster, find_file(config), specs)
+    redact = Redactor([*list_configured_secrets(configs[0].location), *list_spec_secrets(specs)])
     ranks = (replace(r, health=redact(r.health), completion=redact(r.completion)) for r in report.ranks)
     return replace(report, ranks=tuple(ranks), router=redact(report.router))
+
+
+def _create_router_target(running: RunningConfig, url: str) -> ModelServer:
+    """The API key may come from the environment in the revision of the group that answers."""
+    cluster = running.cluster
+    group = next(name for name in (*list_router_groups(cluster), ROUTER) if name in running.targets)
+    own = running.get_target_cluster(group)
+    cluster = cluster.model_copy(
+        update={"env": own.env, "env_from": own.env_from, "nodes": cluster.nodes | own.nodes}
+    )
+    node = running.location.node if running.location.node in cluster.nodes else next(iter(cluster.nodes))
+    return ModelServer(**get_completion_target(components.create_host(cluster, node, os.environ), url))
 
 
 def format_text(report: VerificationReport) -> list[str]:

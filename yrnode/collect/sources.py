@@ -16,6 +16,7 @@ from yrnode.collect.collector import Source, SourceUnavailable, read_command, re
 from yrnode.components.environment import find_program
 from yrnode.components.specs import list_client_logs, list_output_files, list_own_log_dirs
 from yrnode.config.cluster import Cluster
+from yrnode.model.revision import Revision
 from yrnode.model.spec import Account, ComponentSpec
 from yrnode.process import instance_token, process_table
 from yrnode.process.user_rights import use_rights_of
@@ -43,7 +44,7 @@ _COMMANDS: dict[str, tuple[str, ...]] = {
 
 @dataclass(frozen=True)
 class CollectedNode:
-    """The node whose data is collected. A cluster file with errors gives no `cluster`, or no `specs`."""
+    """The node whose data is collected. A configuration with errors gives no `cluster`, or no `specs`."""
 
     file: Path
     state_dir: Path
@@ -51,6 +52,7 @@ class CollectedNode:
     log_dir: Path
     cluster: Cluster | None = None
     specs: Sequence[ComponentSpec] = ()
+    revisions: Sequence[Revision] = ()
 
 
 def list_sources(node: CollectedNode, max_log_bytes: int) -> dict[str, Source]:
@@ -79,6 +81,7 @@ def list_sources(node: CollectedNode, max_log_bytes: int) -> dict[str, Source]:
         "etcd.jsonl": lambda: asyncio.run(_read_etcd(node.cluster)),
         "events.jsonl": partial(read_tail, [event_file.get_rotated_path(events), events], MAX_EVENTS_BYTES),
         "cluster.yaml": partial(read_tail, [node.file.resolve()], MAX_STATE_BYTES),
+        **{f"revisions/{revision.id}.yaml": revision.text.encode for revision in node.revisions},
         **{name: partial(read_tail, [path], MAX_STATE_BYTES) for name, path in state_files.items()},
         **{f"log/{name}": source for name, source in _list_logs(node, max_log_bytes)},
     }

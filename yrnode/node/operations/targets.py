@@ -107,7 +107,7 @@ def _validate_fence(node_state: NodeState, node: str) -> None:
     # A group also waits for its former nodes, which the cluster file may no longer contain.
     former = {name for group in node_state.groups.values() for name in group.record.nodes}
     if node not in former.union(node_state.cluster_nodes):
-        raise UsageError(f"no node {node!r} in the cluster file; there are: {', '.join(node_state.cluster_nodes)}")
+        raise UsageError(f"no node {node!r} in the cluster; there are: {', '.join(node_state.cluster_nodes)}")
     if node == node_state.node_name:
         raise UsageError(f"fence {node}: this node is running; only a node that is powered off can be fenced")
     if node in node_state.cluster.nodes:

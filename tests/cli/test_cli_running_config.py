@@ -1,0 +1,105 @@
+"""Commands act on the revisions that the node runs, whatever the cluster file contains by now."""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Iterator
+
+import pytest
+
+from tests.cli.test_cli_collect import read_archive
+from tests.support.node import RunningNode, cluster_text, yrnode
+from tests.support.revisions import remove_datasystem, run_command
+
+pytestmark = pytest.mark.long
+SECRET = "hush-of-revision-1"
+EDITS = {
+    "current": ("", ""),
+    "invalid": ("groups:", "groups: ["),
+    "without this node": ("n0", "n7"),
+    "on another host": ("address: 127.0.0.1", "address: 192.0.2.7"),
+    "other directories": ("./run\nlog_dir: ./log", "./run2\nlog_dir: ./log2"),
+}
+
+
+@pytest.fixture(scope="module")
+def pending_node() -> Iterator[RunningNode]:
+    """Runs two ranks of revision 1. Revision 2 has one rank, another model name, and no API key."""
+    text = remove_datasystem(cluster_text(extra_args=f", api-key: {SECRET}"))
+    with yrnode(text) as node:
+        node.wait_ready()
+        node.config.write_text(text.replace("{n0: 2}", "{n0: 1}").replace(f"demo, api-key: {SECRET}", "other"))
+        run_command(node, "apply")
+        with (node.dir / "log/rank-serve-1.log").open("a") as log:
+            log.write(f"a line with {SECRET} in it\n")
+        yield node
+
+
+@pytest.fixture
+def node(pending_node: RunningNode) -> Iterator[RunningNode]:
+    text = pending_node.config.read_text()
+    yield pending_node
+    pending_node.config.write_text(text)
+
+
+def list_process_statuses(node: RunningNode) -> list[str]:
+    done = node.cli("clean", "--dry-run", "-o", "json")
+    assert done.stdout, done.stderr
+    return [item["status"] for item in json.loads(done.stdout)["items"] if item["kind"] == "processes"]
+
+
+@pytest.mark.parametrize("edit", EDITS)
+def test_commands_use_the_running_revision(node: RunningNode, edit: str) -> None:
+    node.config.write_text(node.config.read_text().replace(*EDITS[edit]))
+    assert list(json.loads(run_command(node, "verify", "-o", "json"))["ranks"]) == ["rank/serve/0", "rank/serve/1"]
+    for command in ("status", "probe live", "cache --all", "resume"):
+        run_command(node, *command.split())
+
+
+def test_check_and_render_mention_that_the_file_is_not_current(node: RunningNode) -> None:
+    note = "differs from the current revision 2"
+    assert note not in run_command(node, "render")
+    node.config.write_text(node.config.read_text().replace("name: other", "name: third"))
+    rendered = node.cli("render")
+    assert ("third" in rendered.stdout, note in rendered.stderr) == (True, True)
+    assert note in node.cli("check", timeout=100).stdout
+
+
+def test_certificates_are_also_for_nodes_that_the_file_lacks(node: RunningNode) -> None:
+    node.config.write_text(node.config.read_text().replace("n0", "n7").replace("etcd: {", "etcd: {tls: ./certs, "))
+    output = run_command(node, "certs")
+    assert ("certificates for n0, n7" in output, "apply --local" in output) == (True, True)
+
+
+@pytest.mark.parametrize("edit", EDITS)
+def test_without_a_daemon_running_components_are_no_leftovers(node: RunningNode, edit: str) -> None:
+    """From here on, no daemon runs."""
+    node.kill()
+    node.config.write_text(node.config.read_text().replace(*EDITS[edit]))
+    assert list_process_statuses(node) == ["in use"] * 3
+
+
+def test_components_of_an_unreadable_revision_are_no_leftovers(node: RunningNode) -> None:
+    node.kill()
+    saved = next(node.home.glob("revisions/1-*.json"))
+    moved = saved.rename(node.dir / "moved")
+    try:
+        assert list_process_statuses(node) == ["in use"] * 3
+    finally:
+        moved.rename(saved)
+
+
+def test_secrets_of_earlier_revisions_are_redacted(node: RunningNode) -> None:
+    """No process and no cluster file has the secret any more."""
+    node.kill()
+    node.start()
+    node.wait_ready()
+    assert node.stop() == 0
+    assert "a line with *** in it" in run_command(node, "logs", "rank/serve/1", "-n", "10000")
+    node.config.write_text(node.config.read_text().replace(*EDITS["invalid"]))
+    run_command(node, "collect", str(node.dir / "a.tar.gz"))
+    files = read_archive(node.dir / "a.tar.gz")
+    assert [name for name, text in files.items() if SECRET in text] == []
+    assert sorted(re.findall(r"revisions/(\d)-", " ".join(files))) == ["1", "2"]
+    assert "a line with *** in it" in files["log/rank-serve-1.log"]

@@ -1,0 +1,133 @@
+"""The configuration that this node runs, for commands that act on it. The file may be older, newer or invalid.
+
+It is read from the revisions in `state_dir`, so no daemon is needed. Without readable revisions, it is the file.
+"""
+
+import argparse
+import contextlib
+import os
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+from yrnode import threads
+from yrnode.cli.client import DaemonClient, DaemonLocation, locate_daemon
+from yrnode.components.known_secrets import list_file_secrets
+from yrnode.components.specs import build_specs, create_host
+from yrnode.config.cluster import Cluster
+from yrnode.config.file_permissions import find_world_writable_files
+from yrnode.config.fixed_keys import merge_current_keys
+from yrnode.config.layout import get_node_directories
+from yrnode.config.load import load_cluster, parse_leniently, read_content
+from yrnode.config.paths import find_file
+from yrnode.config.yaml import parse_yaml
+from yrnode.model.errors import CommandFailed, UsageError
+from yrnode.model.layout import CACHE_GROUP, ETCD_COMPONENT, ROUTER
+from yrnode.model.revision import Revision, get_number, hash_text, name_revision
+from yrnode.model.spec import ComponentSpec
+from yrnode.node.revisions.files import RevisionFiles
+from yrnode.node.revisions.library import combine_revisions
+from yrnode.node.revisions.rendering import Renderer
+
+_TIMEOUT_S = 5.0
+"""For `state_dir`, in commands that also work without it."""
+
+
+@dataclass(frozen=True)
+class RunningConfig:
+    """`clusters`: by the ID of their revision. `targets`: the ID for each target. `revisions`: the saved ones in use.
+    `is_complete`: no component here has a revision that cannot be read."""
+
+    location: DaemonLocation
+    current: Cluster
+    clusters: Mapping[str, Cluster]
+    targets: Mapping[str, str]
+    revisions: tuple[Revision, ...] = ()
+    is_complete: bool = True
+
+    @property
+    def cluster(self) -> Cluster:
+        """Each group, the cache and the router are as in their own revision."""
+        return combine_revisions(self.current, {name: self.clusters[used] for name, used in self.targets.items()})
+
+    def get_target_cluster(self, target: str) -> Cluster:
+        return self.clusters[self.targets[target]]
+
+    def reject_writable_files(self) -> None:
+        """Before programs are executed. The cluster file counts too, because it names `state_dir`."""
+        scripts = {script for used in self.targets.values() for script in self.clusters[used].env_from}
+        if lines := find_world_writable_files(Path(self.location.file), *sorted(scripts)):
+            raise UsageError(*lines)
+
+    def build_specs(self, *, skip_missing_scripts: bool = False) -> list[ComponentSpec]:
+        """The components of this node. UsageError if a script of `env_from` fails."""
+        self.reject_writable_files()
+        node, specs = self.location.node, list[ComponentSpec]()
+        for revision, cluster in self.clusters.items():
+            if node in cluster.nodes and revision in self.targets.values():
+                scripts = [script for script in cluster.env_from if not skip_missing_scripts or script.exists()]
+                host = create_host(merge_current_keys(cluster, self.current), node, os.environ, scripts)
+                specs += (spec for spec in build_specs(host) if self.targets.get(spec.rollout_target) == revision)
+        return sorted(specs, key=lambda spec: spec.tier.order)
+
+
+def find_running_config(args: argparse.Namespace) -> RunningConfig:
+    """For `--config` and `--node`. Runs no script. UsageError if the file is invalid and no revision is saved."""
+    location = locate_daemon(args, must_run=False, warn=False)
+    files = RevisionFiles(location.state_dir)
+    saved = files.load_state()
+    # The file may have another name for this node by now.
+    is_named = args.node or os.environ.get("YRNODE_NODE") or saved.file != os.path.abspath(location.file)
+    location = location if is_named else replace(location, node=saved.node)
+    renderer = Renderer(location.file, location.node, location.state_dir, {})
+    used = {**_ask_target_revisions(location, files), **saved.installed} if saved.current else {}
+    revisions = tuple(filter(None, map(files.load_text, sorted({saved.current, *used.values()}))))
+    clusters = {}
+    for revision in revisions:
+        with contextlib.suppress(UsageError):
+            clusters[revision.id] = renderer.parse_revision(revision)
+    current = clusters.get(saved.current)
+    if current is None or (current.cluster, saved.node) != (location.cluster, location.node):
+        current, revisions = load_cluster(location.file), ()
+        clusters, used = {saved.current: current}, {}
+    elif own := next((cluster for cluster in (current, *clusters.values()) if saved.node in cluster.nodes), None):
+        directories = get_node_directories(merge_current_keys(own, current), saved.node)
+        location = replace(location, run_dir=directories.run_dir, log_dir=directories.log_dir)
+    targets = dict.fromkeys((ETCD_COMPONENT, CACHE_GROUP, ROUTER, *current.groups), saved.current)
+    targets |= {name: revision for name, revision in used.items() if revision in clusters}
+    is_complete = set(saved.installed.values()) <= {r.id for r in revisions if r.id in clusters}
+    return RunningConfig(location, current, clusters, targets, revisions, is_complete)
+
+
+def _ask_target_revisions(location: DaemonLocation, files: RevisionFiles) -> dict[str, str]:
+    """Only the daemon has those of the groups on other nodes."""
+    try:
+        targets = DaemonClient(location).get_json("/status")["config"]["targets"]
+    except (CommandFailed, UsageError):
+        return {}
+    ids = {get_number(revision): revision for revision in files.list_ids()}
+    return {target["name"]: ids[target["revision"]] for target in targets if target["revision"] in ids}
+
+
+def list_configured_secrets(location: DaemonLocation) -> list[str]:
+    """Those of the cluster file and of all saved revisions: logs are older than the last rollout."""
+    files, documents = RevisionFiles(location.state_dir), [parse_leniently(location.file)]
+    with contextlib.suppress(OSError):
+        revisions = threads.call_with_timeout(lambda: list(map(files.load_text, files.list_ids())), _TIMEOUT_S)
+        for revision in filter(None, revisions or ()):
+            with contextlib.suppress(UsageError):
+                documents.append(parse_yaml(revision.text.encode(), location.file).data)
+    return [secret for data in documents for secret in list_file_secrets(data, location.file)]
+
+
+def describe_file_difference(args: argparse.Namespace) -> list[str]:
+    """Return one line if this node has a current revision, and the cluster file is another text."""
+    file = find_file(args.config)
+    try:
+        files = RevisionFiles(locate_daemon(args, warn=False).state_dir)
+        saved, text = threads.call_with_timeout(files.load_state, _TIMEOUT_S), read_content(file).decode()
+    except UsageError:
+        return []
+    if saved is None or not saved.current or saved.current.endswith(hash_text(text)):
+        return []
+    return [f"{file} differs from the current {name_revision(saved.current)}; see: yrnode apply --dry-run"]
