@@ -19,7 +19,6 @@ from yrnode.model.routing import Backend, Role
 
 ROLES = (Role.PREFILL, Role.DECODE)
 ADD_POLL_PERIOD_S = 0.2
-REMOVE_PERIOD_S, REMOVE_REPEAT_S = 0.03, 1.0
 
 
 class AscendProxy:
@@ -76,14 +75,7 @@ class ReplicaAscendProxy(AscendProxy):
                 await asyncio.sleep(ADD_POLL_PERIOD_S)
 
     async def remove_backend(self, backend: Backend, timeout_s: float) -> None:
-        # Up to v0.20, the proxy uses a marked backend again when one of its requests ends. So the mark is renewed.
-        deadline = time.monotonic() + REMOVE_REPEAT_S
-        while True:
-            answers = await asyncio.gather(*(self._change("remove", role, [backend], timeout_s) for role in ROLES))
-            is_listed = any(backend.url in listed[role] for role, listed in zip(ROLES, answers, strict=True))
-            if not is_listed or time.monotonic() >= deadline:
-                return
-            await asyncio.sleep(REMOVE_PERIOD_S)
+        await asyncio.gather(*(self._change("remove", role, [backend], timeout_s) for role in ROLES))
 
     async def _can_cancel_removal(self, timeout_s: float) -> bool:
         """The proxy reports no version. Since v0.21, its health check counts the requests."""
