@@ -46,7 +46,9 @@ def build_revision_report(snapshot: Snapshot) -> RevisionReport:
     revisions, components = snapshot.revisions, {}
     for name, state in revisions.rollouts.items():
         if view := snapshot.components.get(name):
-            is_ending = revisions.is_outdated(name) or (view.exit_cause is not None and view.state in RUNNING)
+            # Not `assigned`, which follows the state only in the next reconcile.
+            is_outdated = revisions.installed.get(name) != state.revision
+            is_ending = is_outdated or (view.exit_cause is not None and view.state in RUNNING)
             components[name] = ComponentRollout(
                 state, ComponentState.STOPPING if is_ending else view.state, view.should_run
             )
