@@ -3,18 +3,23 @@
 from __future__ import annotations
 
 import argparse
+import contextlib
 import getpass
 import json
 import time
 from dataclasses import replace
 
+from yrnode.cleanup import etcd_data_dir
 from yrnode.cli.changes import format_changes, print_progress
 from yrnode.cli.control import require_confirmation
 from yrnode.components.specs import create_host
+from yrnode.config.cluster import Cluster
 from yrnode.config.diff import diff_clusters
+from yrnode.config.layout import get_etcd_peer_urls, get_node_directories
 from yrnode.model.errors import CommandFailed, UsageError
 from yrnode.model.layout import ETCD_COMPONENT
 from yrnode.model.revision import Revision, RolloutState
+from yrnode.node.etcd.etcd_member import MEMBERSHIP_FILE
 from yrnode.node.operations.apply import reject_fixed_changes
 from yrnode.node.revisions.files import RevisionFiles
 from yrnode.node.revisions.rendering import LoadedRevision
@@ -46,10 +51,19 @@ def apply_locally(args: argparse.Namespace, file: str, text: str) -> int:
         else f"no change: {file} equals revision {current.number}"
     )
     print_progress(args, title, *format_changes(changes))
+    if needs_new_etcd := _needs_new_etcd(old, new, renderer.node):
+        print_progress(
+            args, "etcd's members change: its data are set aside, and the nodes write theirs to a new etcd"
+        )
+        if new.etcd.auth:
+            print_progress(args, "  the new etcd is open until you create its users and enable authentication again")
     if is_changed and not args.dry_run:
         if not args.yes:
             require_confirmation("apply", f"Apply as revision {revision.number} on this node?")
-        _save_revision(local, revision)
+        with NodeLock(renderer.state_dir):
+            if needs_new_etcd:
+                _set_etcd_aside(renderer.keep_state_dir(new), renderer.node)
+            _save_revision(local, revision)
         print_progress(
             args,
             f"revision {revision.number} is current on {renderer.node}.",
@@ -60,12 +74,26 @@ def apply_locally(args: argparse.Namespace, file: str, text: str) -> int:
     return 0
 
 
+def _needs_new_etcd(old: Cluster, new: Cluster, node: str) -> bool:
+    """A member takes the addresses of the others from its data, and would never reach a quorum."""
+    before, after = get_etcd_peer_urls(old), get_etcd_peer_urls(new)
+    return node in after and before != after and max(len(before), len(after)) > 1
+
+
+def _set_etcd_aside(cluster: Cluster, node: str) -> None:
+    directories = get_node_directories(cluster, node)
+    if problem := etcd_data_dir.find_other_owner(directories.etcd_data_dir, cluster.cluster, node):
+        raise CommandFailed(f"apply --local: {problem}")
+    with contextlib.suppress(FileNotFoundError):
+        etcd_data_dir.set_data_aside(directories.etcd_data_dir)
+    (directories.state_dir / MEMBERSHIP_FILE).unlink(missing_ok=True)
+
+
 def _save_revision(local: LocalConfig, revision: Revision) -> None:
     """etcd gets the revision at once, because no rollout is possible without it."""
     files, saved = RevisionFiles(local.renderer.state_dir), local.saved
     rollouts = dict(saved.rollouts)
     if state := rollouts.get(ETCD_COMPONENT):
         rollouts[ETCD_COMPONENT] = RolloutState(revision.id, state.attempt, state.good)
-    with NodeLock(local.renderer.state_dir):
-        files.save_text(revision)
-        files.save_state(replace(saved, current=revision.id, rollouts=rollouts, scripts_digest=""))
+    files.save_text(revision)
+    files.save_state(replace(saved, current=revision.id, rollouts=rollouts, scripts_digest=""))
