@@ -31,7 +31,15 @@ def find_failure(group: GroupView, snapshot: Snapshot) -> Cause | None:
         if cause is not None:
             # A shutdown or an operator's request is not the member's doing.
             return replace(cause, component=member.name) if cause.is_problem and not cause.culprit else cause
-    return _find_late_node(group, snapshot) or _find_lost_node(group, snapshot)
+    return _find_empty_disk(group, snapshot) or _find_late_node(group, snapshot) or _find_lost_node(group, snapshot)
+
+
+def _find_empty_disk(group: GroupView, snapshot: Snapshot) -> Cause | None:
+    """Return a cause if the generation began with an earlier machine of this name. No other node may notice that."""
+    is_active = any(member.state is not ComponentState.STOPPED for member in snapshot.list_members(group))
+    if group.clean_generation or is_active or snapshot.node_name not in group.record.nodes:
+        return None
+    return Cause(Reason.NODE_LOST, "was replaced, or has lost its state_dir", node=snapshot.node_name)
 
 
 def _find_missing_member(member: ComponentView, group: GroupView) -> Cause | None:
