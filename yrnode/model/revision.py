@@ -124,12 +124,13 @@ class RolloutState:
 class RevisionCheck:
     """A node's result for one revision. It has accepted the revision unless there is a `problem`.
 
-    `flags`: by group, on the node of rank 0.
+    `flags`: by group, on the node of rank 0. `is_unusable`: the node cannot even try to start from it.
     """
 
     revision: Name = ""
     problem: Text = ""
     flags: Mapping[Name, FlagCheck] = field(default_factory=dict)
+    is_unusable: bool = False
 
     def __post_init__(self) -> None:
         truncate_fields(self, "problem")

@@ -50,7 +50,7 @@ class RevisionValidator:
         if previous := self._tasks.pop("check", None):
             previous.cancel()
         if error:
-            self._record_check(RevisionCheck(wanted, error))
+            self._record_check(RevisionCheck(wanted, error, is_unusable=True))
         else:
             self._tasks["check"] = background.start_task(
                 "revision check", partial(self._check_revision, wanted), may_end=True

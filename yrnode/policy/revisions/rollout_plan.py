@@ -81,6 +81,10 @@ def find_rejection(plan: RolloutPlan, member: str, snapshot: Snapshot) -> str:
     for node in _list_nodes(plan, member, snapshot):
         if node not in snapshot.cluster.nodes:
             return f"{current} needs node {node}, which is absent; start yrnode there, or apply a revision without it"
+        check = snapshot.cluster.nodes[node].health.revisions.check
+        if check.revision == revisions.current and check.is_unusable:
+            # The target would stop, and without a failed start it would not return.
+            return f"node {node} rejects {current}: {check.problem}"
     for record in filter(None, (get_group_record(name, snapshot) for name in names)):
         for node in sorted(set(record.nodes) - snapshot.cluster.nodes.keys() - snapshot.cluster.fences.keys()):
             return f"node {node} is absent; if it is powered off, first run: yrnode fence {node} --confirm-off"
