@@ -10,11 +10,14 @@ from yrnode.model.revision import ComponentRollout, get_number
 from yrnode.model.snapshot import Snapshot
 from yrnode.policy import protocol
 
+MAX_REVISIONS_AHEAD = 10**6
+"""No node can have missed more. A number that is further ahead is replaced, or none would be left for `apply`."""
+
 
 def choose_current(snapshot: Snapshot) -> str:
     """Return the revision that this node should have as the current one."""
     own, stored = snapshot.revisions.current, snapshot.cluster.current_revision
-    return stored.id if stored is not None and get_number(stored.id) >= get_number(own) else own
+    return stored.id if stored and 0 <= get_number(stored.id) - get_number(own) <= MAX_REVISIONS_AHEAD else own
 
 
 def should_store_current(snapshot: Snapshot) -> bool:
