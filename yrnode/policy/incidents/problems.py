@@ -77,6 +77,9 @@ def _find_etcd_problems(snapshot: Snapshot) -> Iterator[Problem]:
 def _find_requests(snapshot: Snapshot) -> Iterator[Problem]:
     """Pauses and stops, which may have been forgotten."""
     for target, request in sorted(snapshot.operator_requests.items()):
+        if target in snapshot.cluster.records and target not in snapshot.group_layouts:
+            # The group was removed, and its stop was the last step of that.
+            continue
         since = NodeTime(request.requested_by, request.requested_at)
         if request.paused:
             cause = Cause(Reason.PAUSED, "healing paused", request.reason, target)
