@@ -33,9 +33,14 @@ async def list_revisions(sync: RevisionSync) -> list[Revision]:
     with contextlib.suppress(StoreError):
         stored = await sync.store.list_revisions() if sync.trusts_etcd else []
     by_id = {revision.id: revision for revision in (library.current.revision, *found, *stored) if revision}
-    return sorted(
-        by_id.values(), key=lambda r: (r.number, r.id == library.current.revision.id, r in stored, r.applied_at)
-    )
+
+    def get_order(revision: Revision) -> tuple[float, ...]:
+        # A node with an empty disk may have stored its file as revision 1 when there were higher ones already.
+        is_in_order = all(r.applied_at >= revision.applied_at for r in by_id.values() if r.number > revision.number)
+        is_current = revision.id == library.current.revision.id
+        return revision.number, is_current, is_in_order, revision in stored, revision.applied_at
+
+    return sorted(by_id.values(), key=get_order)
 
 
 async def find_revision(sync: RevisionSync, number: int) -> Revision:

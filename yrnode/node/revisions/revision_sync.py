@@ -16,7 +16,7 @@ from yrnode.model.cause import Cause, Reason
 from yrnode.model.errors import RequestRejected, UsageError
 from yrnode.model.event import CONFIG, EventType
 from yrnode.model.rendered import RevisionView
-from yrnode.model.revision import Revision, get_number, name_revision
+from yrnode.model.revision import Revision, get_number, hash_text, name_revision
 from yrnode.model.snapshot import Snapshot
 from yrnode.node import background
 from yrnode.node.revisions.files import hash_scripts
@@ -133,6 +133,8 @@ class RevisionSync:
             and (is_stored or not before.is_provisional)
         )
         if is_new:
+            if before.is_provisional and not current.endswith(hash_text(library.current.revision.text)):
+                await self._save_revisions_of_file()
             await asyncio.to_thread(self._save_texts, loaded, current)
             set_current_revision(self._state, current, rendered)
             self._report_current(loaded[current].revision, before)
@@ -179,6 +181,12 @@ class RevisionSync:
             raise RequestRejected(f"{problem}; run yrnode apply")
         await asyncio.to_thread(library.files.save_text, revision)
         return revision
+
+    async def _save_revisions_of_file(self) -> None:
+        """The file of a node with an empty disk may be an earlier revision, and then does not count as an edit."""
+        for revision in await self.store.list_revisions():
+            if revision.text == self.library.current.revision.text:
+                await asyncio.to_thread(self.library.files.save_text, revision)
 
     def _save_texts(self, loaded: Mapping[str, LoadedRevision], current: str) -> None:
         """Also remove old ones, except the text of this node's file, which would count as an edit otherwise."""
