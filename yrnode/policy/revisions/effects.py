@@ -4,10 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from yrnode.model.layout import CACHE_GROUP
 from yrnode.model.revision import ConfigChange
 from yrnode.model.snapshot import Snapshot
 from yrnode.model.units import format_time_span
-from yrnode.policy.revisions.joined_groups import get_group_rollout
+from yrnode.policy.operator_requests import is_stopped
+from yrnode.policy.revisions.joined_groups import list_active_groups
 from yrnode.policy.revisions.report import list_target_statuses
 from yrnode.policy.revisions.rollout_plan import RolloutPlan, plan_rollout
 
@@ -21,7 +23,12 @@ def describe_effects(
     """
     revisions = snapshot.revisions
     by_target = {
-        status.name: revisions.rendered[compared].changes.get(status.name, ())
+        # A change back to the running value needs no rollout.
+        status.name: [
+            change
+            for change in revisions.rendered[compared].changes.get(status.name, ())
+            if any(_overlap(change.key, pending.key) for pending in status.changes)
+        ]
         for status in list_target_statuses(snapshot)
         if status.is_pending and revisions.is_different(status.name, compared, revisions.current)
     }
@@ -62,12 +69,26 @@ def describe_outage(plan: RolloutPlan) -> str:
     )
 
 
+def _describe_new_group(name: str, snapshot: Snapshot) -> str:
+    active, layout = list_active_groups(snapshot), snapshot.revisions.get_layout(snapshot.revisions.current, name)
+    if is_stopped(name, snapshot):
+        return f"stays stopped until: yrnode start {name}"
+    if name in active or layout is None:
+        return "changes no running process"
+    for other, theirs in active.items():
+        if overlap := layout.find_overlap(theirs):
+            return f"starts when {other} no longer uses {overlap}"
+    if CACHE_GROUP in active and not layout.node_set <= active[CACHE_GROUP].node_set:
+        return f"starts after a rollout of {CACHE_GROUP}"
+    return "starts now"
+
+
 def _describe_other(change: ConfigChange, snapshot: Snapshot) -> str:
     match change.key.split("."):
         case ["groups", name] if change.new_value is None:
             return f"runs until: yrnode stop {name}"
         case ["groups", name]:
-            return "changes no running process" if get_group_rollout(name, snapshot).revision else "starts now"
+            return _describe_new_group(name, snapshot)
         case ["groups", _, "restart_with"] | ["checks" | "restarts" | "network", *_]:
             return "takes effect now"
         case ["api", *_] | ["nodes", _, "api", *_]:
