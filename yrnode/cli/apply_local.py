@@ -31,7 +31,7 @@ from yrnode.process.lock import NodeLock, is_node_locked
 def apply_locally(args: argparse.Namespace, file: str, text: str) -> int:
     local = find_local_config(args.config, args.node)
     renderer, current = local.renderer, local.current
-    if not local.saved.current:
+    if not local.saved.current and text != current.text:
         raise UsageError(f"apply --local: node {renderer.node} has no revision yet; it starts from {renderer.file}")
     if is_node_locked(renderer.state_dir) or is_node_running(
         create_host(local.cluster, renderer.node, {}, scripts=())
