@@ -46,9 +46,10 @@ docs: $(VENV)/.dev
 	$(PY) docs/cluster_file.py
 	$(PY) docs/reference.py
 
-# docs/examples.md: the output of a real stack during six faults. Takes a few minutes.
+# docs/examples.md and docs/changing.md: the output of real stacks during six faults and a rollout. Takes a few minutes.
 examples: $(VENV)/.dev
 	$(PY) -m docs.examples
+	$(PY) -m docs.changing
 
 lint: $(VENV)/.dev
 	$(VENV)/bin/ruff check .

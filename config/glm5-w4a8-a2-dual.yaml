@@ -1,5 +1,5 @@
 # GLM-5 W4A8 on two Atlas 800 A2 with 8 NPUs and one rank each. n0 receives all requests and distributes them.
-# Adjust the values marked "change", and copy the same file to both machines.
+# Adjust the values marked "change", and copy the same file to both machines. Later changes: `yrnode apply` on one.
 
 cluster: glm5                         # change if several clusters share one etcd: each needs its own name
 nodes:                                # change: IPv4 address of each machine; nic is optional

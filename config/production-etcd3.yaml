@@ -1,5 +1,5 @@
 # Three machines with etcd and one rank each, and a router. etcd tolerates the loss of one machine.
-# Adjust the values marked "change", and copy the same file to all machines.
+# Adjust the values marked "change", and copy the same file to all machines. Later changes: `yrnode apply` on one.
 
 cluster: prod                         # change if several clusters share one etcd: each needs its own name
 nodes:                                # change: IPv4 address of each machine

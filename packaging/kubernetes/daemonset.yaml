@@ -7,9 +7,9 @@ apiVersion: v1
 kind: ConfigMap
 metadata: {name: yrnode-cluster}
 data:
-  # After a change, wait one or two minutes until the pods have the new file. Then run this for one pod after another:
-  #   kubectl exec POD -- sh -c 'kill -USR1 1'
-  # It restarts only yrnode, which reads the file again. The engines keep running.
+  # After a change, wait one or two minutes until the pods have the new file. Then run this for any one pod:
+  #   kubectl exec -it POD -- yrnode apply --rollout
+  # It restarts the components that have changed, but no pod.
   cluster.yaml: |
     cluster: glm5
     nodes:                                # change: names as in `kubectl get nodes`, and their addresses

@@ -105,7 +105,7 @@ groups:
           summary: '{{ $labels.component }} on {{ $labels.node }} has failed and is not restarted'
           description: >-
             {{ $labels.component }} on {{ $labels.node }} has failed ({{ $labels.reason }}). yrnode status shows the
-            cause. Correct it, then run yrnode restart {{ $labels.component }}.
+            cause, and the commands to run after you have corrected it.
           runbook: docs/runbook.md#yrnodecomponentfailed
 
       - alert: YrnodeComponentHeld
@@ -131,7 +131,7 @@ groups:
           summary: Group {{ $labels.group }} has failed and is not restarted
           description: >-
             {{ $labels.group }} has reached its restart limit, or its configuration is invalid. yrnode status shows the
-            cause and its node. Correct it, then run yrnode restart {{ $labels.group }}.
+            cause, its node, and the commands to run after you have corrected it.
           runbook: docs/runbook.md#yrnodegroupfailed
 
       - alert: YrnodeGroupWaitsForNode
@@ -142,7 +142,7 @@ groups:
           summary: 'Group {{ $labels.group }} cannot start: it waits for {{ $labels.peer }}'
           description: >-
             {{ $labels.group }} has stopped on all nodes, and starts again only when {{ $labels.peer }} has stopped its
-            part and removed the leftovers. That node is absent, cannot end a process, or has another cluster file. Run
+            part and removed the leftovers. That node is absent, or cannot end a process or run the revision. Run
             yrnode status on it.
           runbook: docs/runbook.md#yrnodegroupwaitsfornode
 
@@ -296,12 +296,34 @@ groups:
         for: 30m
         labels: {severity: warning}
         annotations:
-          summary: '{{ $labels.peer }} and {{ $labels.node }} have different configurations'
+          summary: '{{ $labels.peer }} and {{ $labels.node }} have different versions or models'
           description: >-
-            {{ $labels.peer }} differs from {{ $labels.node }} in {{ $value }} setting(s) or version(s). Running
-            components are not affected, but the next restart of a group may wait until both are equal. yrnode check
-            shows the differences.
+            {{ $labels.peer }} differs from {{ $labels.node }} in {{ $value }} of these: installed versions, model
+            files, PYTHONHASHSEED. They may be unable to share the cache, or to restart a group. yrnode check shows the
+            differences.
           runbook: docs/runbook.md#yrnodeconfigurationdiffers
+
+      - alert: YrnodeRolloutReturned
+        expr: max by (target) (yrnode_rollout_returned) == 1
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: '{{ $labels.target }} has returned to its last good revision'
+          description: >-
+            The new revision of {{ $labels.target }} has failed, and is not tried again by itself. yrnode status shows
+            the cause. Apply a corrected file, or try again: yrnode rollout {{ $labels.target }}.
+          runbook: docs/runbook.md#yrnoderolloutreturned
+
+      - alert: YrnodeRolloutPendingForLong
+        expr: max by (target) (yrnode_rollout_pending) unless on (target) (yrnode_rollout_returned == 1)
+        for: 24h
+        labels: {severity: warning}
+        annotations:
+          summary: The rollout of {{ $labels.target }} has been pending for a day
+          description: >-
+            A change was applied, but {{ $labels.target }} does not run it. yrnode status shows the keys. Run yrnode
+            rollout {{ $labels.target }}, or apply the earlier revision again.
+          runbook: docs/runbook.md#yrnoderolloutpendingforlong
 
       - alert: YrnodeCertificateExpires
         expr: yrnode_certificate_expiry_timestamp_seconds - time() < 30 * 86400

@@ -160,8 +160,8 @@ tests:
             exp_annotations:
               summary: worker on a has failed and is not restarted
               description: >-
-                worker on a has failed (configuration). yrnode status shows the cause. Correct it, then run yrnode restart
-                worker.
+                worker on a has failed (configuration). yrnode status shows the cause, and the commands to run after you
+                have corrected it.
               runbook: docs/runbook.md#yrnodecomponentfailed
 
   - name: YrnodeComponentHeld
@@ -403,6 +403,25 @@ tests:
       - expr: 'count by (alertname, node, peer) (ALERTS{alertstate="firing"})'
         eval_time: 31m
         exp_samples: [{labels: '{alertname="YrnodeConfigurationDiffers", node="a", peer="b"}', value: 1}]
+
+  - name: YrnodeRolloutReturned at once, YrnodeRolloutPendingForLong after a day and not for the same target
+    interval: 5m
+    input_series:
+      - {series: 'up{job="yrnode", node="a"}', values: 1x300}
+      - {series: 'yrnode_rollout_pending{node="a", target="blue", key="env.A"}', values: 1x300}
+      - {series: 'yrnode_rollout_pending{node="a", target="green", key="env.A"}', values: 1x300}
+      - {series: 'yrnode_rollout_pending{node="a", target="green", key="env.B"}', values: 1x300}
+      - {series: 'yrnode_rollout_returned{node="a", target="blue"}', values: 1x300}
+      - {series: 'yrnode_rollout_returned{node="a", target="green"}', values: 0x300}
+    promql_expr_test:
+      - expr: 'count by (alertname, target) (ALERTS{alertstate="firing"})'
+        eval_time: 23h
+        exp_samples: [{labels: '{alertname="YrnodeRolloutReturned", target="blue"}', value: 1}]
+      - expr: 'count by (alertname, target) (ALERTS{alertstate="firing"})'
+        eval_time: 24h5m
+        exp_samples:
+          - {labels: '{alertname="YrnodeRolloutReturned", target="blue"}', value: 1}
+          - {labels: '{alertname="YrnodeRolloutPendingForLong", target="green"}', value: 1}
 
   - name: YrnodeCertificateExpires, 30 days before and not earlier
     interval: 1m

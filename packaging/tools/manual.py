@@ -25,20 +25,20 @@ EXIT_CODES = {
 SIGNALS = {
     "SIGTERM, SIGINT": "stop all components in order, then exit. During a restart by systemd, only yrnode exits",
     "SIGUSR1": "only yrnode exits. Its components keep running, and the next yrnode adopts them",
-    "SIGHUP": "compare the cluster file with the one in use, and log the differences, as yrnode reload does",
+    "SIGHUP": "ignored. To change the configuration, run yrnode apply",
 }
 VARIABLES = {
     "YRNODE_CONFIG": "the cluster file, if --config is not given",
     "YRNODE_NODE": "the node of the cluster file that this host is, if --node is not given",
 }
 PATHS = {
-    DEFAULT_FILE: "the cluster file",
+    DEFAULT_FILE: "the cluster file, for the first start and for yrnode apply",
     "/etc/yrnode/environment": "environment variables for the service, one NAME=value per line",
     "/usr/share/yrnode/config": "example cluster files",
     **{
         str(Cluster.model_fields[key].default): f"{content} ({key})"
         for key, content in {
-            "state_dir": "etcd's data, group records, operator requests and events. Must survive a reboot",
+            "state_dir": "etcd's data, revisions, group records, operator requests and events. Must survive a reboot",
             "run_dir": "records of running processes, and sockets. Must not be deleted while components run",
             "log_dir": "the output of the components",
         }.items()
@@ -47,7 +47,7 @@ PATHS = {
 DESCRIPTION = (
     "yrnode supervises the processes of a large-model serving cluster on one node: etcd, the openYuanrong datasystem "
     "worker as external KV cache, the vLLM ranks, and a router. It starts them in order, checks them continually, "
-    "and restarts what has failed. All nodes use the same cluster file."
+    "and restarts what has failed. All nodes share one configuration, which yrnode apply changes."
 )
 
 

@@ -16,6 +16,7 @@ import pytest
 from tests.api.fake_node_service import OK, snapshot, view
 from tests.api.incident_states import KILLED, PORT_IN_USE, create_restart, emit_incident
 from yrnode.api import cache_stats, web_page
+from yrnode.api.config_notices import NOTICES
 from yrnode.api.routes import get_current_status
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.check_result import CheckStatus
@@ -152,7 +153,12 @@ def test_every_advice_has_a_chinese_translation_with_the_same_urgency_and_values
         assert chinese.startswith("无需处理") == advice.text.startswith("no action needed"), kind
 
 
-@pytest.mark.parametrize("table", ["ZH", "CERTAINTY_ZH", "ADVICE_ZH"])
+def test_every_notice_has_a_chinese_translation_with_the_same_values():
+    chinese = {kind: find_placeholders(text) for kind, text in read_translations("NOTICES_ZH").items()}
+    assert chinese == {kind: find_placeholders(text) for kind, (text, *_) in NOTICES.items()}
+
+
+@pytest.mark.parametrize("table", ["ZH", "CERTAINTY_ZH", "ADVICE_ZH", "NOTICES_ZH"])
 def test_chinese_texts_have_full_width_punctuation(table):
     assert [text for text in read_translations(table).values() if re.search(r"[,;:()!?]|\.$", text)] == []
 

@@ -13,6 +13,7 @@ import pytest
 from tests.api.browser import CHROMIUM, chromium
 from tests.api.fake_node_service import START, FakeNodeService, rank, snapshot, view
 from tests.api.incident_states import KILLED, PORT_IN_USE, create_restart, emit_incident
+from tests.revisions.two_revisions import TwoRevisions
 from tests.support.node import cluster_text, yrnode
 from tests.support.rank_client import core
 from yrnode.api import event_streams
@@ -21,6 +22,7 @@ from yrnode.model.cause import Cause, Reason
 from yrnode.model.cluster import OperatorRequest
 from yrnode.model.event import EventType
 from yrnode.model.lifecycle import ComponentState, Tier
+from yrnode.model.revision import RolloutState
 from yrnode.model.snapshot import StartTimes
 from yrnode.policy.status.cache_stats import CacheCounts
 
@@ -304,3 +306,25 @@ async def test_without_scripts_a_phone_shows_tables_with_whole_words(node, url):
         # In one expression, because the page reloads itself.
         fits = f"{LIST_BROKEN_WORDS}.length === 0 && document.documentElement.scrollWidth <= 390"
         await tab.until(f"{has_text('td', 'restarting')} && {has_text('h2', 'Events')} && {fits}")
+
+
+async def test_a_return_is_shown_in_both_languages_until_the_group_runs_the_revision(node, url):
+    two = TwoRevisions({"groups.green.args.max-num-seqs": 16, "groups.blue.args.seed": 1})
+    two.run({"green": RolloutState(two.new, 1, two.old).return_to_good(HOSTILE)})
+    node.state = two.create_snapshot(time.monotonic())
+    async with chromium() as tab:
+        await tab.go(url)
+        await tab.until(has_text(".notice", "green has returned to revision 1"))
+        assert await list_texts(tab, ".notice code") == [
+            "yrnode apply",
+            "yrnode rollout green",
+            "yrnode rollout blue",
+        ]
+        assert HOSTILE in await list_texts(tab, ".notice p")
+        await pictures(tab, "returned")
+        await choose_language(tab, "zh")
+        await tab.until(has_text(".notice", "green 已自动回滚到修订版本 1"))
+        two.run(dict.fromkeys(("blue", "green"), RolloutState(two.new)))
+        node.state = two.create_snapshot(time.monotonic())
+        await tab.until(has_text("[data-key=green]", "修订版本 2"))
+        assert await list_texts(tab, ".notice") == []

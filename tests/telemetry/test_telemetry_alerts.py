@@ -62,7 +62,14 @@ def test_an_alert_names_its_subject_and_its_section_of_the_runbook(name):
     assert rule["labels"]["severity"] in ("critical", "warning")
     assert annotations["runbook"] == f"docs/runbook.md#{name.lower()}"
     assert set(annotations) == {"summary", "description", "runbook"}
-    subjects = ("$labels.node", "$labels.group", "$labels.peer", "$labels.instance", "$labels.incident")
+    subjects = (
+        "$labels.node",
+        "$labels.group",
+        "$labels.peer",
+        "$labels.instance",
+        "$labels.incident",
+        "$labels.target",
+    )
     is_cluster_wide = name in ("YrnodeNotScraped", "YrnodeNotServing", "YrnodeReduced", "YrnodePausedForLong")
     assert is_cluster_wide or any(s in annotations["summary"] + annotations["description"] for s in subjects)
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+from yrnode.api.config_notices import list_config_notices
 from yrnode.model.revision import get_number
 from yrnode.model.snapshot import Snapshot
 from yrnode.policy.operator_requests import get_group_record
@@ -22,7 +23,7 @@ def build_config_status(snapshot: Snapshot) -> dict[str, Any]:
         for node, check in checks.items()
         for name, found in check.flags.items()
     }
-    return {
+    config = {
         "revision": get_number(current),
         "id": current,
         "waiting_for": describe_first_revision(snapshot) if revisions.is_provisional else "",
@@ -36,6 +37,7 @@ def build_config_status(snapshot: Snapshot) -> dict[str, Any]:
             _build_target(status, flags.get(status.name), snapshot) for status in list_target_statuses(snapshot)
         ],
     }
+    return {**config, "notices": list_config_notices(config)}
 
 
 def _list_used_nodes(snapshot: Snapshot) -> set[str]:

@@ -10,6 +10,7 @@ from yrnode.api.timestamps import WallClock, format_timestamp
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.event import Event, EventType
 from yrnode.model.incident import IncidentSummary, Problem
+from yrnode.model.revision import get_number
 from yrnode.model.snapshot import Snapshot
 from yrnode.model.units import format_time_span
 from yrnode.policy.incidents import history, outlook
@@ -133,7 +134,12 @@ def _build_group(name: str, overview: Overview, snapshot: Snapshot) -> Json:
     record = get_group_record(name, snapshot) if snapshot.cluster_synced or name in snapshot.groups else None
     incidents = (s.incident.name for s in overview.incidents if any(str(a) == name for a in s.affected))
     state = overview.groups[name].condition.value
-    return {"state": state, "generation": record and record.generation, "incident": next(incidents, None)}
+    return {
+        "state": state,
+        "generation": record and record.generation,
+        "revision": record and (get_number(record.rollout.revision) or None),
+        "incident": next(incidents, None),
+    }
 
 
 def _build_nodes(overview: Overview, snapshot: Snapshot) -> Json:

@@ -88,7 +88,8 @@ def _render_snapshot(status: Json, incidents: Sequence[Json], events: Sequence[E
         f'<p class="soft">as of {_format_time(status["at"])}, yrnode {escape(status["version"])}</p>',
         *map(_render_incident, status["incidents"]),
         *(_render_problem(problem) for problem in status["problems"] if problem["text"] not in obstacles),
-        _render_table("Groups", status["cluster_groups"], "state", "generation", "incident"),
+        *map(_render_notice, status["config"]["notices"]),
+        _render_table("Groups", status["cluster_groups"], "state", "generation", "revision", "incident"),
         _render_table("Nodes", _group_nodes(status["nodes"]), "state", "phases", "problems"),
         _render_table("Components of this node", components, "state", "since", "pid", "restarts", "reason"),
         _render_table("History", history, "state", "began_at", "duration", "cause") if history else "",
@@ -123,6 +124,16 @@ def _render_incident(incident: Json) -> str:
 def _render_problem(problem: Json) -> str:
     lines = (problem["detail"], f"since {_format_time(problem['since'])}")
     return _render_card(problem["text"], lines, problem["advice"])
+
+
+def _render_notice(notice: Json) -> str:
+    parts = (
+        f'<div class="card"><h3>{escape(notice["text"])}</h3>',
+        *(f"<p>{escape(line)}</p>" for line in notice["details"]),
+        f"<p>{notice['omitted']} more</p>" if notice["omitted"] else "",
+        *(f"<code>{escape(command)}</code>" for command in notice["commands"]),
+    )
+    return f"{''.join(parts)}</div>"
 
 
 def _render_card(title: str, lines: Sequence[str], advice: Json) -> str:

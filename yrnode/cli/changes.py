@@ -3,30 +3,17 @@
 from __future__ import annotations
 
 import argparse
-import json
 import sys
 from collections.abc import Mapping, Sequence
 from typing import Any
 
 from yrnode.cli.table import sanitize_text
-
-MAX_VALUE_LENGTH = 100
+from yrnode.model.change_text import describe_change
 
 
 def format_change(change: Mapping[str, Any]) -> str:
     """Example: "8 -> 16"."""
-    old, new = change["old_value"], change["new_value"]
-    # All keys of a whole group, node or router would not fit into a line.
-    is_large = isinstance(old or new, dict) and len(json.dumps(old or new)) > MAX_VALUE_LENGTH
-    if is_large and None in (old, new):
-        return "added" if old is None else "removed"
-    return sanitize_text(f"{_format_value(old)} -> {_format_value(new)}")
-
-
-def _format_value(value: object) -> str:
-    if isinstance(value, str) and value:
-        return value
-    return "not set" if value is None else json.dumps(value, ensure_ascii=False)
+    return sanitize_text(describe_change(change["old_value"], change["new_value"]))
 
 
 def format_changes(changes: Sequence[Mapping[str, Any]]) -> list[str]:

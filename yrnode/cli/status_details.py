@@ -3,7 +3,7 @@
 from dataclasses import dataclass
 
 from yrnode.cli import status_tables as tables
-from yrnode.cli.status_summary import Json, format_findings
+from yrnode.cli.status_summary import Json, format_findings, format_notices
 from yrnode.cli.table import format_age, format_local_time, sanitize_text
 
 
@@ -41,6 +41,7 @@ def _describe_component(name: str, status: Json) -> Details:
     lines = [
         *_format_facts(f"{name} on {node}: {component['state']} for {format_age(component['since'], now)}", facts),
         *format_findings(incidents, problems, now),
+        *_format_notices_of(status, component["group"] or name, [node]),
         *tables.format_tables(checks, backends),
     ]
     # A ready component has a reason only if it has exited during a pause.
@@ -51,6 +52,7 @@ def _describe_group(name: str, status: Json) -> Details:
     group = status["groups"].get(name, {}) | status["cluster_groups"][name]
     facts = {
         "generation": group["generation"],
+        "revision": group["revision"],
         "failure count": group.get("failures"),
         "progress": tables.format_progress(group.get("progress")),
         "waits for": ", ".join(group.get("waiting_for", ())),
@@ -62,6 +64,7 @@ def _describe_group(name: str, status: Json) -> Details:
     lines = [
         *_format_facts(f"group {name}: {group['state']}", facts),
         *format_findings(incidents, problems, status["at"]),
+        *_format_notices_of(status, name, nodes),
         *tables.format_tables(
             tables.build_node_table(status, nodes), members, tables.build_backend_table(status, name)
         ),
@@ -74,7 +77,7 @@ def _describe_node(name: str, status: Json) -> Details:
     facts = {f"phase in {group}": phase for group, phase in node["phases"].items()}
     incidents = [i for i in status["incidents"] if any(cause["node"] == name for cause in i["culprits"])]
     problems = [problem for problem in status["problems"] if name in (problem["node"], problem["component"])]
-    lines = format_findings(incidents, problems, status["at"])
+    lines = format_findings(incidents, problems, status["at"]) + _format_notices_of(status, None, [name])
     if name == status["node"]:
         is_ready = status["ready"]
         facts["yrnode"] = f"{status['version']}, up {format_age(status['started_at'], status['at'])}"
@@ -86,6 +89,11 @@ def _describe_node(name: str, status: Json) -> Details:
         facts |= {"yrnode": node["version"], "differs": "; ".join(node["differences"])}
         facts["components"] = ", ".join(c for c, nodes in status["component_nodes"].items() if name in nodes)
     return Details(node, [*_format_facts(f"node {name}: {node['state']}", facts), *lines], is_ready)
+
+
+def _format_notices_of(status: Json, target: str | None, nodes: list[str]) -> list[str]:
+    notices = status["config"]["notices"]
+    return format_notices(n for n in notices if n["target"] == target or set(nodes) & set(n["nodes"]))
 
 
 def _format_facts(title: str, facts: Json) -> list[str]:

@@ -10,6 +10,7 @@ cluster two: NOT SERVING for 12 s: serve is restarting
 
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
+from itertools import groupby
 from typing import Any
 
 from yrnode.cli.table import format_age, format_local_time, sanitize_text, shorten_names
@@ -18,12 +19,13 @@ from yrnode.model.units import format_time_span
 Json = dict[str, Any]
 
 MAX_OF_ONE_KIND = 3
-"""Of more incidents or problems of one kind, only the first one is shown in full."""
+"""Of more incidents, problems or notices of one kind, only the first one is shown in full."""
 
 
 def format_summary(status: Json) -> list[str]:
     lines = [sanitize_text(f"cluster {status['cluster']}: {status['service']['headline']}")]
     lines += format_findings(status["incidents"], status["problems"], status["at"])
+    lines += format_notices(status["config"]["notices"])
     return lines + _format_block(f"on {status['node']}", _describe_own_node(status))
 
 
@@ -38,6 +40,21 @@ def format_findings(incidents: Sequence[Json], problems: Sequence[Json], now: st
         more = _describe_others([" on ".join(filter(None, (p["component"], p["node"]))) for p in others])
         lines += _format_block("problem", [*_describe_problem(problem, now), *more])
     return lines
+
+
+def format_notices(notices: Iterable[Json]) -> list[str]:
+    """See `api.config_notices`. They are sorted by kind."""
+    lines = []
+    for _, equal in groupby(notices, key=lambda notice: notice["kind"]):
+        for notice, *others in _fold_many(list(equal)):
+            more = _describe_others([other["target"] for other in others])
+            lines += _format_block("config", [*describe_notice(notice), *more])
+    return lines
+
+
+def describe_notice(notice: Json) -> list[str]:
+    omitted = [f"and {notice['omitted']} more"] if notice["omitted"] else []
+    return [notice["text"], *notice["details"], *omitted, *(f"command: {command}" for command in notice["commands"])]
 
 
 def describe_incident(incident: Json, now: str) -> Iterator[str]:
@@ -75,7 +92,11 @@ def _group_by_kind(findings: Iterable[Json]) -> Iterator[list[Json]]:
     for finding in sorted(findings, key=lambda finding: not finding["advice"]["action_needed"]):
         kinds[finding["kind"], finding["advice"]["kind"]].append(finding)
     for equal in kinds.values():
-        yield from [equal] if len(equal) > MAX_OF_ONE_KIND else ([finding] for finding in equal)
+        yield from _fold_many(equal)
+
+
+def _fold_many(equal: list[Json]) -> list[list[Json]]:
+    return [equal] if len(equal) > MAX_OF_ONE_KIND else [[finding] for finding in equal]
 
 
 def _format_block(title: str, lines: Iterable[str]) -> list[str]:

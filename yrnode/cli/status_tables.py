@@ -40,8 +40,16 @@ def build_group_table(status: Json) -> StatusTable:
         awaited = status["groups"].get(name, {}).get("waiting_for", ())
         # Without a report from a node, it is not known whether the group waits for it.
         is_waiting = group["state"] not in ("ready", "unknown")
-        rows.append((name, group["state"], group["generation"], shorten_names(awaited) if is_waiting else ""))
-    return StatusTable(("group", "state", "generation", "waits for"), rows)
+        rows.append(
+            (
+                name,
+                group["state"],
+                group["generation"],
+                group["revision"],
+                shorten_names(awaited) if is_waiting else "",
+            )
+        )
+    return StatusTable(("group", "state", "generation", "revision", "waits for"), rows)
 
 
 def build_node_table(status: Json, names: Iterable[str]) -> StatusTable:

@@ -15,7 +15,7 @@ from rich.text import Text
 
 from yrnode.cli import broken_pipe
 from yrnode.cli.client import DaemonClient, DaemonLocation
-from yrnode.cli.status_summary import Json, format_summary
+from yrnode.cli.status_summary import Json, describe_notice, format_summary
 from yrnode.cli.status_tables import StatusTable, list_tables
 from yrnode.cli.table import format_title, sanitize_text
 from yrnode.model.errors import CommandFailed
@@ -98,6 +98,8 @@ def list_states(status: Json | None, error: str = "") -> dict[str, str]:
     for problem in status["problems"]:
         place = " on ".join(filter(None, (problem["component"], problem["node"]))) or "cluster"
         states[f"problem {problem['kind']} ({place})"] = problem["advice"]["text"]
+    for notice in status["config"]["notices"]:
+        states[f"config ({notice['target'] or notice['kind']})"] = "; ".join(describe_notice(notice))
     for name, component in status["components"].items():
         slow = ", slower than usual" if (component["progress"] or {}).get("is_slow") else ""
         reason = "" if component["state"] in ("ready", "starting") else f": {component['reason']}"

@@ -17,18 +17,24 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metri
 
 from yrnode.model.cause import Reason
 from yrnode.model.check_result import CheckHistory, CheckStatus
+from yrnode.model.flag_check import FlagResult
 from yrnode.model.group import GroupState, Phase
+from yrnode.model.layout import ROUTER
 from yrnode.model.lifecycle import ComponentState, Tier
+from yrnode.model.revision import get_number
 from yrnode.model.snapshot import ComponentView, GroupView, Snapshot
 from yrnode.policy import component
 from yrnode.policy.group import prerequisites
 from yrnode.policy.incidents import outlook
 from yrnode.policy.incidents.overview import build_overview
 from yrnode.policy.incidents.service import ServiceState
+from yrnode.policy.revisions.current import choose_current
+from yrnode.policy.revisions.report import list_target_statuses
 from yrnode.policy.status import readiness
 from yrnode.policy.status.cache_stats import DEFAULT_WINDOW_S, CacheHistory, CacheUse, list_cache_stats
 from yrnode.policy.status.node_differences import compare_nodes
 
+MAX_PENDING_KEYS = 10
 GAUGES = {
     "service_state": ("state", "1 for the headline of the cluster as this node sees it, 0 for the other states."),
     "incident_duration_seconds": ("incident kind culprit", "Time since the beginning of the open incident."),
@@ -48,8 +54,23 @@ GAUGES = {
     "group_generation": ("group", "Present generation of the group. It increases with each restart."),
     "group_state": ("group state", "1 for the present state of the group, 0 for the other states."),
     "group_waiting_for_peer": ("group peer", "1 while the start of the group waits for the node, otherwise 0."),
+    "config_revision": ("", "Number of the current revision of the cluster file, 0 before the first one."),
+    "config_rejected": ("", "1 while this node or its vLLM rejects the current revision, otherwise 0."),
+    "config_file_unapplied": ("", "1 while the cluster file on this node equals no revision, otherwise 0."),
+    "running_revision": ("target", "Number of the revision that the group, cache, etcd or router runs."),
+    "rollout_pending": (
+        "target key",
+        f"Always 1. A changed key that needs a rollout of the target. After {MAX_PENDING_KEYS} keys, the rest is other.",
+    ),
+    "rollout_returned": (
+        "target",
+        "1 while the pending change of the target has failed and was undone, otherwise 0.",
+    ),
     "peer_up": ("peer", "1 while the node is registered in etcd, otherwise 0."),
-    "peer_differences": ("peer", "Number of settings and versions in which the node differs from this one."),
+    "peer_differences": (
+        "peer",
+        "Number of versions, models and hash seeds in which the node differs from this one.",
+    ),
     "etcd_available": ("", "1 while etcd responds to this node, otherwise 0."),
     "etcd_rejects_writes": ("", "1 while etcd rejects writes because of an alarm, otherwise 0."),
     "cache_hit_ratio": (
@@ -93,6 +114,7 @@ class Gauges:
     def set_node(self, snapshot: Snapshot) -> None:
         """Set everything that the snapshot shows."""
         self._set_overview(snapshot)
+        self._set_revisions(snapshot)
         self.set("node_ready", readiness.is_node_ready(snapshot))
         self.set("etcd_available", snapshot.etcd_available)
         self.set("etcd_rejects_writes", snapshot.write_rejection is not None)
@@ -119,6 +141,23 @@ class Gauges:
             self.set("incident_action_needed", advice.action_needed, name)
         for kind, count in Counter(problem.cause.reason for problem in overview.problems).items():
             self.set("problems", count, kind.value)
+
+    def _set_revisions(self, snapshot: Snapshot) -> None:
+        revisions, current, router = snapshot.revisions, choose_current(snapshot), snapshot.router_layout
+        check = revisions.check
+        is_rejected = bool(check.problem) or any(f.result is FlagResult.REJECTED for f in check.flags.values())
+        self.set("config_revision", 0 if revisions.is_provisional else get_number(current))
+        self.set("config_rejected", is_rejected and check.revision == current)
+        self.set("config_file_unapplied", revisions.has_unapplied_file)
+        # With all groups on all nodes, the number of series would grow with the square of the cluster's size.
+        shown = {ROUTER, *snapshot.groups, *(router.groups if router.node == snapshot.node_name else ())}
+        for target in list_target_statuses(snapshot):
+            if target.name in shown or target.node == snapshot.node_name:
+                self.set("running_revision", get_number(target.rollout.revision), target.name)
+                self.set("rollout_returned", target.has_returned, target.name)
+                keys = {c.key if at < MAX_PENDING_KEYS else "other" for at, c in enumerate(target.changes)}
+                for key in sorted(keys or {"other"}) if target.is_pending else ():
+                    self.set("rollout_pending", 1, target.name, key)
 
     def _set_component(self, view: ComponentView, snapshot: Snapshot) -> None:
         labels = (view.name, view.tier.value)

@@ -24,13 +24,14 @@ const ADVICE_ZH = {
   "task-limit": "需要处理：请在 {node} 上调高 TasksMax 或容器的进程数上限。",
   "disk-full": "需要处理：请清理 {node} 的磁盘空间，之后 yrnode 将自动继续。",
   "mount-unresponsive": "需要处理：请修复 {node} 上的挂载点，之后将自动恢复。",
-  "node-lost": "需要处理：请将 {node} 开机或恢复其网络；仅当该节点不再开机时，才将其隔离并从集群文件中移除。",
+  "node-lost": "需要处理：请将 {node} 开机或恢复其网络；仅当该节点不再开机时，才将其隔离，并上线不含该节点的修订版本。",
   "daemon-absent": "需要处理：请在 {node} 上启动 yrnode，或修复其与 etcd 的连接。",
   "node-conflict": "需要处理：请确保有且只有一台机器使用 {node} 的名称和地址。",
-  "nodes-differ": "需要处理：请在所有节点上安装相同的集群文件和版本，然后重启 yrnode。",
+  "nodes-differ": "需要处理：请在所有节点上安装相同的版本，然后重启 yrnode。",
   "etcd-full": "需要处理：请释放 etcd 的存储空间，否则任何组件都无法重启。",
   "not-routed": "需要处理：请在 {node} 上查看路由的日志，然后重启路由。",
-  "configuration": "需要处理：请修正集群文件并在所有节点上重启 yrnode，然后在 {node} 上重启 {target}。",
+  "configuration": "需要处理：请修正集群文件，然后应用并上线。",
+  "revision-blocked": "需要处理：请在 {node} 上排除该问题，或应用其他修订版本，之后启动将自动继续。",
   "data-corrupted": "需要处理：请在 {node} 上移走损坏的数据，然后在该节点上执行重启命令。",
   "restart-limit": "需要处理：请在 {node} 上查明原因，然后在该节点上执行重启命令。",
   "repeated-failures": "需要处理：请在 {node} 上查明原因；yrnode 会继续重试，间隔逐渐延长。",
@@ -38,11 +39,29 @@ const ADVICE_ZH = {
   "operator": "将保持停止，直到在 {node} 上手动启动。",
 };
 
+/* The same for api/config_notices.py. */
+const NOTICES_ZH = {
+  "rejected": "修订版本 {current} 未通过 {nodes} 的校验；请在相应节点上排除问题，或应用修正后的文件。",
+  "returned": "修订版本 {failed} 运行失败，{target} 已自动回滚到修订版本 {running}；请应用修正后的文件，或重试。",
+  "flags-rejected": "{target} 正在运行修订版本 {running}，修订版本 {current} 待上线，但参数未通过 {node} 上 vLLM 的校验；请应用修正后的文件。",
+  "withdrawn": "{target} 的上线已撤回，继续运行修订版本 {running}。",
+  "no-revision": "本节点尚未获得修订版本，暂不启动 etcd 以外的组件；请等待，或应用一份集群文件。",
+  "requested": "{target} 仍在运行修订版本 {running}；上线已开始，将自动继续。",
+  "pending": "{target} 正在运行修订版本 {running}，修订版本 {current} 待上线。",
+  "flags-checking": "{target} 正在运行修订版本 {running}，修订版本 {current} 待上线；{node} 上的 vLLM 正在校验参数。",
+  "flags-accepted": "{target} 正在运行修订版本 {running}，修订版本 {current} 待上线；参数已通过 {node} 上 vLLM 的校验。",
+  "flags-not-checked": "{target} 正在运行修订版本 {running}，修订版本 {current} 待上线；{node} 上的 vLLM 无法校验参数。",
+  "stopped": "{target} 已停止，启动时将使用修订版本 {current}。",
+  "removed": "修订版本 {current} 已移除 {target}，该组将继续运行，直到手动停止。",
+  "unapplied": "{nodes} 上的集群文件已修改，但尚未应用；请在相应节点上查看差异。",
+  "unused": "{nodes} 可以关机：修订版本 {current} 和各组均已不再使用。",
+};
+
 /* Values that stand for an unknown place. */
 const PLACES_ZH = new Map([["any node", "任一节点"], ["the hosts", "主机"]]);
 
-function describeAdvice(advice) {
-  const template = lang === "zh" && ADVICE_ZH[advice.kind];
+function describeAdvice(advice, templates = ADVICE_ZH) {
+  const template = lang === "zh" && templates[advice.kind];
   if (!template) return advice.text;
   const text = template.replace(/\{(\w+)\}/g, (_, name) => PLACES_ZH.get(advice.values[name]) ?? advice.values[name]);
   return text.replace(/(\p{Script=Han}) (?=\p{Script=Han})/gu, "$1");

@@ -1,7 +1,8 @@
-/* Draws what is the same on all nodes: headline, incidents, problems, groups, nodes and past incidents. */
+/* Draws what is the same on all nodes: headline, incidents, problems, revisions, groups, nodes and past incidents. */
 const MAX_LISTED_NODES = 8;
-const MAX_LISTED_PROBLEMS = 5;
+const MAX_LISTED_CARDS = 5;
 const MAX_PAST_INCIDENTS = 20;
+const FAILURE_NOTICES = new Set(["rejected", "returned", "flags-rejected", "withdrawn"]);
 const SERVICE_LEVELS = {
   "serving": "good", "reduced": "warn", "not-serving": "bad", "starting": "wait", "stopped": "idle", "unknown": "warn",
 };
@@ -101,10 +102,23 @@ function drawIncidents({incidents}, now) {
 function drawProblems({incidents, problems}, now) {
   const cards = problems.filter((problem) => !incidents.some(({obstacle}) => obstacle?.text === problem.text))
     .map((problem) => drawProblem(problem, now));
+  return drawCards("Problems", cards);
+}
+
+function drawCards(title, cards) {
   if (!cards.length) return null;
-  const more = cards.splice(MAX_LISTED_PROBLEMS);
-  return drawSection("Problems", h("ul", {}, cards),
+  const more = cards.splice(MAX_LISTED_CARDS);
+  return drawSection(title, h("ul", {}, cards),
     more.length ? h("details", {}, h("summary", {}, t("{0} more", more.length)), h("ul", {}, more)) : null);
+}
+
+function drawNotices({notices}) {
+  return drawCards("Configuration", notices.map((notice) =>
+    h("li", {class: "card notice" + (FAILURE_NOTICES.has(notice.kind) ? " warn" : "")},
+      h("h3", {}, describeAdvice(notice, NOTICES_ZH)),
+      notice.details.map((line) => h("p", {class: "soft", lang: "en"}, line)),
+      notice.omitted ? h("p", {class: "soft"}, t("{0} more", notice.omitted)) : null,
+      notice.commands.map((command) => h("code", {class: "mono"}, command)))));
 }
 
 function drawGroups(s) {
@@ -115,7 +129,7 @@ function drawGroups(s) {
     const text = listed.join(comma()).replace(/ \((\w+)\)/g, (_, state) => bracket(t(state)));
     return h("li", {class: "card", "data-key": name},
       h("div", {class: "facts"}, h("h3", {class: "mono"}, name), drawState(group.state),
-        drawFact("generation", group.generation), drawFact("incident", group.incident)),
+        drawFact("generation", group.generation), drawFact("revision", group.revision), drawFact("incident", group.incident)),
       drawProgress(s.groups[name]?.progress),
       text ? h("p", {class: "soft"}, t("waits for") + colon() + text) : null);
   })));

@@ -47,7 +47,7 @@ const LEVELS = {
     "etcd-available", "etcd-writes-accepted", "protocol-mismatch-resolved", "api-listening", "incident-closed"],
   warn: ["unhealthy", "leaving", "restarting", "check-failed", "starting-slowly", "group-restarting", "node-not-ready",
     "events-skipped", "deregistration-failed", "action-failed", "state-file-problem", "drain-timeout",
-    "protocol-mismatch", "api-port-in-use", "request-rejected", "incident-opened"],
+    "protocol-mismatch", "api-port-in-use", "request-rejected", "incident-opened", "revision-rejected", "revision-returned"],
   bad: ["failed", "fail", "fenced", "absent", "unreachable", "group-failed", "etcd-unavailable", "etcd-writes-rejected",
     "etcd-data-lost", "reconcile-failed", "task-failed", "node-unreachable"],
   idle: ["stopped", "out", "unknown"],

@@ -33,15 +33,19 @@ const ZH = {
   "disk-full": "磁盘已满", "internal-error": "内部错误", "recovered": "已恢复健康",
   "node-lost": "断电或断网", "device-busy": "NPU 显存被占用", "port-in-use": "端口被占用", "task-limit": "进程数已达上限",
   "killed": "进程被信号终止", "out-of-memory": "进程因内存耗尽被终止", "host-killed": "多个进程同时被终止", "check-warning": "检查告警",
-  "daemon-absent": "yrnode 未上报状态", "node-conflict": "节点名称或地址冲突", "nodes-differ": "节点间配置或版本不一致",
+  "daemon-absent": "yrnode 未上报状态", "node-conflict": "节点名称或地址冲突", "nodes-differ": "节点间协议版本不一致",
   "etcd-full": "etcd 空间已满", "not-routed": "未转发请求", "paused": "自愈已暂停", "repeated-failures": "反复失败",
-  "restart-limit": "重启次数已达上限", "slow-recovery": "恢复缓慢",
+  "restart-limit": "重启次数已达上限", "slow-recovery": "恢复缓慢", "revision-blocked": "暂时无法运行该修订版本",
   // events of components
   "backing-off": "回退后重新启动", "adopted": "已接管", "starting-slowly": "启动缓慢", "check-passed": "检查恢复通过",
   "system-detail": "系统详情",
   // events of groups
   "group-restarting": "整组重启中", "group-starting": "整组启动中", "group-failed": "整组失败",
   "group-record-restored": "组记录已恢复", "group-failures-reset": "失败计数已清零",
+  // revisions
+  "Configuration": "配置变更", "revision": "修订版本", "revision-current": "已更新", "revision-rejected": "未通过本节点校验",
+  "revision-restored": "已重新写入 etcd", "revision-changed": "切换修订版本", "revision-returned": "回滚到上一个稳定的修订版本",
+  "operator-apply": "请求应用配置", "operator-rollout": "请求上线",
   // events of the router
   "backend-added": "已加入路由", "backend-removed": "已移出路由", "rank-deregistered": "已从路由注销",
   "deregistration-failed": "从路由注销失败",

@@ -1,0 +1,113 @@
+"""Turn `config` of the status into notices for the command line and the web page: what is open, and the next command.
+
+There is no notice while everything runs the current revision. `web/advice.js` has the Chinese texts.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
+from typing import Any
+
+from yrnode.model.change_text import describe_change
+from yrnode.model.layout import ETCD_COMPONENT, ROUTER
+
+Json = dict[str, Any]
+MAX_NODES, MAX_DETAILS, MAX_DETAIL_LENGTH = 4, 5, 300
+
+_PENDING = "{target} runs revision {running}; the rollout of revision {current} is pending"
+_APPLY, _ROLLOUT = "yrnode apply", "yrnode rollout {target}"
+NOTICES = {
+    "rejected": ("revision {current} is rejected by {nodes}; correct that there, or apply a corrected file", _APPLY),
+    "returned": (
+        "{target} has returned to revision {running}, because revision {failed} has failed; "
+        "apply a corrected file, or try again",
+        _APPLY,
+        _ROLLOUT,
+    ),
+    "flags-rejected": (f"{_PENDING}, but vLLM on {{node}} rejects its flags; apply a corrected file", _APPLY),
+    "withdrawn": ("{target} keeps revision {running}: its rollout was withdrawn", _ROLLOUT),
+    "no-revision": ("this node has no revision yet, and starts nothing but etcd; wait, or apply a file", _APPLY),
+    "requested": ("{target} still runs revision {running}; its rollout has begun and continues by itself",),
+    "pending": (_PENDING, _ROLLOUT),
+    "flags-checking": (f"{_PENDING}; vLLM on {{node}} is checking its flags", _ROLLOUT),
+    "flags-accepted": (f"{_PENDING}; vLLM on {{node}} accepts its flags", _ROLLOUT),
+    "flags-not-checked": (f"{_PENDING}; vLLM on {{node}} could not check its flags", _ROLLOUT),
+    "stopped": ("{target} is stopped, and takes revision {current} when it is started", "yrnode start {target}"),
+    "removed": ("revision {current} does not have {target}, which runs until it is stopped", "yrnode stop {target}"),
+    "unapplied": ("the cluster file on {nodes} was edited, but not applied; compare it there", f"{_APPLY} --dry-run"),
+    "unused": (
+        "{nodes} can be switched off: neither revision {current} nor a group runs anything there",
+        "systemctl disable --now yrnode",
+    ),
+}
+"""By kind, the most urgent one first: the text, then the commands."""
+
+
+def list_config_notices(config: Json) -> list[Json]:
+    # Members of etcd with the same text share a notice.
+    found = (*_list_node_notices(config), *(_describe_target(target, config) for target in config["targets"]))
+    notices = {notice["text"]: notice for notice in found if notice}
+    return sorted(notices.values(), key=lambda notice: list(NOTICES).index(notice["kind"]))
+
+
+def _list_node_notices(config: Json) -> Iterator[Json]:
+    values = {"current": config["revision"]}
+    if config["waiting_for"] and not config["blocker"]:
+        yield _create_notice("no-revision", values, [f"waits for {config['waiting_for']}"])
+    by_problem = defaultdict(list)
+    for node, problem in config["rejected"].items():
+        by_problem[problem].append(node)
+    if by_problem:
+        details = [f"{_name_nodes(nodes)}: {problem}" for problem, nodes in by_problem.items()]
+        yield _create_notice("rejected", values, details, list(config["rejected"]))
+    for kind, key in (("unapplied", "unapplied_files"), ("unused", "unused_nodes")):
+        if config[key]:
+            yield _create_notice(kind, values, [], config[key])
+
+
+def _describe_target(target: Json, config: Json) -> Json | None:
+    values = {"target": target["name"], "running": target["revision"], "current": config["revision"]}
+    is_stopped = target["progress"] == "stopped" and target["name"] not in (ETCD_COMPONENT, ROUTER)
+    if not target["pending"]:
+        return _create_notice("removed", values, []) if target["removed"] and not is_stopped else None
+    kind, reason, flags = "pending", "", target["flags"]
+    has_wrong_flags = flags and flags["result"] == "rejected"
+    if target["progress"] == "requested":
+        kind = "requested"
+    elif returned := target["returned"]:
+        kind, reason, values["failed"] = "returned", returned["reason"], returned["from"]
+    elif is_stopped and not has_wrong_flags:
+        kind = "stopped"
+    elif target["withdrawn"] and not has_wrong_flags:
+        kind, reason = "withdrawn", target["withdrawn"]
+    elif flags:
+        kind, reason, values["node"] = f"flags-{flags['result']}", flags["detail"], flags["node"]
+    changes = [f"{c['key']}: {describe_change(c['old_value'], c['new_value'])}" for c in target["changes"]]
+    notice = _create_notice(kind, values, [reason, *changes] if reason else changes)
+    if notice["omitted"]:
+        notice["commands"].insert(0, f"yrnode config diff {target['revision']}")
+    return notice
+
+
+def _create_notice(kind: str, values: Json, details: Sequence[str], nodes: Sequence[str] = ()) -> Json:
+    """A notice is about a `target`, about `nodes`, or about this node. `omitted`: the number of further details."""
+    values = {**values, "nodes": _name_nodes(nodes)}
+    text, *commands = (template.format_map(values) for template in NOTICES[kind])
+    return {
+        "kind": kind,
+        "target": values.get("target", ""),
+        "nodes": nodes,
+        "text": text,
+        "values": values,
+        "details": [
+            d if len(d) <= MAX_DETAIL_LENGTH else f"{d[:MAX_DETAIL_LENGTH]}..." for d in details[:MAX_DETAILS]
+        ],
+        "omitted": len(details[MAX_DETAILS:]),
+        "commands": commands,
+    }
+
+
+def _name_nodes(nodes: Sequence[str]) -> str:
+    """Without words, because it is inserted into both languages. Example: "a, b, c, d (+252)"."""
+    return ", ".join(nodes[:MAX_NODES]) + (f" (+{len(nodes) - MAX_NODES})" if len(nodes) > MAX_NODES else "")

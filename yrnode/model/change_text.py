@@ -1,0 +1,22 @@
+"""Describe how a value of the cluster file differs between two revisions."""
+
+from __future__ import annotations
+
+import json
+
+MAX_VALUE_LENGTH = 100
+
+
+def describe_change(old: object, new: object) -> str:
+    """Example: "8 -> 16"."""
+    # All keys of a whole group, node or router would not fit into a line.
+    is_large = isinstance(old or new, dict) and len(json.dumps(old or new)) > MAX_VALUE_LENGTH
+    if is_large and None in (old, new):
+        return "added" if old is None else "removed"
+    return f"{_format_value(old)} -> {_format_value(new)}"
+
+
+def _format_value(value: object) -> str:
+    if isinstance(value, str) and value:
+        return value
+    return "not set" if value is None else json.dumps(value, ensure_ascii=False)
