@@ -18,7 +18,7 @@ NODE = "n5"
 
 def record_block(page: str, name: str, nodes: Nodes, *words: str) -> str:
     """Return the page with the output of the command between the markers of this name."""
-    begin, end = f"<!-- {name}: begin -->\n", f"<!-- {name}: end -->\n"
+    begin, end = f"<!-- begin of {name} -->\n", f"<!-- end of {name} -->\n"
     output = nodes.run(NODE, *words).rstrip().replace("/var/lib/yrnode/new.yaml", "new.yaml")
     command = " ".join(Path(word).name for word in words)
     return (

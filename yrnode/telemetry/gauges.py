@@ -60,7 +60,7 @@ GAUGES = {
     "running_revision": ("target", "Number of the revision that the group, cache, etcd or router runs."),
     "rollout_pending": (
         "target key",
-        f"Always 1. A changed key that needs a rollout of the target. After {MAX_PENDING_KEYS} keys, the rest is other.",
+        f"Always 1. A changed key that needs a rollout. Those after the first {MAX_PENDING_KEYS} are named other.",
     ),
     "rollout_returned": (
         "target",
