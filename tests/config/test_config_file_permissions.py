@@ -17,7 +17,8 @@ from yrnode.cli import daemon
 from yrnode.config import file_permissions
 from yrnode.config.load import load_cluster
 from yrnode.model.errors import UsageError
-from yrnode.preflight import runner, secret_files
+from yrnode.node.revisions.startup import find_local_config
+from yrnode.preflight import secret_files
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="acts as root and as another user")
 NOBODY = 65534
@@ -59,11 +60,9 @@ def evaluate_start(directory: Path) -> tuple[list[str], list[str]]:
     """Return the reasons why `yrnode run` does not start, and its warnings."""
     file = str(directory / "cluster.yaml")
     try:
-        loaded = daemon.load_config(file, None)
+        return [], daemon._check_start(find_local_config(file, None))[1]
     except UsageError as e:
         return list(e.lines), []
-    refused, warnings = runner.evaluate_start(loaded.host, loaded.specs)
-    return refused, [*warnings, *(f.line for f in secret_files.check_secret_files(file, loaded.cluster))]
 
 
 @pytest.mark.parametrize("name", ["cluster.yaml", "env.sh", "etcd"])

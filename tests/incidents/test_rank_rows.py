@@ -6,11 +6,14 @@ import contextlib
 import secrets
 import signal
 import time
+from pathlib import Path
 
 import pytest
 
 from tests.incidents.lab import DECODE, Incident, Lab, Problem, row
-from tests.incidents.machines import NODES, Settings
+from tests.incidents.machines import Settings
+from tests.support.revisions import edit_file
+from yrnode.config.load import load_cluster
 from yrnode.node.runtime.devices import READ_PERIOD_S
 
 SETTINGS = Settings("""checks:
@@ -110,19 +113,15 @@ def test_a_failed_router(lab: Lab, number: int, kind: str) -> None:
 @row("vLLM rejects its configuration")
 def test_a_rejected_flag(lab: Lab) -> None:
     """After the tests that kill: the signal that ends an adopted process is not known."""
-
-    def change_file(old: str, new: str) -> None:
-        lab["n0"].config.write_text(lab["n0"].config.read_text().replace(old, new))
-        for name in NODES:
-            lab[name].kill()
-            lab[name].start()
-        lab.wait("the daemons", lambda: all(lab[name].component("worker").get("state") == "ready" for name in NODES))
-
-    change_file("max-num-seqs: 16", "max-num-seqs: many")
+    # As after an upgrade of vLLM. After a rollout, the group would return to its previous revision.
+    program = Path(load_cluster(lab["n2"].config).bin.vllm[0])
+    program.write_text(
+        program.read_text().replace("sys.argv[1:]", "[{'16': 'many'}.get(a, a) for a in sys.argv[1:]]")
+    )
     lab.run("n1", "restart", "decode")
     lab.expect("not-serving", Incident("configuration", CULPRIT, "decode", action_needed=True, text="max-num-seqs"))
-    change_file("max-num-seqs: many", "max-num-seqs: 16")
-    lab.run_advice("n2", "yrnode restart")
+    edit_file(lab["n2"], "max-num-seqs: 16", "max-num-seqs: 8")
+    lab.run_advice("n2", "yrnode")
     lab.expect_recovery(*DECODE)
 
 

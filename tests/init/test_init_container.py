@@ -116,13 +116,13 @@ def sleepers(node: Container) -> list[ProcessInfo]:
     return [p for p in node.children().values() if p.comm == "sleep"]
 
 
-def test_a_new_daemon_starts_although_the_cluster_file_has_an_error(node: Container) -> None:
+def test_engines_keep_running_while_the_daemon_refuses_to_start(node: Container) -> None:
     before, good = kept(node), node.config.read_text()
     pids = {pid for pid, _ in (v for v in before.values() if isinstance(v, tuple))}
-    node.config.write_text(good + "\nno_such_key: 1\n")
+    node.config.write_text(good.replace("cluster: ", "cluster: other-"))
     try:
         node.send_daemon(signal.SIGKILL)
-        node.wait("two refusals", lambda: node.text().count("no_such_key") >= 2, 60)
+        node.wait("two refusals", lambda: node.text().count("belongs to cluster") >= 2, 60)
         assert pids <= node.children().keys()
     finally:
         node.config.write_text(good)

@@ -249,18 +249,97 @@ def test_two_versions_with_the_same_protocol_work_together(serving: RunningClust
     try:
         serving.wait("all serving", serving.is_serving, 60)
         assert node.status()["version"] == "9.9.9"
-        serving.wait("the edit", lambda: "n1" in list_unapplied_files(serving["n0"]), 60)
+        serving.wait("the difference", lambda: "version 9.9.9" in str(list_differences(serving["n0"], "n1")), 20)
+        assert serving.pids() == before
+        os.kill(before[rank(1)], signal.SIGKILL)
+        wait_for_generation(serving, n + 1)
+        assert serving.list_restarts().count(n + 1) == 1
+        check_others_unchanged(before, serving.pids())
+    finally:
+        node.kill()
+        node.start()
+    serving.wait("all serving", lambda: serving.is_serving() and not list_differences(serving["n0"], "n1"), 60)
+
+
+def test_the_others_wait_for_a_stopped_node_and_name_it(serving: RunningCluster) -> None:
+    n = serving.get_running_generation()
+    node = serving["n2"]
+    assert node.stop() == 0
+    assert node.left() == []
+
+    def named() -> bool:
+        s = serving["n0"].status()["groups"]["serve"]
+        return s["state"] == "stopping" and any("n2" in w for w in s["waiting_for"])
+
+    serving.wait("n0 waits for n2", named, 60)
+    serving.wait("the cause", lambda: "shut" in serving["n0"].status()["groups"]["serve"]["cause"], 60)
+    node.start()
+    wait_for_generation(serving, n + 1)
+
+
+def test_a_pause_postpones_a_restart_until_resume(serving: RunningCluster) -> None:
+    before, n = serving.pids(), serving.get_running_generation()
+    done = serving["n1"].cli("pause", "-o", "json", "--yes")
+    assert done.returncode == 0, done.stderr
+    assert json.loads(done.stdout)["unconfirmed_nodes"] == []
+    os.kill(before[rank(0)], signal.SIGKILL)
+    until = time.monotonic() + 4
+    while time.monotonic() < until:
+        assert serving.get_generations() == {(n, "running")}
+        time.sleep(0.2)
+    assert serving["n2"].cli("resume", "--yes").returncode == 0
+    wait_for_generation(serving, n + 1)
+    assert serving.list_restarts().count(n + 1) == 1
+
+
+def test_a_group_can_be_stopped_and_started_from_any_node(serving: RunningCluster) -> None:
+    n = serving.get_running_generation()
+    assert serving["n1"].cli("stop", "serve", "--yes", "--reason", "new weights").returncode == 0
+    stopped = lambda: all(list_states(c, "rank/") == {"stopped"} for c in serving.nodes.values())  # noqa: E731
+    serving.wait("every rank stopped", stopped, 60)
+    assert "new weights" in json.dumps(serving["n2"].status()["components"])
+    assert serving["n2"].cli("start", "serve", "--yes").returncode == 0
+    serving.wait("serving", lambda: serving.is_serving() and serving.get_running_generation() > n, 90)
+
+
+def list_states(node: RunningNode, kind: str) -> set[str]:
+    return {c["state"] for name, c in node.status()["components"].items() if name.startswith(kind)}
+
+
+def test_a_node_can_be_stopped_and_started_from_another_one(serving: RunningCluster) -> None:
+    n = serving.get_running_generation()
+    assert serving["n0"].cli("stop", "n2", "--yes").returncode == 0
+    held = lambda: serving["n0"].status()["groups"]["serve"]["phases"].get("n2") == "stopped"  # noqa: E731
+    serving.wait("n2 held", held, 60)
+    assert list_states(serving["n2"], "worker") == {"ready"}
+    refused = serving["n0"].cli("fence", "n2", "--confirm-off")
+    assert refused.returncode == 1
+    assert "n2" in refused.stderr
+    assert serving["n1"].cli("start", "n2", "--yes").returncode == 0
+    serving.wait("serving", lambda: serving.is_serving() and serving.get_running_generation() > n, 90)
+
+
+def test_an_edit_that_was_not_applied_is_reported(serving: RunningCluster) -> None:
+    """A new daemon keeps the current revision, and restarts nothing."""
+    before, n = serving.pids(), serving.get_running_generation()
+    node = serving["n1"]
+    text = node.config.read_text()
+    try:
+        node.config.write_text(text.replace("served-model-name: demo", "served-model-name: demo, seed: 7"))
+        node.kill()
+        node.start()
+        serving.wait("the edit", lambda: has_unapplied_file(serving["n0"], "n1"), 60)
         assert serving.get_running_generation() == n
     finally:
         node.config.write_text(text)
         node.kill()
         node.start()
-    serving.wait("all serving", lambda: serving.is_serving() and "n1" not in list_unapplied_files(serving["n0"]), 60)
+    serving.wait("all serving", lambda: serving.is_serving() and not has_unapplied_file(serving["n0"], "n1"), 60)
     assert serving.pids() == before
 
 
-def list_unapplied_files(node: RunningNode) -> list[str]:
-    return node.status()["config"]["unapplied_files"]
+def has_unapplied_file(node: RunningNode, peer: str) -> bool:
+    return peer in node.status()["config"]["unapplied_files"]
 
 
 def list_differences(node: RunningNode, peer: str) -> list[Any]:

@@ -24,6 +24,7 @@ from yrnode.model.routing import Desired
 from yrnode.node.coordination.group_coordinator import GroupCoordinator
 from yrnode.node.node_service import LocalNodeService
 from yrnode.node.persisted_state import PersistedState
+from yrnode.node.revisions.installation import follow_revisions, set_current_revision
 from yrnode.node.revisions.startup import create_library, find_local_config, load_revisions
 from yrnode.node.routing.draining import Draining
 from yrnode.node.routing.router_access import RouterAccess
@@ -72,6 +73,8 @@ class Lab:
         library = create_library(local, load_revisions(local), KnownSecrets())
         self.cluster = local.cluster
         self.node_state = library.node_state
+        set_current_revision(self.node_state, local.current.id, self.node_state.revisions.rendered)
+        follow_revisions(self.node_state, 0.0)
         self.node_state.cluster_synced = True
         self.events, self.coordination = EventLog(None), FakeCoordination()
         coordination, unused = self.coordination, None

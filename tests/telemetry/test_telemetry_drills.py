@@ -8,12 +8,14 @@ from __future__ import annotations
 
 import contextlib
 import os
+import shutil
 import signal
 import sys
 import threading
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 
 import pytest
 
@@ -208,12 +210,13 @@ def test_a_group_with_an_invalid_argument() -> None:
         watcher.wait("YrnodePausedForLong")
 
 
-def test_an_absent_node_and_one_with_another_cluster_file() -> None:
+def test_an_absent_node_and_one_with_another_version(tmp_path: Path) -> None:
     with prometheus() as watcher, cluster(cluster_of(2), 2, start=False) as both:
         both["n0"].start()
         watcher.targets({"n0": both["n0"].api})
         watcher.wait("YrnodeGroupWaitsForNode", group="serve", peer="n1")
-        both["n1"].config.write_text(both["n1"].config.read_text().replace("{served-model-name: demo", "{seed: 7"))
-        both["n1"].start()
+        package = shutil.copytree(Path(__file__).parents[2] / "yrnode", tmp_path / "yrnode")
+        with (package / "__init__.py").open("a") as file:
+            file.write('__version__ = "9.9.9"')
+        both["n1"].start(env={"PYTHONPATH": str(tmp_path)})
         watcher.wait("YrnodeConfigurationDiffers", peer="n1")
-        watcher.wait("YrnodeGroupWaitsForNode", group="serve", peer="n1")

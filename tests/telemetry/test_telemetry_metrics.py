@@ -149,7 +149,7 @@ def test_every_series_has_a_node_and_every_component_one_state(metrics):
 
 @pytest.mark.parametrize(("kind", "tier"), [(GroupKind.SERVING, "engine"), (GroupKind.CACHE, "cache")])
 def test_the_recovery_of_a_group_has_the_tier_of_its_members(kind, tier):
-    members = ("rank/serve/0",) if kind is GroupKind.SERVING else ("worker",)
+    name, members = ("serve", ("rank/serve/0",)) if kind is GroupKind.SERVING else ("cache", ("worker",))
     metrics = Metrics("n0", "1", snapshot)
     known = recovery.RecoveryState()
     for n in (1, 2):
@@ -157,9 +157,9 @@ def test_the_recovery_of_a_group_has_the_tier_of_its_members(kind, tier):
         known = observe(
             metrics,
             known,
-            replace(state, groups={"serve": replace(state.groups["serve"], kind=kind, members=members)}),
+            replace(state, groups={name: replace(state.groups["serve"], name=name, kind=kind, members=members)}),
         )
-    assert get_value(metrics, "recovery_seconds_count", group="serve", component="", tier=tier, phase="detected") == 1
+    assert get_value(metrics, "recovery_seconds_count", group=name, component="", tier=tier, phase="detected") == 1
 
 
 def test_names_and_help_texts_follow_the_conventions(metrics):
