@@ -37,7 +37,7 @@ NOTICES = {
     "removed": ("revision {current} does not have {target}, which runs until it is stopped", "yrnode stop {target}"),
     "unapplied": ("the cluster file on {nodes} was edited, but not applied; compare it there", f"{_APPLY} --dry-run"),
     "unused": (
-        "{nodes} can be switched off: neither revision {current} nor a group runs anything there",
+        "{nodes} can be switched off: not in revision {current}, and no longer used; run this only there",
         "systemctl disable --now yrnode",
     ),
 }

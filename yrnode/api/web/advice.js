@@ -54,7 +54,7 @@ const NOTICES_ZH = {
   "stopped": "{target} 已停止，启动时将使用修订版本 {current}。",
   "removed": "修订版本 {current} 已移除 {target}，该组将继续运行，直到手动停止。",
   "unapplied": "{nodes} 上的集群文件已修改，但尚未应用；请在相应节点上查看差异。",
-  "unused": "{nodes} 可以关机：修订版本 {current} 和各组均已不再使用。",
+  "unused": "{nodes} 可以关机：修订版本 {current} 和各组均已不再使用；以下命令只能在相应节点上执行。",
 };
 
 /* Values that stand for an unknown place. */
