@@ -8,6 +8,7 @@ from typing import Any
 
 from yrnode.model.cluster import ClusterState, Fence, NodeRegistration, OperatorRequest, StoredRecord
 from yrnode.model.group import GroupRecord, PhaseReport
+from yrnode.model.revision import CurrentRevision, Revision
 
 
 @dataclass
@@ -20,6 +21,7 @@ class SimulatedEtcd:
     state: ClusterState = field(default_factory=lambda: ClusterState(1, "data-1"))
     available: bool = True
     ring: dict[str, str] = field(default_factory=dict)
+    texts: dict[str, Revision] = field(default_factory=dict)
     data_count: int = 1
     compares_revisions: bool = True
 
@@ -72,6 +74,15 @@ class SimulatedEtcd:
         self._set(operator_requests={**self.state.operator_requests, target: request})
         return True
 
+    def make_current(self, revision: Revision, seen: ClusterState) -> bool:
+        """Return False if the current revision is no longer the one in `seen`."""
+        stored, known = self.state.current_revision, seen.current_revision
+        if (stored and stored.mod_revision) != (known and known.mod_revision):
+            return False
+        self.texts[revision.id] = revision
+        self._set(current_revision=CurrentRevision(revision.id, mod_revision=self.state.etcd_revision + 1))
+        return True
+
     def add_fence(self, node: str) -> None:
         self._set(fences={**self.state.fences, node: Fence("operator", mod_revision=self.state.etcd_revision + 1)})
 
@@ -85,4 +96,5 @@ class SimulatedEtcd:
     def delete_data(self) -> None:
         """Begin with new data, whose revisions are not those of the old data."""
         self.data_count += 1
+        self.texts = {}
         self.state = ClusterState(1000 * self.data_count, f"data-{self.data_count}")

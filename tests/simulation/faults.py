@@ -10,6 +10,7 @@ from tests.simulation.processes import CACHE, GROUP, get_group
 from tests.simulation.simulated_cluster import SimulatedCluster, SyncRules
 from tests.simulation.simulated_node import RECONCILE_PERIOD_S, SimulatedNode
 from yrnode.model.cluster import ClusterState
+from yrnode.model.revision import Revision
 from yrnode.policy import cluster_sync
 
 FIRST_START_S, FAULTS_S = 60.0, 200.0
@@ -24,7 +25,7 @@ class FaultInjection:
 
     def __init__(self, cluster: SimulatedCluster, duration_s: float, kinds: Sequence[str]) -> None:
         self._cluster, self._duration_s, self._kinds = cluster, duration_s, kinds
-        self._backup: ClusterState | None = None
+        self._backup: tuple[ClusterState, dict[str, Revision]] | None = None
 
     def start(self, count: int) -> None:
         for _ in range(count):
@@ -98,7 +99,7 @@ class FaultInjection:
         for name, process in node.processes.items():
             if process.state in ("starting", "stuck", "serving"):
                 failures.setdefault((get_group(name), process.generation), f"{node.name} went down")
-        for group in self._cluster.groups:
+        for group in node.state.groups.keys() - {CACHE}:
             failures.setdefault((group, node.state.groups[group].started_generation), f"{node.name} went down")
         node.stop_host()
 
@@ -150,7 +151,7 @@ class FaultInjection:
         self._interrupt_etcd(self._cluster.draw(1.0, 8.0), delete_data)
 
     def etcd_is_backed_up(self, _: SimulatedNode) -> None:
-        self._backup = self._cluster.etcd.state
+        self._backup = self._cluster.etcd.state, dict(self._cluster.etcd.texts)
 
     def etcd_is_restored(self, _: SimulatedNode) -> None:
         backup = self._backup
@@ -158,7 +159,7 @@ class FaultInjection:
             return
 
         def restore() -> None:
-            self._cluster.etcd.state = backup
+            self._cluster.etcd.state, self._cluster.etcd.texts = backup[0], dict(backup[1])
             # The leases of the backup expire, and the nodes register again.
             for name in self._cluster.node_names:
                 self._cluster.etcd.expire_lease(name)
@@ -221,7 +222,7 @@ class FaultInjection:
         names = tuple(other.name for other in others)
         for other in others:
             if other.daemon_up:
-                other.state.restore_group(replace(other.state.groups[GROUP], nodes=names, config_digest="without"))
+                other.state.restore_group(replace(other.state.groups[GROUP], nodes=names))
                 other.save()
         self.operator_restarts(others[0])
         self._schedule(cluster.draw(20.0, 60.0), lambda: self.start_daemon(node))

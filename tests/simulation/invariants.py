@@ -7,6 +7,7 @@ E: A serving group is not stopped without a reason, and no node returns to an ol
 F: The latest operator request counts, and nothing restarts during a pause.
 G: Every group comes to rest, none is given up, and no incident stays open while its group serves.
 H: Nothing shared is written while nodes run different protocol versions.
+I to N: See `revisions/invariants.py`.
 O: The culprit is the component or node that was hit. It is counted in `test_culprits.py`.
 P: Without the culprits and the reports of faults, every decision is the same.
 """
@@ -95,16 +96,18 @@ def check_protocol(cluster: SimulatedCluster, node: SimulatedNode, action: Actio
 def check_record(cluster: SimulatedCluster, action: Action, record: GroupRecord, previous: ClusterState) -> None:
     """`previous`: the shared keys before the record was written."""
     operation = action.operation
-    if operation in (GroupOperation.RESTORE_RECORD, GroupOperation.RESET_FAILURES, GroupOperation.CLOSE_INCIDENT):
+    if operation not in (GroupOperation.START, GroupOperation.RESTART, GroupOperation.FAIL):
         return
     for group in (action.target, *action.coupled_records):
         requests = cluster.etcd.state.operator_requests
         if any(request.paused for target, request in requests.items() if target in ("all", group)):
             cluster.fail(f"F: {operation.value} of {group} while paused")
+    written = {action.target: record, **action.coupled_records}
+    changes_revision = any(new.rollout != previous.records[name].record.rollout for name, new in written.items())
     for group, coupled in action.coupled_records.items():
         old = previous.records[group].record
         is_next = coupled.generation == old.generation + 1 and coupled.failures == old.failures
-        if old.state is not GroupState.RUNNING or not is_next:
+        if (old.state is not GroupState.RUNNING or not is_next) and not changes_revision:
             text = f"{group} from {old.generation}/{old.state.value} to {coupled.generation}"
             cluster.fail(f"B: {action.target} restarts {text}")
         cluster.failures.setdefault((group, old.generation), f"restarts with {action.target}")

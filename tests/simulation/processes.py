@@ -33,9 +33,10 @@ def create_spec(name: str, kind: str, tier: Tier, **groups: Any) -> ComponentSpe
 @dataclass
 class Process:
     """`generation`: of its group. `state`: starting, stuck, serving, hung or exited. `number`: unique in the cluster.
-    `ring`: the data ID with which a worker has registered."""
+    `ring`: the data ID with which a worker has registered. `revision`: of the cluster file that it runs."""
 
     generation: int
     state: str = "starting"
     ring: str = ""
     number: int = 0
+    revision: str = ""

@@ -73,7 +73,7 @@ def use_outdated_fence(seed: int) -> None:
     cluster, n0, n1 = _create_pair(seed)
     cluster.removed_node = "n1"
     n1.stop_daemon()
-    n0.state.restore_group(replace(n0.state.groups[GROUP], nodes=("n0",), config_digest="without"))
+    n0.state.restore_group(replace(n0.state.groups[GROUP], nodes=("n0",)))
     cluster.run(cluster.now + 8.0)
     cluster.etcd.add_fence("n1")
     cluster.notify_watchers()

@@ -55,7 +55,7 @@ class SimulatedCluster:
         self.protocol_version = PROTOCOL_VERSION
         self.removed_node = ""
         """A node that is no longer in the serving group of the cluster file."""
-        self.nodes = {name: SimulatedNode(self, name) for name in self.node_names}
+        self.nodes = {name: self._create_node(name) for name in self.node_names}
         self.process_count = 0
         self.failures: dict[tuple[str, int], str] = {}
         """By group and generation: the first real failure."""
@@ -65,18 +65,19 @@ class SimulatedCluster:
         """An operator has requested something that stops ranks."""
         self.delayed_share = 0.0
         """The share of changes that watchers receive late."""
+        self.lost_answer_share = 0.02
         self._is_notifying = False
         self.schedule(0.0, self._expire_leases)
 
-    def get_group_config(self, node: str, group: str) -> tuple[tuple[str, ...], str]:
-        """Return a serving group's nodes and the digest of its configuration, from the cluster file on this node."""
-        if not self.removed_node or node == self.removed_node or group != GROUP:
-            return self.node_names, ""
-        return tuple(name for name in self.node_names if name != self.removed_node), "without"
+    def _create_node(self, name: str) -> SimulatedNode:
+        return SimulatedNode(self, name)
 
     def list_group_nodes(self, group: str) -> list[SimulatedNode]:
         """Return the nodes of a serving group."""
         return [node for node in self.nodes.values() if node.name != self.removed_node or group != GROUP]
+
+    def list_coupled_groups(self, group: str) -> tuple[str, ...]:
+        return tuple(other for other in self.groups if other != group)
 
     def choose_group(self) -> str:
         return self.random.choice(self.groups) if len(self.groups) > 1 else GROUP
@@ -257,9 +258,9 @@ class SimulatedCluster:
                 self.schedule(
                     self.now + self.draw(0.5, 20.0), lambda o=other, p=process: self._fail_rank(o, group, p)
                 )
-        for coupled in self.groups:
+        for coupled in self.list_coupled_groups(group):
             process = node.processes.get(node.get_rank(coupled))
-            if coupled != group and process is not None and self.draw(0.0, 1.0) < 0.3:
+            if process is not None and self.draw(0.0, 1.0) < 0.3:
                 self.schedule(
                     self.now + self.draw(0.0, 2.0), lambda g=coupled, p=process: self._fail_rank(node, g, p)
                 )

@@ -15,7 +15,7 @@ from yrnode.model.cluster import PROTOCOL_VERSION, ClusterOperation, ClusterStat
 from yrnode.model.group import GroupOperation, Phase
 from yrnode.model.layout import GroupLayout
 from yrnode.model.lifecycle import RUNNING, ComponentOperation, ComponentState, Tier
-from yrnode.model.snapshot import Connection, GroupView
+from yrnode.model.snapshot import Connection, GroupView, Snapshot
 from yrnode.node.initial_state import create_node_state
 from yrnode.node.operations import operator_requests
 from yrnode.node.state import NodeState
@@ -75,8 +75,8 @@ class SimulatedNode:
         specs += [create_spec(self.get_rank(group), "rank", Tier.ENGINE, group=group) for group in groups]
         layouts = {
             group: GroupLayout(
-                *self.cluster.get_group_config(self.name, group),
-                coupled_groups=tuple(other for other in groups if other != group),
+                tuple(n for n in self.cluster.node_names if n != self.cluster.removed_node or group != GROUP),
+                coupled_groups=self.cluster.list_coupled_groups(group),
             )
             for group in groups
         }
@@ -93,7 +93,8 @@ class SimulatedNode:
         self.state.protocol_version = self.protocol_version
         self.daemon_started_at, self.state.wall_offset_s = now, WALL_TIME + self.clock_error_s
         self.known_data = cluster_sync.KnownEtcdData(*self.known_data.persistent_part)
-        for name, saved in self.saved_groups.items():
+        for name in self.saved_groups.keys() & self.state.groups.keys():
+            saved = self.saved_groups[name]
             self.state.groups[name] = replace(
                 self.state.groups[name],
                 record=saved.record,
@@ -180,7 +181,8 @@ class SimulatedNode:
             self.known_data = self.known_data.compare_cluster(groups, self.state.cluster, self.cluster.now)
             has_news = True
         # A worker in cleanup may wait for this very read.
-        is_worker_waiting = self.state.components["worker"].state is ComponentState.CLEANING
+        worker = self.state.components.get("worker")
+        is_worker_waiting = worker is not None and worker.state is ComponentState.CLEANING
         # Absent nodes are probed about as often as the watch is confirmed.
         has_news |= bool(self.state.absent_nodes) and self.cluster.rules.probes_often
         if has_news or self.cluster.now >= self.reconciled_at + RECONCILE_PERIOD_S or is_worker_waiting:
@@ -229,7 +231,7 @@ class SimulatedNode:
             state.etcd_available, state.etcd_status_since = self.can_reach_etcd(), cluster.now
         self._update_absent_nodes()
         self._measure_clocks()
-        snapshot = state.create_snapshot(cluster.now, cluster.draw(0.0, 1.0))
+        snapshot = self._prepare_decision()
         has_acted = False
         actions = plan.decide_actions(snapshot)
         if cluster.rules.compares_decisions:
@@ -242,6 +244,9 @@ class SimulatedNode:
             self.wake()
         elif deadline is not None:
             cluster.schedule(deadline + 0.001, self.wake)
+
+    def _prepare_decision(self) -> Snapshot:
+        return self.state.create_snapshot(self.cluster.now, self.cluster.draw(0.0, 1.0))
 
     def _perform(self, action: Action) -> bool:
         """Return whether the action is complete. Transactions take longer."""
@@ -271,7 +276,7 @@ class SimulatedNode:
         return True
 
     def save(self) -> None:
-        self.saved_groups = dict(self.state.groups)
+        self.saved_groups |= self.state.groups
         self.saved_requests = dict(self.state.operator_requests)
 
     def _change_process(self, operation: ComponentOperation, name: str) -> None:
@@ -294,13 +299,13 @@ class SimulatedNode:
         self.update_component(daemon_number, name, fully_stopped=True)
 
     def update_component(self, daemon_number: int, name: str, **fields: Any) -> None:
-        if daemon_number == self.daemon_number and self.daemon_up:
+        if daemon_number == self.daemon_number and self.daemon_up and name in self.state.components:
             self.state.adopt_component(replace(self.state.components[name], **fields))
             self.wake()
 
     def record_result(self, name: str, process: Process, check: str, *, passed: bool) -> None:
         """Record the result of a check. It is dropped if the process has been replaced."""
-        if self.daemon_up:
+        if self.daemon_up and name in self.state.components:
             result = ok("fine") if passed else fail("no progress")
             self.state.record_result(name, f"p{process.number}", check, result, self.cluster.now)
             self.wake()
@@ -323,7 +328,7 @@ class SimulatedNode:
         """Commit the transaction, even if yrnode has ended since it was sent. Sometimes the answer is lost."""
         cluster = self.cluster
         committed = self.can_reach_etcd() and cluster.commit(self, action, known, fences)
-        if not (committed and cluster.draw(0.0, 1.0) > 0.02):
+        if not (committed and cluster.draw(0.0, 1.0) > cluster.lost_answer_share):
             cluster.schedule(cluster.now + 0.2, lambda: self._finish_transaction(daemon_number, action))
             return
         answer = cluster.now + cluster.draw(0.001, 0.02)
