@@ -109,6 +109,7 @@ def test_fixed_keys_always_come_from_the_current_revision(key: str, value: objec
         ({"nodes.b.env.https_proxy": "http://me:hunter22@proxy"}, "nodes.b.env.https_proxy"),
         ({"env.HF_TOKEN": "${MY_TOKEN}", "groups.blue.args.max-num-batched-tokens": 131072}, ""),
         ({"groups.blue.args.long-prefill-token-threshold": 131072}, ""),
+        ({"groups.blue.args.fake-token-time": 0.02}, ""),
         ({"nodes.secret-1": {"address": "10.0.0.4"}, "etcd.tls": "/etc/yrnode/certs"}, ""),
     ],
 )

@@ -51,7 +51,7 @@ def find_secret_key(data: Any, key: str = "") -> str:
 
 def _is_literal_secret(value: str) -> bool:
     """Switches, numbers and references to variables are none."""
-    return not re.fullmatch(r"\$\{\w+\}|\d{1,7}", value) and Redactor([value])(value) != value
+    return not re.fullmatch(r"\$\{\w+\}|\d{1,7}(\.\d{1,7})?", value) and Redactor([value])(value) != value
 
 
 def list_file_secrets(data: Any, file: str) -> list[str]:
