@@ -14,21 +14,35 @@ import pytest
 
 from tests.policy.incident_snapshots import fault, incident
 from tests.policy.snapshots import TIERS, spec
+from tests.support.cluster import cluster_of
 from yrnode.api.status import build_status
 from yrnode.cli import status as shown
+from yrnode.components.known_secrets import KnownSecrets
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.cluster import Fence, NodeRegistration, OperatorRequest
 from yrnode.model.event import EventType
 from yrnode.model.group import GroupRecord, GroupState, Phase, PhaseReport
 from yrnode.model.identity import DaemonIdentity
 from yrnode.model.incident import ComponentIncident, NodeHealth, Problem
-from yrnode.model.layout import GroupLayout
-from yrnode.model.lifecycle import ComponentOperation
+from yrnode.model.lifecycle import ComponentOperation, ComponentState
+from yrnode.model.revision import (
+    ComponentRollout,
+    CurrentRevision,
+    Revision,
+    RevisionCheck,
+    RevisionReport,
+    RolloutRequest,
+    RolloutState,
+)
 from yrnode.node import state
 from yrnode.node.initial_state import create_node_state
 from yrnode.node.persisted_state import ETCD_DATA_FILE, REQUESTS_FILE, PersistedState
+from yrnode.node.revisions.files import RevisionFiles, SavedRevisions
+from yrnode.node.revisions.installation import follow_revisions, set_current_revision
+from yrnode.node.revisions.startup import create_library, find_local_config, load_revisions
 from yrnode.node.runtime.start_times import load_start_times
 from yrnode.policy.plan import decide_actions, get_next_deadline
+from yrnode.policy.revisions.current import choose_current, list_needed_revisions, should_store_current
 from yrnode.process import instance_record, json_file
 from yrnode.store import codec, wire
 from yrnode.store.cluster import apply_events
@@ -42,6 +56,11 @@ SEED = 14
 IN_ETCD, IN_FILES, IN_ANSWERS = 80_000, 2_000, 18_000
 KEYS = ClusterKeys("c")
 FAULT = fault("n1", 1.7e9)
+OLD, NEW = (Revision(n, cluster_of(2, ranks=n, first=20000), "root", 1.7e9) for n in (1, 2))
+ROLLOUT = RolloutState(NEW.id, 1, OLD.id)
+REPORT = RevisionReport(
+    NEW.id, RevisionCheck(NEW.id), True, {"etcd": ComponentRollout(ROLLOUT, ComponentState.READY)}, {"serve": 9}
+)
 RECORD = GroupRecord(
     3,
     GroupState.RUNNING,
@@ -51,6 +70,7 @@ RECORD = GroupRecord(
     written_by="n1",
     began_at=FAULT.at,
     incident=incident(FAULT, is_final=False),
+    rollout=ROLLOUT,
 )
 PEER = NodeRegistration(
     "i",
@@ -59,15 +79,22 @@ PEER = NodeRegistration(
     published_at=1.7e9,
     accepted_requests={"serve": 1},
     facts={"CANN": "8.5"},
-    health=NodeHealth((ComponentIncident("worker", incident(FAULT, "n1/7")),), (Problem(FAULT.cause, FAULT.at),)),
+    health=NodeHealth(
+        (ComponentIncident("worker", incident(FAULT, "n1/7")),), (Problem(FAULT.cause, FAULT.at),), revisions=REPORT
+    ),
 )
 VALID: dict[str, bytes] = {
     KEYS.etcd_data_id: b"0123456789abcdef0123456789abcdef",
     KEYS.record("serve"): codec.encode(RECORD),
     KEYS.phase_report("serve", "n1"): codec.encode(PhaseReport(3, Phase.READY, "x", "detail", 1234, (FAULT,))),
-    KEYS.operator_request("serve"): codec.encode(OperatorRequest(3, True, True, 5.0, "root", "to see", 1.7e9)),
+    KEYS.operator_request("serve"): codec.encode(
+        OperatorRequest(3, True, True, 5.0, "root", "to see", 1.7e9, rollout=RolloutRequest(OLD.id, 2, ("cache",)))
+    ),
     KEYS.operator_request("all"): codec.encode(OperatorRequest(3, requested_by="root")),
     KEYS.operator_request("ghost"): codec.encode(OperatorRequest(3, requested_by="root")),
+    KEYS.current_revision: codec.encode(CurrentRevision(NEW.id, "root", 1.7e9)),
+    KEYS.operator_request("cache"): codec.encode(OperatorRequest(3, rollout=RolloutRequest(OLD.id, 2, ("serve",)))),
+    KEYS.operator_request("etcd"): codec.encode(OperatorRequest(3, rollout=RolloutRequest(OLD.id, 2, node="n0"))),
     KEYS.fence("n1"): codec.encode(Fence("root", "off", 1.7e9)),
     KEYS.node("n1"): codec.encode(PEER),
     KEYS.node("ghost"): codec.encode(PEER),
@@ -84,6 +111,8 @@ ODD = [
         '"running"',
         '"failed"',
         '"clean"',
+        '"999999999-00000000"',
+        '"../../x"',
         "68719476735",
     ),
     json.dumps("x" * 3000),
@@ -125,10 +154,19 @@ def show(w: state.NodeState, now: float) -> None:
     assert Metrics("n0", "1.0", lambda: s).render()
 
 
-def test_damaged_values_in_etcd(caplog: pytest.LogCaptureFixture) -> None:
+def create_state_with_two_revisions(file: Path) -> state.NodeState:
+    file.write_text(OLD.text)
+    local = find_local_config(str(file), "n0")
+    loaded = load_revisions(local) | {NEW.id: local.renderer.load_revision(NEW)}
+    found = create_library(local, loaded, KnownSecrets()).node_state
+    set_current_revision(found, NEW.id, found.revisions.rendered)
+    return found
+
+
+def test_damaged_values_in_etcd(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level("ERROR")
     rng, now = random.Random(SEED), time.monotonic()
-    w = create_node_state([spec(name) for name in TIERS], now, "n0", {"serve": GroupLayout(("n0", "n1"), "x")})
+    w = create_state_with_two_revisions(tmp_path / "cluster.yaml")
     w.etcd_available = w.cluster_synced = True
     applied = 0
     for batch in range(IN_ETCD // 100):
@@ -139,6 +177,9 @@ def test_damaged_values_in_etcd(caplog: pytest.LogCaptureFixture) -> None:
             value = VALID[key] if rng.random() < 0.05 else damage(rng, VALID[key])
             events.append(KeyEvent(key, revision, KeyValue(key, value, 1, revision, 1)))
         w.update_cluster(apply_events(w.cluster, events, KEYS, w.names), now)
+        follow_revisions(w, now)
+        for decide in (choose_current, list_needed_revisions, should_store_current):
+            decide(w.create_snapshot(now))
         # valid values are applied as in the daemon
         for action in decide_actions(w.create_snapshot(now, 0.5)):
             if not isinstance(action.operation, ComponentOperation):
@@ -148,7 +189,7 @@ def test_damaged_values_in_etcd(caplog: pytest.LogCaptureFixture) -> None:
         if batch % 8 == 0:
             show(w, now)
     assert applied > 100, "some of the values are valid"
-    assert w.operator_requests.keys() <= {"serve", "all"}
+    assert w.operator_requests.keys() <= {"serve", "all", "cache", "etcd"}
 
 
 def test_damaged_files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -166,6 +207,9 @@ def test_damaged_files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     )
     json_file.write_json(tmp_path / "start-times.json", starts)
     kept.save(tmp_path / "etcd.json")
+    revisions = RevisionFiles(tmp_path)
+    revisions.save_text(NEW)
+    revisions.save_state(SavedRevisions(NEW.id, {"serve": OLD.id}, {"etcd": ROLLOUT}))
 
     (tmp_path / "events.jsonl").write_text(
         json.dumps(EventLog(None).emit("x", EventType.STOPPED, Cause(Reason.EXITED, "z")).to_dict())
@@ -186,6 +230,8 @@ def test_damaged_files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         tmp_path / "start-times.json": load_start_times,
         tmp_path / "etcd.json": load_record,
         tmp_path / "events.jsonl": load_event,
+        tmp_path / "revisions.json": lambda _: revisions.load_text(revisions.load_state().current),
+        tmp_path / f"revisions/{NEW.id}.json": lambda _: revisions.load_text(NEW.id),
     }
     valid = {path: path.read_bytes() for path in readers}
     monkeypatch.setattr(json_file, "rename_unreadable", lambda _: None)
