@@ -99,7 +99,7 @@ def test_hundreds_of_equal_nodes_are_one_row_after_those_that_differ() -> None:
 def test_a_group_that_waits_for_hundreds_of_nodes_needs_one_line() -> None:
     status = get_status(create_restarting_snapshot())
     status["groups"]["serve"]["waiting_for"] = [f"n{i}" for i in range(300)]
-    assert list_rows(status, "GROUP")[1] == "serve restarting 2 n0, n1, n2, n3, n4, n5, n6, and 293 more"
+    assert list_rows(status, "GROUP")[1] == "serve restarting 2 - n0, n1, n2, n3, n4, n5, n6, and 293 more"
 
 
 def test_an_old_failure_is_shown_only_in_the_details() -> None:

@@ -75,7 +75,7 @@ def test_80_columns_have_the_important_facts(tmp_path):
     assert "checkpoint shards: 33 % (1 of 3); SLOW: a start usually takes 1 min 40 s" in text
     assert "rank/serve/1 on n1" in text
     assert "etcd ready" in text
-    assert "serve restarting 3 rank/serve/0 (starting)" in text
+    assert "serve restarting 3 - rank/serve/0 (starting)" in text
 
 
 @pytest.mark.parametrize("width", [20, 40, 79, 80, 110, 250])
