@@ -12,15 +12,19 @@ import signal
 import sys
 import time
 from contextlib import AsyncExitStack
+from dataclasses import replace
 from pathlib import Path
 
 from bench import idle_children
-from yrnode.config.load import load_cluster
+from yrnode.components.known_secrets import KnownSecrets
 from yrnode.model.action import Action
+from yrnode.model.layout import ROUTER
 from yrnode.model.lifecycle import ComponentOperation, Tier
-from yrnode.model.redaction import Redactor
+from yrnode.model.rendered import RenderedRevision
 from yrnode.model.spec import CheckSpec, ComponentSpec
 from yrnode.node.composition import build_node
+from yrnode.node.revisions.rendering import LoadedRevision, Renderer, render_layouts
+from yrnode.node.revisions.startup import create_library, find_local_config, load_revisions
 
 # With a short period, because each measurement waits until the child is ready.
 CHECK = CheckSpec("process", "process", 1.0, 1.0, gate=True, host_only=True, gate_period_s=0.05)
@@ -35,10 +39,16 @@ log_dir: ./log
 """
 
 
+class ChildSpec(ComponentSpec):
+    """A target other than etcd and the router would be a group."""
+
+    rollout_target = ROUTER
+
+
 def specs(where: Path, count: int) -> list[ComponentSpec]:
     env = {"PATH": os.defpath, "BIRTHS": str(where / "births")}
     return [
-        ComponentSpec(
+        ChildSpec(
             name, "command", Tier.ROUTER, idle_children.argv(name), env, where / "state" / name, where / "log" / name,
             checks=(CHECK,),
         )
@@ -49,17 +59,16 @@ def specs(where: Path, count: int) -> list[ComponentSpec]:
 async def main(where: Path, url: str, count: int) -> None:
     config = where / "cluster.yaml"
     config.write_text(FILE.format(url=url))
+
+    class FleetRenderer(Renderer):
+        def render_revision(self, loaded: LoadedRevision, current: LoadedRevision) -> RenderedRevision:
+            return replace(render_layouts(loaded, current), specs=tuple(specs(where, count)), layouts={})
+
+    local = find_local_config(str(config), "n0")
+    local = replace(local, renderer=FleetRenderer(**vars(local.renderer)))
+    library = create_library(local, load_revisions(local), KnownSecrets())
     async with AsyncExitStack() as stack:
-        supervisor = build_node(
-            load_cluster(config),
-            "n0",
-            specs(where, count),
-            "bench",
-            stack,
-            collect_node_facts=dict,
-            redact=Redactor(),
-            restart_daemon=lambda: False,
-        ).supervisor
+        supervisor = build_node(local.cluster, library, "bench", stack, restart_daemon=lambda: False).supervisor
         print("up", flush=True)
         operate_component = supervisor._operate_component
 

@@ -70,7 +70,7 @@ def test_the_event_loop_uses_no_file_in_the_life_of_a_node(request: pytest.Fixtu
     assert node.process is not None
     node.process.send_signal(signal.SIGHUP)
     (node.dir / "env.sh").write_text("export GUARDED=1\n")
-    apply_edit(node, "\nstate_dir:", "\nenv_from: [./env.sh]\nstate_dir:")
+    apply_edit(node, "\ngroups:", "\nenv_from: [./env.sh]\ngroups:")
     run_command(node, "rollout")
     node.wait_ready()
     for command in ("config history", "config diff 1 2", "pause all --yes", "resume all --yes"):

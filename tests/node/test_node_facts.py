@@ -98,7 +98,7 @@ def test_a_node_with_different_facts_is_named_by_the_others() -> None:
         found.wait("its clock", lambda: get_peer()["clock_offset_s"] is not None, 60)
         assert abs(get_peer()["clock_offset_s"]) < 1.0
         done = found["n0"].cli("check", "-o", "json")
-        checks = [(c["name"], c["status"], c["message"]) for c in json.loads(done.stdout)["checks"]]
+        checks = [(c["name"], c["severity"], c["message"]) for c in json.loads(done.stdout)["checks"]]
         assert ("other nodes", "warning", "n1 has PYTHONHASHSEED of serve 7 instead of 0") in checks
         # the ranks would not find each other's cache blocks
         assert done.returncode == 1

@@ -12,7 +12,7 @@ import pytest
 
 from yrnode.components import specs
 from yrnode.components.routers.base import RouterError
-from yrnode.config.layout import get_router_url, list_backends
+from yrnode.config.layout import list_backends
 from yrnode.config.load import load_cluster
 from yrnode.model.lifecycle import ComponentState
 from yrnode.model.routing import Backend, Desired, DesiredBackend, RouterStatus
@@ -75,9 +75,10 @@ class Lab:
         host = specs.create_host(self.cluster, "n0", {"PATH": "/bin"})
         self.node_state = create_node_state(specs.build_specs(host), 0.0, "n0")
         self.events = EventLog(directory / "events.jsonl")
-        status = RouterStatus("vllm-router", get_router_url(self.cluster))
-        backends = list_backends(self.cluster)
-        self.reconciler = RouterReconciler(self.node_state, self.router, backends, status, self.events)
+        self.access: Any = SimpleNamespace(
+            cluster=self.cluster, client=self.router, backends=list_backends(self.cluster), former_backends={}
+        )
+        self.reconciler = RouterReconciler(self.node_state, self.access, self.events)
 
     def set_component(self, name: str, **fields: Any) -> None:
         self.node_state.adopt_component(replace(self.node_state.components[name], **fields))
@@ -259,15 +260,16 @@ async def test_a_draining_backend_is_added_again(serving_lab: Lab, monkeypatch: 
 
 def create_routing(lab: Lab, client: FakeRouter | None, monkeypatch: pytest.MonkeyPatch) -> routing.Routing:
     """Without its background tasks."""
-    monkeypatch.setattr(routing, "create_client", lambda *_: client)
+    lab.access.client = client
     monkeypatch.setattr(routing, "Draining", lambda *_: None)
     monkeypatch.setattr(routing.background, "start_task", lambda *_: None)
-    groups, unused = SimpleNamespace(node_state=lab.node_state, events=lab.events), None
-    return routing.Routing(lab.cluster, unused, groups)  # type: ignore[arg-type]
+    groups = SimpleNamespace(node_state=lab.node_state, events=lab.events)
+    return routing.Routing(lab.access, groups)  # type: ignore[arg-type]
 
 
 async def test_the_backends_of_a_custom_command_are_not_managed(lab: Lab, monkeypatch: pytest.MonkeyPatch) -> None:
     found = create_routing(lab, None, monkeypatch)
+    await lab.reconcile()
     assert "cannot manage" in lab.status.error
     await found.deregister_rank("rank/p/0")
     assert lab.list_events() == []

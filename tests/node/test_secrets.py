@@ -78,11 +78,14 @@ def read_everything(node: RunningNode, but: str = "*") -> dict[str, str]:
     texts = {path: node.get(path)[1] for path in ("/status", "/events?since=0", "/metrics", "/", "/cache")}
     texts["/stream"] = stream(node)
     texts |= {
-        " ".join(w): node.cli(*w).stdout for w in (["render"], ["render", "-o", "json"], ["status"], ["events"])
+        " ".join(w): node.cli(*w).stdout
+        for w in (["render"], ["render", "-o", "json"], ["status"], ["events"], ["config", "show"])
     }
     assert all(texts.values()), {name for name, text in texts.items() if not text}
     # Includes the output of yrnode itself, which would be in the journal.
     files = [p for kind in ("*.log*", "*.json*") for p in node.dir.rglob(kind) if p.is_file()]
+    # A saved revision is a copy of the cluster file, which no other user may read.
+    files = [p for p in files if p.parent.name != "revisions" or p.stat().st_mode & 0o077]
     texts |= {str(p): p.read_text(errors="replace") for p in files if but not in str(p.relative_to(node.dir))}
     assert str(node.output) in texts
     return texts
