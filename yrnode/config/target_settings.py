@@ -10,9 +10,11 @@ from typing import Any
 from yrnode.config import hccl, layout
 from yrnode.config.arguments import merge_node_args, merge_node_env
 from yrnode.config.cluster import Cluster
+from yrnode.config.diff import diff_settings
 from yrnode.config.group import Group
 from yrnode.config.router import Router
 from yrnode.model.layout import CACHE_GROUP, ETCD_COMPONENT, ROUTER, ROUTER_PROCESS
+from yrnode.model.revision import ConfigChange
 
 Settings = dict[str, Any]
 """By key of the cluster file, or by the name of a derived value."""
@@ -80,6 +82,12 @@ def _select_router(cluster: Cluster, router: Router) -> Settings:
         "prefill and decode behind the router": bool(router.prefill),
         "router.api-key": sorted(keys),
     }
+
+
+def diff_target_settings(old: Settings, new: Settings) -> tuple[ConfigChange, ...]:
+    """A node without settings of its own is left out. The ranks show that it joins or leaves a group."""
+    changes = diff_settings(old, new)
+    return tuple(change for change in changes if (change.old_value or change.new_value) != {"env": {}, "nic": None})
 
 
 def compute_digests(cluster: Cluster, settings: Mapping[str, Settings]) -> dict[str, str]:

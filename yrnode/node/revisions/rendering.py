@@ -13,14 +13,19 @@ from yrnode.components.host import Host
 from yrnode.components.specs import build_specs
 from yrnode.config import layout
 from yrnode.config.cluster import Cluster
-from yrnode.config.diff import diff_settings
 from yrnode.config.file_permissions import find_world_writable_files
 from yrnode.config.fixed_keys import merge_current_keys
 from yrnode.config.layout import build_router_layout
 from yrnode.config.load import parse_cluster_file
 from yrnode.config.local_node import find_interface
 from yrnode.config.ports import list_group_port_usages
-from yrnode.config.target_settings import Settings, compute_block_format, compute_digests, select_target_settings
+from yrnode.config.target_settings import (
+    Settings,
+    compute_block_format,
+    compute_digests,
+    diff_target_settings,
+    select_target_settings,
+)
 from yrnode.model.errors import UsageError
 from yrnode.model.layout import CACHE_GROUP, ETCD_COMPONENT, ROUTER, GroupLayout
 from yrnode.model.rendered import RecoverySettings, RenderedRevision
@@ -110,7 +115,7 @@ def render_layouts(loaded: LoadedRevision, current: LoadedRevision) -> RenderedR
         layouts,
         digests,
         build_router_layout(cluster),
-        {target: tuple(diff_settings(old.get(target, {}), new.get(target, {}))) for target in old | new},
+        {target: diff_target_settings(old.get(target, {}), new.get(target, {})) for target in old | new},
         _list_component_nodes(cluster, nodes),
         RecoverySettings(restarts.max_delay, restarts.group_max_delay, restarts.limit, cluster.network.timeout),
         loaded.error,
