@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -13,13 +14,13 @@ from yrnode.config.fixed_keys import list_fixed_changes, merge_current_keys
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.errors import RequestRejected
 from yrnode.model.group import GroupOperation
-from yrnode.model.lifecycle import ComponentOperation
+from yrnode.model.lifecycle import ComponentOperation, ComponentState
 from yrnode.model.revision import RolloutState
 from yrnode.node.operations.operator_requests import apply_request
 from yrnode.node.operations.rollout import RolloutStep, request_rollout
 from yrnode.policy.plan import decide_actions
 from yrnode.policy.revisions.effects import describe_effects
-from yrnode.policy.revisions.report import list_target_statuses
+from yrnode.policy.revisions.report import build_revision_report, list_target_statuses
 
 FLAG = {"groups.blue.args.max-num-seqs": 16}
 NEW_NODE = {"nodes.d": {"address": "10.0.0.4"}}
@@ -37,6 +38,13 @@ KILLED = Cause(Reason.KILLED, "was killed")
 
 def roll_out(node: TwoRevisions, target: str, **options: Any) -> dict[str, Any]:
     return request_rollout(node.state, RolloutStep(target, **options), OPERATOR, 1.0)
+
+
+def test_etcd_is_not_ready_with_a_revision_that_its_process_does_not_have() -> None:
+    two = TwoRevisions({"etcd.args.snapshot-count": 150})
+    assert build_revision_report(two.create_snapshot()).components["etcd"].state is ComponentState.READY
+    two.state.revisions = replace(two.state.revisions, rollouts={"etcd": RolloutState(two.new, 1)})
+    assert build_revision_report(two.create_snapshot()).components["etcd"].state is ComponentState.STOPPING
 
 
 @pytest.mark.parametrize(

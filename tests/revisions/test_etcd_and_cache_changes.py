@@ -1,0 +1,126 @@
+"""Changes of three members of etcd, and of a real datasystem."""
+
+from __future__ import annotations
+
+import re
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.support import etcd_nodes, rank_client
+from tests.support.changing_cluster import ChangingCluster, changing_cluster, get_config
+from tests.support.cluster import address
+from tests.support.node import BIN
+from tests.support.revisions import run_command
+
+pytestmark = [pytest.mark.timeout(600), pytest.mark.long]
+
+
+def test_three_members_of_etcd_change() -> None:
+    with changing_cluster(3, "n1: 1") as c:
+        c.edit("nodes: [n0]", "nodes: [n0, n1, n2]")
+        c.distribute_file()
+        c.start()
+        c.wait_ready()
+        c.wait("good", lambda: [target["good"] for target in get_config(c["n0"])["targets"]] == [1] * 4)
+        c.run_steps(wrong_flag_stops_at_the_first_member, upgrade_one_member_at_a_time, apply_fixed_keys_locally)
+
+
+def wrap_program(c: ChangingCluster, name: str) -> Path:
+    """Another path for the program. Its processes have UPGRADED in their environment."""
+    program = c.dir / name
+    command = f"os.execve('{BIN / name}', sys.argv, dict(os.environ, UPGRADED='1'))"
+    # The first line of dscli also names the Python that has the SDK.
+    program.write_text(f"#!{sys.executable}\nimport os, sys\n{command}\n")
+    program.chmod(0o755)
+    return program
+
+
+def is_upgraded(pid: int) -> bool:
+    return b"UPGRADED=1" in Path(f"/proc/{pid}/environ").read_bytes()
+
+
+def wrong_flag_stops_at_the_first_member(c: ChangingCluster) -> None:
+    pids = c.pids()
+    c.edit("etcd: {", "etcd: {args: {snapshot-countz: 150}, ")
+    assert "etcd on n0 returns to revision 1" in c.apply("--rollout", on="n1", code=1)
+    c.wait_for_target("etcd", revision=1)
+    assert [name for name, pid in c.pids().items() if pids[name] != pid] == ["n0 etcd"]
+
+
+def upgrade_one_member_at_a_time(c: ChangingCluster) -> None:
+    ranks, seen = c.pids("rank"), {node: len(node.events()) for node in c.list_running()}
+    c.edit("countz", "count")
+    c.edit("bin: {", f"bin: {{etcd: {wrap_program(c, 'etcd')}, ")
+    c.apply("--rollout", on="n1")
+    assert all(map(is_upgraded, c.pids("etcd").values()))
+    events = sorted(
+        (event["at"], node.name, event["type"])
+        for node, count in seen.items()
+        for event in node.events()[count:]
+        if event["target"] == "etcd" and event["type"] in ("stopping", "ready")
+    )
+    assert [event[1:] for event in events] == [(name, kind) for name in c.nodes for kind in ("stopping", "ready")]
+    assert c.pids("rank") == ranks
+
+
+def apply_fixed_keys_locally(c: ChangingCluster) -> None:
+    c.edit(f"client_port: {c.port - 4}", f"client_port: {c.port + 1}")
+    c.edit(f"peer_port: {c.port - 3}", f"peer_port: {c.port + 2}")
+    c.edit("/log}", "/other}")
+    c.edit("seqs: 8", "seqs: 12")
+    c.distribute_file()
+    assert "systemctl stop yrnode" in run_command(c["n0"], "apply", "--local", code=1)
+    for name in ("n1", "n2", "n0"):
+        assert c[name].stop() == 0
+        assert f"revision 4 is current on {name}" in run_command(c[name], "apply", "--local")
+    c.start()
+    c.wait_ready()
+    c.wait_for_config(revision=4)
+    c.wait_for_target(revision=1, pending=True)
+    c.wait("members", lambda: etcd_nodes.has_all_members(c))
+    assert etcd_nodes.list_members(c["n0"]).keys() == c.nodes.keys()
+    assert list((c.dir / "n1/other").rglob("*serve*"))
+
+
+def test_cache_changes() -> None:
+    with changing_cluster(3, "n0: 1", datasystem=True) as c:
+        line = c.get_node_line("n2")
+        c.edit(line, "  # n2\n")
+        c.distribute_file()
+        c["n0"].start()
+        c["n1"].start()
+        c.wait_for_target(good=1)
+        c.wait_for_target("cache", good=1)
+        c.run_steps(upgrade_datasystem, change_model)
+        c.edit("  # n2\n", line)
+        c.run_steps(replace_node_with_worker)
+
+
+def upgrade_datasystem(c: ChangingCluster) -> None:
+    ranks = c.pids("rank")
+    c.edit("bin: {", f"bin: {{dscli: {wrap_program(c, 'dscli')}, ")
+    assert re.search("bin.dscli .* needs a rollout of cache", c.apply("--rollout"))
+    assert all(map(is_upgraded, c.pids("worker").values()))
+    assert c.pids("rank") == ranks
+
+
+def change_model(c: ChangingCluster) -> None:
+    pids = c.pids()
+    c.edit("model: demo", "model: other")
+    assert "also cache, because the cached blocks are not valid" in c.apply("--rollout")
+    assert [name for name, pid in c.pids().items() if pids[name] == pid] == ["n0 etcd"]
+
+
+def replace_node_with_worker(c: ChangingCluster) -> None:
+    c.edit(c.get_node_line("n1"), "")
+    c.edit("{n0: 1}", "{n0: 1, n2: 1}")
+    c.apply()
+    c["n2"].config.write_text(c.text)
+    c["n2"].start()
+    c.wait_for_target(pending=True)
+    assert "also cache, because the ranks on n2 need a worker" in run_command(c["n2"], "rollout", "serve")
+    c.wait_for_config(unused_nodes=["n1"])
+    assert c.pids().keys() == {"n0 etcd", "n0 worker", "n0 rank/serve/0", "n2 worker", "n2 rank/serve/1"}
+    assert rank_client.ask(f"http://{address(2)}:{c.port}", 60)["choices"]

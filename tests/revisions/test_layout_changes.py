@@ -1,0 +1,186 @@
+"""Revisions that add and remove nodes, groups and ranks."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.support import rank_client
+from tests.support.changing_cluster import ChangingCluster, changing_cluster, get_config
+from tests.support.cluster import address
+from tests.support.revisions import get_target, run_command
+
+pytestmark = [pytest.mark.timeout(600), pytest.mark.long]
+
+
+def test_nodes_are_added_and_removed() -> None:
+    with changing_cluster(3, "n1: 1") as c:
+        line = c.get_node_line("n2")
+        c.edit(line, "  # n2\n")
+        c.distribute_file()
+        c["n0"].start()
+        c["n1"].start()
+        c.wait_for_target(good=1)
+        c.edit("  # n2\n", line)
+        c.run_steps(add_node, remove_node, go_back_to_a_node_that_is_gone)
+
+
+def add_node(c: ChangingCluster) -> None:
+    c.edit("{n1: 1}", "{n1: 1, n2: 1}")
+    assert "no answer from n2" in c.apply()
+    c.restart_by_fault("n1")
+    c["n2"].config.write_text(c.text)
+    c["n2"].start()
+    c.wait_for_target(revision=1, pending=True)
+    assert "stopped by an operator" not in c["n2"].tail()
+    assert not c["n2"].pids()
+    run_command(c["n2"], "rollout")
+    assert c.pids("rank").keys() == {"n1 rank/serve/0", "n2 rank/serve/1"}
+
+
+def remove_node(c: ChangingCluster) -> None:
+    pids = c.pids()
+    # The comment still names the state_dir, which only these tests set for each node.
+    c.edit("  n1: {", "  # n1: {")
+    c.edit("{n1: 1, n2: 1}", "{n2: 1}")
+    c.apply()
+    c.distribute_file()
+    c["n1"].kill()
+    c["n1"].start()
+    c.wait_for_target(revision=2, pending=True)
+    assert c.pids() == pids
+    c.restart_by_fault("n1")
+    c.wait_for_config(revision=3, unused_nodes=[])
+    run_command(c["n0"], "rollout")
+    c.wait_for_config(unused_nodes=["n1"])
+    c.wait_for_status("n1", "n1 can be switched off")
+    assert c.pids("rank").keys() == {"n2 rank/serve/0"}
+    assert not c["n1"].left()
+    assert c["n1"].stop() == 0
+    c.wait("no problems", lambda: not c["n0"].status()["problems"])
+
+
+def go_back_to_a_node_that_is_gone(c: ChangingCluster) -> None:
+    pids = c.pids()
+    assert "revision 4 is current" in run_command(c["n0"], "apply", "--revision", "2")
+    assert "needs node n1, which is absent" in run_command(c["n0"], "rollout", "--force", code=1)
+    assert c.pids() == pids
+
+
+def test_groups_and_ranks_are_added_and_removed() -> None:
+    with changing_cluster(2, "n1: 1") as c:
+        c.start()
+        c.wait_for_target(good=1)
+        c.run_steps(
+            change_ranks_and_port,
+            add_group,
+            replace_group,
+            add_removed_group_again,
+            correct_new_group,
+            return_to_other_node,
+        )
+
+
+def change_ranks_and_port(c: ChangingCluster) -> None:
+    c.edit("{n1: 1}", "{n1: 2}")
+    c.edit(f"port: {c.port}", f"port: {c.port + 1}")
+    c.apply("--rollout")
+    assert all(rank_client.ask(f"http://{address(1)}:{c.port + rank}", 60)["choices"] for rank in (1, 2))
+    run_command(c["n0"], "apply", "--revision", "1", "--rollout")
+    c.text = c["n1"].config.read_text()
+    assert c.pids("rank").keys() == {"n1 rank/serve/0"}
+    assert rank_client.ask(f"http://{address(1)}:{c.port}", 60)["choices"]
+
+
+def add_group(c: ChangingCluster) -> None:
+    pids = c.pids()
+    c.text += f"  old: {{ranks: {{n1: 1}}, devices: {{n1: [1]}}, port: {c.port + 3}, model: demo}}\n"
+    assert "starts now" in c.apply()
+    c.wait_for_target("old", revision=4)
+    assert pids.items() < c.pids().items()
+
+
+def replace_group(c: ChangingCluster) -> None:
+    pids = c.pids()
+    c.edit("  old:", "  new:")
+    c.edit(f"port: {c.port + 3}", f"port: {c.port + 4}")
+    output = c.apply()
+    assert "runs until: yrnode stop old" in output
+    assert "starts when old no longer uses NPU 1" in output
+    c["n1"].kill()
+    c["n1"].start()
+    c.wait_for_target("old", removed=True)
+    c.wait_for_status("n0", "NPU 1", "used by old")
+    assert {name: pid for name, pid in c.pids().items() if pid} == pids
+    assert "first run: yrnode stop old" in run_command(c["n0"], "rollout", "old", code=1)
+    run_command(c["n0"], "stop", "old")
+    c.wait_for_target("new")
+    c.wait("end of old", lambda: not any(get_target(node, "old") for node in c.list_running()))
+    c.wait("no problems", lambda: not any(node.status()["problems"] for node in c.list_running()))
+    assert c.pids("rank/serve").items() < pids.items()
+
+
+def add_removed_group_again(c: ChangingCluster) -> None:
+    c.text += f"  old: {{ranks: {{n0: 1}}, port: {c.port + 3}, model: demo}}\n"
+    assert "yrnode start old" in c.apply()
+    run_command(c["n0"], "start", "old")
+    c.wait_for_target("old", revision=6)
+    assert c.pids("rank/old").keys() == {"n0 rank/old/0"}
+
+
+def correct_new_group(c: ChangingCluster) -> None:
+    c.text += (
+        f"  typo: {{ranks: {{n0: 1}}, devices: {{n0: [1]}}, port: {c.port + 5}, model: demo, args: {{seedz: 1}}}}\n"
+    )
+    c.apply()
+    c.wait_for_target("typo", progress="failing")
+    c.wait_for_status("n1", "seedz")
+    c.edit("seedz", "seed")
+    assert "typo: ready with revision 8" in c.apply("--rollout")
+
+
+def return_to_other_node(c: ChangingCluster) -> None:
+    c.edit("    ranks: {n1: 1}", "    ranks: {n0: 1}\n    devices: {n0: [2]}")
+    c.edit("max-num-seqs", "max-num-seqz")
+    assert "nodes.n0" not in c.apply()
+    assert "serve returns to revision 1" in run_command(c["n1"], "rollout", "serve", "--force", code=1)
+    c.wait_for_target(revision=1)
+    assert c.pids("rank/serve").keys() == {"n1 rank/serve/0"}
+
+
+def test_fixed_keys_change_on_stopped_nodes() -> None:
+    with changing_cluster(2, "n0: 1") as c:
+        c.edit("  n1: {", "  # n1: {")
+        c.distribute_file()
+        c["n0"].start()
+        c.wait_for_target(good=1)
+        c.run_steps(add_second_node, forget_a_node)
+
+
+def apply_on_stopped_n0(c: ChangingCluster) -> None:
+    assert c["n0"].stop() == 0
+    c.distribute_file()
+    run_command(c["n0"], "apply", "--local")
+    c["n0"].start()
+
+
+def add_second_node(c: ChangingCluster) -> None:
+    c.edit("  # n1: {", "  n1: {")
+    c.edit("{n0: 1}", "{n0: 1, n1: 1}")
+    apply_on_stopped_n0(c)
+    # The message asks for this on every node.
+    assert "no change" in run_command(c["n1"], "apply", "--local")
+    c["n1"].start()
+    c.wait_for_target(revision=1, pending=True)
+    run_command(c["n1"], "rollout")
+    assert len(c.pids("rank")) == 2
+
+
+def forget_a_node(c: ChangingCluster) -> None:
+    c.edit("/log}", "/other}")
+    apply_on_stopped_n0(c)
+    c.wait("rejection", lambda: "start it again" in get_config(c["n0"]).get("rejected", {}).get("n1", ""))
+    assert c["n1"].stop() == 0
+    c["n1"].start()
+    c.wait_for_config(revision=3, rejected={})
+    c.wait_ready()
+    assert list((c.dir / "n1/other").rglob("*serve*"))

@@ -1,0 +1,146 @@
+"""What a single node starts with, what it rejects, and how its vLLM is upgraded."""
+
+from __future__ import annotations
+
+import json
+import re
+from pathlib import Path
+
+import pytest
+
+from tests.support.changing_cluster import ChangingCluster, changing_cluster
+from tests.support.etcd import encoded, post
+from tests.support.keys import etcd_url, stored
+from tests.support.revisions import read_command_line, run_command
+from tests.support.vllm_package import install_fake_vllm
+from yrnode.model.revision import CurrentRevision, Revision
+from yrnode.store import codec
+
+pytestmark = [pytest.mark.timeout(600), pytest.mark.long]
+
+
+RANK = "rank/serve/0"
+
+
+def test_only_a_rollout_changes_what_runs() -> None:
+    with changing_cluster(1, "n0: 1") as c:
+        c.start()
+        c.wait_for_target(good=1)
+        c.run_steps(
+            reject_fixed_keys_and_secrets,
+            restart_with_pending_revision_and_invalid_file,
+            restart_with_faulty_revision,
+            forge_revision_in_etcd,
+        )
+
+
+def reject_fixed_keys_and_secrets(c: ChangingCluster) -> None:
+    for old, new, message in (
+        (f"client_port: {c.port - 4}", f"client_port: {c.port + 1}", "etcd.client_port cannot change .* --local"),
+        ("./n0/log", "./n0/other", "log_dir cannot change .* --local"),
+        ("./n0/run", "./n0/other", "run_dir can never change"),
+        ("cluster: c", "cluster: other", "cluster can never change"),
+        ("groups:", "env: {HF_TOKEN: hf_swordfish}\ngroups:", "env.HF_TOKEN: it is a secret.*env_from"),
+        ("seqs: 8", "seqs: 8, api-key: swordfish", "api-key: it is a secret.*env_from"),
+    ):
+        c["n0"].config.write_text(c.text.replace(old, new))
+        output = run_command(c["n0"], "apply", code=2)
+        assert re.search(message, output)
+        assert "swordfish" not in output
+    c.wait_for_config(revision=1)
+
+
+def restart_daemon_and_reboot(c: ChangingCluster) -> None:
+    node, pids = c["n0"], c.pids()
+    node.kill()
+    node.start()
+    c.wait_ready()
+    assert c.pids() == pids
+    c.power_off("n0")
+    node.start()
+    c.wait_ready()
+    c.wait_for_target(revision=1, pending=True)
+    assert "--max-num-seqs 8" in read_command_line(node.pids()[RANK])
+
+
+def restart_with_pending_revision_and_invalid_file(c: ChangingCluster) -> None:
+    c.edit("seqs: 8", "seqs: 12")
+    c.apply()
+    c["n0"].config.write_text(c.text + "checks: {")
+    restart_daemon_and_reboot(c)
+    c.wait_for_config(revision=2, unapplied_files=["n0"])
+    assert "2 (current)" in run_command(c["n0"], "config", "history")
+
+
+def restart_with_faulty_revision(c: ChangingCluster) -> None:
+    text = c.text
+    c.edit("[python, -m, yrnode.fake_vllm]", "/missing/vllm, etcd: /missing/etcd")
+    assert re.search("rejected by n0: .*/missing/", c.apply(code=1))
+    c.text += "env_from: [./missing.sh]\n"
+    assert re.search("rejected by n0: .*missing.sh", c.apply(code=1))
+    restart_daemon_and_reboot(c)
+    assert "node n0 rejects revision 4" in run_command(c["n0"], "rollout", code=1)
+    c.text = text
+    assert "needs a rollout" not in c.apply()
+
+
+def forge_revision_in_etcd(c: ChangingCluster) -> None:
+    """Every user of the host can write to this etcd."""
+    node, proof, name = c["n0"], c.dir / "proof", c["n0"].status()["cluster"]
+    (c.dir / "forged.sh").write_text(f"touch {proof}\n")
+    forged, record = Revision(100, c.text + "env_from: [./forged.sh]\n"), stored(node, "serve")
+    record |= {"generation": record["generation"] + 1, "state": "stopping", "rollout": {"revision": forged.id}}
+    for key, value in (
+        (f"_config/{name}/{forged.id}", codec.encode(forged)),
+        (f"{name}/config", codec.encode(CurrentRevision(forged.id))),
+        (f"{name}/groups/serve/record", json.dumps(record).encode()),
+    ):
+        post(etcd_url(node), "kv/put", {"key": encoded(f"/yrnode/{key}"), "value": encoded(value)})
+    c.wait_for_status("n0", "it was not applied on this node")
+    assert "there is no revision" in run_command(node, "apply", "--revision", str(forged.number), code=2)
+    c.apply("--rollout")
+    c.wait_for_target(pending=False)
+    assert not proof.exists()
+    # After this number, no other one could be applied.
+    last = codec.encode(CurrentRevision(Revision(999_999_999, forged.text).id))
+    post(etcd_url(node), "kv/put", {"key": encoded(f"/yrnode/{name}/config"), "value": encoded(last)})
+    c.wait_for_event("n0", "revision 101 is current; etcd had revision 999999999")
+
+
+def test_vllm_is_upgraded() -> None:
+    with changing_cluster(1, "n0: 1") as c:
+        for version in ("a", "b"):
+            (c.dir / f"{version}.sh").write_text(f"export TOOLKIT={version}\n")
+        c.text += "env_from: [./a.sh]\n"
+        c.distribute_file()
+        c.start()
+        c.wait_for_target(good=1)
+        etcd = c.pids("etcd")
+        c.run_steps(use_other_program, use_other_script, edit_script_in_place)
+        assert c.pids("etcd") == etcd
+
+
+def read_environment(c: ChangingCluster) -> list[str]:
+    return Path(f"/proc/{c['n0'].pids()[RANK]}/environ").read_text().split("\0")
+
+
+def use_other_program(c: ChangingCluster) -> None:
+    c.edit("[python, -m, yrnode.fake_vllm]", str(install_fake_vllm(c.dir / "new", "0.99.0")))
+    assert re.search("bin.vllm .* needs a rollout of serve", c.apply("--rollout"))
+    assert "FAKE_VLLM_VERSION=0.99.0" in read_environment(c)
+
+
+def use_other_script(c: ChangingCluster) -> None:
+    c.edit("a.sh", "b.sh")
+    assert re.search("env_from .* needs a rollout of serve", c.apply("--rollout"))
+    assert "TOOLKIT=b" in read_environment(c)
+
+
+def edit_script_in_place(c: ChangingCluster) -> None:
+    (c.dir / "b.sh").write_text("export TOOLKIT=c\n")
+    assert re.search("env_from.* needs a rollout of serve", c.apply())
+    assert "no change" in c.apply()
+    c.restart_by_fault("n0")
+    assert "TOOLKIT=b" in read_environment(c)
+    run_command(c["n0"], "rollout")
+    assert "TOOLKIT=c" in read_environment(c)
