@@ -88,7 +88,7 @@ class ChangingCluster(RunningCluster):
     def restart_by_fault(self, on: str) -> None:
         """Kill a rank of serve, and wait for the next generation."""
         node = self[on]
-        node.wait_ready()
+        node.wait("ranks", lambda: {view["state"] for view in node.status()["components"].values()} == {"ready"})
         generation = node.status()["groups"]["serve"]["generation"]
         os.kill(next(pid for name, pid in node.pids().items() if name.startswith("rank/serve")), signal.SIGKILL)
         self.wait("restart", lambda: self.get_generations() == {(generation + 1, "running")})
