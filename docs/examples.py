@@ -12,6 +12,7 @@ import io
 import os
 import signal
 import socket
+import sys
 import time
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
@@ -60,7 +61,7 @@ class Nodes:
         """In this process: a short incident may be over before a new interpreter has started."""
         with contextlib.redirect_stdout(io.StringIO()) as output, contextlib.redirect_stderr(output):
             run_command([*words, "--config", str(self._stack.config), "--node", node])
-        return output.getvalue().replace(str(self._stack.dir), "/var/lib/yrnode")
+        return output.getvalue().replace(str(self._stack.dir), "/var/lib/yrnode").replace(sys.executable, "python")
 
     def get_status(self, node: str) -> dict[str, Any]:
         arguments = argparse.Namespace(config=str(self._stack.config), node=node)
