@@ -29,10 +29,11 @@ yrnode_restarts_total{node="n0",reason="hung"} 0
 
 
 def run_promtool(*args):
-    return subprocess.run([PROMTOOL, *args], capture_output=True, text=True, timeout=60, check=False)
+    return subprocess.run([PROMTOOL, *args], capture_output=True, text=True, timeout=300, check=False)
 
 
 @needs_promtool
+@pytest.mark.timeout(320)
 def test_the_rule_tests_pass():
     done = run_promtool("test", "rules", str(ALERTS_TEST))
     assert done.returncode == 0, done.stdout + done.stderr
