@@ -28,7 +28,7 @@ from yrnode.model.cause import HOST_PROBLEMS, Cause, Reason
 from yrnode.model.cluster import StoredRecord
 from yrnode.model.group import GroupKind, GroupOperation, GroupRecord, GroupState, Phase
 from yrnode.model.snapshot import GroupView, Snapshot
-from yrnode.policy import cache, component, operator_requests, protocol, restart, stall_limit
+from yrnode.policy import cache, cluster_sync, component, operator_requests, protocol, restart, stall_limit
 from yrnode.policy.group import coupling, phase, prerequisites, serving
 from yrnode.policy.incidents import culprit, group_incident
 from yrnode.policy.revisions import group_revision, trial
@@ -81,6 +81,9 @@ def _restore_record(group: GroupView, stored: StoredRecord | None, snapshot: Sna
         if operator_requests.is_paused(group.name, snapshot) or snapshot.revisions.is_provisional:
             return None
         record = replace(group.record, rollout=group_revision.create_first_rollout(group.name, snapshot))
+        if snapshot.records_restored_at:
+            # etcd has lost data before. A node that has just returned may be about to restore an earlier record.
+            record = replace(record, backoff_s=cluster_sync.RESTORE_PERIOD_S)
         return Action(GroupOperation.RESTORE_RECORD, group.name, record.cause, record=record)
     found = f"generation {stored.record.generation}, {stored.record.state.value}" if stored else "no record"
     cause = Cause(Reason.ETCD_DATA_LOST, "etcd lost data", f"it had {found}")

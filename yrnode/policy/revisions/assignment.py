@@ -34,13 +34,22 @@ def assign_revisions(snapshot: Snapshot) -> dict[str, str]:
         *snapshot.group_layouts,
     )
     for name in dict.fromkeys(names):
-        # A record that etcd has lost is about to be restored.
-        previous = "" if snapshot.records_restored and snapshot.cluster_synced else revisions.assigned.get(name)
+        previous = revisions.assigned.get(name) if _may_be_restored(name, snapshot) else ""
         revision = get_group_rollout(name, snapshot).revision or previous or revisions.current
         is_routed = router is not None and name in router.router.groups
         if name not in assigned and _exists(name, revision, is_routed, snapshot):
             assigned[name] = revision
     return assigned
+
+
+def _may_be_restored(name: str, snapshot: Snapshot) -> bool:
+    """Whether a node may still write back the group's record. Only the group's own nodes have saved it."""
+    if not snapshot.records_restored or not snapshot.cluster_synced:
+        return True
+    layout, cluster = snapshot.group_layouts.get(name), snapshot.cluster
+    if layout is None or name in cluster.records or not snapshot.records_restored_at:
+        return False
+    return layout.node_set.isdisjoint(cluster.nodes) and not layout.node_set <= cluster.fences.keys()
 
 
 def _exists(name: str, revision: str, is_routed: bool, snapshot: Snapshot) -> bool:
