@@ -50,9 +50,13 @@ def decide_action(component: ComponentView, snapshot: Snapshot) -> Action | None
 
 def _must_stop_for_revision(component: ComponentView, snapshot: Snapshot) -> bool:
     """A running member of a group is stopped by the group's record instead."""
-    target = component.spec.rollout_target
+    target, group = component.spec.rollout_target, _get_group(component, snapshot)
+    # After etcd has lost data, other nodes may have started a generation with the same number.
+    is_replaced = (
+        group is not None and snapshot.node_name not in group.record.nodes and not group.must_stop(component)
+    )
     is_active = component.state is ComponentState.CLEANING or (
-        component.state in RUNNING and target == component.name
+        component.state in RUNNING and (target == component.name or is_replaced)
     )
     return is_active and snapshot.revisions.is_outdated(target)
 
