@@ -18,14 +18,13 @@ def create_start_rollout(name: str, snapshot: Snapshot) -> RolloutRequest | None
     """None if the group keeps its revision. RequestRejected if groups that serve would have to restart too."""
     revisions, running = snapshot.revisions, get_group_rollout(name, snapshot).revision
     layout = revisions.get_layout(revisions.current, name)
-    if (
-        not is_stopped(name, snapshot)
-        or layout is None
-        or not running
-        or not revisions.is_different(name, running, revisions.current)
-    ):
+    if not is_stopped(name, snapshot) or layout is None or not running:
         return None
     active = list_active_groups(snapshot)
+    # With its old revision, it would count as the first user of a device that another group has taken meanwhile.
+    is_taken = any(map(layout.find_overlap, active.values()))
+    if not is_taken and not revisions.is_different(name, running, revisions.current):
+        return None
     needs_empty_cache = CACHE_GROUP in active and changes_block_format(revisions.get_layout(running, name), layout)
     if needs_empty_cache and (others := [other for other, theirs in active.items() if theirs.block_format]):
         problem = f"its other model or data type needs an empty cache, so {', '.join(others)} must restart too"
