@@ -195,8 +195,7 @@ class SimulatedCluster:
     def start_process(self, node: SimulatedNode, name: str) -> None:
         self.process_count += 1
         is_worker = name == "worker"
-        cache = node.state.groups[CACHE].record
-        generation = cache.generation if is_worker else node.state.components[name].generation
+        generation = node.state.groups[get_group(name)].record.generation
         node.processes[name] = process = Process(generation, number=self.process_count)
         node.state.adopt_component(
             replace(node.state.components[name], instance=f"p{self.process_count}", pid=self.process_count)

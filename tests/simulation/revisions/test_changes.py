@@ -1,0 +1,63 @@
+"""Apply, rollout and return with a fault in the middle. To repeat a failed seed and print its history, run
+
+YRNODE_SIM_SEED=<seed> pytest tests/simulation/revisions -k replay
+"""
+
+from __future__ import annotations
+
+import os
+from collections import Counter
+from collections.abc import Iterable
+
+import pytest
+
+from tests.simulation.invariants import InvariantViolation
+from tests.simulation.mutants import Mutant
+from tests.simulation.revisions.faults import FAULTS, STEP_FAULTS, simulate_seed
+from tests.simulation.revisions.mutants import MUTANTS
+from tests.simulation.revisions.steps import Step
+from tests.simulation.test_simulation import HISTORY_LINES, describe, find_violation
+
+pytestmark = pytest.mark.timeout(600)
+
+
+def run_seeds(seeds: Iterable[int], lines: int = HISTORY_LINES) -> Counter[object]:
+    counts: Counter[object] = Counter()
+    for seed in seeds:
+        try:
+            counts += simulate_seed(seed)
+        except InvariantViolation as violation:
+            command = f"YRNODE_SIM_SEED={seed} pytest tests/simulation/revisions -k replay"
+            pytest.fail(describe(violation, command, lines), pytrace=False)
+    return counts
+
+
+def test_faults_in_every_step() -> None:
+    counts = run_seeds(range(100))
+    assert [step for step in Step if sum(counts[step, fault] for fault in FAULTS) < 3] == []
+    assert [fault for fault in FAULTS if sum(counts[step, fault] for step in Step) < 3] == []
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(3600)
+def test_every_fault_in_every_step() -> None:
+    counts = run_seeds(range(2000))
+    assert [pair for pair in STEP_FAULTS if counts[pair] < 3] == []
+    assert counts[Step.RETURN_STOPPING] > 400
+    assert counts[Step.WITHDRAWN] > 100
+
+
+@pytest.mark.parametrize("mutant", MUTANTS, ids=lambda mutant: mutant.name)
+def test_every_mutant_is_detected(mutant: Mutant) -> None:
+    for seed in range(50):
+        with pytest.MonkeyPatch.context() as patch:
+            mutant.apply(patch)
+            violation = find_violation(mutant, seed)
+        if violation:
+            break
+    assert violation.startswith(mutant.violates)
+    assert find_violation(mutant, seed) == ""
+
+
+def test_replay() -> None:
+    run_seeds([int(os.environ.get("YRNODE_SIM_SEED", "0"))], lines=10_000)
