@@ -65,7 +65,7 @@ class Ledger:
         stored = previous.operator_requests.get(target)
         if stored and stored.rollout and stored.rollout.attempt > previous.records[target].record.rollout.attempt:
             for permission in self.permissions[target]:
-                permission.is_withdrawn |= permission.request is stored.rollout
+                permission.is_withdrawn |= permission.forward and permission.request is stored.rollout
 
     def forget_withdrawals(self) -> None:
         """etcd may lose one before any node has read it."""
@@ -102,6 +102,10 @@ def _check_change(cluster: RevisionCluster, group: str, record: GroupRecord) -> 
         if not state.returned_from and permission.forward and permission.covers(state.revision):
             permission.forward = False
             return
+    former_nodes = cluster.get_file(ledger.running[group]).groups[group].nodes
+    if former_nodes == (ledger.lost_disk,) and cluster.etcd.data_count > 1 and not state.good:
+        # Both copies of the record are lost, so the group begins as a new one.
+        return
     if (group, state.revision) in ledger.returns:
         cluster.fail(f"K: {group} runs {state.revision} again, from which it has returned")
     cluster.fail(f"L: {group} changes from {ledger.running[group]} to {state.revision} without a request")
