@@ -27,7 +27,7 @@ MAX_RESPONSE_BYTES = 64 * 1024**2
 """Of a response, or of one event of a stream."""
 STREAM_TIMEOUT_S = 45.0
 """The daemon sends a comment every 15 s."""
-_SEARCH_TIMEOUT_S, _CORRECTION_TIMEOUT_S = 2.0, 1.0
+_SEARCH_TIMEOUT_S = 2.0
 CONTROL_SOCKET = "yrnode.sock"
 """The control socket's name in run_dir."""
 
@@ -94,7 +94,7 @@ def locate_daemon(args: argparse.Namespace, *, must_run: bool = True, warn: bool
     own, api = get_node_directories(cluster, node), get_api_settings(cluster, node)
     location = DaemonLocation(file, cluster.cluster, node, own.run_dir, own.state_dir, own.log_dir)
     # The file may have other names and directories than the revision that the daemon runs.
-    running = call_with_timeout(lambda: _find_running_daemon(file, args.node, location.socket), _CORRECTION_TIMEOUT_S)
+    running = call_with_timeout(lambda: _find_running_daemon(file, args.node, location.socket), _SEARCH_TIMEOUT_S)
     return replace(running or location, host=api.host, port=api.port)
 
 
