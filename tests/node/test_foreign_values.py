@@ -12,6 +12,7 @@ import pytest
 from tests.support.etcd import encoded, post
 from tests.support.keys import etcd_url, record_key, reset_failures, stored
 from tests.support.node import RunningNode, cluster_text, yrnode
+from tests.support.revisions import apply_edit
 from yrnode.model.limits import END
 
 pytestmark = pytest.mark.long
@@ -66,6 +67,14 @@ def test_a_record_with_a_far_higher_generation_is_replaced(node: RunningNode) ->
     record = stored(node, "serve") | {"generation": END - 1, "state": "failed"}
     post(etcd_url(node), "kv/put", {"key": encoded(record_key(node, "serve")), "value": encoded(json.dumps(record))})
     node.wait("the previous record", lambda: stored(node, "serve")["generation"] < 1000, 10)
+
+
+@pytest.mark.parametrize("value", ['{"id":1e999}', '{"id":"../x"}', '{"id":"999999999-00000000"}'])
+def test_a_damaged_current_revision_is_replaced(node: RunningNode, value: str) -> None:
+    number, restored = node.status()["config"]["revision"], len(node.find_events("revision-restored"))
+    put(node, "config", value)
+    node.wait("the previous revision", lambda: len(node.find_events("revision-restored")) > restored)
+    assert f"revision {number + 1} is current" in apply_edit(node, "groups:", "# edited\ngroups:")
 
 
 @pytest.mark.parametrize("seq", [99999999999999999999, END - 1])

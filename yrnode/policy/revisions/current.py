@@ -10,11 +10,16 @@ from yrnode.model.revision import ComponentRollout, get_number
 from yrnode.model.snapshot import Snapshot
 from yrnode.policy import protocol
 
+MAX_NUMBER_JUMP = 100_000
+"""A number that is further ahead is a damaged value. Following it could use up all numbers."""
+
 
 def choose_current(snapshot: Snapshot) -> str:
     """Return the revision that this node should have as the current one."""
     own, stored = snapshot.revisions.current, snapshot.cluster.current_revision
-    return stored.id if stored is not None and get_number(stored.id) >= get_number(own) else own
+    if stored is None or (jump := get_number(stored.id) - get_number(own)) < 0:
+        return own
+    return stored.id if jump <= MAX_NUMBER_JUMP or snapshot.revisions.is_provisional else own
 
 
 def should_store_current(snapshot: Snapshot) -> bool:
