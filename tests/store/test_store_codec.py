@@ -14,6 +14,7 @@ from yrnode.model.cause import Cause, Reason
 from yrnode.model.cluster import ClusterState, Fence, KnownNames, NodeRegistration, OperatorRequest, is_later
 from yrnode.model.group import GroupRecord, GroupState, Phase, PhaseReport
 from yrnode.model.limits import DAY_S, END, MAX_NAME_LENGTH
+from yrnode.model.revision import RolloutState
 from yrnode.store import codec
 from yrnode.store.cluster import apply_events
 from yrnode.store.interface import KeyEvent, KeyValue
@@ -42,7 +43,7 @@ RECORDS: dict[type, st.SearchStrategy[Any]] = {
         ports,
         names,
         st.lists(names, max_size=3).map(tuple),
-        names,
+        st.builds(RolloutState, names, counts, names, st.booleans(), names, texts),
         names,
         times,
     ),
@@ -59,7 +60,6 @@ RECORDS: dict[type, st.SearchStrategy[Any]] = {
         counts,
         names,
         times,
-        st.dictionaries(names, names, max_size=3),
         st.dictionaries(names, counts, max_size=3),
         st.dictionaries(texts, texts, max_size=3),
     ),

@@ -80,7 +80,7 @@ def find_running_config(args: argparse.Namespace) -> RunningConfig:
     is_named = args.node or os.environ.get("YRNODE_NODE") or saved.file != os.path.abspath(location.file)
     location = location if is_named else replace(location, node=saved.node)
     renderer = Renderer(location.file, location.node, location.state_dir, {})
-    used = {**_ask_target_revisions(location, files), **saved.installed} if saved.current else {}
+    used = {**_query_target_revisions(location, files), **saved.installed} if saved.current else {}
     revisions = tuple(filter(None, map(files.load_text, sorted({saved.current, *used.values()}))))
     clusters = {}
     for revision in revisions:
@@ -99,7 +99,7 @@ def find_running_config(args: argparse.Namespace) -> RunningConfig:
     return RunningConfig(location, current, clusters, targets, revisions, is_complete)
 
 
-def _ask_target_revisions(location: DaemonLocation, files: RevisionFiles) -> dict[str, str]:
+def _query_target_revisions(location: DaemonLocation, files: RevisionFiles) -> dict[str, str]:
     """Only the daemon has those of the groups on other nodes."""
     try:
         targets = DaemonClient(location).get_json("/status")["config"]["targets"]
