@@ -73,7 +73,7 @@ def get_first_rank(group: Group, node: str) -> int:
 
 def get_head_node(group: Group) -> str:
     """Return the node of rank 0, to which the other ranks connect."""
-    return list_group_nodes(group)[0]
+    return next(node for node, count in group.ranks.items() if count)
 
 
 def get_head_address(cluster: Cluster, group: Group) -> str:
@@ -95,11 +95,12 @@ def list_node_devices(group: Group, node: str) -> tuple[int, ...]:
 def list_group_servers(name: str, group: Group, node: str | None = None) -> tuple[Server, ...]:
     """List every `vllm serve` of the group, or those of one node, in rank order."""
     servers: list[Server] = []
-    width = get_devices_per_rank(group)
-    for place in list_group_nodes(group):
-        if node not in (None, place):
+    width, end = get_devices_per_rank(group), 0
+    for place, count in group.ranks.items():
+        first, end = end, end + count
+        if not count or node not in (None, place):
             continue
-        count, first, devices = group.ranks[place], get_first_rank(group, place), list_node_devices(group, place)
+        devices = list_node_devices(group, place)
         if group.mode == "headless":
             port = group.port if place == get_head_node(group) else None
             servers.append(Server(name, place, first, count, 0, port, devices))

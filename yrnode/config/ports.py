@@ -56,9 +56,11 @@ def list_node_ports(cluster: Cluster, node: str) -> list[PortUsage]:
 def list_group_port_usages(cluster: Cluster, name: str, node: str) -> Iterator[PortUsage]:
     """List the ports of a group on a node, apart from HCCL's."""
     group = cluster.groups[name]
-    if servers := [server for server in layout.list_group_servers(name, group, node) if server.port is not None]:
-        yield PortUsage(group.port, group.port + len(servers) - 1, f"group {name}", ("groups", name, "port"))
-    if group.rpc_port and layout.get_data_parallel_size(group) > 1 and layout.get_head_node(group) == node:
+    count = group.ranks.get(node, 0)
+    is_head = count > 0 and layout.get_head_node(group) == node
+    if servers := int(is_head) if group.mode == "headless" else count:
+        yield PortUsage(group.port, group.port + servers - 1, f"group {name}", ("groups", name, "port"))
+    if group.rpc_port and is_head and layout.get_data_parallel_size(group) > 1:
         yield PortUsage(group.rpc_port, group.rpc_port, f"the rpc port of {name}", ("groups", name, "rpc_port"))
     if group.kv_connector.mooncake and group.ranks.get(node):
         # Each device listens on kv_port plus its number in the whole group.

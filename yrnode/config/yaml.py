@@ -4,6 +4,7 @@ The rules are those of YAML 1.2: `yes` and `on` are text, `012` is twelve. Tags 
 but the number of values that they expand to is limited.
 """
 
+import functools
 import math
 import re
 from collections.abc import Iterator, Mapping
@@ -99,14 +100,20 @@ def parse_yaml(content: bytes, file: str) -> Document:
     return Document(file, data, reader.lines)
 
 
-def _compose(text: str, file: str) -> Any:
+@functools.lru_cache(maxsize=2)
+def _compose_text(text: str) -> Any:
+    """Cached, because `apply` reads the current and the new text several times. The result is never changed."""
     from ruamel.yaml import YAML
+
+    return YAML(typ="safe", pure=True).compose(text)
+
+
+def _compose(text: str, file: str) -> Any:
     from ruamel.yaml.error import MarkedYAMLError, YAMLError
     from ruamel.yaml.reader import ReaderError
 
-    yaml = YAML(typ="safe", pure=True)
     try:
-        return yaml.compose(text)
+        return _compose_text(text)
     except MarkedYAMLError as error:
         mark = error.problem_mark or error.context_mark
         line = (mark.line if mark else 0) + 1
