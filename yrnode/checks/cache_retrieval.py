@@ -11,12 +11,13 @@ import asyncio
 import contextlib
 import time
 from collections.abc import Collection
+from dataclasses import replace
 
 from yrnode.checks.cache_counters import read_cache_counts
 from yrnode.checks.check_context import CheckContext, CheckTarget
 from yrnode.checks.completion import LONG_PROMPT_WORDS, PeriodicCompletionCheck, create_long_prompts
 from yrnode.checks.engine_activity import EngineActivity
-from yrnode.model.check_result import CheckResult, CheckStatus, fail, ok, unknown
+from yrnode.model.check_result import CheckResult, CheckStatus, fail, unknown
 from yrnode.model.spec import CheckSpec
 
 FIRST_PROMPT_TIMEOUT_S = 30.0
@@ -129,7 +130,7 @@ class CacheRetrievalCheck(PeriodicCompletionCheck):
         activity.lost_retrievals = 0
         if hits:
             self._last_hit_time = time.strftime("%H:%M:%S UTC", time.gmtime())
-        return ok(f"long test prompt answered, {hits or 0} tokens from the external cache")
+        return replace(answer, detail=f"long test prompt answered, {hits or 0} tokens from the external cache")
 
     async def _read_hits(self) -> int | None:
         """The engine's count of tokens found in the external cache, None if it does not count them."""

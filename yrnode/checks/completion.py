@@ -45,8 +45,10 @@ class CompletionCheck(Check):
 
     async def complete(self, prompt: str) -> CheckResult:
         server = ModelServer(self.params["url"], self.params["model"], self.params["key"], self.params.get("rank"))
+        started_at = time.monotonic()
         try:
-            return evaluate_completion(*await request_completion(self.context.http, server, prompt, 1))
+            result = evaluate_completion(*await request_completion(self.context.http, server, prompt, 1))
+            return replace(result, waited_s=time.monotonic() - started_at)
         except aiohttp.ClientError as e:
             return classify_request_error(e, f"completion: {describe_request_error(e)}")
 

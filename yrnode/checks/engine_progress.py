@@ -28,7 +28,6 @@ from yrnode.store.http_transport import run_with_timeout
 
 log = logging.getLogger("yrnode.checks")
 
-STALL_PERIODS = 5
 OVERTAKEN_PERIODS = 30
 CACHE_COUNTER_PERIOD_S = 10.0
 """How often the cache counters of an idle rank are read. Short requests may come and go between two probes."""
@@ -90,7 +89,7 @@ class EngineProgressCheck(Check):
         results = []
         loads = distribute_load(load, [reading.unfinished for reading in readings])
         for activity, in_flight, reading in zip(activities, loads, readings, strict=True):
-            activity.stall_threshold_s = STALL_PERIODS * self.spec.period_s
+            activity.stall_threshold_s = stall_limit.STALL_PERIODS * self.spec.period_s
             activity.add_reading(in_flight, reading.fingerprint, now, reading.unfinished)
             # A request may also wait in the API server.
             waiting = max(reading.waiting, in_flight - reading.running)

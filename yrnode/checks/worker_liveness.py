@@ -8,12 +8,14 @@ from __future__ import annotations
 
 import os
 import time
+from dataclasses import replace
 from pathlib import Path
 
 from yrnode.checks.check_context import Check, CheckContext, CheckTarget
 from yrnode.model.check_result import CheckResult, fail, ok, unknown
 from yrnode.model.spec import CheckSpec
 
+WRITE_PERIOD_S = 0.1
 READS = 4
 READ_INTERVAL_S = 0.02
 
@@ -52,7 +54,7 @@ class WorkerLivenessCheck(Check):
         if version[0] and empty_s >= limit_s:
             reason = await self.lane.run(explain_unwritable, self._path.parent) or "the worker writes no text"
             return fail(f"{self._path} is empty for {empty_s:.1f} s: {reason}")
-        return ok(f"{self._path.name} is updated")
+        return replace(ok(f"{self._path.name} is updated"), waited_s=max(stale_s, WRITE_PERIOD_S))
 
     def _read_file(self) -> tuple[os.stat_result, bool]:
         return self._path.stat(), self._has_text()

@@ -49,6 +49,7 @@ class Reason(str, Enum):
 
     # Only of problems, which restart nothing.
     CHECK_WARNING = "check-warning"  # a check fails that does not restart its component by itself
+    CHECK_POSTPONED = "check-postponed"  # a check has not passed with its stricter new settings
     DAEMON_ABSENT = "daemon-absent"  # a machine answers, but its yrnode is not registered in etcd
     NODE_CONFLICT = "node-conflict"  # the address or the name of a node is missing or used twice
     NODES_DIFFER = "nodes-differ"  # in their protocol versions

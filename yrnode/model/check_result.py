@@ -50,13 +50,14 @@ class Measurements(TypedDict, total=False):
 @dataclass(frozen=True)
 class CheckResult:
     """`passes_gate`: an unknown result that completes a start, because the component answered and rejected only the
-    test request."""
+    test request. `waited_s`: the time that the timeout limits, if that is not the duration of the probe."""
 
     status: CheckStatus
     detail: str
     duration_s: float = 0.0
     measurements: Measurements = field(default_factory=Measurements)
     passes_gate: bool = False
+    waited_s: float = field(default=0.0, compare=False)
 
     def __post_init__(self) -> None:
         # It may quote the output of another program.

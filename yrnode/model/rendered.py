@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 
 from yrnode.model.layout import GroupLayout, RouterLayout
 from yrnode.model.revision import ConfigChange, RevisionCheck, RolloutState
-from yrnode.model.spec import ComponentSpec
+from yrnode.model.spec import CheckLimits, ComponentSpec
 
 
 @dataclass(frozen=True)
@@ -54,6 +54,7 @@ class RevisionView:
     By ID: `rendered`; `unavailable`, why a revision cannot be rendered.
     By target: `assigned`, the revision that it should run; `installed`, the one that its components here have;
     `rollouts`, for etcd and the router. Those of groups are in their records.
+    By component and check: `check_limits`, those that act.
     """
 
     current: str = ""
@@ -65,6 +66,7 @@ class RevisionView:
     rollouts: Mapping[str, RolloutState] = field(default_factory=dict)
     check: RevisionCheck = field(default_factory=RevisionCheck)
     has_unapplied_file: bool = False
+    check_limits: Mapping[str, Mapping[str, CheckLimits]] = field(default_factory=dict)
 
     def get_layout(self, revision: str, group: str) -> GroupLayout | None:
         return self.rendered[revision].layouts.get(group) if revision in self.rendered else None

@@ -19,6 +19,17 @@ left out."""
 
 
 @dataclass(frozen=True)
+class CheckLimits:
+    """The settings that make a check stricter or looser. A time is 0 if the check does not have it."""
+
+    timeout_s: float
+    answer_s: float
+    stall_timeout_s: float
+    failure_threshold: int
+    triggers_restart: bool
+
+
+@dataclass(frozen=True)
 class CheckSpec:
     """One check of a component. Thresholds are consecutive results.
 
@@ -26,6 +37,7 @@ class CheckSpec:
     only reports. `needs_corroboration`: triggers a restart only together with another check (`policy/hang.py`).
     `host_only`: reads only from this host, so a timeout means a busy host, and the result is unknown. `depends_on`:
     checks of the component that must pass before this one runs. `params`: for the check of this `kind`.
+    `postponed`: stricter limits of the current revision, which the check has not passed yet.
     """
 
     name: str
@@ -42,6 +54,7 @@ class CheckSpec:
     depends_on: tuple[str, ...] = ()
     gate_period_s: float = 0.2
     params: Mapping[str, Any] = field(default_factory=dict)
+    postponed: CheckLimits | None = None
 
 
 @dataclass(frozen=True)

@@ -10,6 +10,8 @@ from __future__ import annotations
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.group import GroupRecord
 
+STALL_PERIODS = 5
+"""Periods of the progress check without progress that count as a stall."""
 MAX_FACTOR = 4
 """Times `stall_timeout`. A hung device may use CPU for ever, and nothing is served until the limit is reached."""
 

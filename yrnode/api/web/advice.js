@@ -14,6 +14,7 @@ const ADVICE_ZH = {
   "ring-lost": "无需处理：所有 Worker 将自动重启；缓存会被清空。",
   "etcd-membership": "如长时间未恢复，请检查 {etcd} 上的 etcd：只有其余成员构成多数派时，yrnode 才会更换成员。",
   "etcd-unavailable": "如长时间未恢复，请检查运行 etcd 的 {etcd} 及网络。",
+  "check-postponed": "如长时间未消失，请修正集群文件中的 checks 并重新执行 apply。",
   "check-warning": "如长时间未恢复，请在 {node} 上查看日志；仅此项检查失败不会触发重启。",
   "slow-recovery": "如长时间未恢复，请在 {node} 上查看等待的原因。",
   "internal-error": "如长时间未恢复，请在 {node} 上收集诊断包并反馈问题。",

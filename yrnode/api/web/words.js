@@ -33,6 +33,7 @@ const ZH = {
   "disk-full": "磁盘已满", "internal-error": "内部错误", "recovered": "已恢复健康",
   "node-lost": "断电或断网", "device-busy": "NPU 显存被占用", "port-in-use": "端口被占用", "task-limit": "进程数已达上限",
   "killed": "进程被信号终止", "out-of-memory": "进程因内存耗尽被终止", "host-killed": "多个进程同时被终止", "check-warning": "检查告警",
+  "check-postponed": "检查的新设置尚未生效",
   "daemon-absent": "yrnode 未上报状态", "node-conflict": "节点名称或地址冲突", "nodes-differ": "节点间配置或版本不一致",
   "etcd-full": "etcd 空间已满", "not-routed": "未转发请求", "paused": "自愈已暂停", "repeated-failures": "反复失败",
   "restart-limit": "重启次数已达上限", "slow-recovery": "恢复缓慢",

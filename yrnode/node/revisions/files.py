@@ -11,6 +11,7 @@ from typing import TypeVar
 
 from yrnode.model.limits import Name
 from yrnode.model.revision import Revision, RolloutState, get_number
+from yrnode.model.spec import CheckLimits
 from yrnode.process import json_file
 from yrnode.store import codec
 
@@ -28,6 +29,7 @@ class SavedRevisions:
     scripts_digest: Name = ""
     file: str = ""
     node: Name = ""
+    check_limits: Mapping[str, Mapping[str, CheckLimits]] = field(default_factory=dict)
 
 
 class RevisionFiles:

@@ -18,6 +18,7 @@ from yrnode.node.state import NodeState
 from yrnode.policy.group.decision import create_first_record
 from yrnode.policy.operator_requests import ALL_TARGETS
 from yrnode.policy.revisions import assignment
+from yrnode.policy.revisions.changed_checks import get_limits, postpone_limits
 
 
 def set_current_revision(state: NodeState, current: str, rendered: Mapping[str, RenderedRevision]) -> None:
@@ -111,6 +112,7 @@ def install_revision(state: NodeState, target: str, revision: str, now: float) -
     if revision not in revisions.rendered:
         return
     specs, is_new = revisions.rendered[revision].list_specs(target), revisions.installed.get(target) != revision
+    specs = [postpone_limits(spec, components.get(spec.name), revisions.check_limits) for spec in specs]
     if not is_new and all(spec.name in components and components[spec.name].spec is spec for spec in specs):
         return
     views = [view for view in components.values() if view.spec.rollout_target != target]
@@ -123,7 +125,12 @@ def install_revision(state: NodeState, target: str, revision: str, now: float) -
     order = {spec.name: at for at, spec in enumerate(revisions.rendered[revisions.current].specs)}
     views.sort(key=lambda view: (view.tier.order, order.get(view.name, len(order))))
     state.components = {view.name: view for view in views}
-    state.revisions = replace(revisions, installed={**revisions.installed, target: revision})
+    limits = {spec.name: {check.name: get_limits(check) for check in spec.checks} for spec in specs}
+    state.revisions = replace(
+        revisions,
+        installed={**revisions.installed, target: revision},
+        check_limits={**revisions.check_limits, **limits},
+    )
     if target in state.groups:
         state.restore_group(replace(state.groups[target], members=tuple(spec.name for spec in specs)))
 

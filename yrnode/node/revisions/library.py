@@ -72,7 +72,13 @@ class RevisionLibrary:
         revisions, renderer = self.node_state.revisions, self.renderer
         current = self.next_current or ("" if revisions.is_provisional else revisions.current)
         state = SavedRevisions(
-            current, revisions.installed, revisions.rollouts, self.scripts_digest, renderer.file, renderer.node
+            current,
+            revisions.installed,
+            revisions.rollouts,
+            self.scripts_digest,
+            renderer.file,
+            renderer.node,
+            revisions.check_limits,
         )
         if (
             self._saving is None

@@ -134,7 +134,13 @@ def create_library(
     # The checks before the start have covered a revision that is in use.
     check = RevisionCheck(current if local.is_in_use else "")
     state.revisions = RevisionView(
-        current, not saved.current, rendered, unavailable, rollouts=saved.rollouts, check=check
+        current,
+        not saved.current,
+        rendered,
+        unavailable,
+        rollouts=saved.rollouts,
+        check=check,
+        check_limits=saved.check_limits,
     )
     install_saved_revisions(state, saved.installed, now)
     return library

@@ -62,6 +62,9 @@ ADVICE = {
     Reason.CHECK_WARNING: _watch(
         "read the log on {node}; this check alone restarts nothing", "YrnodeCheckFails", _LOGS
     ),
+    Reason.CHECK_POSTPONED: _watch(
+        "correct the settings in the cluster file and apply it", "YrnodeCheckFails", "yrnode config diff"
+    ),
     Reason.SLOW_RECOVERY: _watch("see on {node} what it waits for", "YrnodeNodeNotReady", "yrnode status {target}"),
     Reason.INTERNAL_ERROR: _watch(
         "report it with an archive from {node}", "How do I report an internal error?", "yrnode collect"

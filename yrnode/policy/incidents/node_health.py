@@ -36,6 +36,7 @@ def build_health(snapshot: Snapshot) -> NodeHealth:
     for component in snapshot.components.values():
         problem = _find_component_problem(component, snapshot)
         problems += [problem] if problem else _find_warnings(component, snapshot)
+    problems += _find_postponed_checks(snapshot)
     problems.sort(key=lambda problem: (not problem.interrupts, not problem.blocks))
     incidents = tuple(ComponentIncident(*item) for item in snapshot.component_incidents.items())
     return NodeHealth(incidents, tuple(problems), _list_routed_groups(snapshot), build_revision_report(snapshot))
@@ -141,6 +142,17 @@ def _find_warnings(component: ComponentView, snapshot: Snapshot) -> list[Problem
     detail = component.checks[name].last_result.detail
     cause = Cause(Reason.CHECK_WARNING, f"check {name} fails", detail, is_symptom=name == PEERS_CHECK)
     return [_create_problem(cause, component.name, since, snapshot)]
+
+
+def _find_postponed_checks(snapshot: Snapshot) -> Iterator[Problem]:
+    """One problem for each kind of component, because all ranks have the same settings."""
+    kinds = set()
+    for component in snapshot.components.values():
+        names = ", ".join(check.name for check in component.spec.checks if check.postponed)
+        if names and component.state is ComponentState.READY and component.spec.kind not in kinds:
+            kinds.add(component.spec.kind)
+            message = f"new settings of check {names} do not act: not passed yet, so the previous limits apply"
+            yield _create_problem(Cause(Reason.CHECK_POSTPONED, message), component.name, component.since, snapshot)
 
 
 def _fails_with_backends(router: ComponentView, snapshot: Snapshot) -> bool:
