@@ -12,7 +12,7 @@ import traceback
 from collections.abc import Callable, Iterator, Sequence, Set
 from pathlib import Path
 
-from bench import alarms, deaths, groups, stack
+from bench import alarms, apply, deaths, groups, stack
 from bench.about import describe_environment, describe_load
 from bench.contract import LINES, select_rows
 from bench.result import Row
@@ -25,6 +25,8 @@ MEASURES: tuple[tuple[Measure, tuple[str, ...]], ...] = (
     (groups.measure_8, groups.NAMES_8),
     (groups.measure_64, groups.NAMES_64),
     (groups.measure_256, groups.NAMES_256),
+    (apply.measure_8, apply.NAMES_8),
+    (apply.measure_256, apply.NAMES_256),
     (stack.cold, stack.NAMES_COLD),
     (stack.measure, stack.NAMES),
     (stack.metrics, stack.NAMES_METRICS),

@@ -39,6 +39,7 @@ CONTRACT = (
     Line("idle-rss", "resident memory of the daemon: etcd, worker, 2 ranks", "MiB", 60),
     Line("idle-cpu", "CPU of the daemon: etcd, worker, 2 ranks, 1 s checks", "% of a core", 1),
     Line("cold-start", "yrnode run until /livez returns 200", "s", 1),
+    Line("apply", "yrnode apply until all of 8 nodes have accepted the revision", "s", 3),
 )
 """The rows with a target."""
 
@@ -49,9 +50,10 @@ VARIANTS = (
     Line("respawn-adopted", "adopted child killed until its replacement runs, 3 children", "ms", 50, "p50"),
     Line("respawn-adopted-100", "the same, 100 children", "ms", 50, "p50"),
     Line("group-stop-64", "restart of a group until the last of 64 nodes stops its ranks", "ms", None, "p99"),
+    Line("apply-256", "yrnode apply until all of 256 nodes have accepted the revision", "s", 10),
     Line("engine-freeze-seen-spinning", "spinning engine detected, after its stall_timeout", "s", None),
 )
-"""The same with more children, and rows without a target."""
+"""The same with more children or nodes, and rows without a target."""
 
 LINES = {line.name: line for line in (*CONTRACT, *VARIANTS)}
 

@@ -138,6 +138,7 @@ def test_the_targets_are_unchanged() -> None:
         "idle-rss": (60, "MiB", "worst"),
         "idle-cpu": (1, "% of a core", "worst"),
         "cold-start": (1, "s", "worst"),
+        "apply": (3, "s", "worst"),
     }
 
 

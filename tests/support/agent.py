@@ -26,6 +26,7 @@ from yrnode.model.cluster import NodeRegistration
 from yrnode.model.group import GroupRecord
 from yrnode.model.layout import GroupLayout
 from yrnode.model.lifecycle import ComponentOperation, ComponentState, Tier
+from yrnode.model.snapshot import Snapshot
 from yrnode.model.spec import CheckSpec, ComponentSpec
 from yrnode.node.background import cancel_tasks, start_periodic_task
 from yrnode.node.coordination.cluster_sync import ClusterSync
@@ -105,7 +106,7 @@ class CoordinationAgent:
         while True:
             now = time.monotonic()
             self.cluster_sync.update_sync_status(now)
-            snapshot = self.state.create_snapshot(now, random.random())
+            snapshot = self.observe_state(now)
             completed = [self._perform_action(action, now) for action in decide_actions(snapshot)]
             self.registrar.publish_health(build_health(snapshot), now)
             await asyncio.sleep(MIN_PAUSE_S)
@@ -113,6 +114,9 @@ class CoordinationAgent:
                 with contextlib.suppress(asyncio.TimeoutError):
                     await run_with_timeout(self.state.wake.wait(), 1.0)
                     self.state.wake.clear()
+
+    def observe_state(self, now: float) -> Snapshot:
+        return self.state.create_snapshot(now, random.random())
 
     def _perform_action(self, action: Action, now: float) -> bool:
         operation = action.operation
@@ -130,7 +134,8 @@ class CoordinationAgent:
                 self._instances += 1
                 instance = f"p{self._instances}"
                 self.state.record_launch(self.rank, instance, self._instances, 0)
-                self.state.record_result(self.rank, instance, "gate", ok("fine"), now)
+                for gate in self.state.components[self.rank].spec.gates:
+                    self.state.record_result(self.rank, instance, gate.name, ok("fine"), now)
             case ComponentOperation.STOP if self._stop_s:
                 asyncio.get_running_loop().call_later(self._stop_s, self._finish_stop)
             case ComponentOperation.STOP:

@@ -1,0 +1,78 @@
+"""Measure the whole command `yrnode apply --yes` for one changed flag, until every node has accepted it."""
+
+from __future__ import annotations
+
+import contextlib
+import re
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Iterator, Set
+from pathlib import Path
+
+from bench.groups import PROCESSES, ROOT
+from bench.proc import cpu_s
+from bench.result import Row, percentile
+from bench.store import deployed_etcd
+from tests.support.cluster import cluster, cluster_of, free_everywhere
+from tests.support.node import RunningNode
+from tests.support.revisions import edit_file, get_target, remove_datasystem
+
+NAMES_8, NAMES_256 = ("apply",), ("apply-256",)
+RUNS = 5
+START_S = 300.0
+PAUSE_S = 12.0
+"""After a revision, the nodes check its flags and publish new facts about themselves."""
+FLAG = ", max-num-seqs: 1"
+
+
+def measure_8(wanted: Set[str]) -> Iterator[Row]:
+    with cluster(remove_datasystem(cluster_of(8, args=FLAG)), 8) as nodes:
+        nodes.wait_ready(START_S)
+        yield _measure_applies("apply", nodes["n0"], 8, "8 daemons on this host's cores, each with a fake vLLM")
+
+
+def measure_256(wanted: Set[str], count: int = 256) -> Iterator[Row]:
+    """Node n0 is a daemon without a rank. Each agent has one."""
+    text = cluster_of(
+        count + 1, args=FLAG, at=lambda i: f"127.0.{i // 200}.{i % 200 + 2}", first=free_everywhere(1, 5)
+    )
+    text = re.sub("cluster: .*", "cluster: agents", remove_datasystem(text)).replace("n0: 1, ", "")
+    with contextlib.ExitStack() as stack:
+        url = stack.enter_context(deployed_etcd()).url
+        # In memory, because real nodes do not share a disk.
+        where = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="yrb-", dir="/dev/shm")))
+        node = RunningNode(re.sub("etcd: .*", f'etcd: {{external: ["{url}"]}}', text), "n0", where)
+        stack.callback(node.close)
+        node.start()
+        for first in range(1, PROCESSES + 1):
+            names = (f"n{i}" for i in range(first, count + 1, PROCESSES))
+            argv = (sys.executable, "-m", "bench.apply_agents", url, str(node.config), *names)
+            stack.callback(stack.enter_context(subprocess.Popen(argv, cwd=ROOT, start_new_session=True)).kill)
+
+        def is_ready() -> bool:
+            time.sleep(1.0)
+            return get_target(node, "serve").get("good") == 1
+
+        node.wait("ready agents", is_ready, START_S)
+        note = (
+            f"1 daemon and {count} agents in {PROCESSES} processes, with state_dir in memory; those of a process "
+            "parse, compare and lay out the file once for all, and do not check their host"
+        )
+        yield _measure_applies("apply-256", node, count + 1, note)
+
+
+def _measure_applies(name: str, node: RunningNode, count: int, note: str) -> Row:
+    assert node.process is not None
+    samples, used = [], []
+    for run in range(1, RUNS + 1):
+        time.sleep(PAUSE_S)
+        edit_file(node, f"max-num-seqs: {run}", f"max-num-seqs: {run + 1}")
+        started_at, before_s = time.monotonic(), cpu_s(node.process.pid)
+        result = node.cli("apply", "--yes", timeout=START_S)
+        samples.append(time.monotonic() - started_at)
+        used.append(cpu_s(node.process.pid) - before_s)
+        if f"accepted by {count} of {count} nodes" not in result.stdout:
+            raise RuntimeError(result.stdout + result.stderr)
+    return Row(name, tuple(samples), note=f"{note}; the applying daemon uses {percentile(used, 0.5):.2f} s of CPU")
