@@ -81,8 +81,8 @@ test-slow: $(VENV)/.dev $(VENV)/.packages $(ROUTER)/bin/vllm-router
 $(VLLM)/env.sh:
 	tests/tools/install_vllm_cpu.sh $(VLLM) $(PYTHON)
 
-test-vllm: $(VENV)/.dev $(VLLM)/env.sh
-	YRNODE_VLLM_LAB=$(CURDIR)/$(VLLM) $(PY) -m pytest -rs -m vllm $(ARGS)
+test-vllm: $(VENV)/.dev $(VLLM)/env.sh $(ROUTER)/bin/vllm-router
+	YRNODE_VLLM_ROUTER=$(CURDIR)/$(ROUTER)/bin/vllm-router YRNODE_VLLM_LAB=$(CURDIR)/$(VLLM) $(PY) -m pytest -rs -m vllm $(ARGS)
 
 # Other supervisors, which the benchmarks compare with yrnode.
 $(PEERS)/.done:

@@ -36,6 +36,10 @@ def lab_env() -> dict[str, str]:
     return dict(w.split("=", 1) for w in done.stdout.split("\0") if "=" in w)
 
 
+def select_rank_env(lab: dict[str, str]) -> dict[str, str]:
+    return {name: value for name, value in lab.items() if name not in _NOT_FOR_RANKS}
+
+
 def real(
     lab: dict[str, str],
     *,
@@ -52,7 +56,7 @@ def with_vllm(
     text: str, lab: dict[str, str], *, model: str, args: dict[str, Any] | None = None, more: str = ""
 ) -> str:
     """A test's cluster file with real vLLM ranks instead of fake ones."""
-    env = ", ".join(f"{k}: {json.dumps(v)}" for k, v in lab.items() if k not in _NOT_FOR_RANKS)
+    env = ", ".join(f"{k}: {json.dumps(v)}" for k, v in select_rank_env(lab).items())
     words = ", ".join(f"{k}: {json.dumps(v)}" for k, v in {**ARGS, "dtype": "float32", **(args or {})}.items())
     text = text.replace("vllm: [python, -m, yrnode.fake_vllm]", f"vllm: {LAB}/venv/bin/vllm")
     text = text.replace("model: demo\n", f"model: {lab['MODELS']}/{model}\n", 1)
