@@ -22,7 +22,12 @@ async def test_only_the_incident_names_the_culprit(node, tcp):
     (incident,) = status.pop("incidents")
     assert "SIGKILL" not in str(status)
     assert status["service"]["state"] == "not-serving"
-    assert status["cluster_groups"]["serve"] == {"state": "restarting", "generation": 2, "incident": "serve/2"}
+    assert status["cluster_groups"]["serve"] == {
+        "state": "restarting",
+        "generation": 2,
+        "revision": None,
+        "incident": "serve/2",
+    }
     assert incident["cause"] == "rank/serve/1 on n1 was killed by SIGKILL"
     assert (incident["kind"], incident["certainty"], incident["affected"]) == ("killed", "certain", ["serve"])
     assert (incident["duration_s"], incident["remaining_s"], incident["advice"]["action_needed"]) == (12, 90, False)
