@@ -71,6 +71,7 @@ class ClockOffsets:
     def __init__(self) -> None:
         self._samples: dict[str, list[float]] = {}
         self._clocks: dict[str, object] = {}
+        self._offsets: dict[str, float] = {}
 
     def add_sample(self, node: str, published_at: float, received_at: float, clock: object = None) -> None:
         """Add a key that was published and received at these wall clock times. With another `clock`, earlier samples
@@ -78,10 +79,11 @@ class ClockOffsets:
         if self._clocks.get(node) != clock:
             self._clocks[node], self._samples[node] = clock, []
         self._samples[node] = [*self._samples.get(node, []), published_at - received_at][-CLOCK_SAMPLES:]
+        self._offsets[node] = max(self._samples[node])
 
     def get_offsets(self) -> dict[str, float]:
         """By node. A delayed key makes a clock appear to be behind, so the highest sample is the best one."""
-        return {node: max(samples) for node, samples in self._samples.items()}
+        return dict(self._offsets)
 
 
 class ClusterSync:
@@ -191,7 +193,7 @@ class ClusterSync:
                 self._clock_offsets.add_sample(
                     node, peer.published_at, time.time(), (peer.daemon_id, peer.clock_changes)
                 )
-                state.clock_offsets = self._clock_offsets.get_offsets()
+        state.clock_offsets = self._clock_offsets.get_offsets()
 
     def _set_known_data(self, known: cluster_sync.KnownEtcdData) -> None:
         previous, self._known_data = self._known_data, known
