@@ -21,6 +21,7 @@ from yrnode.components.known_secrets import KnownSecrets
 from yrnode.model.snapshot import Snapshot
 from yrnode.node.revisions import rendering, revision_sync, startup, validation
 from yrnode.node.revisions.installation import follow_revisions
+from yrnode.store.gateway import GatewayStore
 from yrnode.store.revisions import RevisionStore
 
 
@@ -31,6 +32,8 @@ class RevisionAgent(CoordinationAgent):
         library = startup.create_library(local, startup.load_revisions(local), KnownSecrets())
         self.state, self._library = library.node_state, library
         self.state.etcd_available = True
+        # The agents of a process wait for each other.
+        self.store = GatewayStore((url,), timeout_s=30.0)
         (self.rank,) = self.state.components
 
     async def start(self, *, probes: bool = False) -> None:
@@ -70,8 +73,8 @@ async def run_agents(url: str, file: Path, names: list[str]) -> None:
     share_results(revision_sync, "find_storage_problem", lambda revision, *_: revision.id)
     share_results(KnownSecrets, "add_secrets", lambda _, cluster, *rest: id(cluster))
     with patch.object(validation, "find_revision_problem", lambda *_: ""):
-        for agent in [RevisionAgent(name, url, file) for name in names]:
-            await agent.start()
+        agents = [RevisionAgent(name, url, file) for name in names]
+        await asyncio.gather(*(agent.start() for agent in agents))
         # As in the daemon.
         gc.collect()
         gc.freeze()

@@ -36,6 +36,15 @@ def split(args: str = "", router_args: str = "") -> str:
     return two_groups(f"script: {PROXY}", router_args, args)
 
 
+def list_proxy_servers(url: str) -> set[str]:
+    """The servers that the proxy itself lists."""
+    data = json.dumps({"type": "prefill", "instances": []}).encode()
+    headers = {"Content-Type": "application/json"}
+    with _OPEN(urllib.request.Request(f"{url}/instances/add", data, headers), timeout=30) as answer:
+        found = json.load(answer)
+    return {*found["current_prefill_instances"], *found["current_decode_instances"]}
+
+
 class Node(RunningNode):
     @property
     def router(self) -> str:
@@ -46,12 +55,7 @@ class Node(RunningNode):
         return {m["rank"]: m["state"] for m in (self.status().get("router") or {}).get("backends", ())}
 
     def listed(self) -> set[str]:
-        """The servers that the proxy itself lists."""
-        data = json.dumps({"type": "prefill", "instances": []}).encode()
-        headers = {"Content-Type": "application/json"}
-        with _OPEN(urllib.request.Request(f"{self.router}/instances/add", data, headers), timeout=5) as answer:
-            found = json.load(answer)
-        return {*found["current_prefill_instances"], *found["current_decode_instances"]}
+        return list_proxy_servers(self.router)
 
     def url(self, rank: str) -> str:
         members = self.status()["router"]["backends"]

@@ -146,13 +146,15 @@ def _find_warnings(component: ComponentView, snapshot: Snapshot) -> list[Problem
 
 def _find_postponed_checks(snapshot: Snapshot) -> Iterator[Problem]:
     """One problem for each kind of component, because all ranks have the same settings."""
-    kinds = set()
+    kinds, current = set(), snapshot.cluster.current_revision
+    applied_at = min(snapshot.now, current.applied_at - snapshot.wall_offset_s) if current else 0.0
     for component in snapshot.components.values():
         names = ", ".join(check.name for check in component.spec.checks if check.postponed)
         if names and component.state is ComponentState.READY and component.spec.kind not in kinds:
             kinds.add(component.spec.kind)
+            since = max(component.since, applied_at)
             message = f"new settings of check {names} do not act: not passed yet, so the previous limits apply"
-            yield _create_problem(Cause(Reason.CHECK_POSTPONED, message), component.name, component.since, snapshot)
+            yield _create_problem(Cause(Reason.CHECK_POSTPONED, message), component.name, since, snapshot)
 
 
 def _fails_with_backends(router: ComponentView, snapshot: Snapshot) -> bool:
