@@ -58,7 +58,7 @@ def measure_256(wanted: Set[str], count: int = 256) -> Iterator[Row]:
         node.wait("ready agents", is_ready, START_S)
         note = (
             f"1 daemon and {count} agents in {PROCESSES} processes, with state_dir in memory; those of a process "
-            "parse, compare and lay out the file once for all, and do not check their host"
+            "parse, compare and lay out the file and decode each key once for all, and do not check their host"
         )
         yield _measure_applies("apply-256", node, count + 1, note)
 

@@ -21,6 +21,7 @@ from yrnode.components.known_secrets import KnownSecrets
 from yrnode.model.snapshot import Snapshot
 from yrnode.node.revisions import rendering, revision_sync, startup, validation
 from yrnode.node.revisions.installation import follow_revisions
+from yrnode.store import cluster
 from yrnode.store.gateway import GatewayStore
 from yrnode.store.revisions import RevisionStore
 
@@ -71,6 +72,7 @@ async def run_agents(url: str, file: Path, names: list[str]) -> None:
     share_results(rendering, "merge_current_keys", lambda *clusters: tuple(map(id, clusters)))
     share_results(revision_sync, "list_fixed_changes", lambda *clusters: tuple(map(id, clusters)))
     share_results(revision_sync, "find_storage_problem", lambda revision, *_: revision.id)
+    share_results(cluster, "decode_as", lambda kind, value: (kind, value))
     share_results(KnownSecrets, "add_secrets", lambda _, cluster, *rest: id(cluster))
     with patch.object(validation, "find_revision_problem", lambda *_: ""):
         agents = [RevisionAgent(name, url, file) for name in names]

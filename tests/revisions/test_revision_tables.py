@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -13,10 +14,12 @@ from yrnode.config.fixed_keys import list_fixed_changes, merge_current_keys
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.errors import RequestRejected
 from yrnode.model.group import GroupOperation
+from yrnode.model.incident import NodeHealth
 from yrnode.model.lifecycle import ComponentOperation
-from yrnode.model.revision import RolloutState
+from yrnode.model.revision import RevisionCheck, RolloutState
 from yrnode.node.operations.operator_requests import apply_request
 from yrnode.node.operations.rollout import RolloutStep, request_rollout
+from yrnode.policy.incidents.node_health import awaits_check
 from yrnode.policy.plan import decide_actions
 from yrnode.policy.revisions.effects import describe_effects
 from yrnode.policy.revisions.report import list_target_statuses
@@ -234,3 +237,13 @@ def test_a_rejected_rollout_records_no_request(edits: Edits, absent: str, messag
     with pytest.raises(RequestRejected, match=message):
         roll_out(node, "blue", force=True)
     assert not node.state.operator_requests
+
+
+def test_a_new_revision_is_published_together_with_its_check() -> None:
+    def report(current: str, checked: str) -> NodeHealth:
+        return NodeHealth(revisions=replace(NodeHealth().revisions, current=current, check=RevisionCheck(checked)))
+
+    assert awaits_check(report("1-a", "1-a"), report("2-b", "1-a"))
+    assert not awaits_check(report("1-a", "1-a"), report("2-b", "2-b"))
+    assert not awaits_check(report("", "1-a"), report("2-b", "1-a"))
+    assert not awaits_check(report("1-a", "1-a"), replace(report("2-b", "1-a"), routed_groups=("blue",)))

@@ -93,6 +93,8 @@ class NodeRegistrar:
         stored = state.cluster.nodes.get(state.node_name)
         if stored is None or (stored.health, stored.clock_changes) == (health, state.clock_changes):
             return
+        if stored.clock_changes == state.clock_changes and node_health.awaits_check(stored.health, health):
+            return
         is_minor = node_health.get_outline(stored.health) == node_health.get_outline(health)
         is_minor = is_minor and stored.clock_changes == state.clock_changes
         is_due = now - self._health_published_at >= (MIN_TEXT_PERIOD_S if is_minor else MIN_HEALTH_PERIOD_S)

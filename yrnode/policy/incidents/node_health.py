@@ -54,6 +54,15 @@ def get_outline(health: NodeHealth) -> object:
     return health.incidents, health.routed_groups, health.revisions, problems
 
 
+def awaits_check(published: NodeHealth, health: NodeHealth) -> bool:
+    """Whether the only change is a revision that is still being checked. One write then reports both, which halves
+    the updates that every node reads after an `apply`."""
+    old, new = published.revisions, health.revisions
+    if not old.current or new.check.revision == new.current:
+        return False
+    return replace(health, revisions=replace(new, current=old.current)) == published
+
+
 def explain_giving_up(cause: Cause) -> Cause:
     """Return the cause of a failed component or group, with a kind whose advice is not to wait."""
     return cause if cause.reason in PERMANENT_REASONS else replace(cause, reason=Reason.RESTART_LIMIT)
