@@ -1,0 +1,93 @@
+"""Two nodes with the groups blue and green behind a router."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import re
+import subprocess
+from collections.abc import Iterator
+from http.client import HTTPConnection
+
+from tests.support.cluster import RunningCluster, address, cluster_of, free_everywhere
+from tests.support.node import BIN
+from tests.support.revisions import read_command_line, remove_datasystem, wait_for_target
+from tests.support.routed_node import FAKE_PROXY
+from tests.support.steady_client import SteadyClient
+
+GROUPS = ("blue", "green")
+
+
+class BlueGreen(RunningCluster):
+    """`vllm_router`: the program, instead of the sample proxy. Each group has a rank on each node."""
+
+    def __init__(self, vllm_router: str = "") -> None:
+        first = free_everywhere(2, 9)
+        self.blue_port, green_port, self.spare_port, self.router_port, metrics = range(first + 4, first + 9)
+        groups = "".join(
+            f"\n  {name}: {{ranks: {{n0: 1, n1: 1}}, devices: {{n0: [{device}], n1: [{device}]}}, port: {port}, "
+            "model: demo, args: {served-model-name: demo, max-num-seqs: 64, fake-token-time: 0.02}}"
+            for name, device, port in (("blue", 0, self.blue_port), ("green", 1, green_port))
+        )
+        kind = f"script: {FAKE_PROXY}, args: {{fake-v018: true}}"
+        kind = f"kind: vllm-router, args: {{prometheus-port: {metrics}}}" if vllm_router else kind
+        router = f"router: {{node: n0, port: {self.router_port}, groups: [blue, green], {kind}}}"
+        text = remove_datasystem(cluster_of(2, groups=groups, more=router, first=first))
+        program = f"vllm_router: {vllm_router}" if vllm_router else "python: python"
+        super().__init__(text.replace("bin: {", f"bin: {{{program}, "), ("n0", "n1"))
+
+    def start_serving(self, seconds: float = 120) -> None:
+        self.start()
+        self.wait_ready(seconds)
+        self.wait_routed(*GROUPS)
+        for target in (*GROUPS, "router"):
+            wait_for_target(self["n1"], target, good=1)
+
+    def get_router_url(self, node: int = 0) -> str:
+        return f"http://{address(node)}:{self.router_port}"
+
+    def list_backends(self, node: str = "n0") -> dict[str, str]:
+        """The URL of each rank that gets requests."""
+        backends = (self[node].status().get("router") or {}).get("backends", ())
+        return {backend["rank"]: backend["url"] for backend in backends if backend["state"] == "in"}
+
+    def wait_routed(self, *groups: str, node: str = "n0") -> None:
+        """Until the router sends requests to all ranks of these groups, and to no other."""
+        ranks = {name.split()[1] for group in groups for name in self.pids(f"rank/{group}/")}
+        self.wait(f"router with {groups}", lambda: self.list_backends(node).keys() == ranks, 120)
+
+    def read_flag(self, group: str) -> set[int]:
+        """The values of max-num-seqs that its ranks run with."""
+        lines = map(read_command_line, self.pids(f"rank/{group}/").values())
+        return {int(value) for line in lines for value in re.findall(r"--max-num-seqs (\d+)", line)}
+
+    @contextlib.contextmanager
+    def expect_no_outage(self) -> Iterator[None]:
+        with SteadyClient(self.get_router_url()) as client:
+            self.wait("first requests", lambda: client.completed >= 5)
+            yield
+            sent = client.sent
+            self.wait("last requests", lambda: client.sent >= sent + 5)
+        client.assert_nothing_lost()
+        print(f"{client.completed} requests completed")
+
+    @contextlib.contextmanager
+    def keep_blue_busy(self) -> Iterator[None]:
+        """A drain of blue does not end within the block."""
+        body = {"model": "demo", "prompt": "long", "max_tokens": 20000, "ignore_eos": True, "stream": True}
+        server = self.list_backends()["rank/blue/0"].removeprefix("http://")
+        with contextlib.closing(HTTPConnection(server, timeout=60)) as connection:
+            connection.request("POST", "/v1/completions", json.dumps(body), {"Content-Type": "application/json"})
+            with connection.getresponse() as response:
+                assert response.status == 200, response.read()
+                yield
+
+    @contextlib.contextmanager
+    def begin_rollout(self, node: str) -> Iterator[subprocess.Popen[str]]:
+        """The command is killed at the end of the block."""
+        argv = [BIN / "yrnode", "rollout", "--yes", "--drain", "5m", "--config", self[node].config, "--node", node]
+        with subprocess.Popen(argv, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True) as command:
+            try:
+                yield command
+            finally:
+                command.kill()
