@@ -36,6 +36,7 @@ def build_health(snapshot: Snapshot) -> NodeHealth:
     for component in snapshot.components.values():
         problem = _find_component_problem(component, snapshot)
         problems += [problem] if problem else _find_warnings(component, snapshot)
+    problems += _find_postponed_checks(snapshot)
     problems.sort(key=lambda problem: (not problem.interrupts, not problem.blocks))
     incidents = tuple(ComponentIncident(*item) for item in snapshot.component_incidents.items())
     return NodeHealth(incidents, tuple(problems), _list_routed_groups(snapshot), build_revision_report(snapshot))
@@ -51,6 +52,15 @@ def get_outline(health: NodeHealth) -> object:
     """Return all but the texts of the problems, which may change with every check."""
     problems = [(p.cause.reason, p.cause.component, p.blocks, p.interrupts) for p in health.problems]
     return health.incidents, health.routed_groups, health.revisions, problems
+
+
+def awaits_check(published: NodeHealth, health: NodeHealth) -> bool:
+    """Whether the only change is a revision that is still being checked. One write then reports both, which halves
+    the updates that every node reads after an `apply`."""
+    old, new = published.revisions, health.revisions
+    if not old.current or new.check.revision == new.current:
+        return False
+    return replace(health, revisions=replace(new, current=old.current)) == published
 
 
 def explain_giving_up(cause: Cause) -> Cause:
@@ -141,6 +151,19 @@ def _find_warnings(component: ComponentView, snapshot: Snapshot) -> list[Problem
     detail = component.checks[name].last_result.detail
     cause = Cause(Reason.CHECK_WARNING, f"check {name} fails", detail, is_symptom=name == PEERS_CHECK)
     return [_create_problem(cause, component.name, since, snapshot)]
+
+
+def _find_postponed_checks(snapshot: Snapshot) -> Iterator[Problem]:
+    """One problem for each kind of component, because all ranks have the same settings."""
+    kinds, current = set(), snapshot.cluster.current_revision
+    applied_at = min(snapshot.now, current.applied_at - snapshot.wall_offset_s) if current else 0.0
+    for component in snapshot.components.values():
+        names = ", ".join(check.name for check in component.spec.checks if check.postponed)
+        if names and component.state is ComponentState.READY and component.spec.kind not in kinds:
+            kinds.add(component.spec.kind)
+            since = max(component.since, applied_at)
+            message = f"new settings of check {names} do not act: not passed yet, so the previous limits apply"
+            yield _create_problem(Cause(Reason.CHECK_POSTPONED, message), component.name, since, snapshot)
 
 
 def _fails_with_backends(router: ComponentView, snapshot: Snapshot) -> bool:
