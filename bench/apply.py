@@ -17,13 +17,13 @@ from bench.result import Row, percentile
 from bench.store import deployed_etcd
 from tests.support.cluster import cluster, cluster_of, free_everywhere
 from tests.support.node import RunningNode
-from tests.support.revisions import edit_file, get_target, remove_datasystem
+from tests.support.revisions import get_target, remove_datasystem
 
 NAMES_8, NAMES_256 = ("apply",), ("apply-256",)
 RUNS = 5
 START_S = 300.0
-PAUSE_S = 12.0
-"""After a revision, the nodes check its flags and publish new facts about themselves."""
+PAUSE_S = 8.0
+"""After a revision, the nodes check its flags and collect facts about themselves."""
 FLAG = ", max-num-seqs: 1"
 
 
@@ -65,12 +65,13 @@ def measure_256(wanted: Set[str], count: int = 256) -> Iterator[Row]:
 
 def _measure_applies(name: str, node: RunningNode, count: int, note: str) -> Row:
     assert node.process is not None
-    samples, used = [], []
+    # Not the file that these nodes share: an operator edits that of one node.
+    samples, used, new = [], [], node.dir / "new.yaml"
     for run in range(1, RUNS + 1):
         time.sleep(PAUSE_S)
-        edit_file(node, f"max-num-seqs: {run}", f"max-num-seqs: {run + 1}")
+        new.write_text(node.config.read_text().replace(FLAG, f", max-num-seqs: {run + 1}"))
         started_at, before_s = time.monotonic(), cpu_s(node.process.pid)
-        result = node.cli("apply", "--yes", timeout=START_S)
+        result = node.cli("apply", str(new), "--yes", timeout=START_S)
         samples.append(time.monotonic() - started_at)
         used.append(cpu_s(node.process.pid) - before_s)
         if f"accepted by {count} of {count} nodes" not in result.stdout:

@@ -6,6 +6,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
 
+from tests.support.node_state import create_node_state
 from yrnode.api.status import build_status
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.check_result import CheckHistory, ok
@@ -18,7 +19,6 @@ from yrnode.model.lifecycle import ComponentState, Tier
 from yrnode.model.routing import Backend, Role
 from yrnode.model.snapshot import Connection, NodeAbsence
 from yrnode.model.spec import CheckSpec, ComponentSpec
-from yrnode.node.initial_state import create_node_state
 from yrnode.node.state import NodeState
 from yrnode.policy import backends
 from yrnode.policy.group import phase

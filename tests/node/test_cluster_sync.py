@@ -16,6 +16,7 @@ import pytest_asyncio
 
 from tests.support.agent import GROUP, CoordinationAgent, until
 from tests.support.etcd import ETCD_35, free_port, start_etcd
+from tests.support.node_state import create_node_state
 from yrnode.model.action import Action
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.cluster import PROTOCOL_VERSION, ClusterState, KnownNames, NodeRegistration, OperatorRequest
@@ -26,7 +27,6 @@ from yrnode.model.snapshot import Connection, WriteRejection
 from yrnode.node import background
 from yrnode.node.coordination.absent_nodes import probe_port
 from yrnode.node.coordination.cluster_sync import WriteConflict
-from yrnode.node.initial_state import create_node_state
 from yrnode.policy import cluster_sync
 from yrnode.store import cluster, codec
 from yrnode.store.datasystem import DatasystemKeys

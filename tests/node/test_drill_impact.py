@@ -14,6 +14,7 @@ from typing import Any
 import pytest
 
 from tests.policy.snapshots import DEATH, ME, TIERS, cluster_state, record, spec
+from tests.support.node_state import create_node_state
 from yrnode.model.action import Action
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.errors import RequestRejected, UsageError
@@ -21,7 +22,6 @@ from yrnode.model.identity import Requester
 from yrnode.model.layout import GroupLayout
 from yrnode.model.lifecycle import ComponentOperation, ComponentState
 from yrnode.model.spec import ComponentSpec
-from yrnode.node.initial_state import create_node_state
 from yrnode.node.operations import drill, operator_requests
 from yrnode.node.operations.drill import FaultInjector
 from yrnode.node.state import NodeState, is_fully_stopped

@@ -30,11 +30,11 @@ from tests.support.etcd_nodes import (
     url,
 )
 from tests.support.node import RunningNode
+from tests.support.node_state import create_node_state
 from yrnode.model.cause import Reason
 from yrnode.model.check_result import fail, unknown
 from yrnode.model.lifecycle import ComponentState, Tier
 from yrnode.model.spec import CheckSpec, ComponentSpec
-from yrnode.node.initial_state import create_node_state
 from yrnode.policy import component
 from yrnode.policy.etcd_member import UNREACHABLE_TIMEOUT_S
 

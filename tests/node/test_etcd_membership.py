@@ -7,13 +7,13 @@ from pathlib import Path
 from typing import Any, cast
 
 from tests.support.node import cluster_text
+from tests.support.node_state import create_node_state
 from yrnode.config.load import load_cluster
 from yrnode.model.cluster import ClusterState
 from yrnode.model.etcd_member import SavedMembership
 from yrnode.model.lifecycle import ComponentState, Tier
 from yrnode.model.spec import ComponentSpec
 from yrnode.node.etcd.etcd_member import MEMBERSHIP_FILE, EtcdMembership
-from yrnode.node.initial_state import create_node_state
 from yrnode.process import json_file
 from yrnode.store.etcd_member import EtcdMemberClient
 from yrnode.telemetry.events import EventLog

@@ -8,11 +8,11 @@ from typing import Any
 import pytest
 
 from tests.policy.snapshots import ME, TIERS, cluster_state, record, spec
+from tests.support.node_state import create_node_state
 from yrnode.cli.control import format_impact
 from yrnode.model.layout import GroupLayout
 from yrnode.model.lifecycle import ComponentState
 from yrnode.model.snapshot import StartTimes
-from yrnode.node.initial_state import create_node_state
 from yrnode.node.operations.operator_requests import describe_impact, validate_request
 from yrnode.node.state import NodeState
 

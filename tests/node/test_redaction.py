@@ -10,13 +10,13 @@ from pathlib import Path
 import pytest
 
 from tests.policy.snapshots import spec
+from tests.support.node_state import create_node_state
 from yrnode.model.action import Action
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.check_result import CheckResult, fail, ok
 from yrnode.model.lifecycle import ComponentOperation, ComponentState
 from yrnode.model.redaction import Redactor
 from yrnode.model.spec import CheckSpec
-from yrnode.node.initial_state import create_node_state
 from yrnode.node.state import NodeState
 
 KNOWN = "planted-known-4e1b"

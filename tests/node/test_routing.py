@@ -10,13 +10,13 @@ from typing import Any
 
 import pytest
 
+from tests.support.node_state import create_node_state
 from yrnode.components import specs
 from yrnode.components.routers.base import RouterError
 from yrnode.config.layout import list_backends
 from yrnode.config.load import load_cluster
 from yrnode.model.lifecycle import ComponentState
 from yrnode.model.routing import Backend, Desired, DesiredBackend, RouterStatus
-from yrnode.node.initial_state import create_node_state
 from yrnode.node.routing import router_backends, router_reconciler, routing
 from yrnode.node.routing.router_reconciler import RouterReconciler
 from yrnode.policy.backends import Operation

@@ -15,6 +15,7 @@ import pytest
 from tests.policy.incident_snapshots import fault, incident
 from tests.policy.snapshots import TIERS, spec
 from tests.support.cluster import cluster_of
+from tests.support.node_state import create_node_state
 from yrnode.api.status import build_status
 from yrnode.cli import status as shown
 from yrnode.components.known_secrets import KnownSecrets
@@ -35,7 +36,6 @@ from yrnode.model.revision import (
     RolloutState,
 )
 from yrnode.node import state
-from yrnode.node.initial_state import create_node_state
 from yrnode.node.persisted_state import ETCD_DATA_FILE, REQUESTS_FILE, PersistedState
 from yrnode.node.revisions.files import RevisionFiles, SavedRevisions
 from yrnode.node.revisions.installation import follow_revisions, set_current_revision

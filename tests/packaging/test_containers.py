@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 from ruamel.yaml import YAML
 
+from tests.support.node_state import create_node_state
 from yrnode.api.routes import _ROUTES
 from yrnode.cli import probe, run
 from yrnode.cli.daemon import estimate_stop_time
@@ -24,7 +25,6 @@ from yrnode.config.load import load_cluster, validate_cluster
 from yrnode.config.local_node import identify_node
 from yrnode.config.paths import DEFAULT_FILE
 from yrnode.config.yaml import parse_yaml
-from yrnode.node.initial_state import create_node_state
 from yrnode.preflight.memory import BROADCAST, RESPONSE
 
 ROOT = Path(__file__).resolve().parents[2]

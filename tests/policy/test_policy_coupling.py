@@ -9,6 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tests.policy.snapshots import RANKS, cluster_state, record, serve, snapshot, spec, view
+from tests.support.node_state import create_node_state
 from yrnode.model.action import Action
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.cluster import OperatorRequest, StoredRecord
@@ -17,7 +18,6 @@ from yrnode.model.layout import GroupLayout
 from yrnode.model.lifecycle import ComponentOperation, ComponentState
 from yrnode.model.rendered import RecoverySettings
 from yrnode.model.snapshot import GroupView, Snapshot
-from yrnode.node.initial_state import create_node_state
 from yrnode.node.operations import operator_requests
 from yrnode.policy import plan
 from yrnode.policy.group import coupling, decision

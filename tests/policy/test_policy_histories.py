@@ -14,6 +14,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, precondition, rule
 
 from tests.policy.snapshots import RANKS, TIERS, spec
+from tests.support.node_state import create_node_state
 from yrnode.model.action import Action
 from yrnode.model.cause import FAILURE_REASONS, Cause, Reason
 from yrnode.model.check_result import fail, ok
@@ -23,7 +24,6 @@ from yrnode.model.lifecycle import RUNNING, TRANSITIONS, WITH_PROCESS, Component
 from yrnode.model.rendered import RecoverySettings
 from yrnode.model.snapshot import ComponentView, Snapshot
 from yrnode.node import state
-from yrnode.node.initial_state import create_node_state
 from yrnode.node.operations import operator_requests
 from yrnode.policy import component, plan
 

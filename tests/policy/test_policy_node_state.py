@@ -5,11 +5,11 @@ from __future__ import annotations
 from dataclasses import replace
 
 from tests.policy.snapshots import spec
+from tests.support.node_state import create_node_state
 from yrnode.model.action import Action
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.lifecycle import ComponentOperation, ComponentState
 from yrnode.model.snapshot import ComponentView, Failure
-from yrnode.node.initial_state import create_node_state
 from yrnode.policy.status.postponed_work import describe_postponed_work
 
 Op, S = ComponentOperation, ComponentState

@@ -7,6 +7,7 @@ from dataclasses import replace
 import pytest
 
 from tests.policy.snapshots import DEATH, ME, RANKS, record, serve, snapshot, spec, view
+from tests.support.node_state import create_node_state
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.cluster import (
     PROTOCOL_VERSION,
@@ -25,7 +26,6 @@ from yrnode.model.rendered import RecoverySettings
 from yrnode.model.revision import RolloutState
 from yrnode.model.snapshot import Snapshot
 from yrnode.node import state
-from yrnode.node.initial_state import create_node_state
 from yrnode.node.operations import operator_requests
 from yrnode.policy import plan, protocol
 from yrnode.policy.group import prerequisites

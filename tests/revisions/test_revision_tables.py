@@ -12,14 +12,17 @@ from yrnode.components.known_secrets import find_secret_key
 from yrnode.config.diff import diff_clusters
 from yrnode.config.fixed_keys import list_fixed_changes, merge_current_keys
 from yrnode.model.cause import Cause, Reason
+from yrnode.model.cluster import NodeRegistration
 from yrnode.model.errors import RequestRejected
+from yrnode.model.flag_check import FlagCheck, FlagResult
 from yrnode.model.group import GroupOperation
 from yrnode.model.incident import NodeHealth
 from yrnode.model.lifecycle import ComponentOperation, ComponentState
-from yrnode.model.revision import RevisionCheck, RolloutState
+from yrnode.model.revision import RevisionCheck, RevisionReport, RolloutState
 from yrnode.node.operations.operator_requests import apply_request
 from yrnode.node.operations.rollout import RolloutStep, request_rollout
-from yrnode.policy.incidents.node_health import awaits_check
+from yrnode.node.revisions.installation import add_group
+from yrnode.policy.incidents.node_health import may_wait_for_next_write
 from yrnode.policy.plan import decide_actions
 from yrnode.policy.revisions.effects import describe_effects
 from yrnode.policy.revisions.report import build_revision_report, list_target_statuses
@@ -246,11 +249,30 @@ def test_a_rejected_rollout_records_no_request(edits: Edits, absent: str, messag
     assert not node.state.operator_requests
 
 
-def test_a_new_revision_is_published_together_with_its_check() -> None:
-    def report(current: str, checked: str) -> NodeHealth:
-        return NodeHealth(revisions=replace(NodeHealth().revisions, current=current, check=RevisionCheck(checked)))
+def test_only_news_about_a_revision_are_sent_to_all_nodes_at_once() -> None:
+    def report(current: str, *check: Any) -> NodeHealth:
+        return NodeHealth(revisions=RevisionReport(current, RevisionCheck(*check)))
 
-    assert awaits_check(report("1-a", "1-a"), report("2-b", "1-a"))
-    assert not awaits_check(report("1-a", "1-a"), report("2-b", "2-b"))
-    assert not awaits_check(report("", "1-a"), report("2-b", "1-a"))
-    assert not awaits_check(report("1-a", "1-a"), replace(report("2-b", "1-a"), routed_groups=("blue",)))
+    before, accepted, rejected = report("1-a", "1-a"), report("2-b", "2-b"), report("2-b", "2-b", "no model")
+    assert may_wait_for_next_write(before, report("2-b", "1-a"))
+    assert may_wait_for_next_write(before, accepted)
+    assert not may_wait_for_next_write(before, rejected)
+    assert not may_wait_for_next_write(rejected, accepted)
+    assert not may_wait_for_next_write(before, report("2-b", "2-b", "", {"blue": FlagCheck(FlagResult.CHECKING)}))
+    assert not may_wait_for_next_write(report("", "1-a"), accepted)
+    assert not may_wait_for_next_write(before, replace(accepted, routed_groups=("blue",)))
+
+
+def test_a_rollout_waits_for_a_node_until_it_has_accepted_the_revision() -> None:
+    node = TwoRevisions(FLAG)
+    node.state.cluster = replace(node.state.cluster, nodes={**node.state.cluster.nodes, "b": NodeRegistration("b")})
+    assert roll_out(node, "blue")["waiting_for"] == ["b to check revision 2"]
+    assert request_rollout(node.state, RolloutStep("blue"), OPERATOR, 1.0, {"b": node.old})["attempt"] == 0
+    assert request_rollout(node.state, RolloutStep("blue"), OPERATOR, 1.0, {"b": node.new})["attempt"] == 1
+
+
+def test_a_node_without_members_publishes_a_restart() -> None:
+    node = TwoRevisions(FLAG)
+    add_group(node.state, "green", 0.0)
+    apply_request(node.state, "restart", "green", OPERATOR)
+    assert node.state.operator_requests["green"].restart is not None

@@ -19,6 +19,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
 
+from tests.support.node_state import create_node_state
 from yrnode.model.action import Action
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.check_result import ok
@@ -33,7 +34,6 @@ from yrnode.node.coordination.cluster_sync import ClusterSync
 from yrnode.node.coordination.group_coordinator import GroupCoordinator
 from yrnode.node.coordination.node_registrar import NodeRegistrar
 from yrnode.node.etcd.availability import ALARM_PERIOD_S, EtcdMonitor
-from yrnode.node.initial_state import create_node_state
 from yrnode.node.persisted_state import PersistedState
 from yrnode.node.supervisor import MIN_PAUSE_S
 from yrnode.node.warning_events import WarningEvents

@@ -135,6 +135,10 @@ class RevisionCheck:
     def __post_init__(self) -> None:
         truncate_fields(self, "problem")
 
+    @property
+    def has_findings(self) -> bool:
+        return bool(self.problem or self.flags)
+
 
 @dataclass(frozen=True)
 class ComponentRollout:

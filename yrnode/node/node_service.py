@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import time
 from dataclasses import dataclass
 from pathlib import Path
@@ -21,6 +22,7 @@ from yrnode.node.operations.rollout import RolloutStep, request_rollout
 from yrnode.node.revisions.history import HistoryRequest, describe_revisions
 from yrnode.node.routing.draining import MAX_DRAIN_TIMEOUT_S
 from yrnode.node.supervisor import Supervisor
+from yrnode.store.errors import StoreError
 from yrnode.telemetry.events import EventLog
 from yrnode.telemetry.metrics import Metrics
 
@@ -117,10 +119,12 @@ class LocalNodeService:
     async def request_rollout(self, step: RolloutStep, requester: Requester) -> dict[str, Any]:
         """See `rollout.request_rollout`. The answer to a request also has `seq` and `save_error`."""
         self._require_control()
-        state = self.supervisor.node_state
+        state, accepted = self.supervisor.node_state, dict[str, str]()
+        with contextlib.suppress(StoreError):
+            accepted = await self.supervisor.revisions.store.list_acceptances()
         verb = f"rollout of {name_revision(state.revisions.current)}"
         cause, origin = operator_requests.create_causes(state, verb, requester, step.reason)
-        answer = request_rollout(state, step, cause, time.monotonic())
+        answer = request_rollout(state, step, cause, time.monotonic(), accepted)
         if answer["attempt"]:
             answer["seq"] = self.events.emit(step.target, EventType.OPERATOR_ROLLOUT, origin).seq
             state.wake.set()

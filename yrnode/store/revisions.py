@@ -59,6 +59,17 @@ class RevisionStore:
         operations += [Put(self.keys.revisions + revision.id, codec.encode(revision))] if with_text else []
         return (await self.store.txn([mod_is(key, known.mod_revision if known else 0)], operations)).succeeded
 
+    async def write_acceptance(self, node: str, revision_id: str) -> None:
+        await self.store.put(self.keys.acceptances + node, revision_id.encode())
+
+    async def list_acceptances(self) -> dict[str, str]:
+        """By node: the last revision that it has accepted without findings. Its registration may be older."""
+        prefix = self.keys.acceptances
+        return {
+            kv.key.removeprefix(prefix): kv.value.decode(errors="replace")
+            for kv in (await self.store.list(prefix)).items
+        }
+
     async def remove_old_revisions(self, needed: Collection[str]) -> None:
         for revision_id in list_old_revisions((revision.id for revision in await self.list_revisions()), needed):
             await self.store.txn([], [Delete(self.keys.revisions + revision_id)])

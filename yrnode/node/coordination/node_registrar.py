@@ -66,6 +66,7 @@ class NodeRegistrar:
         self._health_published_at = self._retry_at = 0.0
         node_state.holds_name = False
         self._closed = False
+        self._written: NodeRegistration | None = None
         self.lease = PersistentLease(store, LEASE_TTL_S, self._write_key)
         self.lease.start(background.start_critical_task)
         self._tasks.add(background.start_critical_task("node key", self._republish))
@@ -81,8 +82,9 @@ class NodeRegistrar:
         return Compare(self._key, "CREATE", "EQUAL", self._create_revision)
 
     def publish_facts(self, facts: NodeFacts) -> None:
-        self._registration = replace(self._registration, facts=facts)
-        self.publish()
+        if facts != self._registration.facts:
+            self._registration = replace(self._registration, facts=facts)
+            self.publish()
 
     def publish_health(self, health: NodeHealth, now: float) -> None:
         """Update the key if etcd has another health. Called on each reconcile, so a failed write is repeated."""
@@ -93,10 +95,12 @@ class NodeRegistrar:
         stored = state.cluster.nodes.get(state.node_name)
         if stored is None or (stored.health, stored.clock_changes) == (health, state.clock_changes):
             return
-        if stored.clock_changes == state.clock_changes and node_health.awaits_check(stored.health, health):
+        if stored.clock_changes == state.clock_changes and node_health.may_wait_for_next_write(stored.health, health):
             return
         is_minor = node_health.get_outline(stored.health) == node_health.get_outline(health)
         is_minor = is_minor and stored.clock_changes == state.clock_changes
+        # A write that the watch has not delivered yet is not repeated at once, which would delay the watch further.
+        is_minor = is_minor or self._written is self._registration
         is_due = now - self._health_published_at >= (MIN_TEXT_PERIOD_S if is_minor else MIN_HEALTH_PERIOD_S)
         if not state.cluster_synced or state.write_rejection:
             return
@@ -146,7 +150,7 @@ class NodeRegistrar:
                 await self._replace_key(kv, lease)
 
     async def _replace_key(self, kv: KeyValue | None, lease: int) -> None:
-        state = self._node_state
+        state, registration = self._node_state, self._registration
         accepted = {target: request.seq for target, request in state.operator_requests.items()}
         value = codec.encode(replace(self._registration, published_at=time.time(), accepted_requests=accepted))
         self._create_revision = kv.create_revision if kv else -1
@@ -155,6 +159,7 @@ class NodeRegistrar:
         )
         if not result.succeeded:
             return
+        self._written = registration
         if self._key_lease not in (0, lease):
             message = f"etcd did not renew it within {LEASE_TTL_S} s; the node is registered again"
             self._events.emit("yrnode", EventType.LEASE_EXPIRED, Cause(Reason.RECOVERED, message))

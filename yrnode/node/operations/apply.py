@@ -26,13 +26,12 @@ from yrnode.node.revisions.history import find_revision
 from yrnode.node.revisions.library import RevisionLibrary
 from yrnode.node.revisions.rendering import LoadedRevision, render_layouts
 from yrnode.node.revisions.revision_sync import RevisionSync, find_storage_problem
-from yrnode.node.state import NodeState
 from yrnode.policy.revisions import current as policy
 from yrnode.policy.revisions.effects import describe_effects
 from yrnode.store.errors import StoreError
 from yrnode.store.revisions import RevisionStore
 
-ANSWER_TIMEOUT_S, ANSWER_POLL_S = 30.0, 0.05
+ANSWER_TIMEOUT_S, ANSWER_POLL_S = 30.0, 0.1
 CONFIRM_ATTEMPTS, CONFIRM_DELAY_S = 3, 1.0
 
 
@@ -87,7 +86,7 @@ async def apply_revision(sync: RevisionSync, request: ApplyRequest, requester: R
         await sync.load_revisions(new.revision.id)
     with contextlib.suppress(StoreError):
         await sync.store.remove_old_revisions(policy.list_needed_revisions(state.create_snapshot(0.0)))
-    return answer | await _wait_for_answers(state, new.revision.id, tuple(new.cluster.nodes))
+    return answer | await _wait_for_answers(sync, new.revision.id, tuple(new.cluster.nodes))
 
 
 async def _read_current(sync: RevisionSync, request: ApplyRequest) -> Snapshot:
@@ -181,13 +180,16 @@ async def _make_current(store: RevisionStore, revision: Revision, seen: ClusterS
         raise RequestRejected(f"apply: etcd did not confirm the write: {e}; run this command again") from None
 
 
-async def _wait_for_answers(state: NodeState, revision: str, nodes: Sequence[str]) -> dict[str, Any]:
+async def _wait_for_answers(sync: RevisionSync, revision: str, nodes: Sequence[str]) -> dict[str, Any]:
     """Absent nodes are not waited for."""
-    deadline = time.monotonic() + ANSWER_TIMEOUT_S
+    state, deadline, accepted = sync.library.node_state, time.monotonic() + ANSWER_TIMEOUT_S, dict[str, str]()
     while True:
         await asyncio.sleep(ANSWER_POLL_S)
+        with contextlib.suppress(StoreError):
+            accepted = await sync.store.list_acceptances()
         present = {name: node.health.revisions.check for name, node in state.cluster.nodes.items()}
-        answers = {name: check.problem for name, check in present.items() if check.revision == revision}
+        answers = {name: "" for name in present if accepted.get(name) == revision}
+        answers |= {name: check.problem for name, check in present.items() if check.revision == revision}
         if answers.keys() >= present.keys() or time.monotonic() >= deadline or state.revisions.current != revision:
             return {
                 "accepted": [node for node in nodes if answers.get(node) == ""],

@@ -249,7 +249,7 @@ def _list_start_rollouts(node_state: NodeState, target: str) -> dict[str, Rollou
 
 def _restart_group(node_state: NodeState, name: str, cause: Cause, drain_s: float) -> None:
     """The request is published if other nodes take part: the router's node in a drain, or the group's own nodes."""
-    if name in node_state.groups and not drain_s:
+    if name in node_state.groups and node_state.groups[name].members and not drain_s:
         node_state.request_group_restart(name, cause)
     elif record := get_group_record(name, node_state.create_snapshot(0.0)):
         coupled = _list_coupled_groups(node_state, name)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import asdict, dataclass
 from typing import Any
 
@@ -35,8 +36,13 @@ class RolloutStep:
     dry_run: bool = False
 
 
-def request_rollout(state: NodeState, step: RolloutStep, cause: Cause, now: float) -> dict[str, Any]:
-    """Return the plan. `attempt`: of the request; 0 for a dry run, and while `waiting_for` has unfinished checks."""
+def request_rollout(
+    state: NodeState, step: RolloutStep, cause: Cause, now: float, accepted: Mapping[str, str] | None = None
+) -> dict[str, Any]:
+    """Return the plan. `attempt`: of the request; 0 for a dry run, and while `waiting_for` has unfinished checks.
+
+    `accepted`: see `RevisionStore.list_acceptances`.
+    """
     snapshot = state.create_snapshot(now)
     if blocker := find_change_blocker(snapshot):
         raise RequestRejected(f"rollout {step.target}: {blocker}")
@@ -44,11 +50,11 @@ def request_rollout(state: NodeState, step: RolloutStep, cause: Cause, now: floa
     if not any(status.node == step.node for status in statuses):
         raise UsageError(f"rollout: there is no target {step.target}{step.node and f' on {step.node}'}")
     plan = rollout_plan.plan_rollout(step.target, snapshot)
-    unfinished = _validate_step(step, plan, snapshot)
+    unfinished = _validate_step(step, plan, snapshot, accepted or {})
     answer = {
         **asdict(plan),
         "node": step.node,
-        "outage": describe_outage(plan) if plan.has_outage else "",
+        "outage": describe_outage(plan, snapshot) if plan.has_outage else "",
         "waiting_for": unfinished,
         "attempt": 0,
     }
@@ -66,7 +72,9 @@ def request_rollout(state: NodeState, step: RolloutStep, cause: Cause, now: floa
     return answer | {"attempt": attempt}
 
 
-def _validate_step(step: RolloutStep, plan: rollout_plan.RolloutPlan, snapshot: Snapshot) -> list[str]:
+def _validate_step(
+    step: RolloutStep, plan: rollout_plan.RolloutPlan, snapshot: Snapshot, accepted: Mapping[str, str]
+) -> list[str]:
     """Raise RequestRejected, or return the checks that have not ended yet."""
     current = snapshot.revisions.current
     if step.revision not in ("", current):
@@ -75,7 +83,9 @@ def _validate_step(step: RolloutStep, plan: rollout_plan.RolloutPlan, snapshot: 
         )
     if rejection := rollout_plan.find_rejection(plan, step.node, snapshot):
         raise RequestRejected(f"rollout {step.target}: {rejection}")
-    problems, unfinished = ([], []) if step.force else rollout_plan.evaluate_checks(plan, step.node, snapshot)
+    problems, unfinished = (
+        ([], []) if step.force else rollout_plan.evaluate_checks(plan, step.node, snapshot, accepted)
+    )
     if problems:
         raise RequestRejected(
             f"rollout {step.target}: {problems[0]}; {step.target} was not restarted (--force skips this check)"

@@ -51,6 +51,7 @@ class RevisionSync:
         self._state, self._get_connection = library.node_state, get_connection
         self.lock, self._wake = asyncio.Lock(), asyncio.Event()
         self._inputs: object = None
+        self._acceptance: object = None
         self._seen_in_etcd: dict[str, object] = {}
         """By revision: the connection over which its text was last found in etcd."""
         self._task = background.start_task("revisions", self._run)
@@ -69,6 +70,7 @@ class RevisionSync:
         inputs = (
             needed,
             should_store,
+            snapshot.revisions.check,
             snapshot.cluster.current_revision,
             snapshot.cluster_synced,
             self._get_connection(),
@@ -225,6 +227,10 @@ class RevisionSync:
                 self.events.emit(CONFIG, EventType.REVISION_RESTORED, Cause(Reason.CONFIGURATION, message))
         if not snapshot.cluster_synced or snapshot.revisions.is_provisional:
             return
+        check = snapshot.revisions.check
+        if check.revision and not check.has_findings and self._acceptance != (check.revision, connection):
+            await self.store.write_acceptance(snapshot.node_name, check.revision)
+            self._acceptance = check.revision, connection
         for revision_id in policy.list_needed_revisions(snapshot) & self.library.loaded.keys():
             loaded = self.library.loaded[revision_id]
             if self._seen_in_etcd.get(revision_id) != connection and self._may_store(loaded):

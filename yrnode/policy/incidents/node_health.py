@@ -54,13 +54,13 @@ def get_outline(health: NodeHealth) -> object:
     return health.incidents, health.routed_groups, health.revisions, problems
 
 
-def awaits_check(published: NodeHealth, health: NodeHealth) -> bool:
-    """Whether the only change is a revision that is still being checked. One write then reports both, which halves
-    the updates that every node reads after an `apply`."""
+def may_wait_for_next_write(published: NodeHealth, health: NodeHealth) -> bool:
+    """Whether the only change is a new revision without findings. The node reports that in a key that is not
+    watched: otherwise each node would read an update from every other one after an `apply`."""
     old, new = published.revisions, health.revisions
-    if not old.current or new.check.revision == new.current:
+    if not old.current or (old.check != new.check and (old.check.has_findings or new.check.has_findings)):
         return False
-    return replace(health, revisions=replace(new, current=old.current)) == published
+    return replace(health, revisions=replace(new, current=old.current, check=old.check)) == published
 
 
 def explain_giving_up(cause: Cause) -> Cause:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from yrnode.model.layout import CACHE_GROUP
+from yrnode.model.layout import CACHE_GROUP, ROUTER
 from yrnode.model.revision import ConfigChange
 from yrnode.model.snapshot import Snapshot
 from yrnode.model.units import format_time_span
@@ -58,10 +58,12 @@ def _overlap(one: str, other: str) -> bool:
 
 def _describe_rollout(target: str, snapshot: Snapshot) -> str:
     plan = plan_rollout(target, snapshot)
-    return f"{target} ({describe_outage(plan)})" if plan.has_outage else target
+    return f"{target} ({describe_outage(plan, snapshot)})" if plan.has_outage else target
 
 
-def describe_outage(plan: RolloutPlan) -> str:
+def describe_outage(plan: RolloutPlan, snapshot: Snapshot) -> str:
+    if plan.target == ROUTER and not snapshot.revisions.rendered[snapshot.revisions.current].router.node:
+        return "its address no longer answers"
     return (
         "no service until it has restarted"
         if plan.typical_s is None
@@ -89,7 +91,9 @@ def _describe_other(change: ConfigChange, snapshot: Snapshot) -> str:
             return f"runs until: yrnode stop {name}"
         case ["groups", name]:
             return _describe_new_group(name, snapshot)
-        case ["groups", _, "restart_with"] | ["checks" | "restarts" | "network", *_]:
+        case ["checks", *_]:
+            return "takes effect now; a stricter limit when the check has passed with it"
+        case ["groups", _, "restart_with"] | ["restarts" | "network", *_]:
             return "takes effect now"
         case ["api", *_] | ["nodes", _, "api", *_]:
             return "takes effect when yrnode restarts, which stops nothing else"

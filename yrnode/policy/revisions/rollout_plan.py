@@ -108,14 +108,17 @@ def _list_nodes(plan: RolloutPlan, member: str, snapshot: Snapshot) -> list[str]
     return list(dict.fromkeys(node for name, node in pairs if name != CACHE_GROUP or node not in fenced))
 
 
-def evaluate_checks(plan: RolloutPlan, member: str, snapshot: Snapshot) -> tuple[list[str], list[str]]:
+def evaluate_checks(
+    plan: RolloutPlan, member: str, snapshot: Snapshot, accepted: Mapping[str, str]
+) -> tuple[list[str], list[str]]:
     """Return what the nodes have found in the current revision, and the checks that have not ended yet."""
     current, reports = snapshot.revisions.current, collect_revision_reports(snapshot)
     problems, unfinished = [], []
     for node in _list_nodes(plan, member, snapshot):
         check = reports[node].check
         if check.revision != current:
-            unfinished.append(f"{node} to check {name_revision(current)}")
+            if accepted.get(node) != current:
+                unfinished.append(f"{node} to check {name_revision(current)}")
             continue
         if check.problem:
             problems.append(f"node {node} rejects {name_revision(current)}: {check.problem}")

@@ -1,4 +1,4 @@
-"""Create the state of a node before anything runs."""
+"""Create the state of a node from components and layouts, without revisions."""
 
 from __future__ import annotations
 
