@@ -55,7 +55,8 @@ lint: $(VENV)/.dev
 	$(VENV)/bin/ruff check .
 	$(VENV)/bin/ruff format --check .
 	$(VENV)/bin/mypy
-	$(VENV)/bin/mypy packaging/tools/*.py docs/*.py
+	$(VENV)/bin/mypy packaging/tools/*.py
+	$(VENV)/bin/mypy --explicit-package-bases docs/*.py
 
 unit: $(VENV)/.dev
 	@tests/tools/debian_parts.sh $(VENV)/parts
