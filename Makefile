@@ -56,7 +56,7 @@ lint: $(VENV)/.dev
 	$(VENV)/bin/ruff format --check .
 	$(VENV)/bin/mypy
 	$(VENV)/bin/mypy packaging/tools/*.py
-	$(VENV)/bin/mypy --explicit-package-bases docs/*.py
+	MYPYPATH=packaging/tools $(VENV)/bin/mypy --explicit-package-bases docs/*.py
 
 unit: $(VENV)/.dev
 	@tests/tools/debian_parts.sh $(VENV)/parts
