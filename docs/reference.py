@@ -22,7 +22,8 @@ from yrnode.model.cause import COUNTED_REASONS, Reason
 from yrnode.model.event import EventType
 from yrnode.model.group import GroupState
 from yrnode.model.lifecycle import ComponentState, Tier
-from yrnode.model.rendered import RecoverySettings, Snapshot
+from yrnode.model.rendered import RecoverySettings
+from yrnode.model.snapshot import Snapshot
 from yrnode.model.spec import CheckSpec
 from yrnode.policy import restart
 from yrnode.policy.incidents.service import ServiceState

@@ -65,6 +65,11 @@ def test_only_a_rollout_changes_the_revision_and_a_wrong_flag_returns() -> None:
         assert "4 (current)" in run_command(n1, "config", "history")
         assert "8 -> 16" in run_command(n1, "config", "diff", "1")
         assert "max-num-seqz" in run_command(n1, "config", "show", "3")
+
+        # Only the script's result shows that the ranks cannot be built.
+        (nodes.dir / "env.sh").write_text("export VLLM_PORT=tcp://10.0.0.1:80\n")
+        assert "VLLM_PORT" in apply_edit(n0, "groups:", "env_from: [./env.sh]\ngroups:", code=1)
+        assert "revision 6 is current, accepted by 2 of 2" in run_command(n0, "apply", "--revision", "2")
         assert not any("Traceback" in node.output.read_text() for node in (n0, n1))
 
 

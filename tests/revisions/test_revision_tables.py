@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from pathlib import Path
 from typing import Any
 
 import pytest
 
 from tests.revisions.two_revisions import Edits, TwoRevisions, load
-from yrnode.components.known_secrets import find_secret_key
+from yrnode.components.known_secrets import find_secret_comment, find_secret_key
 from yrnode.config.diff import diff_clusters
 from yrnode.config.fixed_keys import list_fixed_changes, merge_current_keys
 from yrnode.model.cause import Cause, Reason
@@ -25,7 +26,7 @@ from yrnode.node.revisions.installation import add_group
 from yrnode.policy.incidents.node_health import may_wait_for_next_write
 from yrnode.policy.plan import decide_actions
 from yrnode.policy.revisions.effects import describe_effects
-from yrnode.policy.revisions.report import build_revision_report, list_target_statuses
+from yrnode.policy.revisions.report import RolloutProgress, build_revision_report, list_target_statuses
 
 FLAG = {"groups.blue.args.max-num-seqs": 16}
 NEW_NODE = {"nodes.d": {"address": "10.0.0.4"}}
@@ -117,6 +118,7 @@ def test_fixed_keys_always_come_from_the_current_revision(key: str, value: objec
 @pytest.mark.parametrize(
     ("edits", "key"),
     [
+        ({"groups.blue.args.additional-config": '{"password": "hunter22"}'}, "groups.blue.args.additional-config"),
         ({"env.HF_TOKEN": "hunter22"}, "env.HF_TOKEN"),
         ({"router": None, "groups.blue.args.api-key": "hunter22"}, "groups.blue.args.api-key"),
         ({"nodes.b.env.https_proxy": "http://me:hunter22@proxy"}, "nodes.b.env.https_proxy"),
@@ -276,3 +278,33 @@ def test_a_node_without_members_publishes_a_restart() -> None:
     add_group(node.state, "green", 0.0)
     apply_request(node.state, "restart", "green", OPERATOR)
     assert node.state.operator_requests["green"].restart is not None
+
+
+def test_a_secret_that_was_commented_out_is_found() -> None:
+    assert find_secret_comment('env:\n  # HF_TOKEN: "hunter22"\n') == "HF_TOKEN in a comment"
+    examples = list((Path(__file__).parents[2] / "config").glob("*.yaml"))
+    assert {find_secret_comment(path.read_text()) for path in examples} == {""}
+
+
+def test_the_router_keeps_its_groups_until_the_new_ones_serve() -> None:
+    node = TwoRevisions({**SECOND_GROUP, "router.groups": ["red"]})
+    answer = roll_out(node, "router")
+    assert (answer["waiting_for"], answer["attempt"]) == (["red to serve"], 0)
+    node.run({"red": RolloutState(node.new)})
+    assert roll_out(node, "router")["attempt"] == 1
+
+
+def test_a_router_that_waits_for_its_ranks_does_not_count_as_starting() -> None:
+    node = TwoRevisions(FLAG)
+    node.change("router", state=ComponentState.STOPPED)
+    assert list_target_statuses(node.create_snapshot())[-1].progress is RolloutProgress.WAITING
+
+
+def test_a_start_with_the_model_of_the_serving_groups_keeps_the_cache() -> None:
+    node = TwoRevisions({"groups.blue.model": "n", "groups.green.model": "n"})
+    apply_request(node.state, "stop", "blue", OPERATOR)
+    with pytest.raises(RequestRejected, match="green must restart too"):
+        apply_request(node.state, "start", "blue", OPERATOR)
+    node.run({"green": RolloutState(node.new, 1, node.old)})
+    apply_request(node.state, "start", "blue", OPERATOR)
+    assert node.decide_revisions() == {"blue": 2}

@@ -100,7 +100,7 @@ def _format_answers(result: dict[str, Any], targets: list[dict[str, Any]]) -> li
     lines = [f"  rejected by {shorten_names(nodes)}: {problem}" for problem, nodes in by_problem.items()]
     if unanswered:
         lines.append(
-            f"  no answer from {shorten_names(unanswered)}: groups there can roll out when yrnode runs again"
+            f"  no answer from {shorten_names(unanswered)}: absent or still checking; a rollout there needs one"
         )
     if rejected:
         return [title, *lines, "Nothing was restarted. Correct that on the node, or apply a corrected file."]

@@ -140,10 +140,18 @@ class Rollout:
                 f"skipping {name}: revision {found['from']} has failed: {found['reason']}",
                 f"  to try again: yrnode rollout {name}",
             )
-        pending = [t for t in targets if t["pending"] and t["name"] not in returned]
+        # The failed rollout has stopped before these, which probably have the same fault or depend on the group.
+        held = {"router"} if returned.keys() - {"etcd", "cache", "router"} else set()
+        held.update(config["replicas"] if returned.keys() & config["replicas"] else ())
+        skipped = [t["name"] for t in targets if t["pending"] and t["name"] in held - returned.keys()]
+        self._print(*(f"skipping {name} too; to roll it out anyway: yrnode rollout {name}" for name in skipped))
+        pending = [t for t in targets if t["pending"] and t["name"] not in (*returned, *skipped)]
         # A group that does not serve is first, so that it can serve while the others restart.
         order = {"etcd": 0, "cache": 1, "router": 3}
-        return sorted(pending, key=lambda t: (order.get(t["name"], 2), t["progress"] == "ready")), list(returned)
+        return sorted(pending, key=lambda t: (order.get(t["name"], 2), t["progress"] == "ready")), [
+            *returned,
+            *skipped,
+        ]
 
     def _plan_steps(self, targets: list[Json]) -> list[tuple[Json, Json]]:
         """All targets are checked before the first one restarts."""
@@ -173,7 +181,7 @@ class Rollout:
         effects += [f"OUTAGE, {plan['outage']}"] if plan["outage"] else []
         effects += ["the cached blocks are lost"] if "cache" in (target["name"], *plan["joined"]) else []
         if plan["interrupted"]:
-            drain_s = self._args.drain
+            drain_s = plan["drain_s"]
             effects.append(
                 f"unfinished requests get up to {format_time_span(drain_s)}"
                 if drain_s
@@ -183,7 +191,9 @@ class Rollout:
         yield f"  {_name_target(target)} (now revision {target['revision']}): {effect}"
         yield from (f"  {line}" for line in format_changes(target["changes"]))
         yield from (f"    also {name}, because {reason}" for name, reason in plan["joined"].items())
-        if target["good"] is None:
+        if any(change["key"] == "router.node" for change in target["changes"]):
+            yield "    its node changes, so it cannot return by itself"
+        elif target["good"] is None:
             yield "    it has never been ready, so there is no revision to return to"
         elif target["good"] != target["revision"]:
             yield f"    if it fails, it returns to revision {target['good']}: no later one was ready for 10 min"
@@ -199,14 +209,15 @@ class Rollout:
                 self._print("router: removed")
                 return
             if own is None or own["progress"] == "requested":
-                self._print_once(f"{name}: {'draining' if plan['interrupted'] else 'restarting'}")
+                self._print_once(f"{name}: {'draining' if plan['drain_s'] else 'restarting'}")
                 continue
             if own["attempt"] < plan["attempt"]:
-                reason, kept = own["withdrawn"] or "another request has replaced it", own["revision"]
-                raise CommandFailed(f"rollout {name}: withdrawn, because {reason}; {name} keeps revision {kept}")
+                raise CommandFailed(f"rollout {name}: {_explain_missing_request(own, plan, status)}")
             self._print_progress(name, plan, status)
             for part in found:
                 self._raise_failure(part, status)
+            if own["revision"] != self._config["revision"]:
+                raise CommandFailed(f"rollout {name}: it has revision {own['revision']} instead; see yrnode events")
             if all(part["progress"] in ("ready", "stopped") for part in found):
                 duration = format_time_span(time.monotonic() - started_at)
                 self._print(f"{name}: {own['progress']} with revision {own['revision']} after {duration}")
@@ -246,6 +257,14 @@ class Rollout:
             raise CommandFailed(
                 f"rollout {name}: it has failed with revision {target['revision']}{cause}; see yrnode status"
             )
+
+
+def _explain_missing_request(target: Json, plan: Json, status: Json) -> str:
+    for name in ("all", target["name"], *plan["joined"]):
+        if status["operator_requests"].get(name, {}).get("paused") and not target["withdrawn"]:
+            return f"{name} was paused; the restart follows after: yrnode resume {name}"
+    reason = target["withdrawn"] or "another request has replaced it"
+    return f"withdrawn, because {reason}; {target['name']} keeps revision {target['revision']}"
 
 
 def _is_busy(target: Json, is_needed: bool) -> bool:

@@ -11,6 +11,7 @@ from typing import Any
 
 from yrnode.config.cluster import Cluster
 from yrnode.model.redaction import Redactor, find_secret_values
+from yrnode.model.secrets import redact_text
 from yrnode.model.spec import ComponentSpec
 from yrnode.process import instance_record, json_file, process_table
 
@@ -44,9 +45,25 @@ def find_secret_key(data: Any, key: str = "") -> str:
         if path in ("groups", "nodes", "etcd") or key in ("groups", "nodes"):
             if found := find_secret_key(value, path):
                 return found
-        elif path != "etcd.tls" and any(map(_is_literal_secret, find_secret_values(value, str(name)))):
+        elif path != "etcd.tls" and _has_secret(str(name), value):
             return find_secret_key(value, path) or path
     return ""
+
+
+def find_secret_comment(text: str) -> str:
+    """Return the first secret that was only commented out, or an empty string."""
+    entries = re.findall(r"""# *([\w.-]+): +["']?([^\s/"'][^\s"']{7,})["']?\s*$""", text, re.MULTILINE)
+    return next((f"{name} in a comment" for name, value in entries if find_secret_key({name: value})), "")
+
+
+def _has_secret(name: str, value: object) -> bool:
+    return _has_json_secret(value) or any(map(_is_literal_secret, find_secret_values(value, name)))
+
+
+def _has_json_secret(value: object) -> bool:
+    if isinstance(value, dict):
+        return any(map(_has_json_secret, value.values()))
+    return isinstance(value, str) and value.startswith("{") and redact_text(value) != value
 
 
 def _is_literal_secret(value: str) -> bool:

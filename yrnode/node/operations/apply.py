@@ -26,6 +26,7 @@ from yrnode.node.revisions.history import find_revision
 from yrnode.node.revisions.library import RevisionLibrary
 from yrnode.node.revisions.rendering import LoadedRevision, render_layouts
 from yrnode.node.revisions.revision_sync import RevisionSync, find_storage_problem
+from yrnode.node.state import NodeState
 from yrnode.policy.revisions import current as policy
 from yrnode.policy.revisions.effects import describe_effects
 from yrnode.store.errors import StoreError
@@ -180,6 +181,10 @@ async def _make_current(store: RevisionStore, revision: Revision, seen: ClusterS
         raise RequestRejected(f"apply: etcd did not confirm the write: {e}; run this command again") from None
 
 
+def _is_replaced(state: NodeState, revision: str) -> bool:
+    return get_number(state.revisions.current) > get_number(revision)
+
+
 async def _wait_for_answers(sync: RevisionSync, revision: str, nodes: Sequence[str]) -> dict[str, Any]:
     """Absent nodes are not waited for."""
     state, deadline, accepted = sync.library.node_state, time.monotonic() + ANSWER_TIMEOUT_S, dict[str, str]()
@@ -190,7 +195,7 @@ async def _wait_for_answers(sync: RevisionSync, revision: str, nodes: Sequence[s
         present = {name: node.health.revisions.check for name, node in state.cluster.nodes.items()}
         answers = {name: "" for name in present if accepted.get(name) == revision}
         answers |= {name: check.problem for name, check in present.items() if check.revision == revision}
-        if answers.keys() >= present.keys() or time.monotonic() >= deadline or state.revisions.current != revision:
+        if answers.keys() >= present.keys() or time.monotonic() >= deadline or _is_replaced(state, revision):
             return {
                 "accepted": [node for node in nodes if answers.get(node) == ""],
                 "rejected": {node: answers[node] for node in nodes if answers.get(node)},

@@ -9,6 +9,7 @@ from typing import Any
 from yrnode.model.cause import Cause
 from yrnode.model.cluster import RestartRequest
 from yrnode.model.errors import RequestRejected, UsageError
+from yrnode.model.layout import ROUTER
 from yrnode.model.limits import Delay, Name, Text
 from yrnode.model.revision import RolloutRequest, name_revision
 from yrnode.model.snapshot import Snapshot
@@ -18,7 +19,7 @@ from yrnode.policy.revisions import rollout_plan
 from yrnode.policy.revisions.current import find_change_blocker
 from yrnode.policy.revisions.effects import describe_outage
 from yrnode.policy.revisions.group_revision import get_last_attempt
-from yrnode.policy.revisions.report import list_target_statuses
+from yrnode.policy.revisions.report import RolloutProgress, list_target_statuses
 
 
 @dataclass(frozen=True)
@@ -51,12 +52,14 @@ def request_rollout(
         raise UsageError(f"rollout: there is no target {step.target}{step.node and f' on {step.node}'}")
     plan = rollout_plan.plan_rollout(step.target, snapshot)
     unfinished = _validate_step(step, plan, snapshot, accepted or {})
+    drain_s = step.drain_s if set(plan.interrupted) & {step.target, *plan.joined} else 0.0
     answer = {
         **asdict(plan),
         "node": step.node,
         "outage": describe_outage(plan, snapshot) if plan.has_outage else "",
         "waiting_for": unfinished,
         "attempt": 0,
+        "drain_s": drain_s,
     }
     if step.dry_run or unfinished:
         return answer
@@ -64,7 +67,6 @@ def request_rollout(
     request = RolloutRequest(
         snapshot.revisions.current, attempt, tuple(plan.joined), step.node, avoids_outage=bool(plan.substitutes)
     )
-    drain_s = step.drain_s if set(plan.interrupted) & {step.target, *plan.joined} else 0.0
     restart = RestartRequest(0, drain_s, tuple(plan.joined), state.node_name, cause.message)
     record_request(
         state, step.target, cause, restart=restart if step.target in state.group_layouts else None, rollout=request
@@ -94,4 +96,17 @@ def _validate_step(
         raise RequestRejected(
             f"rollout {step.target}: no other group serves any more; {step.target} was not restarted"
         )
+    # Not in a dry run: an earlier step of the same rollout may start these groups.
+    if step.target == ROUTER and not step.dry_run and not step.force:
+        unfinished += _list_awaited_groups(snapshot)
     return unfinished
+
+
+def _list_awaited_groups(snapshot: Snapshot) -> list[str]:
+    missing = rollout_plan.list_missing_backends(snapshot)
+    for status in list_target_statuses(snapshot):
+        if status.name in missing and status.progress in (RolloutProgress.FAILING, RolloutProgress.STOPPED):
+            raise RequestRejected(
+                f"rollout router: {status.name} does not serve; the router keeps its present groups"
+            )
+    return [f"{name} to serve" for name in missing]

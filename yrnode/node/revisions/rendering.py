@@ -102,7 +102,7 @@ class Renderer:
 
 
 def render_layouts(loaded: LoadedRevision, current: LoadedRevision) -> RenderedRevision:
-    """All that is equal on every node."""
+    """Render the layouts and digests, which do not depend on the host."""
     cluster, nodes = merge_current_keys(loaded.cluster, current.cluster), tuple(loaded.cluster.nodes)
     old, new = loaded.select_settings(current.cluster), current.select_settings(current.cluster)
     digests, restarts = compute_digests(cluster, old), cluster.restarts

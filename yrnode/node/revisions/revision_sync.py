@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterable, Mapping
 from dataclasses import replace
 
 from yrnode import __version__
-from yrnode.components.known_secrets import find_secret_key
+from yrnode.components.known_secrets import find_secret_comment, find_secret_key
 from yrnode.config.cluster import Cluster
 from yrnode.config.fixed_keys import list_fixed_changes
 from yrnode.model.cause import Cause, Reason
@@ -129,6 +129,9 @@ class RevisionSync:
             if current in errors:
                 current = before.current
                 rendered, _ = await asyncio.to_thread(library.render_revisions, loaded, current)
+                # Otherwise it would block `apply` and the next daemon. Its scripts run again with the next attempt.
+                library.next_current = ""
+            loaded = {name: found for name, found in loaded.items() if name in rendered or name == current}
         is_new = (
             current == wanted
             and (current != before.current or not before.rollouts)
@@ -250,7 +253,11 @@ def find_storage_problem(revision: Revision, cluster: Cluster, current: Cluster)
     """Return why the text must not be written to etcd. The nodes can still start with it as their first file."""
     if len(codec.encode(revision)) > codec.MAX_VALUE_BYTES:
         return f"it needs more than {codec.MAX_VALUE_BYTES // 1024} KB in etcd; shorten it"
-    key = "" if current.etcd.is_protected else find_secret_key(cluster.model_dump(mode="json"))
+    key = (
+        ""
+        if current.etcd.is_protected
+        else find_secret_key(cluster.model_dump(mode="json")) or find_secret_comment(revision.text)
+    )
     return (
         key and f"{key}: it is a secret, and every client of this etcd could read it; set it in a script of env_from"
     )

@@ -22,7 +22,7 @@ def assign_revisions(snapshot: Snapshot) -> dict[str, str]:
         for name in (ETCD_COMPONENT, ROUTER)
     }
     if ROUTER not in snapshot.components:
-        # Only the router's node knows whether it has returned.
+        # Only the router's node records a return.
         for reported in list_component_rollouts(ROUTER, snapshot).values():
             if reported.rollout.returned_from == assigned[ROUTER] and reported.rollout.revision in revisions.rendered:
                 assigned[ROUTER] = reported.rollout.revision

@@ -87,9 +87,9 @@ def _follow_current(group: GroupView, snapshot: Snapshot) -> RevisionChange | No
     is_newer = get_number(revisions.current) > get_number(state.revision)
     if not is_newer or not revisions.is_different(group.name, state.revision, revisions.current):
         return None
-    if state.good and all(
-        changes_block_format(revisions.get_layout(r, group.name), layout) for r in (state.revision, state.good)
-    ):
+    # The start has emptied the cache only if it changed the format itself.
+    good, planned = (revisions.get_layout(revision, group.name) for revision in (state.good, state.revision))
+    if changes_block_format(good, layout) and not changes_block_format(good, planned):
         return None
     cause = Cause(Reason.START, f"first start with {name_revision(revisions.current)}")
     return RevisionChange(cause, {group.name: replace(state, revision=revisions.current)})

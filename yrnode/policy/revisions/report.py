@@ -22,7 +22,7 @@ class RolloutProgress(str, Enum):
     REQUESTED = "requested"  # a rollout waits for its drain
     STARTING = "starting"
     READY = "ready"  # a group also is in the router
-    WAITING = "waiting"  # for a node that is absent or stopped, or for its first start
+    WAITING = "waiting"  # for a node or a dependency, or for its first start
     FAILING = "failing"
     STOPPED = "stopped"
 
@@ -30,7 +30,8 @@ class RolloutProgress(str, Enum):
 @dataclass(frozen=True)
 class TargetStatus:
     """`node`: for a member of etcd. `is_pending`: its processes differ from those of the current revision, in
-    `changes`. `is_removed`: the current revision does not have this group. `has_returned`: from such processes."""
+    `changes`. `is_removed`: the current revision does not have this group. `has_returned`: a rollout of the
+    current settings has failed."""
 
     name: str
     node: str
@@ -137,6 +138,7 @@ def _list_components(name: str, snapshot: Snapshot) -> Iterator[TargetStatus]:
 
 _PROGRESS = {
     ComponentState.READY: RolloutProgress.READY,
+    ComponentState.STOPPED: RolloutProgress.WAITING,
     ComponentState.BACKOFF: RolloutProgress.FAILING,
     ComponentState.FAILED: RolloutProgress.FAILING,
 }

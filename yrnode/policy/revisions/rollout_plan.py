@@ -14,7 +14,7 @@ from yrnode.policy.operator_requests import ALL_TARGETS, find_requested_rollouts
 from yrnode.policy.revisions.current import choose_current
 from yrnode.policy.revisions.joined_groups import find_joined_groups
 from yrnode.policy.revisions.report import RolloutProgress, collect_revision_reports, list_target_statuses
-from yrnode.policy.revisions.withdrawal import list_substitutes
+from yrnode.policy.revisions.withdrawal import is_serving, list_substitutes
 
 
 @dataclass(frozen=True)
@@ -128,3 +128,11 @@ def evaluate_checks(
             elif check.flags[name].result is FlagResult.CHECKING:
                 unfinished.append(f"vLLM on {node} to check the flags of {name}")
     return problems, unfinished
+
+
+def list_missing_backends(snapshot: Snapshot) -> list[str]:
+    """Return the groups that have to serve before the router may exchange the groups behind it."""
+    old, new = snapshot.router_layout, snapshot.revisions.rendered[snapshot.revisions.current].router
+    serving = [name for name in snapshot.group_layouts if is_serving(name, snapshot)]
+    loses_service = old.node and old.can_serve_with(serving) and not new.can_serve_with(serving)
+    return [name for name in new.groups if name not in serving] if loses_service else []

@@ -35,7 +35,7 @@ def find_revision_blocker(component: ComponentView, snapshot: Snapshot) -> str:
 
 
 def describe_first_revision(snapshot: Snapshot) -> str:
-    """Return what a node waits for that knows only its own file."""
+    """Describe the missing first revision."""
     revisions, stored = snapshot.revisions, snapshot.cluster.current_revision
     if stored is not None:
         return f"{name_revision(stored.id)} ({revisions.unavailable.get(stored.id, 'not loaded yet')})"

@@ -26,6 +26,9 @@ def create_start_rollout(name: str, snapshot: Snapshot) -> RolloutRequest | None
     if not is_taken and not revisions.is_different(name, running, revisions.current):
         return None
     needs_empty_cache = CACHE_GROUP in active and changes_block_format(revisions.get_layout(running, name), layout)
+    if {theirs.block_format for theirs in active.values()} - {""} == {layout.block_format}:
+        # The cache was emptied when the other groups got this format.
+        needs_empty_cache = False
     if needs_empty_cache and (others := [other for other, theirs in active.items() if theirs.block_format]):
         problem = f"its other model or data type needs an empty cache, so {', '.join(others)} must restart too"
         raise RequestRejected(f"start {name}: {problem}; first run: yrnode rollout {name}")
