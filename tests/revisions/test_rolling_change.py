@@ -63,6 +63,7 @@ def check_failed_rollout(nodes: BlueGreen) -> None:
     wait_for_target(nodes["n0"], "blue", revision=1, progress="ready")
     nodes.wait_routed(*GROUPS)
     assert nodes.list_backends()["rank/blue/0"].endswith(f":{nodes.blue_port}")
+    assert "skipping green too" in run_command(nodes["n0"], "rollout", "--force")
     assert nodes.pids("rank/green") == green
 
 
