@@ -27,7 +27,7 @@ def test_only_a_rollout_changes_the_revision_and_a_wrong_flag_returns() -> None:
         wait_for_target(n1, "serve", good=1)
         assert "no change" in run_command(n1, "apply")
         edit_file(n1, "max-num-seqs: 8", "max-num-seqs: 16")
-        assert "changes that were not applied" in run_command(n1, "restart", "serve", "--dry-run")
+        n1.wait("note", lambda: "were not applied" in run_command(n1, "restart", "serve", "--dry-run"))
         assert "8 -> 16   needs a rollout of serve" in run_command(n1, "apply", "--dry-run")
         assert "revision 2 is current, accepted by 2 of 2 nodes. Next: yrnode rollout serve" in run_command(
             n1, "apply"

@@ -72,7 +72,8 @@ async def test_requests_and_watches_continue_without_the_leader(
             assert (await store.txn([absent(f"{prefix}n{n}")], [Put(f"{prefix}n{n}", b"1")])).succeeded
         await read_events_until(watch, f"{prefix}n{ROUNDS - 1}")
         await wait_until(lambda: kept.error is None and watch.unbroken_since is not None)
-        assert len(granted) == 1
+        # The write is repeated with the same lease if the leader has failed before it answered.
+        assert len(set(granted)) == 1
         kv = await store.get(prefix + "leased")
         assert kv is not None
         assert kv.lease == kept.id == granted[0]

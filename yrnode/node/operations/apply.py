@@ -195,7 +195,10 @@ async def _wait_for_answers(sync: RevisionSync, revision: str, nodes: Sequence[s
         present = {name: node.health.revisions.check for name, node in state.cluster.nodes.items()}
         answers = {name: "" for name in present if accepted.get(name) == revision}
         answers |= {name: check.problem for name, check in present.items() if check.revision == revision}
-        if answers.keys() >= present.keys() or time.monotonic() >= deadline or _is_replaced(state, revision):
+        # A rollout is rejected until this node's watch has delivered the revision.
+        is_watched = state.cluster.current_revision is not None and state.cluster.current_revision.id == revision
+        is_complete = is_watched and answers.keys() >= present.keys()
+        if is_complete or time.monotonic() >= deadline or _is_replaced(state, revision):
             return {
                 "accepted": [node for node in nodes if answers.get(node) == ""],
                 "rejected": {node: answers[node] for node in nodes if answers.get(node)},
