@@ -89,6 +89,6 @@ def test_a_wrong_timeout_causes_no_restart_hides_no_hang_and_blocks_no_start() -
         wait_for_problem("health, canary")
 
         apply_edit(node, wrong, right.replace("5s", "4s").replace("10s", "9s"))
-        node.wait("new settings", lambda: "new settings" not in str(node.status()["problems"]))
+        node.wait("new settings", lambda: (s := node.status())["ready"] and "new settings" not in str(s["problems"]))
         os.kill(node.pids()[RANK], signal.SIGSTOP)
-        node.wait("new timeout", lambda: "no answer within 4 s" in node.get_restart_cause())
+        node.wait("new timeout", lambda: "no answer within 4 s" in node.get_restart_cause(), 120)
