@@ -222,7 +222,7 @@ def test_wrong_file_times_restart_nothing(node: RunningNode, when: str) -> None:
     before = {k: (v["pid"], v["state"]) for k, v in node.status()["components"].items()}
     worker = node.dir / "state/worker"
     files = [worker / "liveness", worker / "datasystem/probe/ready", worker / "datasystem/probe/healthy"]
-    assert all(f.exists() for f in files)
+    node.wait("the files of the new worker", lambda: all(f.exists() for f in files))
     for _ in range(10):
         # While its file is too old, the worker does not renew its lease. So it must write before the next touch.
         subprocess.run(["touch", "-d", when, *files], check=True)
@@ -232,10 +232,12 @@ def test_wrong_file_times_restart_nothing(node: RunningNode, when: str) -> None:
 
 
 def test_a_stall_during_a_start_extends_the_start_timeout() -> None:
-    text = cluster_text(extra_args=", fake-load-time: 3").replace("model: demo", "model: demo\n    start_timeout: 7s")
+    text = cluster_text(extra_args=", fake-load-time: 3").replace(
+        "model: demo", "model: demo\n    start_timeout: 14s"
+    )
     with yrnode(text) as node:
         node.wait("a starting rank", lambda: node.component(RANKS[1]).get("state") == "starting")
-        stall_daemon(node, 8)
+        stall_daemon(node, 15)
         node.wait_ready()
         assert node.status()["groups"]["serve"]["generation"] == 1
         assert [e["type"] for e in node.events() if e["type"] in ("group-restarting", "stopping")] == []

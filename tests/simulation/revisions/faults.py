@@ -109,6 +109,9 @@ class StepFaults(FaultInjection):
         """The machine returns with nothing but the operators' latest file. Only one node has this fault."""
         if self._cluster.ledger.lost_disk in ("", node.name):
             self._cluster.ledger.lost_disk = node.name
+            # The node can no longer start in a generation for which it was clean, even if no process ran yet.
+            for name, group in node.saved_groups.items():
+                self._cluster.failures.setdefault((name, group.clean_generation), f"{node.name} lost its disk")
             self.host_reboots(node)
             node.replace_disk(self._cluster.write_own_file(node.name))
 
