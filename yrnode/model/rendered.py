@@ -66,6 +66,8 @@ class RevisionView:
     rollouts: Mapping[str, RolloutState] = field(default_factory=dict)
     check: RevisionCheck = field(default_factory=RevisionCheck)
     has_unapplied_file: bool = False
+    former_groups: frozenset[str] = frozenset()
+    """Groups that this node has left. An etcd that is restored from a copy may name it as their node again."""
     check_limits: Mapping[str, Mapping[str, CheckLimits]] = field(default_factory=dict)
 
     def get_layout(self, revision: str, group: str) -> GroupLayout | None:

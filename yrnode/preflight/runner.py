@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
+from dataclasses import replace
 
 from yrnode.components.host import Host
 from yrnode.model.spec import ComponentSpec
@@ -83,12 +84,20 @@ def evaluate_start(host: Host, specs: Sequence[ComponentSpec]) -> tuple[list[str
     return reasons, [finding.line for finding in problems if finding.line not in reasons]
 
 
-def find_revision_problem(context: PreflightContext, running: PreflightContext | None) -> str:
+def find_revision_problem(
+    context: PreflightContext, running: PreflightContext | None, own_ports: Collection[int]
+) -> str:
     """Return why this node cannot run a new revision, or an empty string.
 
     A blocker that does not certainly prevent a start counts only if the `running` revision does not have it too.
+    `own_ports`: those of the running revisions, which count as free.
     """
-    blockers = _find_blockers(context)
+    # A process of this node that is just ending cannot be identified as the holder of its port.
+    specs = [
+        replace(s, required_ports=tuple(p for p in s.required_ports if p.port not in own_ports))
+        for s in context.specs
+    ]
+    blockers = _find_blockers(replace(context, specs=specs))
     if certain := [finding for finding in blockers if finding.blocks_start]:
         return certain[0].line
     known = {finding.name for finding in _find_blockers(running)} if blockers and running else set()

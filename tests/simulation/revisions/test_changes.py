@@ -59,5 +59,9 @@ def test_every_mutant_is_detected(mutant: Mutant) -> None:
     assert find_violation(mutant, seed) == ""
 
 
+def test_a_node_that_has_left_a_group_does_not_count_as_replaced_when_etcd_is_restored() -> None:
+    run_seeds([475])
+
+
 def test_replay() -> None:
     run_seeds([int(os.environ.get("YRNODE_SIM_SEED", "0"))], lines=10_000)

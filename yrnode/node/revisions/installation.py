@@ -100,6 +100,8 @@ def add_group(state: NodeState, name: str, now: float) -> None:
 
 def _remove_group(state: NodeState, name: str) -> None:
     if name in state.groups and not state.groups[name].write_pending:
+        if state.groups[name].clean_generation:
+            state.revisions = replace(state.revisions, former_groups=state.revisions.former_groups | {name})
         state.components = {c.name: c for c in state.components.values() if c.spec.rollout_target != name}
         state.groups = {other: group for other, group in state.groups.items() if other != name}
         installed = {target: revision for target, revision in state.revisions.installed.items() if target != name}

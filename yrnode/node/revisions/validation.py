@@ -61,7 +61,10 @@ class RevisionValidator:
         running = sorted(set(self._state.revisions.installed.values()) - {revision}, key=get_number)
         context = await asyncio.to_thread(self.create_context, revision)
         previous = await asyncio.to_thread(self.create_context, running[-1]) if running else None
-        while context is not None and (problem := await asyncio.to_thread(find_revision_problem, context, previous)):
+        ports = {port.port for view in self._state.components.values() for port in view.spec.required_ports}
+        while context is not None and (
+            problem := await asyncio.to_thread(find_revision_problem, context, previous, ports)
+        ):
             self._record_check(RevisionCheck(revision, self._state.redact(problem)))
             await asyncio.sleep(RETRY_DELAY_S)
         await self._check_flags(revision, context.specs if context else ())

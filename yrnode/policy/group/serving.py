@@ -37,7 +37,8 @@ def find_failure(group: GroupView, snapshot: Snapshot) -> Cause | None:
 def _find_empty_disk(group: GroupView, snapshot: Snapshot) -> Cause | None:
     """Return a cause if the generation began with an earlier machine of this name. No other node may notice that."""
     is_active = any(member.state is not ComponentState.STOPPED for member in snapshot.list_members(group))
-    if group.clean_generation or is_active or snapshot.node_name not in group.record.nodes:
+    was_member = group.clean_generation or group.name in snapshot.revisions.former_groups
+    if was_member or is_active or snapshot.node_name not in group.record.nodes:
         return None
     return Cause(Reason.NODE_LOST, "was replaced, or has lost its state_dir", node=snapshot.node_name)
 
