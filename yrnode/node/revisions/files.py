@@ -1,4 +1,4 @@
-"""The revisions in `state_dir`: one file for each text, and one that says which are in use. All calls block."""
+"""The revisions in `state_dir`: one file for each text, and one that lists those in use. All calls block."""
 
 from __future__ import annotations
 
