@@ -154,6 +154,7 @@ def _build_group(group: GroupView, overview: Overview, snapshot: Snapshot) -> di
         "cause": f"incident {record.incident.name}" if record.incident else cause,
         "waiting_for": _list_awaited(group, phases, snapshot),
         "members": list(group.members),
+        "weights": vars(snapshot.weights[group.name]) if group.name in snapshot.weights else None,
         "should_run": group.should_run,
         "failures": record.failures,
         "backoff_s": round(record.backoff_s, 1),

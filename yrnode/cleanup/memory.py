@@ -6,6 +6,7 @@ the worker ended long ago.
 
 from __future__ import annotations
 
+import contextlib
 import os
 from collections import defaultdict
 from collections.abc import Iterator
@@ -18,7 +19,7 @@ from yrnode.process import process_table
 from yrnode.process.control_group import ControlGroup, read_numbers
 from yrnode.process.launch import InstanceOwner
 from yrnode.process.ownership import list_instance_processes
-from yrnode.process.paths import read_text
+from yrnode.process.paths import list_directory, read_text
 from yrnode.process.process_table import ProcessInfo
 
 WORKER_MEMORY_NAME = b"/memfd:datasystem"
@@ -59,6 +60,17 @@ def _read_memory_limits(root: Path) -> Iterator[tuple[Path, int, int]]:
         statistics = read_numbers(limit.directory / "memory.stat")
         reclaimable = sum(count for name, count in statistics.items() if name in _RECLAIMABLE)
         yield limit.directory, limit.maximum, max(0, limit.used - reclaimable)
+
+
+def read_touched_bytes(worker_pid: int) -> int:
+    """How much of a running worker's shared memory takes memory already. 0 if that is not known."""
+    sizes, directory = {}, Path(f"/proc/{worker_pid}/fd")
+    for name in list_directory(directory):
+        with contextlib.suppress(OSError):
+            if os.readlink(bytes(directory / name)).startswith(WORKER_MEMORY_NAME):
+                info = (directory / name).stat()
+                sizes[info.st_ino] = info.st_blocks * 512
+    return sum(sizes.values())
 
 
 def find_retained_memory(need: MemoryRequirement, owner: InstanceOwner) -> tuple[RetainedMemory, ...]:

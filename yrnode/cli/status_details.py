@@ -53,6 +53,7 @@ def _describe_group(name: str, status: Json) -> Details:
     facts = {
         "generation": group["generation"],
         "revision": group["revision"],
+        "weights": tables.format_weights(group.get("weights")),
         "failure count": group.get("failures"),
         "progress": tables.format_progress(group.get("progress")),
         "waits for": ", ".join(group.get("waiting_for", ())),

@@ -7,7 +7,7 @@ from datetime import datetime, timedelta
 
 from yrnode.cli.status_summary import Json
 from yrnode.cli.table import MAX_NAMES, format_age, format_local_time, format_table, shorten_names
-from yrnode.model.units import format_time_span
+from yrnode.model.units import MB, format_time_span
 
 RECENT_FAILURE = timedelta(hours=1)
 """An older failure is shown only by `yrnode status COMPONENT`."""
@@ -25,6 +25,7 @@ def list_tables(status: Json) -> list[StatusTable]:
         build_group_table(status),
         build_node_table(status, status["nodes"] if status["peers"] else ()),
         build_component_table(status, status["components"]),
+        build_weight_table(status),
     )
     return [table for table in tables if table.rows]
 
@@ -50,6 +51,26 @@ def build_group_table(status: Json) -> StatusTable:
             )
         )
     return StatusTable(("group", "state", "generation", "revision", "waits for"), rows)
+
+
+def build_weight_table(status: Json) -> StatusTable:
+    rows = [
+        (name, text) for name, group in status["groups"].items() if (text := format_weights(group.get("weights")))
+    ]
+    return StatusTable(("group", f"weights on {status['node']}"), rows)
+
+
+def format_weights(weights: Json | None) -> str:
+    """Example: "40 % of 3.9 GB resident; reading ahead"."""
+    if weights is None or weights["error"]:
+        return f"cannot be read ahead: {weights['error']}" if weights else ""
+    size, resident, limit = weights["size_bytes"], weights["resident_bytes"], weights["limit_bytes"]
+    share = "an unknown part" if resident is None else f"{100 * resident / size:.0f} %"
+    amount = f"{size / MB / 1024:.1f} GB" if size >= 1024 * MB else f"{size / MB:.1f} MB"
+    parts = [f"{share} of {amount} resident", "reading ahead" if weights["is_reading"] else ""]
+    if limit is not None and limit < size:
+        parts.append(f"free memory limits read-ahead to {100 * limit // size} %")
+    return "; ".join(filter(None, parts))
 
 
 def build_node_table(status: Json, names: Iterable[str]) -> StatusTable:

@@ -24,6 +24,7 @@ from yrnode.config.layout import Server
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.lifecycle import Tier
 from yrnode.model.spec import RPC_PORT_PLACEHOLDER, CheckSpec, ComponentSpec, RequiredPort
+from yrnode.model.weights import WeightSource
 from yrnode.policy.kv_connectors import uses_external_cache
 from yrnode.process.exit import ProcessExit
 
@@ -60,6 +61,7 @@ def _build_spec(host: Host, server: Server, group: Group) -> ComponentSpec:
     env, run_dir = _build_environment(host, server, group, program), host.get_run_dir(name)
     # A headless server has no port. The head of its group answers for it.
     head = server if server.port is not None else layout.list_group_servers(server.group, group)[0]
+    reads_ahead = cluster.restarts.read_ahead and group.model.startswith("/")
     spec = ComponentSpec(
         name,
         "rank",
@@ -76,6 +78,8 @@ def _build_spec(host: Host, server: Server, group: Group) -> ComponentSpec:
         stop_grace_s=_get_number(args, "shutdown-timeout", SHUTDOWN_TIMEOUT_S) + 10.0,
         required_ports=tuple(_list_required_ports(host, server, group, args)),
         device_shares=dict.fromkeys(server.devices, _get_memory_share(args)),
+        weights=WeightSource(group.model, str(args.get("load-format", "auto"))) if reads_ahead else None,
+        compile_dir=cluster.restarts.compile_dir or host.directories.state_dir / "compiled",
         created_dirs=(run_dir,),
         stale_paths=(run_dir,),
         files=datasystem_client.build_client_files(host, name, env) if group.kv_connector.ascend_store else {},

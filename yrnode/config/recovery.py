@@ -4,7 +4,7 @@ from typing import Annotated
 
 from pydantic import Field
 
-from yrnode.config.fields import Model, PositiveDuration, require
+from yrnode.config.fields import FilePath, Model, PositiveDuration, require
 from yrnode.model.limits import DAY_S
 
 MaxDelay = Annotated[PositiveDuration, require(lambda s: s <= DAY_S, "it is longer than a day; write 24h or less")]
@@ -20,6 +20,11 @@ class Restarts(Model):
     limit: Annotated[int, Field(ge=0)] | None = None
     """After this many consecutive restarts, the next failure leaves a component or group `failed` until an operator
     restarts it. No limit when left out."""
+    read_ahead: bool = True
+    """Read the weights of a local model into free memory while its group stops and starts."""
+    compile_dir: FilePath | None = None
+    """Directory in which the ranks keep compiled graphs, kernels and bytecode for later starts. When left out:
+    `compiled` in `state_dir`. A rank uses a new value from its next start on."""
 
 
 class Network(Model):

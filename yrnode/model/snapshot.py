@@ -19,6 +19,7 @@ from yrnode.model.memory import MemoryStatus
 from yrnode.model.rendered import RecoverySettings, RevisionView
 from yrnode.model.routing import DrainStatus, RouterStatus
 from yrnode.model.spec import ComponentSpec
+from yrnode.model.weights import WeightStatus
 
 
 @dataclass(frozen=True)
@@ -276,6 +277,8 @@ class Snapshot:
     """Checks of the host, such as free disk space."""
     mount_outages: Mapping[str, MountOutage] = field(default_factory=dict)
     """The latest of each directory."""
+    weights: Mapping[str, WeightStatus] = field(default_factory=dict)
+    """By group. Only shown."""
     write_rejection: WriteRejection | None = None
     """Set while etcd answers, but rejects writes."""
     router: RouterStatus | None = None

@@ -9,6 +9,7 @@ from typing import Any
 
 from yrnode.model.lifecycle import Tier
 from yrnode.model.memory import MemoryRequirement
+from yrnode.model.weights import WeightSource
 
 RPC_PORT_PLACEHOLDER = "<rpc_port>"
 """Replaced in a command line by the port that is chosen for each generation."""
@@ -119,6 +120,9 @@ class ComponentSpec:
     replicas: int = 1
     device_shares: Mapping[int, float] = field(default_factory=dict)
     """By NPU: the share of its memory that must be free for the start."""
+    weights: WeightSource | None = None
+    """What is read ahead for a rank."""
+    compile_dir: Path | None = None
     url: str = ""
     account: Account | None = None
     clients: tuple[int, ...] = ()

@@ -50,6 +50,7 @@ from yrnode.node.runtime.component_runner import ComponentRunner
 from yrnode.node.runtime.devices import DeviceMonitor
 from yrnode.node.runtime.directory_monitor import DirectoryMonitor
 from yrnode.node.runtime.maintenance import Maintenance
+from yrnode.node.runtime.read_ahead import ReadAhead
 from yrnode.node.runtime.runner_set import RunnerSet
 from yrnode.node.runtime.worker_reconnect import reconnect_after_outages
 from yrnode.node.scheduling import spread_offsets
@@ -174,6 +175,7 @@ def build_node(
     stack.callback(reaper.close)
     directory_monitor = DirectoryMonitor(get_cluster, node_state, events)
     stack.push_async_callback(directory_monitor.close)
+    stack.push_async_callback(ReadAhead(node_state).close)
     maintenance = Maintenance(node_state, directories.state_dir, runners, events, directory_monitor.disk_growth)
     stack.push_async_callback(maintenance.close)
     reconnect = partial(reconnect_after_outages, runners, etcd_monitor.outage_ended)

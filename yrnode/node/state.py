@@ -37,6 +37,7 @@ from yrnode.model.snapshot import (
     TaskFailure,
     WriteRejection,
 )
+from yrnode.model.weights import WeightStatus
 from yrnode.node import transitions
 from yrnode.policy import health, operator_requests
 from yrnode.policy.group import phase
@@ -111,6 +112,8 @@ class NodeState:
     start_times: StartTimes = field(default_factory=StartTimes)
     # Routing
     router: RouterStatus | None = None
+    # ReadAhead
+    weights: Mapping[str, WeightStatus] = field(default_factory=dict)
     # Draining
     drain: DrainStatus | None = None
     # IncidentTracker

@@ -14,6 +14,7 @@ from yrnode.preflight import (
     ascend_versions,
     certificates,
     clock_sync,
+    compiled_files,
     directories,
     etcd_access,
     etcd_data_dir,
@@ -120,6 +121,7 @@ def run_all_checks(context: PreflightContext, compare_nodes: Check | None = None
         # A running daemon uses the ports and directories itself.
         **({} if compare_nodes else {"start": run_start_checks}),
         **QUICK_CHECKS,
+        compiled_files.NAME: compiled_files.check_compiled_files,
         "versions": program_versions.check_program_versions,
         "packages": python_packages.check_python_packages,
         "NPUs": npus.check_npus,

@@ -54,6 +54,8 @@ GAUGES = {
     "group_generation": ("group", "Present generation of the group. It increases with each restart."),
     "group_state": ("group state", "1 for the present state of the group, 0 for the other states."),
     "group_waiting_for_peer": ("group peer", "1 while the start of the group waits for the node, otherwise 0."),
+    "weights_bytes": ("group", "Size of the weight files that the group loads on this node."),
+    "weights_resident_bytes": ("group", "The part of these files that is in the page cache, from samples."),
     "config_revision": ("", "Number of the current revision of the cluster file, 0 before the first one."),
     "config_rejected": ("", "1 while this node or its vLLM rejects the current revision, otherwise 0."),
     "config_file_unapplied": ("", "1 while the cluster file on this node equals no revision, otherwise 0."),
@@ -126,6 +128,10 @@ class Gauges:
         for group in snapshot.groups.values():
             self.set("group_generation", group.record.generation, group.name)
             self._set_one_of("group_state", GroupState, group.record.state, group.name)
+        for name, weights in snapshot.weights.items():
+            if weights.resident_bytes is not None:
+                self.set("weights_bytes", weights.size_bytes, name)
+                self.set("weights_resident_bytes", weights.resident_bytes, name)
         # Without a synced cluster state the other nodes are unknown, and have no series.
         if snapshot.cluster_synced:
             self._set_peers(snapshot)

@@ -28,6 +28,7 @@ from yrnode.checks import disk
 from yrnode.checks.check_context import CheckContext
 from yrnode.cleanup import component_cleanup, etcd_data_dir, memory, shared_memory, stale_files
 from yrnode.cleanup.component_cleanup import LeftoverKind
+from yrnode.components.compiled_files import prepare_compile_dir
 from yrnode.components.exit_causes import create_exit_cause
 from yrnode.components.specs import explain_exit
 from yrnode.components.vllm_watchdog import prepare_stack_dumps
@@ -83,6 +84,7 @@ class ComponentRunner:
         self._turns, self._check_offset_s, self._devices = turns, check_offset_s, devices
         self._report_removed, self._pre_stop_hook = report_removed, pre_stop_hook
         self._extra_arguments: tuple[str, ...] = ()
+        self._extra_env: Mapping[str, str] = {}
         self.instance: Instance | None = None
         """The present instance. None once it is being stopped."""
         self._stopping_instance: Instance | None = None
@@ -142,6 +144,7 @@ class ComponentRunner:
     def _prepare_files(self) -> None:
         directories.prepare_directories(self.view.spec)
         self._extra_arguments = prepare_stack_dumps(self.view.spec)
+        self._extra_env = prepare_compile_dir(self.view.spec)
 
     async def _wait_while_blocked(
         self, find_blocker: FindBlocker, max_delay_s: float = RETRY_DELAY_S
@@ -215,7 +218,9 @@ class ComponentRunner:
 
     async def _launch(self, values: Mapping[str, str]) -> None:
         view = self.view
-        spec = replace(view.spec, argv=(*view.spec.argv, *self._extra_arguments))
+        spec = replace(
+            view.spec, argv=(*view.spec.argv, *self._extra_arguments), env={**self._extra_env, **view.spec.env}
+        )
         if self._member is not None:
             values = {**values, **self._member.argument_values}
         arguments = self.owner, self._handle_exit, values, view.group_generation, view.instance

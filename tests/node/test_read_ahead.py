@@ -1,0 +1,173 @@
+"""Weights are read into the page cache before a start."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+import os
+import re
+import signal
+import time
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+
+from tests.preflight.contexts import create_context
+from tests.support.accounts import system_users
+from tests.support.freezable_mount import FreezableMount
+from tests.support.node import cluster_text, yrnode
+from tests.support.node_state import create_node_state
+from tests.support.page_cache import evict_file, read_share
+from tests.support.tmpfs import tmpfs
+from tests.support.vllm_package import install_fake_vllm
+from yrnode.cleanup.memory import read_touched_bytes
+from yrnode.cli.status_tables import format_weights
+from yrnode.components.account import find_account
+from yrnode.model.rendered import RenderedRevision, RevisionView
+from yrnode.model.units import MB
+from yrnode.model.weights import WeightSource, WeightStatus
+from yrnode.node.runtime import read_ahead, read_ahead_helper
+from yrnode.node.state import NodeState
+from yrnode.process.user_rights import use_rights_of
+
+
+def create_model(directory: Path, count: int = 2) -> list[Path]:
+    """Files of 1 MB that are not resident."""
+    directory.mkdir(exist_ok=True)
+    (directory / "config.json").write_text('{"model_type": "demo"}')
+    files = [directory / f"model-{number}.safetensors" for number in range(count)]
+    for file in files:
+        file.write_bytes(os.urandom(MB))
+        evict_file(file)
+    if any(map(read_share, files)):
+        pytest.skip("this file system keeps its files in memory")
+    return files
+
+
+def create_state(directory: Path, *models: Path, more: str = "") -> NodeState:
+    """A node before its first start, with a group for each model."""
+    groups = {
+        f"g{at}": {"ranks": {"n0": 1}, "model": str(model), "port": 7000 + at, "devices": {"n0": [at]}}
+        for at, model in enumerate(models)
+    }
+    text = f"cluster: c\nnodes: {{n0: {{address: 127.0.0.1}}}}\ngroups: {json.dumps(groups)}\n{more}"
+    specs = tuple(create_context(directory, text).specs)
+    state, rendered = create_node_state(specs, 0.0), {"1": RenderedRevision(specs, (), {}, {})}
+    state.revisions = RevisionView("1", rendered=rendered, assigned=dict.fromkeys(groups, "1"))
+    return state
+
+
+async def run_until(state: NodeState, condition: Callable[[], bool]) -> None:
+    deadline = time.monotonic() + 60
+    reader = read_ahead.ReadAhead(state)
+    while not condition() and time.monotonic() < deadline:
+        await asyncio.sleep(0.02)
+    await reader.close()
+    assert condition(), state.weights
+
+
+@pytest.mark.parametrize(
+    ("present", "load_format", "loaded"),
+    [
+        ("m-10.safetensors m-2.safetensors m.bin ._m.safetensors", "auto", "m-2.safetensors m-10.safetensors"),
+        ("a.safetensors b.safetensors model.safetensors.index.json", "auto", "b.safetensors"),
+        ("consolidated.safetensors m.safetensors", "auto", "consolidated.safetensors"),
+        ("m.bin optimizer.bin m.pt", "auto", "m.bin"),
+        ("m.safetensors m.pt", "pt", "m.pt"),
+        ("m.safetensors", "dummy", ""),
+    ],
+)
+def test_only_files_that_vllm_loads(tmp_path: Path, present: str, load_format: str, loaded: str) -> None:
+    for name in present.split():
+        (tmp_path / name).write_text('{"weight_map": {"x": "b.safetensors", "y": "/etc/passwd"}}')
+    os.mkfifo(tmp_path / "pipe.safetensors")
+    assert [file.name for file in read_ahead_helper.list_weight_files(tmp_path, load_format)] == loaded.split()
+
+
+def test_reading_ends_in_time_and_continues_up_to_the_limit(tmp_path: Path) -> None:
+    files = create_model(tmp_path, 3)
+    assert read_ahead_helper.read_weights(str(tmp_path), "auto", (), 0, 3 * MB, 1e-9) == (3 * MB, MB, MB)
+    evict_file(files[0])
+    assert read_ahead_helper.read_weights(str(tmp_path), "auto", (), MB, 2 * MB, 60)[2] == 2 * MB
+    assert [read_share(file) == 1 for file in files] == [False, True, False]
+
+
+def test_files_are_opened_as_the_user_of_the_ranks() -> None:
+    account = find_account(system_users()[0])
+    with tmpfs("1m") as model:
+        file, source = model / "m.safetensors", WeightSource(str(model), "auto")
+        file.write_text("x")
+        file.chmod(0o644)
+        assert read_ahead.run_helper(source, account, 0, 1) == (WeightStatus(1, 1), 1)
+        with use_rights_of(account):
+            assert read_ahead_helper.read_weights(str(model), "auto", (), 0, 1, 60) == (1, None, 1)
+        file.chmod(0o640)
+        assert read_ahead.run_helper(source, account, 0, 1)[0].error == "Permission denied"
+
+
+def test_only_written_shared_memory_counts_as_touched() -> None:
+    before = read_touched_bytes(os.getpid())
+    with open(os.memfd_create("datasystem"), "wb", buffering=0) as file:
+        file.truncate(64 * MB)
+        file.write(bytes(2 * MB))
+        assert read_touched_bytes(os.getpid()) - before == 2 * MB
+
+
+def test_it_can_be_turned_off(tmp_path: Path) -> None:
+    state = create_state(tmp_path, tmp_path, more="restarts: {read_ahead: false}")
+    assert state.components["rank/g0/0"].spec.weights is None
+
+
+def test_models_share_the_budget_and_groups_share_a_model(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(read_ahead, "read_budget", lambda worker: 3 * MB)
+    files = create_model(tmp_path / "a") + create_model(tmp_path / "b")
+    state = create_state(tmp_path, tmp_path / "a", tmp_path / "a", tmp_path / "b")
+    asyncio.run(
+        run_until(state, lambda: sum(bool(w.limit_bytes) > w.is_reading for w in state.weights.values()) == 3)
+    )
+    assert sum(map(read_share, files)) == 3
+    assert state.weights["g0"] is state.weights["g1"]
+    assert {format_weights(vars(weights)) for weights in state.weights.values()} == {
+        "100 % of 2.0 MB resident",
+        "50 % of 2.0 MB resident; free memory limits read-ahead to 50 %",
+    }
+
+
+def test_a_frozen_mount_delays_neither_another_model_nor_the_exit(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(read_ahead, "read_budget", lambda worker: 4 * MB)
+    files = create_model(tmp_path / "local")
+    state = create_state(tmp_path, tmp_path / "remote", tmp_path / "local")
+    with contextlib.closing(FreezableMount(tmp_path / "remote", "fuse")) as mount, mount.frozen():
+        asyncio.run(run_until(state, lambda: all(read_share(file) == 1 for file in files)))
+
+
+@pytest.mark.timeout(300)
+def test_a_node_reads_ahead_for_each_start_and_keeps_compiled_files(tmp_path: Path) -> None:
+    files, gate = create_model(tmp_path / "model"), tmp_path / "gate"
+    # The rank waits for the gate, and the fake vLLM reads no weights.
+    program = install_fake_vllm(tmp_path, "0.32.0")
+    waiting = f"env > {tmp_path}/env; until [ -e {gate} ]; do sleep 0.1; done\nFAKE"
+    program.write_text(program.read_text().replace("FAKE", waiting, 1))
+    text = re.sub("datasystem: .*", "datasystem: false", re.sub("kv_connector: .*", "", cluster_text(1)))
+    text = text.replace("[python, -m, yrnode.fake_vllm]", str(program))
+    with yrnode(text.replace("model: demo", f"model: {tmp_path}/model")) as node:
+        done = vars(WeightStatus(2 * MB, 2 * MB, 2 * MB))
+        node.wait("resident weights", lambda: node.status()["groups"].get("serve", {}).get("weights") == done)
+        gate.touch()
+        node.wait_ready()
+        assert "100 % of 2.0 MB resident" in node.cli("status").stdout
+        assert re.search(r'yrnode_weights_resident_bytes\{group="serve".* 2.097152e', node.get("/metrics")[1])
+        root = node.home / f"compiled/uid-{os.geteuid()}/vllm-0.32.0/vllm"
+        assert f"VLLM_CACHE_ROOT={root}\n" in (tmp_path / "env").read_text()
+        (root / "graph").touch()
+
+        gate.unlink()
+        evict_file(files[1])
+        os.kill(node.pids()["rank/serve/0"], signal.SIGKILL)
+        node.wait("resident weights", lambda: read_share(files[1]) == 1)
+        assert node.stop() == 0
+        assert (root / "graph").exists()

@@ -1,0 +1,152 @@
+"""Keep what a rank compiles for its next start: vLLM's graphs, kernels, and Python's bytecode.
+
+    <restarts.compile_dir>/uid-0/vllm-0.32.0_torch-2.13.0/{vllm,inductor,triton,ascend,bytecode}
+
+vLLM may be replaced while yrnode runs, and a disk may fill up. So the variables are chosen before each start, and are
+not part of the rendered environment. The files are code that the rank runs, so users share none of them.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import logging
+import os
+import re
+import shutil
+import stat
+from collections import defaultdict
+from collections.abc import Sequence
+from concurrent.futures import wait
+from pathlib import Path
+from urllib.parse import unquote
+
+from yrnode import threads
+from yrnode.model.spec import ComponentSpec
+from yrnode.process.paths import list_directory, make_passable, open_regular
+from yrnode.process.user_rights import use_rights_of
+
+log = logging.getLogger("yrnode.node")
+
+KEY, BYTECODE = "restarts.compile_dir", "bytecode"
+VARIABLES = {
+    "vllm": ("VLLM_CACHE_ROOT", "XDG_CACHE_HOME"),
+    "inductor": ("TORCHINDUCTOR_CACHE_DIR",),
+    "triton": ("TRITON_CACHE_DIR", "TRITON_HOME"),
+    "ascend": ("ASCEND_CACHE_PATH",),
+    BYTECODE: ("PYTHONPYCACHEPREFIX", "PYTHONDONTWRITEBYTECODE"),
+}
+"""By subdirectory. yrnode sets the first variable, unless the rank has any of them."""
+KEPT_VERSIONS = 3
+MIN_FREE_BYTES = 1024**3
+TIMEOUT_S = 10.0
+_PACKAGES = ("vllm", "vllm_ascend", "torch", "torch_npu")
+_SAMPLE_MODULES = ("vllm/v1/engine/core.py", "torch/__init__.py", "transformers/__init__.py")
+"""Every start imports them."""
+_REJECTED_BY_CANN = re.compile(r"[^\w./-]")
+_LANES: defaultdict[tuple[str, Path], threads.Lane] = defaultdict(threads.Lane)
+
+
+def prepare_compile_dir(spec: ComponentSpec) -> dict[str, str]:
+    """Return the variables to add to the environment, none if the directory cannot be used. Called in a thread."""
+    if spec.compile_dir is None:
+        return {}
+    creating = _LANES[spec.name, spec.compile_dir].submit(_create_directories, spec, spec.compile_dir)
+    problem = creating.exception() if wait([creating], TIMEOUT_S).done else f"no answer within {TIMEOUT_S:g} s"
+    if problem is None:
+        return creating.result()
+    log.warning("%s starts without %s and may compile again: %s", spec.name, KEY, problem)
+    return {}
+
+
+def _create_directories(spec: ComponentSpec, top: Path) -> dict[str, str]:
+    if problem := find_unusable(top, spec):
+        raise OSError(problem)
+    user_dir = top / f"uid-{spec.account.uid if spec.account else os.geteuid()}"
+    make_passable(top)
+    user_dir.mkdir(0o700, exist_ok=True)
+    if spec.account is not None:
+        os.chown(user_dir, spec.account.uid, spec.account.gid, follow_symlinks=False)
+    variables = {}
+    with use_rights_of(spec.account):
+        package_dirs = _list_package_dirs(spec)
+        directory = user_dir / _name_version(package_dirs)
+        directory.mkdir(exist_ok=True)
+        os.utime(directory)
+        # With the variable, Python ignores installed bytecode. Once used, the directory is complete.
+        needs_bytecode = (directory / BYTECODE).exists() or _lacks_bytecode(package_dirs)
+        for part, names in VARIABLES.items():
+            is_chosen = names[0] in spec.unset_env or any(name in spec.env for name in names)
+            if not is_chosen and (part != BYTECODE or needs_bytecode):
+                (directory / part).mkdir(exist_ok=True)
+                variables[names[0]] = str(directory / part)
+    threads.POOL.submit(_remove_old_versions, spec, directory)
+    return variables
+
+
+def find_unusable(top: Path, spec: ComponentSpec) -> str:
+    """Return why the rank would fail or be unsafe with this directory, which need not exist yet."""
+    if character := _REJECTED_BY_CANN.search(str(top)):
+        return f"{top} contains {character[0]!r}, which compilers reject"
+    real = Path(os.path.realpath(top))
+    try:
+        existing = [path for path in (real, *real.parents, top, *top.parents) if path.exists()]
+        for path in existing:
+            if _is_shared(path, may_be_sticky=path not in (real, top)):
+                return f"other users can change {path}"
+            if spec.account is not None and not path.stat().st_mode & stat.S_IXOTH:
+                return f"user {spec.account.name} cannot enter {path}"
+        disk = os.statvfs(existing[0])
+    except OSError as e:
+        return f"{top}: {e.strerror}"
+    problems = {
+        "is on a read-only file system": disk.f_flag & os.ST_RDONLY,
+        "is mounted with noexec": disk.f_flag & os.ST_NOEXEC,
+        "cannot be written": not existing[0].is_dir() or not os.access(existing[0], os.W_OK),
+        "has less than 1 GB free": disk.f_bavail * disk.f_frsize < MIN_FREE_BYTES,
+    }
+    return next((f"{top} {problem}" for problem, is_present in problems.items() if is_present), "")
+
+
+def _is_shared(path: Path, *, may_be_sticky: bool) -> bool:
+    info = path.stat()
+    is_writable = info.st_mode & (stat.S_IWOTH | (stat.S_IWGRP if info.st_gid not in (0, os.getegid()) else 0))
+    is_sticky = may_be_sticky and info.st_mode & stat.S_ISVTX
+    return path.lstat().st_uid not in (0, os.geteuid()) or bool(is_writable and not is_sticky)
+
+
+def _list_package_dirs(spec: ComponentSpec) -> list[Path]:
+    """Where the program probably finds its packages. The Python of a virtual environment is a link out of it."""
+    program = Path(spec.argv[0])
+    prefix = (program if program.name.startswith("python") else program.resolve()).parent.parent
+    own = (Path(path) for path in spec.env.get("PYTHONPATH", "").split(":") if path.startswith("/"))
+    return [*own, *sorted(prefix.glob("lib*/python*/*-packages"))]
+
+
+def _find_metadata(package: str, package_dirs: Sequence[Path]) -> Path | None:
+    entries = (path / name for path in package_dirs for name in list_directory(path))
+    return next((e for e in entries if e.name.startswith(f"{package}-") and e.suffix == ".dist-info"), None)
+
+
+def _name_version(package_dirs: Sequence[Path]) -> str:
+    """Behind a wrapper script all versions share one directory, as they do without yrnode."""
+    found = [_find_metadata(package, package_dirs) for package in _PACKAGES]
+    return _REJECTED_BY_CANN.sub(".", "_".join(path.stem for path in found if path)) if found[0] else "vllm-unknown"
+
+
+def _lacks_bytecode(package_dirs: Sequence[Path]) -> bool:
+    if (metadata := _find_metadata("vllm", package_dirs)) is None:
+        return False
+    with contextlib.suppress(OSError, ValueError, KeyError), open_regular(metadata / "direct_url.json") as file:
+        # The sources of an editable installation.
+        package_dirs = [*package_dirs, Path(unquote(json.loads(file.read(4096))["url"]).removeprefix("file://"))]
+    found = (next((p / name for p in package_dirs if os.path.exists(p / name)), None) for name in _SAMPLE_MODULES)
+    return any(not any(source.parent.glob(f"__pycache__/{source.stem}.*.pyc")) for source in found if source)
+
+
+def _remove_old_versions(spec: ComponentSpec, present: Path) -> None:
+    """Keep those that were started last. After an error, the next start tries again."""
+    with use_rights_of(spec.account):
+        others = sorted(set(present.parent.glob("vllm-*")) - {present}, key=lambda path: -path.lstat().st_mtime)
+        for path in others[KEPT_VERSIONS - 1 :]:
+            shutil.rmtree(path, ignore_errors=True)

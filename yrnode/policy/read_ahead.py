@@ -1,0 +1,55 @@
+"""Decide which weights are read into the page cache before vLLM loads them, and how much of them."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+
+from yrnode.model.group import GroupState
+from yrnode.model.lifecycle import IN_SERVICE
+from yrnode.model.memory import MemoryRequirement, MemoryStatus
+from yrnode.model.snapshot import GroupView, Snapshot
+from yrnode.model.spec import Account
+from yrnode.model.weights import WeightSource
+
+RESERVE_SHARE, MIN_RESERVE_BYTES = 0.1, 1024**3
+"""Of all memory, for the processes that are about to start."""
+DueStart = tuple[str, tuple[int, int]]
+"""A group and the order of its record. A group may wait for hours between its stop and its start, so both count."""
+
+
+@dataclass(frozen=True)
+class WeightUse:
+    """The groups that load one model on this node. `account`: the user of the first one."""
+
+    account: Account | None
+    groups: tuple[str, ...] = ()
+    due_starts: frozenset[DueStart] = frozenset()
+
+
+def list_weight_uses(snapshot: Snapshot) -> dict[WeightSource, WeightUse]:
+    """During a rollout, a group has the model of its next generation."""
+    uses: dict[WeightSource, WeightUse] = {}
+    for name, group in snapshot.groups.items():
+        rendered = snapshot.revisions.rendered.get(snapshot.revisions.assigned.get(name, ""))
+        spec = next(iter(rendered.list_specs(name)), None) if rendered else None
+        if spec is not None and spec.weights is not None:
+            use = uses.get(spec.weights, WeightUse(spec.account))
+            due = {(name, group.record.order)} if _is_start_due(group, snapshot) else set()
+            uses[spec.weights] = replace(use, groups=(*use.groups, name), due_starts=use.due_starts | due)
+    return uses
+
+
+def _is_start_due(group: GroupView, snapshot: Snapshot) -> bool:
+    if not group.should_run or group.record.state is GroupState.FAILED:
+        return False
+    return any(member.state not in IN_SERVICE or group.must_stop(member) for member in snapshot.list_members(group))
+
+
+def compute_budget(memory: MemoryStatus, worker: MemoryRequirement | None, touched_bytes: int) -> int:
+    """Return how many bytes of weights may be resident. Those that already are count as free memory.
+
+    `touched_bytes`: of the worker's shared memory. The kernel reports the rest as free, unless it is in huge pages.
+    """
+    untouched_bytes = max(0, worker.size_bytes - touched_bytes) if worker and not worker.huge_pages else 0
+    reserve_bytes = max(MIN_RESERVE_BYTES, int(RESERVE_SHARE * memory.total_bytes))
+    return max(0, memory.free_bytes - untouched_bytes - reserve_bytes)
