@@ -154,6 +154,7 @@ def _build_group(group: GroupView, overview: Overview, snapshot: Snapshot) -> di
         "cause": f"incident {record.incident.name}" if record.incident else cause,
         "waiting_for": _list_awaited(group, phases, snapshot),
         "members": list(group.members),
+        "lost_ranks": list(record.recovery.lost_ranks),
         "should_run": group.should_run,
         "failures": record.failures,
         "backoff_s": round(record.backoff_s, 1),
@@ -174,14 +175,16 @@ def _list_awaited(group: GroupView, phases: dict[str, str], snapshot: Snapshot) 
         return ["an operator"]
     if group.record.state is GroupState.FAILED:
         return [f"an operator: yrnode restart {group.name}"]
-    members = snapshot.list_members(group)
+    recovery, members = group.record.recovery, snapshot.list_remaining_members(group)
+    if recovery.is_active:
+        return [recovery.instruction if recovery.request_id else "all engines to notice the fault"]
     if group.record.state is GroupState.RUNNING:
         unready = [f"{c.name} ({c.state.value})" for c in members if c.state is not ComponentState.READY]
         unreported = f"has not reported for generation {group.record.generation}"
         return unready + [
             f"{node} {unreported}" if node_phase == "unknown" else f"{node} ({node_phase})"
             for node, node_phase in phases.items()
-            if node != snapshot.node_name and node_phase != Phase.READY.value
+            if node not in (snapshot.node_name, *recovery.vacated_nodes) and node_phase != Phase.READY.value
         ]
     backoff_s = group.record_read_at + group.record.backoff_s - snapshot.now
     awaited = [f"backoff ({backoff_s:.1f} s)"] if backoff_s > 0 else []

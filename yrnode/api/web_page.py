@@ -26,7 +26,7 @@ _TIME_KEYS = ("since", "began_at")
 _MAX_UNWRAPPED_LENGTH = 40
 _LEVELS = {
     **dict.fromkeys(("serving", "ready", "up", "ok", "closed"), "good"),
-    **dict.fromkeys(("reduced", "restarting", "unhealthy", "open"), "warn"),
+    **dict.fromkeys(("reduced", "restarting", "recovering", "unhealthy", "open"), "warn"),
     **dict.fromkeys(("not-serving", "failed", "fail", "unreachable", "absent", "fenced"), "bad"),
 }
 

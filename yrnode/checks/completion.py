@@ -36,6 +36,11 @@ class ModelServer:
     key: str
     rank: int | None = None
 
+    @property
+    def headers(self) -> dict[str, str]:
+        headers = {"Authorization": f"Bearer {self.key}"} if self.key else {}
+        return headers if self.rank is None else {**headers, "X-data-parallel-rank": str(self.rank)}
+
 
 class CompletionCheck(Check):
     """params: `url` (with root path), `model`, `key` (API key, may be empty), `rank` (only with several engines)."""
@@ -91,12 +96,9 @@ async def request_completion(
     request: dict[str, Any] = {"model": server.model, "max_tokens": max_tokens, "temperature": 0}
     request |= {"messages": [{"role": "user", "content": prompt}]} if chat else {"prompt": prompt}
     path = "chat/completions" if chat else "completions"
-    headers = {"Authorization": f"Bearer {server.key}"} if server.key else {}
-    if server.rank is not None:
-        headers["X-data-parallel-rank"] = str(server.rank)
     # The query marks the request in access logs, so that `yrnode logs` can leave it out.
     url = f"{server.url}/v1/{path}?probe=yrnode"
-    async with http.post(url, json=request, headers=headers, ssl=SKIP_TLS_VERIFICATION) as response:
+    async with http.post(url, json=request, headers=server.headers, ssl=SKIP_TLS_VERIFICATION) as response:
         body = await read_at_most(response)
         try:
             return response.status, parse_json(body)

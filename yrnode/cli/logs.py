@@ -31,7 +31,7 @@ MAX_TAIL_BYTES = 16 * 1024**2
 """A file may have no line breaks, or be sparse and terabytes long."""
 _COLOUR = re.compile(r"\x1b\[[\d;]*m")
 _PASSED_PROBE = re.compile(
-    rb"(GET \S*/(health\w*|load|metrics)|POST \S*\?probe=yrnode) HTTP/1\.1\S* (\x1b\[\d+m)?200\b"
+    rb"(GET \S*/(health\w*|load|metrics)|(GET|POST) \S*\?probe=yrnode) HTTP/1\.1\S* (\x1b\[\d+m)?200\b"
 )
 """A line of an access log, with or without colours."""
 

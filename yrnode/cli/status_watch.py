@@ -28,7 +28,7 @@ _STYLES = {
     **dict.fromkeys(("ready", "up"), "green"),
     **dict.fromkeys(("failed", "unreachable", "absent", "fenced"), "bold red"),
     **dict.fromkeys(("unhealthy", "backoff", "stopping", "unknown"), "yellow"),
-    **dict.fromkeys(("starting", "restarting", "cleaning"), "cyan"),
+    **dict.fromkeys(("starting", "restarting", "recovering", "cleaning"), "cyan"),
 }
 """Colours of states. Each state is also a word."""
 

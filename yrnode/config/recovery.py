@@ -20,6 +20,9 @@ class Restarts(Model):
     limit: Annotated[int, Field(ge=0)] | None = None
     """After this many consecutive restarts, the next failure leaves a component or group `failed` until an operator
     restarts it. No limit when left out."""
+    recovery_timeout: PositiveDuration = Field(default="90s", validate_default=True)
+    """For a group with `enable-fault-tolerance`: how long a recovery inside its engines may take. Then it restarts.
+    Should be less than vLLM's `engine_recovery_timeout_sec`."""
 
 
 class Network(Model):

@@ -24,6 +24,7 @@ class Reason(str, Enum):
     OUT_OF_MEMORY = "out-of-memory"  # killed by the kernel; only in reports, no decision depends on it
     CHECK_FAILED = "check-failed"  # a check failed as often as its threshold allows
     HUNG = "hung"  # the process runs, but two checks show that it does not work
+    ENGINE_FAULT = "engine-fault"  # an engine with fault tolerance reports an exception, or does not recover
     START_TIMEOUT = "start-timeout"  # not ready within the start timeout
     START_FAILED = "start-failed"  # exited before it was ready, or could not be launched
     CONFIGURATION = "configuration"  # the configuration cannot work, so there is no retry
@@ -60,6 +61,8 @@ class Reason(str, Enum):
     PAUSED = "paused"  # an operator has paused healing
     REPEATED_FAILURES = "repeated-failures"  # several failures without a stable period
     RESTART_LIMIT = "restart-limit"  # there are no more restarts until an operator requests one
+    RECOVERING = "recovering"  # the engines of a group recover without a restart
+    SCALED_DOWN = "scaled-down"  # a group serves without the ranks that it has lost
     SLOW_RECOVERY = "slow-recovery"  # a stop or a start takes much longer than usual
 
 
@@ -70,6 +73,7 @@ COUNTED_REASONS = frozenset(
         Reason.OUT_OF_MEMORY,
         Reason.CHECK_FAILED,
         Reason.HUNG,
+        Reason.ENGINE_FAULT,
         Reason.START_TIMEOUT,
         Reason.START_FAILED,
         Reason.CONFIGURATION,

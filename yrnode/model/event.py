@@ -46,6 +46,8 @@ class EventType(str, Enum):
     # of a group
     GROUP_RESTARTING = "group-restarting", "restarting"
     GROUP_STARTING = "group-starting", "starting"
+    GROUP_RECOVERING = "group-recovering", "recovering without a restart"
+    GROUP_RECOVERED = "group-recovered", "recovered"
     GROUP_FAILED = "group-failed", "failed"
     GROUP_RECORD_RESTORED = "group-record-restored", "record restored"
     GROUP_FAILURES_RESET = "group-failures-reset", "failure count reset"

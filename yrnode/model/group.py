@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 from enum import Enum
 
 from yrnode.model.cause import Cause
+from yrnode.model.engine_recovery import EngineRecovery
 from yrnode.model.incident import FaultReport, Incident, NodeTime
 from yrnode.model.limits import Count, Delay, Name, Port, Text, WallTime, truncate_fields
 from yrnode.model.revision import RolloutState
@@ -38,6 +39,7 @@ class GroupRecord:
     as of the start. `nodes`: the nodes that may run this generation or an earlier one.
     `longest_stall_s`: the longest time without progress that a restart has ended (`policy/stall_limit.py`).
     `began_at`: the beginning of the generation. `incident`: until the group serves again.
+    `recovery`: of a running generation inside its engines.
     """
 
     generation: Count
@@ -54,16 +56,21 @@ class GroupRecord:
     longest_stall_s: Delay = 0.0
     began_at: NodeTime | None = None
     incident: Incident | None = None
+    recovery: EngineRecovery = field(default_factory=EngineRecovery)
 
     @property
     def needs_reports(self) -> bool:
         """Whether the culprit of its incident is not final yet."""
         return self.incident is not None and not self.incident.is_final
 
+    def has_same_state(self, other: GroupRecord) -> bool:
+        """Whether the group has neither restarted nor started between the two records."""
+        return (self.generation, self.state) == (other.generation, other.state)
+
     @property
-    def order(self) -> tuple[int, int]:
+    def order(self) -> tuple[int, int, int]:
         """Later records are greater. Only an etcd that has lost data has a smaller one than before."""
-        return self.generation, self.state.order
+        return self.generation, self.state.order, self.recovery.step
 
 
 class Phase(str, Enum):
@@ -99,6 +106,7 @@ class GroupOperation(str, Enum):
     RESTART = "restart"  # begin the next generation, in state stopping
     FAIL = "fail"  # begin the next generation, in state failed
     START = "start"  # change the state from stopping to running
+    RECOVER = "recover"  # write the next step of a recovery inside the engines
     RESET_FAILURES = "reset-failures"  # set the failure count to 0
     MARK_GOOD = "mark-good"  # make the running revision the one to return to
     CLOSE_INCIDENT = "close-incident"  # remove the incident from the record

@@ -21,6 +21,7 @@ class GroupLayout:
 
     `resources`: by node, its ports and devices, such as "NPU 3". `block_format`: a digest of what determines the
     content of its blocks in the external cache, if it uses that. `peers`: its prefill or decode group.
+    `tolerant_ranks`: the node of each rank, in rank order, if vLLM runs with fault tolerance.
     """
 
     nodes: tuple[str, ...]
@@ -30,6 +31,7 @@ class GroupLayout:
     resources: Mapping[str, frozenset[str]] = field(default_factory=dict)
     block_format: str = ""
     peers: tuple[str, ...] = ()
+    tolerant_ranks: Mapping[str, str] = field(default_factory=dict)
 
     @cached_property
     def node_set(self) -> frozenset[str]:

@@ -18,6 +18,7 @@ class RecoverySettings:
     group_max_delay_s: float = 600.0
     restart_limit: int | None = None
     network_timeout_s: float = 45.0
+    recovery_timeout_s: float = 90.0
 
 
 @dataclass(frozen=True)

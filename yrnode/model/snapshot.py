@@ -10,6 +10,7 @@ from functools import cached_property
 from yrnode.model.cause import Cause
 from yrnode.model.check_result import CheckHistory
 from yrnode.model.cluster import PROTOCOL_VERSION, ClusterState, KnownNames, OperatorRequest
+from yrnode.model.engine_recovery import EnginePoll
 from yrnode.model.group import GroupKind, GroupRecord, GroupState
 from yrnode.model.incident import FaultReport, Incident, NodeTime
 from yrnode.model.layout import GroupLayout, RouterLayout
@@ -114,7 +115,7 @@ class GroupView:
 
     `write_pending`: a transaction of this node is in progress. `ready_since`: all members on all nodes have been
     ready for the record's generation since then. `stop_duration_s`: from the fault of a rank to the start of this
-    generation, if it had no backoff.
+    generation, if it had no backoff. `recovery_changed_at`: when a recovery inside the engines last began or ended.
     """
 
     name: str
@@ -135,6 +136,12 @@ class GroupView:
     restart_request: Cause | None = None
     ended: tuple[FaultReport, ...] = ()
     stop_duration_s: float | None = None
+    recovery_changed_at: float = 0.0
+
+    @property
+    def remaining_nodes(self) -> tuple[str, ...]:
+        """Its nodes, except those whose ranks the generation has lost."""
+        return self.record.recovery.list_remaining_nodes(self.nodes)
 
     def get_started_generation(self, member: ComponentView) -> int:
         """The generation that the member was started for."""
@@ -287,6 +294,8 @@ class Snapshot:
     start_times: StartTimes = field(default_factory=StartTimes)
     failed_tasks: Mapping[str, TaskFailure] = field(default_factory=dict)
     """yrnode's own background tasks that have failed and not recovered yet."""
+    engine_polls: Mapping[str, EnginePoll] = field(default_factory=dict)
+    """By group, if vLLM runs with fault tolerance."""
     revisions: RevisionView = field(default_factory=RevisionView)
     names: KnownNames = field(default_factory=KnownNames)
     group_layouts: Mapping[str, GroupLayout] = field(default_factory=dict)
@@ -320,6 +329,11 @@ class Snapshot:
     def list_members(self, group: GroupView) -> list[ComponentView]:
         """The group's components on this node."""
         return [self.components[name] for name in group.members]
+
+    def list_remaining_members(self, group: GroupView) -> list[ComponentView]:
+        """The same without the ranks that the generation has lost."""
+        lost = group.record.recovery.lost_ranks
+        return [self.components[name] for name in group.members if name not in lost]
 
     def list_lower_components(self, tier: Tier) -> Iterator[ComponentView]:
         """The components that start before this tier. Grouped once: a search for every rank would be quadratic."""

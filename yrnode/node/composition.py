@@ -27,6 +27,7 @@ from yrnode.node.clock_monitor import ClockMonitor
 from yrnode.node.coordination import absent_nodes
 from yrnode.node.coordination.address_monitor import AddressMonitor
 from yrnode.node.coordination.cluster_sync import ClusterSync
+from yrnode.node.coordination.engine_recovery import EngineMonitors
 from yrnode.node.coordination.group_coordinator import (
     GroupCoordinator,
     choose_rpc_port,
@@ -192,8 +193,21 @@ def build_node(
     if node_state.revisions.check.revision and (checked := validator.create_context(node_state.revisions.current)):
         publish_facts(partial(_collect_node_facts, checked))
     incidents = IncidentTracker(node_state, events)
+    engines = EngineMonitors(node_state, get_cluster, http)
+    stack.push_async_callback(engines.close)
     supervisor = Supervisor(
-        node_state, events, metrics, warnings, clock, cluster_sync, groups, revisions, runners, routing, incidents
+        node_state,
+        events,
+        metrics,
+        warnings,
+        clock,
+        cluster_sync,
+        groups,
+        revisions,
+        runners,
+        routing,
+        incidents,
+        engines,
     )
     identity = DaemonIdentity(node, cluster.cluster, version, time.time())
     return LocalNodeService(identity, events, metrics, supervisor, fault_injector)

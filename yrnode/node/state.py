@@ -17,7 +17,8 @@ from yrnode.model.cluster import (
     KnownNames,
     OperatorRequest,
 )
-from yrnode.model.group import GroupKind, GroupOperation, GroupRecord, GroupState
+from yrnode.model.engine_recovery import EnginePoll
+from yrnode.model.group import GroupKind, GroupOperation, GroupRecord
 from yrnode.model.incident import Incident, NodeTime
 from yrnode.model.layout import GroupLayout, RouterLayout
 from yrnode.model.lifecycle import ComponentOperation, ComponentState
@@ -109,6 +110,8 @@ class NodeState:
     node_checks: dict[str, CheckHistory] = field(default_factory=dict)
     # Maintenance
     start_times: StartTimes = field(default_factory=StartTimes)
+    # EngineMonitor
+    engine_polls: Mapping[str, EnginePoll] = field(default_factory=dict)
     # Routing
     router: RouterStatus | None = None
     # Draining
@@ -325,19 +328,7 @@ class NodeState:
     # actions
 
     def _set_group_record(self, group: GroupView, record: GroupRecord, now: float) -> None:
-        changed = replace(group, record=record)
-        if record.order != group.record.order:
-            is_start = record.generation == group.record.generation and not record.backoff_s
-            is_typical = is_start and record.incident is not None and record.incident.culprits[0].component
-            stop_s = now - group.record_read_at if is_typical else None
-            changed = replace(changed, record_read_at=now, ready_since=None, stop_duration_s=stop_s)
-        if record.generation != group.record.generation:
-            changed = replace(changed, stopped_on_purpose=False)
-        if record.generation > group.record.generation and record.state is GroupState.STOPPING:
-            # whichever node began this generation, it is the restart that was requested
-            changed = replace(changed, restart_request=None)
-        if fault_reports.are_reports_obsolete(group, record):
-            changed = replace(changed, ended=())
+        changed = transitions.apply_record(group, record, self.cluster, now)
         self._set_group(fault_reports.add_silent_nodes(changed, record.nodes, self.create_snapshot(now)))
 
     def _apply_component_operation(self, operation: ComponentOperation, action: Action, now: float) -> None:

@@ -16,6 +16,7 @@ from yrnode.model.snapshot import Snapshot
 from yrnode.model.spec import RPC_PORT_PLACEHOLDER
 from yrnode.node.clock_monitor import ClockMonitor
 from yrnode.node.coordination.cluster_sync import ClusterSync
+from yrnode.node.coordination.engine_recovery import EngineMonitors
 from yrnode.node.coordination.group_coordinator import GroupCoordinator
 from yrnode.node.incidents.incident_tracker import IncidentTracker
 from yrnode.node.operations.operator_requests import list_stop_requests
@@ -56,6 +57,7 @@ class Supervisor:
     runners: RunnerSet
     routing: Routing
     incidents: IncidentTracker
+    engines: EngineMonitors
 
     detached: bool = field(default=False, init=False)
     reconcile_count: int = field(default=0, init=False)
@@ -135,6 +137,7 @@ class Supervisor:
         self.revisions.follow_cluster(snapshot)
         self.warnings.emit_changes(snapshot)
         self.routing.update_desired_state(snapshot)
+        self.engines.follow_groups(snapshot)
         try:
             self._record_incidents(snapshot)
         except Exception as e:

@@ -1,4 +1,4 @@
-"""How an operation changes the view of a component. No I/O."""
+"""How an operation changes the view of a component, and a record that of a group. No I/O."""
 
 from __future__ import annotations
 
@@ -8,9 +8,13 @@ from dataclasses import replace
 from yrnode.model.action import Action
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.check_result import CheckHistory
+from yrnode.model.cluster import ClusterState
+from yrnode.model.group import GroupRecord, GroupState
 from yrnode.model.lifecycle import ComponentOperation, get_next_state
-from yrnode.model.snapshot import ComponentView, Failure
+from yrnode.model.snapshot import ComponentView, Failure, GroupView
 from yrnode.model.spec import ComponentSpec
+from yrnode.policy.group.phase import get_ready_since
+from yrnode.policy.incidents.fault_reports import are_reports_obsolete
 from yrnode.policy.restart import FAILURE_RESET_S
 
 
@@ -59,3 +63,22 @@ def _update_failures(view: ComponentView, cause: Cause, now: float) -> Component
     if is_new_damage or (view.ready_at is not None and now - view.ready_at >= FAILURE_RESET_S):
         view = replace(view, failure_count=0)
     return replace(view, last_failure=Failure(now, cause)) if cause.is_failure and not view.fault_injected else view
+
+
+def apply_record(group: GroupView, record: GroupRecord, cluster: ClusterState, now: float) -> GroupView:
+    """Return the view after the record was read."""
+    old, changed = group.record, replace(group, record=record)
+    if not record.has_same_state(old):
+        is_start = record.generation == old.generation and not record.backoff_s
+        is_typical = is_start and record.incident is not None and record.incident.culprits[0].component
+        stop_s = now - group.record_read_at if is_typical else None
+        changed = replace(changed, record_read_at=now, ready_since=None, stop_duration_s=stop_s)
+    elif (record.recovery.number, record.recovery.is_active) != (old.recovery.number, old.recovery.is_active):
+        ready_since = get_ready_since(replace(changed, ready_since=None), cluster, now)
+        changed = replace(changed, recovery_changed_at=now, ready_since=ready_since)
+    if record.generation != old.generation:
+        changed = replace(changed, stopped_on_purpose=False)
+    if record.generation > old.generation and record.state is GroupState.STOPPING:
+        # Whichever node began this generation, it is the restart that was requested.
+        changed = replace(changed, restart_request=None)
+    return replace(changed, ended=()) if are_reports_obsolete(group, record) else changed

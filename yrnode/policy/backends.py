@@ -53,8 +53,10 @@ def evaluate_backends(backends: Collection[Backend], snapshot: Snapshot) -> dict
 
 
 def _evaluate_group(backend: Backend, snapshot: Snapshot) -> GroupReadiness:
-    stop_reason = _find_stop_reason(backend.group, backend.nodes, snapshot)
-    draining = operator_requests.find_draining_nodes(backend.nodes, snapshot.operator_requests)
+    record = operator_requests.get_group_record(backend.group, snapshot)
+    nodes = record.recovery.list_remaining_nodes(backend.nodes) if record else backend.nodes
+    stop_reason = _find_stop_reason(backend.group, nodes, snapshot)
+    draining = operator_requests.find_draining_nodes(nodes, snapshot.operator_requests)
     if draining and not stop_reason:
         # The group stops as a whole, so all its ranks finish their requests first.
         node, request = next(iter(draining.items()))
@@ -62,15 +64,16 @@ def _evaluate_group(backend: Backend, snapshot: Snapshot) -> GroupReadiness:
     for name, restart in operator_requests.find_pending_restarts(snapshot).items():
         if backend.group in (name, *restart.coupled_groups):
             stop_reason = stop_reason or f"group {name} is being drained: {restart.reason}"
-    record = operator_requests.get_group_record(backend.group, snapshot)
     reports, generation = snapshot.cluster.phase_reports(backend.group), record.generation if record else 0
-    return GroupReadiness(record, stop_reason, phase.describe_unready_nodes(backend.nodes, reports, generation))
+    return GroupReadiness(record, stop_reason, phase.describe_unready_nodes(nodes, reports, generation))
 
 
 def _evaluate_backend(backend: Backend, group: GroupReadiness, snapshot: Snapshot) -> DesiredBackend:
     rank = snapshot.components.get(backend.rank) if backend.node == snapshot.node_name else None
     # These reasons are known without etcd.
     reason = _find_stop_reason(backend.group, [backend.node], snapshot) or group.stop_reason
+    if group.record is not None and (loss := group.record.recovery.lost_ranks.get(backend.rank)):
+        reason = loss.describe(backend.rank)
     reason = reason or ("" if rank is None else _find_rank_reason(rank, snapshot))
     if reason:
         return DesiredBackend(Desired.ABSENT, reason)
@@ -110,6 +113,8 @@ def _evaluate_reports(
         reason = f"group {backend.group} was never started"
     elif record.state is not GroupState.RUNNING:
         reason = f"group {backend.group} is {record.state.value} (generation {record.generation})"
+    elif record.recovery.is_active:
+        reason = f"group {backend.group} is recovering"
     elif rank is not None and rank.generation != record.generation:
         reason = f"still generation {rank.generation}, its group is {record.generation}"
     elif report is None:

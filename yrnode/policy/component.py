@@ -64,7 +64,13 @@ def _must_stop_for_revision(component: ComponentView, snapshot: Snapshot) -> boo
 def should_run(component: ComponentView, snapshot: Snapshot) -> bool:
     """Whether the component, or the group that it belongs to, should run."""
     group = _get_group(component, snapshot)
-    return component.should_run if group is None else group.should_run
+    return component.should_run if group is None else group.should_run and not get_loss(component, snapshot)
+
+
+def get_loss(component: ComponentView, snapshot: Snapshot) -> Cause | None:
+    """Return why the rank's group continues without it, if it does."""
+    group = _get_group(component, snapshot)
+    return group.record.recovery.lost_ranks.get(component.name) if group and group.record.recovery.losses else None
 
 
 def get_member_cause(component: ComponentView, group: GroupView, snapshot: Snapshot) -> Cause:
@@ -89,6 +95,7 @@ def find_unready_dependencies(component: ComponentView, snapshot: Snapshot) -> l
         if (other.state is not ComponentState.READY or other.restart_request is not None)
         and not etcd_member.has_working_replicas(other, snapshot)
         and not snapshot.router_layout.can_start_without(other.spec.group)
+        and not get_loss(other, snapshot)
     ]
     if not snapshot.may_use_address:
         unready.append("the check of this node's address")
@@ -313,7 +320,7 @@ def _get_group(component: ComponentView, snapshot: Snapshot) -> GroupView | None
 
 def _get_stop_cause(component: ComponentView, snapshot: Snapshot) -> Cause:
     group = _get_group(component, snapshot)
-    requested = component.stop_request if group is None else group.stop_cause
+    requested = component.stop_request if group is None else get_loss(component, snapshot) or group.stop_cause
     return requested or Cause(Reason.OPERATOR, "stopped by an operator")
 
 

@@ -28,6 +28,8 @@ REJECTED_CANARY_STALL_S = 30.0
 """For a server that rejects test requests: a stopped engine hangs if its requests have not moved for this long."""
 CACHE_SETTLED_S = 60.0
 """Ranks wait for a datasystem worker that does not answer. This long after its return they may still be slow."""
+RECOVERY_SETTLED_S = 30.0
+"""This long after a recovery inside the engines, the checks may still show its stall."""
 
 
 def find_hang(component: ComponentView, snapshot: Snapshot) -> Cause | None:
@@ -61,6 +63,8 @@ def _find_engine_hang(component: ComponentView, snapshot: Snapshot) -> Cause | N
         second = test.detail if missed else f"no progress for {stalled_s:.0f} s"
         return Cause(Reason.HUNG, "hangs: its engine is frozen", f"{engine.detail}; {second}", component.name)
     if missed < MISSED_CANARIES or not stalled_s or _waits_for_cache(component, snapshot):
+        return None
+    if _waits_for_recovery(component, snapshot):
         return None
     members = _list_group_members(component, snapshot)
     stall = f"no progress for {stalled_s:.0f} s with {_describe_requests(members)} in flight"
@@ -126,6 +130,14 @@ def _waits_for_cache(component: ComponentView, snapshot: Snapshot) -> bool:
         if returned_at > (component.ready_at or 0.0) and snapshot.now - returned_at < CACHE_SETTLED_S:
             return True
     return False
+
+
+def _waits_for_recovery(component: ComponentView, snapshot: Snapshot) -> bool:
+    """Whether the engine makes no progress because of a recovery, which has its own time limit."""
+    group = snapshot.groups.get(component.spec.group or "")
+    if group is None or not group.record.recovery.number:
+        return False
+    return group.record.recovery.is_active or snapshot.now - group.recovery_changed_at < RECOVERY_SETTLED_S
 
 
 def _may_trigger_restart(component: ComponentView, *names: CheckName) -> bool:

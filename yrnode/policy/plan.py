@@ -8,7 +8,7 @@ from yrnode.model.group import GroupOperation
 from yrnode.model.lifecycle import ComponentOperation
 from yrnode.model.snapshot import Snapshot
 from yrnode.policy import component, operator_requests
-from yrnode.policy.group import decision
+from yrnode.policy.group import decision, engine_recovery
 from yrnode.policy.revisions.component_revision import decide_rollout_actions
 from yrnode.policy.revisions.withdrawal import decide_withdrawals
 
@@ -45,4 +45,6 @@ def get_next_deadline(snapshot: Snapshot) -> float | None:
     deadlines = [component.deadline for component in snapshot.components.values() if component.deadline is not None]
     for group in snapshot.groups.values():
         deadlines += [group.record_read_at + delay for delay in (group.record.backoff_s, decision.PROGRESS_DELAY_S)]
+        if group.record.recovery.is_active:
+            deadlines.append(engine_recovery.get_deadline(group, snapshot))
     return min((deadline for deadline in deadlines if deadline > snapshot.now), default=None)

@@ -39,7 +39,6 @@ class Instance:
 
     yrnode starts the main process itself, or starts a launcher, which starts the main process in a session of its
     own. `on_exit` is called on the event loop when the main process ends, and also when a launcher fails.
-    `was_killed`: a process was killed or crashed, so its shared memory may be left over.
     """
 
     spec: ComponentSpec
@@ -49,7 +48,6 @@ class Instance:
     launcher_watcher: ExitWatcher | None = None
     main_watcher: ExitWatcher | None = None
     shared_memory: set[SharedMemorySegment] = field(default_factory=set)
-    was_killed: bool = False
     _main_exit: ProcessExit | None = None
     _memory_read_at: float = -math.inf
     _closed: bool = False
@@ -163,11 +161,14 @@ class Instance:
     async def stop(self, grace_s: float, kill_s: float = termination.KILL_TIMEOUT_S) -> list[ProcessInfo]:
         """End all processes: SIGTERM, and after `grace_s` SIGKILL. Returns those that remain `kill_s` later."""
         processes = await self.record_leftovers()
-        self.was_killed = not any(w.exit is None for w in self._list_watchers())
         is_loading = not self.record.ready_at
         remaining = await termination.terminate_processes(processes, self.list_processes, grace_s, repeat=is_loading)
-        self.was_killed = self.was_killed or bool(remaining)
         return await termination.kill_processes(remaining, self.list_processes, kill_s)
+
+    async def kill(self) -> list[ProcessInfo]:
+        """End all processes without a graceful shutdown. Returns those that remain."""
+        remaining = await termination.kill_all_but_trackers(await self.record_leftovers(), self.list_processes)
+        return await termination.kill_processes(remaining, self.list_processes, termination.KILL_TIMEOUT_S)
 
     async def record_leftovers(self, table: ProcessTable | None = None) -> list[ProcessInfo]:
         """Record the sessions and the shared memory of this instance, so that a later yrnode can clean them up.

@@ -8,11 +8,12 @@ import signal
 import time
 from collections.abc import Callable, Iterable
 
-from yrnode.process.process_table import ProcessInfo, is_running
+from yrnode.process.process_table import ProcessInfo, is_running, read_argv
 
 KILL_TIMEOUT_S = 5.0
 _KILL_PERIOD_S = 0.5
 _REPEAT_PERIOD_S = 1.0
+_TRACKER_TIMEOUT_S = 0.3
 _MIN_POLL_S, _MAX_POLL_S = 0.02, 0.25
 
 FindProcesses = Callable[[], list[ProcessInfo]]
@@ -58,6 +59,23 @@ async def kill_processes(processes: list[ProcessInfo], find: FindProcesses, time
         signal_processes(processes, signal.SIGKILL)
         processes = await _wait_for_exit(find, min(deadline, time.monotonic() + _KILL_PERIOD_S))
     return processes
+
+
+async def kill_all_but_trackers(processes: list[ProcessInfo], find: FindProcesses) -> list[ProcessInfo]:
+    """Send SIGKILL, and give Python's resource trackers a moment. Returns the processes that remain.
+
+    A tracker removes the shared memory of the killed processes, also segments that yrnode has not seen yet.
+    """
+    others = await asyncio.to_thread(lambda: [process for process in processes if not _is_tracker(process)])
+    signal_processes(others, signal.SIGKILL)
+    return await _wait_for_exit(find, time.monotonic() + _TRACKER_TIMEOUT_S)
+
+
+def _is_tracker(process: ProcessInfo) -> bool:
+    try:
+        return any("multiprocessing.resource_tracker" in word for word in read_argv(process.pid))
+    except OSError:
+        return False
 
 
 async def _wait_for_exit(

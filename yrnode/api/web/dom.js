@@ -45,7 +45,8 @@ function morph(old, fresh) {
 const LEVELS = {
   good: ["ready", "ok", "running", "in", "up", "recovered", "check-passed", "node-ready", "backend-added", "drained",
     "etcd-available", "etcd-writes-accepted", "protocol-mismatch-resolved", "api-listening", "incident-closed"],
-  warn: ["unhealthy", "leaving", "restarting", "check-failed", "starting-slowly", "group-restarting", "node-not-ready",
+  warn: ["recovering", "group-recovering",
+    "unhealthy", "leaving", "restarting", "check-failed", "starting-slowly", "group-restarting", "node-not-ready",
     "events-skipped", "deregistration-failed", "action-failed", "state-file-problem", "drain-timeout",
     "protocol-mismatch", "api-port-in-use", "request-rejected", "incident-opened", "revision-rejected", "revision-returned"],
   bad: ["failed", "fail", "fenced", "absent", "unreachable", "group-failed", "etcd-unavailable", "etcd-writes-rejected",

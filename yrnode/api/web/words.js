@@ -20,7 +20,7 @@ const ZH = {
   // states of components and groups, phases
   "stopped": "已停止", "cleaning": "清理残留中", "starting": "启动中", "ready": "就绪", "unhealthy": "不健康",
   "stopping": "停止中", "backoff": "回退等待中", "failed": "失败", "running": "运行中", "clean": "无残留",
-  "restarting": "重启中", "unreachable": "不可达",
+  "restarting": "重启中", "recovering": "引擎内恢复中", "unreachable": "不可达",
   // check results
   "ok": "通过", "fail": "失败", "unknown": "未知",
   // reasons
@@ -29,7 +29,7 @@ const ZH = {
   "start-failed": "启动失败", "configuration": "配置错误", "data-corrupted": "数据损坏", "etcd-membership": "etcd 成员不匹配",
   "etcd-data-lost": "etcd 数据丢失", "ring-lost": "哈希环丢失", "insufficient-memory": "内存不足",
   "worker-restarted": "数据系统 Worker 已重启", "clock-changed": "时钟已变更", "leftovers": "存在残留",
-  "mount-unresponsive": "挂载点无响应",
+  "mount-unresponsive": "挂载点无响应", "engine-fault": "引擎异常", "scaled-down": "已缩容",
   "disk-full": "磁盘已满", "internal-error": "内部错误", "recovered": "已恢复健康",
   "node-lost": "断电或断网", "device-busy": "NPU 显存被占用", "port-in-use": "端口被占用", "task-limit": "进程数已达上限",
   "killed": "进程被信号终止", "out-of-memory": "进程因内存耗尽被终止", "host-killed": "多个进程同时被终止", "check-warning": "检查告警", "check-postponed": "检查的新设置尚未生效",
@@ -41,6 +41,7 @@ const ZH = {
   "system-detail": "系统详情",
   // events of groups
   "group-restarting": "整组重启中", "group-starting": "整组启动中", "group-failed": "整组失败",
+  "group-recovering": "引擎内恢复中", "group-recovered": "引擎内恢复完成",
   "group-record-restored": "组记录已恢复", "group-failures-reset": "失败计数已清零",
   // revisions
   "Configuration": "配置变更", "revision": "修订版本", "revision-current": "已更新", "revision-rejected": "未通过本节点校验",

@@ -27,6 +27,7 @@ from yrnode.node.operations import operator_requests
 from yrnode.node.persisted_state import PersistedState, describe_save_error
 from yrnode.node.state import NodeState
 from yrnode.node.warning_events import WarningEvents
+from yrnode.policy.group.engine_recovery import describe_step
 from yrnode.policy.incidents.culprit import describe_culprits
 from yrnode.telemetry.events import EventLog
 
@@ -41,6 +42,11 @@ def choose_rpc_port(cluster: Cluster, node: str, name: str) -> int | None:
     group = cluster.groups.get(name)
     if group is None or group.rpc_port is not None or get_head_node(group) != node:
         return None
+    return find_unused_port(cluster, node)
+
+
+def find_unused_port(cluster: Cluster, node: str) -> int:
+    """Return a port that is free and not in the cluster file. OSError if there is none."""
     reserved = {port for usage in list_node_ports(cluster, node) for port in range(usage.first, usage.last + 1)}
     return find_free_port(cluster.nodes[node].address, reserved)
 
@@ -90,7 +96,10 @@ class GroupCoordinator:
         group = self.node_state.groups[action.target]
         self.node_state.apply_action(action, now)
         self._save_group(self.node_state.groups[group.name])
-        if record.order > group.record.order:
+        if record.order > group.record.order and record.recovery.step:
+            event = EventType.GROUP_RECOVERING if record.recovery.is_active else EventType.GROUP_RECOVERED
+            self.events.emit(group.name, event, describe_step(record.recovery), generation=record.generation)
+        elif record.order > group.record.order:
             cause, incident = record.cause, record.incident
             if record.state is GroupState.RUNNING and incident is not None and incident.is_final:
                 cause = Cause(Reason.GROUP, f"incident {incident.name}: {describe_culprits(incident)}")

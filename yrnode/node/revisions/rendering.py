@@ -12,9 +12,11 @@ from yrnode.components.datasystem import WORKER_COMPONENT
 from yrnode.components.host import Host
 from yrnode.components.specs import build_specs
 from yrnode.config import layout
+from yrnode.config.arguments import merge_node_args
 from yrnode.config.cluster import Cluster
 from yrnode.config.file_permissions import find_world_writable_files
 from yrnode.config.fixed_keys import merge_current_keys
+from yrnode.config.group import Group
 from yrnode.config.layout import build_router_layout
 from yrnode.config.load import parse_cluster_file
 from yrnode.config.local_node import find_interface
@@ -117,7 +119,13 @@ def render_layouts(loaded: LoadedRevision, current: LoadedRevision) -> RenderedR
         build_router_layout(cluster),
         {target: diff_target_settings(old.get(target, {}), new.get(target, {})) for target in old | new},
         _list_component_nodes(cluster, nodes),
-        RecoverySettings(restarts.max_delay, restarts.group_max_delay, restarts.limit, cluster.network.timeout),
+        RecoverySettings(
+            restarts.max_delay,
+            restarts.group_max_delay,
+            restarts.limit,
+            cluster.network.timeout,
+            restarts.recovery_timeout,
+        ),
         loaded.error,
     )
 
@@ -133,9 +141,16 @@ def build_group_layouts(cluster: Cluster, current: Cluster, digests: Mapping[str
             {node: _list_resources(cluster, name, node) for node in layout.list_group_nodes(group)},
             compute_block_format(group),
             tuple(other for other, theirs in cluster.groups.items() if other == group.peer or theirs.peer == name),
+            _list_tolerant_ranks(name, group),
         )
         for name, group in cluster.groups.items()
     }
+
+
+def _list_tolerant_ranks(name: str, group: Group) -> dict[str, str]:
+    if not all(merge_node_args(group, node).get("enable-fault-tolerance") for node in layout.list_group_nodes(group)):
+        return {}
+    return {server.name: server.node for server in layout.list_group_servers(name, group)}
 
 
 def _list_resources(cluster: Cluster, name: str, node: str) -> frozenset[str]:

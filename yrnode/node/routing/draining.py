@@ -24,7 +24,12 @@ from yrnode.node.coordination.group_coordinator import GroupCoordinator
 from yrnode.node.operations import operator_requests
 from yrnode.node.routing.router_access import RouterAccess
 from yrnode.policy.backends import find_drain_end
-from yrnode.policy.operator_requests import choose_draining_node, find_draining_groups, find_draining_nodes
+from yrnode.policy.operator_requests import (
+    choose_draining_node,
+    find_draining_groups,
+    find_draining_nodes,
+    get_group_record,
+)
 
 POLL_PERIOD_S = 0.5
 REQUEST_TIMEOUT_S = 2.0
@@ -52,7 +57,9 @@ class Draining:
 
     @property
     def _local_groups(self) -> tuple[str, ...]:
-        return tuple(list_node_groups(self._access.cluster, self._node_state.node_name))
+        node, groups = self._node_state.node_name, self._node_state.groups.values()
+        vacated = {group.name for group in groups if node in group.record.recovery.vacated_nodes}
+        return tuple(name for name in list_node_groups(self._access.cluster, node) if name not in vacated)
 
     @property
     def _backends(self) -> tuple[Backend, ...]:
@@ -113,10 +120,7 @@ class Draining:
         """Deregister the ranks, and count their unfinished requests."""
         now = time.monotonic()
         status = self._drains.get(drain) or DrainStatus(now, now + drain.timeout_s)
-        cluster = self._access.cluster
-        ranks = [
-            rank for name in drain.groups if name in cluster.groups for rank in list_group_backends(cluster, name)
-        ]
+        ranks = [rank for name in drain.groups for rank in self._list_remaining_ranks(name)]
         backends = [backend for backend in self._backends if backend.group in drain.groups]
         errors = [] if status.deregistered else await asyncio.gather(*map(self._deregister_rank, backends))
         error = next(filter(None, errors), "")
@@ -136,6 +140,11 @@ class Draining:
             idle_polls=status.idle_polls + 1 if total == 0 else 0,
             detail=self._node_state.redact(error) or ", ".join(busy),
         )
+
+    def _list_remaining_ranks(self, group: str) -> list[Backend]:
+        cluster, record = self._access.cluster, get_group_record(group, self._node_state.create_snapshot(0.0))
+        ranks = list_group_backends(cluster, group) if group in cluster.groups else ()
+        return [rank for rank in ranks if record is None or rank.rank not in record.recovery.lost_ranks]
 
     async def _deregister_rank(self, backend: Backend) -> str:
         """Remove a rank from the router. Return the error, or an empty string."""

@@ -47,8 +47,8 @@ class Routing:
         if self._reconciler is not None:
             self._reconciler.update_desired_state(snapshot)
 
-    async def deregister_rank(self, name: str) -> None:
-        """Remove a rank of this node before it stops. Waits for the result only if the rank is still running."""
+    async def deregister_rank(self, name: str, is_killed: bool = False) -> None:
+        """Remove a rank of this node before it stops. Waits for the result only if the rank can still answer."""
         components = self._node_state.components
         rank, router, client = components[name], components.get(ROUTER), self._access.client
         known = (*self._access.backends, *self._access.former_backends.values())
@@ -57,7 +57,7 @@ class Routing:
         if client is None or backend is None or rank.ready_at is None or is_router_down:
             return
         removal = self._remove_backend(client, backend, rank)
-        if rank.exit_cause is None:
+        if rank.exit_cause is None and not is_killed:
             await removal
         else:
             background.run_in_background(self._tasks, f"deregister {name}", removal)

@@ -20,6 +20,7 @@ import asyncio
 import logging
 import time
 from collections.abc import Awaitable, Callable, Coroutine, Mapping
+from concurrent.futures import Future
 from dataclasses import replace
 from typing import Any
 
@@ -29,6 +30,7 @@ from yrnode.checks.check_context import CheckContext
 from yrnode.cleanup import component_cleanup, etcd_data_dir, memory, shared_memory, stale_files
 from yrnode.cleanup.component_cleanup import LeftoverKind
 from yrnode.components.exit_causes import create_exit_cause
+from yrnode.components.lockstep import works_in_lockstep
 from yrnode.components.specs import explain_exit
 from yrnode.components.vllm_watchdog import prepare_stack_dumps
 from yrnode.model.cause import Cause, Reason
@@ -40,6 +42,7 @@ from yrnode.node.runtime.devices import DeviceMonitor
 from yrnode.node.runtime.prober import Prober
 from yrnode.node.state import NodeState
 from yrnode.policy import mounts
+from yrnode.policy.group.serving import has_group_lost_rank
 from yrnode.policy.memory import find_shortage
 from yrnode.process import directories, process_table
 from yrnode.process.adoption import adopt_instance
@@ -63,7 +66,7 @@ FindBlocker = Callable[[], Awaitable[Cause | None]]
 class ComponentRunner:
     """`turns`, `check_offset_s`: see `scheduling`. `member`: etcd's membership, for etcd. `report_removed`: counts
     removed leftovers, by component, tier and kind; it may be called in a thread. `pre_stop_hook`: called with the
-    component's name before a running instance is stopped."""
+    component's name before a running instance is stopped, and whether it is killed at once."""
 
     def __init__(
         self,
@@ -76,7 +79,7 @@ class ComponentRunner:
         member: EtcdMembership | None,
         devices: DeviceMonitor,
         report_removed: Callable[[str, str, str, int], None],
-        pre_stop_hook: Callable[[str], Awaitable[None]],
+        pre_stop_hook: Callable[[str, bool], Awaitable[None]],
     ) -> None:
         self.name, self._node_state, self.owner, self._member = name, node_state, owner, member
         self._context = context if member is None else member.add_member_clients(context)
@@ -89,6 +92,7 @@ class ComponentRunner:
         self._prober: Prober | None = None
         self._operation: asyncio.Task[None] | None = None
         self._saving_ready: asyncio.Task[bool] | None = None
+        self._lockstep: Future[bool] = Future()
         self.is_launching = False
         self.explaining_exit: asyncio.Task[None] | None = None
         """Reads the log after an exit, for a limited time. Meanwhile the exit's cause is provisional."""
@@ -250,6 +254,7 @@ class ComponentRunner:
 
     def _supervise(self, instance: Instance) -> None:
         self.instance = instance
+        self._lockstep = threads.POOL.submit(works_in_lockstep, instance.spec.argv)
         self._prober = Prober(
             instance, self._context, self._record_result, lambda: self.view.checks, self._turns, self._check_offset_s
         )
@@ -315,8 +320,10 @@ class ComponentRunner:
         if prober is not None:
             await prober.close()
         if (instance := self._stopping_instance) is not None:
-            await self._pre_stop_hook(self.name)
-            while problem := await self._end_processes(instance):
+            in_lockstep = self._lockstep.done() and not self._lockstep.exception() and self._lockstep.result()
+            must_kill = in_lockstep and has_group_lost_rank(self.view, self._node_state.groups)
+            await self._pre_stop_hook(self.name, must_kill)
+            while problem := await self._end_processes(instance, must_kill):
                 self._node_state.set_cause(self.name, Cause(Reason.LEFTOVERS, problem, "", self.name))
                 self._node_state.wake.set()
                 await asyncio.sleep(RETRY_DELAY_S)
@@ -325,10 +332,10 @@ class ComponentRunner:
         self._stopping_instance = None
         self._node_state.record_full_stop(self.name)
 
-    async def _end_processes(self, instance: Instance) -> str:
+    async def _end_processes(self, instance: Instance, must_kill: bool) -> str:
         """Return why processes remain, or an empty string."""
         try:
-            remaining = await instance.stop(instance.spec.stop_grace_s)
+            remaining = await (instance.kill() if must_kill else instance.stop(instance.spec.stop_grace_s))
         except Exception as e:
             log.exception("%s: stop failed", self.name)
             return f"cannot be stopped: {e!r}"
@@ -336,11 +343,10 @@ class ComponentRunner:
 
     def _remove_instance_leftovers(self, instance: Instance) -> None:
         """Failures are only logged: the clean-up before the next start tries again."""
-        segments = instance.shared_memory if instance.was_killed else ()
 
         def remove_memory() -> None:
             removed = shared_memory.remove_instance_memory(
-                self.owner.run_dir, segments, instance.record.started_ticks
+                self.owner.run_dir, instance.shared_memory, instance.record.started_ticks
             )
             self._count_removed(LeftoverKind.MEMORY, len(removed))
 

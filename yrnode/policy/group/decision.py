@@ -26,10 +26,11 @@ from dataclasses import replace
 from yrnode.model.action import Action
 from yrnode.model.cause import HOST_PROBLEMS, Cause, Reason
 from yrnode.model.cluster import StoredRecord
+from yrnode.model.engine_recovery import EngineRecovery
 from yrnode.model.group import GroupKind, GroupOperation, GroupRecord, GroupState, Phase
 from yrnode.model.snapshot import GroupView, Snapshot
 from yrnode.policy import cache, cluster_sync, component, operator_requests, protocol, restart, stall_limit
-from yrnode.policy.group import coupling, phase, prerequisites, serving
+from yrnode.policy.group import coupling, engine_recovery, phase, prerequisites, serving
 from yrnode.policy.incidents import culprit, group_incident
 from yrnode.policy.revisions import group_revision, trial
 from yrnode.policy.revisions.withdrawal import is_serving
@@ -92,7 +93,9 @@ def _restore_record(group: GroupView, stored: StoredRecord | None, snapshot: Sna
 
 def _update_record(group: GroupView, snapshot: Snapshot) -> Action | None:
     if operator_requests.is_paused(group.name, snapshot):
-        return None
+        # This stops no process, and returns the group to the router.
+        complete = engine_recovery.complete_recovery(group, snapshot)
+        return _write_recovery(group, complete, snapshot) if complete else None
     # A node without members is about to join or leave the group.
     update = _supervise_group(group, snapshot) if group.members else None
     change = group_revision.decide_change(group, update, snapshot)
@@ -131,17 +134,29 @@ def _supervise_group(group: GroupView, snapshot: Snapshot) -> Action | None:
 
 def _check_running_group(group: GroupView, snapshot: Snapshot) -> Action | None:
     """Restart the group if it has failed, should stop or must restart with its worker."""
+    if snapshot.node_name in group.record.recovery.vacated_nodes:
+        # The group serves without this node, which may be stopped and repaired.
+        return None
     has_ranks = group.kind is GroupKind.SERVING
     if has_ranks and not group.should_run:
         # This stops the members on all nodes. The new generation starts only when the group should run again.
         return _restart_group(group, group.stop_cause or Cause(Reason.OPERATOR, "stopped by an operator"), snapshot)
     failure = serving.find_failure(group, snapshot) if has_ranks else cache.find_failure(group, snapshot)
-    if failure is not None:
-        return _restart_or_fail_group(group, failure, snapshot)
+    match engine_recovery.decide_step(group, failure, snapshot):
+        case Cause() as cause:
+            return _restart_or_fail_group(group, cause, snapshot)
+        case EngineRecovery() as recovery:
+            return _write_recovery(group, recovery, snapshot)
     worker_restart = serving.find_restart_cause(group, snapshot) if has_ranks else None
     if worker_restart is not None:
         return _restart_group(group, worker_restart, snapshot, failures=group.record.failures)
     return _record_stability(group, snapshot)
+
+
+def _write_recovery(group: GroupView, recovery: EngineRecovery, snapshot: Snapshot) -> Action:
+    incident = group_incident.follow_recovery(group, recovery, snapshot)
+    record = replace(group.record, recovery=replace(recovery, step=recovery.step + 1), incident=incident)
+    return Action(GroupOperation.RECOVER, group.name, engine_recovery.describe_step(recovery), record=record)
 
 
 def _record_stability(group: GroupView, snapshot: Snapshot) -> Action | None:
@@ -157,7 +172,7 @@ def _record_stability(group: GroupView, snapshot: Snapshot) -> Action | None:
         # With a fenced node or a stopped worker, the cache is never ready on all nodes.
         ready_since = group.record_read_at
     # One node writes it, because all nodes see it at the same time.
-    writer = next((node for node in group.nodes if node in snapshot.cluster.nodes), "")
+    writer = next((node for node in group.remaining_nodes if node in snapshot.cluster.nodes), "")
     if writer == snapshot.node_name and trial.has_become_good(state, ready_since, snapshot.now):
         record = replace(group.record, rollout=replace(state, good=state.revision))
         return Action(GroupOperation.MARK_GOOD, group.name, Cause(Reason.READY, ""), record=record)
@@ -245,5 +260,5 @@ def _create_next_record(
         rollout=group.record.rollout,
         longest_stall_s=stall_limit.update_longest_stall(group.record, cause),
         began_at=snapshot.to_node_time(snapshot.now),
-        incident=group.record.incident or group_incident.create_incident(group, cause, snapshot),
+        incident=group_incident.inherit_incident(group) or group_incident.create_incident(group, cause, snapshot),
     )

@@ -27,7 +27,8 @@ def _determine_phase(group: GroupView, snapshot: Snapshot) -> tuple[Phase, str]:
     if group.kind is GroupKind.CACHE:
         is_stopping = bool(running) and state is not GroupState.RUNNING
     else:
-        is_stopping = any(group.must_stop(c) or c.state is ComponentState.STOPPING for c in running)
+        remaining = (member for member in running if member.name not in group.record.recovery.lost_ranks)
+        is_stopping = any(group.must_stop(c) or c.state is ComponentState.STOPPING for c in remaining)
     if is_stopping:
         return Phase.STOPPING, ""
     if not members:
@@ -54,18 +55,22 @@ def _determine_phase(group: GroupView, snapshot: Snapshot) -> tuple[Phase, str]:
 def get_ready_since(group: GroupView, cluster: ClusterState, now: float) -> float | None:
     """Return since when all nodes have been ready for the group's generation, or None. An absent node changes
     nothing."""
+    if group.record.recovery.is_active:
+        return None
     reports = cluster.phase_reports(group.name)
-    present = [reports[node] for node in group.nodes if node in reports]
+    present = [reports[node] for node in group.remaining_nodes if node in reports]
     if any((report.generation, report.phase) != (group.record.generation, Phase.READY) for report in present):
         return None
-    return now if group.ready_since is None and len(present) == len(group.nodes) else group.ready_since
+    return now if group.ready_since is None and len(present) == len(group.remaining_nodes) else group.ready_since
 
 
 def describe_other_unready_nodes(
     group: GroupView, cluster: ClusterState, cluster_synced: bool, node_name: str
 ) -> str:
     """Return which other nodes are not known to be ready for the group's generation, or an empty string."""
-    others = [node for node in group.nodes if node != node_name]
+    if group.record.recovery.is_active:
+        return "the group is recovering"
+    others = [node for node in group.remaining_nodes if node != node_name]
     if others and not cluster_synced:
         return "the phases of the other nodes are not known"
     return describe_unready_nodes(others, cluster.phase_reports(group.name), group.record.generation)

@@ -8,6 +8,7 @@ which shows that all ranks were.
 from __future__ import annotations
 
 import math
+from collections.abc import Mapping
 from dataclasses import replace
 
 from yrnode.model.cause import Cause, Reason
@@ -15,6 +16,7 @@ from yrnode.model.group import Phase
 from yrnode.model.lifecycle import IN_SERVICE, RUNNING, ComponentState
 from yrnode.model.snapshot import ComponentView, Connection, GroupView, NodeAbsence, Snapshot
 from yrnode.policy import cluster_sync, component, memory, mounts
+from yrnode.policy.group.engine_recovery import get_tolerant_ranks
 
 NODE_LOST_AFTER_S = 2.0 * cluster_sync.LEASE_TTL_S
 """How long a node's registration must be missing, if its ports refuse connections."""
@@ -25,7 +27,7 @@ START_TIMEOUT_MARGIN_S = 10.0
 def find_failure(group: GroupView, snapshot: Snapshot) -> Cause | None:
     """Return why the group must restart, if it must."""
     # While etcd is unavailable, further members may follow the one that has exited first.
-    for member in sorted(snapshot.list_members(group), key=lambda member: member.exited_at or math.inf):
+    for member in sorted(snapshot.list_remaining_members(group), key=lambda member: member.exited_at or math.inf):
         is_running = member.state in RUNNING and member.generation == group.record.generation
         cause = component.find_failure(member, snapshot) if is_running else _find_missing_member(member, group)
         if cause is not None:
@@ -80,13 +82,15 @@ def _find_late_node(group: GroupView, snapshot: Snapshot) -> Cause | None:
 
 
 def _find_lost_node(group: GroupView, snapshot: Snapshot) -> Cause | None:
-    if any(member.state not in IN_SERVICE for member in snapshot.list_members(group)):
+    if any(member.state not in IN_SERVICE for member in snapshot.list_remaining_members(group)):
         return None
     for node, absence in snapshot.absent_nodes.items():
         # A node that was added to the cluster file later does not run this generation.
         is_needed = group.name in absence.unreachable_groups and node in group.record.nodes
+        is_needed = is_needed and node not in group.record.recovery.vacated_nodes
         if is_needed and (loss := _describe_loss(absence, snapshot)):
-            return Cause(Reason.NODE_LOST, f"{loss}; {group.name} cannot run without it", node=node)
+            effect = "" if get_tolerant_ranks(group, snapshot) else f"; {group.name} cannot run without it"
+            return Cause(Reason.NODE_LOST, loss + effect, node=node)
     return None
 
 
@@ -97,6 +101,16 @@ def _describe_loss(absence: NodeAbsence, snapshot: Snapshot) -> str:
         return f"did not answer for {timeout_s:g} s" if absence.silent_s >= timeout_s else ""
     is_lost = snapshot.now - absence.since >= NODE_LOST_AFTER_S
     return "runs neither yrnode nor its ranks (connection refused)" if is_lost else ""
+
+
+def has_group_lost_rank(rank: ComponentView, groups: Mapping[str, GroupView]) -> bool:
+    """Whether the rank stops because it or a peer is dead or hung. In lockstep, it can then finish no request."""
+    group = groups.get(rank.spec.group or "")
+    if group is None:
+        return False
+    causes = (rank.stop_cause, group.record.cause if group.must_stop(rank) else None)
+    # The ranks still work when they restart to release memory for their worker.
+    return any(c and c.is_problem and c.reason is not Reason.INSUFFICIENT_MEMORY for c in causes)
 
 
 def find_restart_cause(group: GroupView, snapshot: Snapshot) -> Cause | None:

@@ -38,6 +38,8 @@ ADVICE = {
     Reason.EXITED: _RESTARTS,
     Reason.CHECK_FAILED: _RESTARTS,
     Reason.HUNG: _RESTARTS,
+    Reason.ENGINE_FAULT: _wait("it restarts by itself; the logs of its ranks show the exception"),
+    Reason.RECOVERING: _wait("the engines recover without a restart; if they cannot, {target} restarts by itself"),
     Reason.START_TIMEOUT: _RESTARTS,
     Reason.START_FAILED: _RESTARTS,
     Reason.WORKER_RESTARTED: _RESTARTS,
@@ -106,6 +108,12 @@ ADVICE = {
     Reason.RESTART_LIMIT: _act("find the cause on {node}, then restart it there", _FAILED, _LOGS, _RESTART),
     Reason.REPEATED_FAILURES: _act(
         "find the cause on {node}; yrnode keeps trying, with growing delays", _OFTEN, _LOGS
+    ),
+    Reason.SCALED_DOWN: AdviceTemplate(
+        False,
+        "for full strength, plan a restart of {target} once {node} works; {target} does not serve during it",
+        "YrnodeReduced",
+        (_LOGS, _RESTART),
     ),
     Reason.PAUSED: _act(
         "nothing restarts until you end the pause", "YrnodePausedForLong", "yrnode resume {component}"

@@ -90,7 +90,10 @@ def add_silent_nodes(group: GroupView, nodes: Iterable[str], snapshot: Snapshot)
 
 
 def add_reports(group: GroupView, *reports: FaultReport) -> GroupView:
-    """Keep the earliest reports."""
+    """Keep the earliest reports. A rank that the generation has lost earlier does not explain its end."""
+    recovery = group.record.recovery
+    known = {*recovery.lost_ranks, *recovery.vacated_nodes}
+    reports = tuple(report for report in reports if (report.cause.component or report.cause.node) not in known)
     ended = sorted((*group.ended, *reports), key=lambda report: (report.cause.is_symptom, report.at.wall))
     return replace(group, ended=tuple(ended[:MAX_REPORTS]))
 
@@ -101,6 +104,8 @@ def are_reports_obsolete(group: GroupView, new: GroupRecord) -> bool:
     if old.needs_reports:
         return old.incident != new.incident
     starts_here = new.state is GroupState.RUNNING and group.clean_generation == new.generation
+    if new.has_same_state(old):
+        return new.recovery.losses != old.recovery.losses
     return starts_here and new.order > old.order
 
 
@@ -133,7 +138,7 @@ def add_missing_members(group: GroupView, snapshot: Snapshot) -> GroupView:
     was_running = group.record.state is GroupState.RUNNING and group.started_generation == group.record.generation
     # With an empty disk, this machine may replace one that ran the group.
     may_have_run = (was_running and not group.stopped_on_purpose) or not group.clean_generation
-    missing = [member.name for member in snapshot.list_members(group) if not member.instance]
+    missing = [member.name for member in snapshot.list_remaining_members(group) if not member.instance]
     if group.kind is GroupKind.CACHE or group.ended or not may_have_run or not missing:
         return group
     causes = [Cause(Reason.EXITED, "exited with an unknown code", "", name, snapshot.node_name) for name in missing]

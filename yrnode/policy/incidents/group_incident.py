@@ -6,8 +6,9 @@ from dataclasses import replace
 
 from yrnode.model.action import Action
 from yrnode.model.cause import Cause, Reason
+from yrnode.model.engine_recovery import EngineRecovery
 from yrnode.model.group import GroupKind, GroupOperation, GroupState, Phase
-from yrnode.model.incident import Incident
+from yrnode.model.incident import Certainty, Incident
 from yrnode.model.limits import DAY_S
 from yrnode.model.snapshot import GroupView, Snapshot
 from yrnode.policy.cluster_sync import LEASE_TTL_S
@@ -29,6 +30,26 @@ def create_incident(group: GroupView, cause: Cause, snapshot: Snapshot) -> Incid
     began_at = snapshot.to_node_time(absence.since - LEASE_TTL_S if absence else snapshot.now)
     incident = Incident(name, began_at, (cause,), is_final=not may_be_victim)
     return replace(incident, typical_start_s=typical_s and min(typical_s, DAY_S))
+
+
+def inherit_incident(group: GroupView) -> Incident | None:
+    """Return the open incident for the next generation. After an exception, the reports may still name a culprit."""
+    incident, recovery = group.record.incident, group.record.recovery
+    if incident is None or not recovery.is_active or recovery.ranks_to_remove:
+        return incident
+    return replace(incident, is_final=False)
+
+
+def follow_recovery(group: GroupView, recovery: EngineRecovery, snapshot: Snapshot) -> Incident | None:
+    """Return the incident for a step of a recovery inside the engines: `serve/5.1` is the first of generation 5."""
+    incident = group.record.incident
+    if recovery.cause is None:
+        return incident
+    losses = tuple(loss.cause for loss in recovery.losses[recovery.recovered_losses :])[: culprit.MAX_CULPRITS]
+    if incident is None or not group.record.recovery.is_active:
+        name = f"{group.name}/{group.record.generation}.{recovery.number}"
+        incident = Incident(name, snapshot.to_node_time(snapshot.now), (recovery.cause,), Certainty.UNKNOWN)
+    return replace(incident, culprits=losses, certainty=Certainty.CERTAIN) if losses else incident
 
 
 def decide_close(group: GroupView, snapshot: Snapshot) -> Action | None:

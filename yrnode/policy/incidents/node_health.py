@@ -14,6 +14,7 @@ from yrnode.model.routing import RouterStatus
 from yrnode.model.snapshot import ComponentView, Snapshot
 from yrnode.policy import etcd_member, operator_requests
 from yrnode.policy.component import describe_start_blockers
+from yrnode.policy.group.engine_recovery import find_engine_fault
 from yrnode.policy.incidents.fault_reports import prepare_cause
 from yrnode.policy.revisions.report import build_revision_report
 from yrnode.policy.revisions.start_blockers import find_revision_blocker
@@ -36,7 +37,7 @@ def build_health(snapshot: Snapshot) -> NodeHealth:
     for component in snapshot.components.values():
         problem = _find_component_problem(component, snapshot)
         problems += [problem] if problem else _find_warnings(component, snapshot)
-    problems += _find_postponed_checks(snapshot)
+    problems += [*_find_postponed_checks(snapshot), *_find_waiting_engines(snapshot)]
     problems.sort(key=lambda problem: (not problem.interrupts, not problem.blocks))
     incidents = tuple(ComponentIncident(*item) for item in snapshot.component_incidents.items())
     return NodeHealth(incidents, tuple(problems), _list_routed_groups(snapshot), build_revision_report(snapshot))
@@ -151,6 +152,16 @@ def _find_warnings(component: ComponentView, snapshot: Snapshot) -> list[Problem
     detail = component.checks[name].last_result.detail
     cause = Cause(Reason.CHECK_WARNING, f"check {name} fails", detail, is_symptom=name == PEERS_CHECK)
     return [_create_problem(cause, component.name, since, snapshot)]
+
+
+def _find_waiting_engines(snapshot: Snapshot) -> Iterator[Problem]:
+    """An engine that waits for an instruction passes its health check. Its recovery may be postponed."""
+    for group in snapshot.groups.values():
+        fault = None if group.record.recovery.is_active else find_engine_fault(group, snapshot)
+        is_postponed = not snapshot.cluster_synced or snapshot.write_rejection is not None
+        if fault is not None and (is_postponed or operator_requests.is_paused(group.name, snapshot)):
+            since = snapshot.engine_polls[group.name].changed_at
+            yield replace(_create_problem(fault, fault.component, since, snapshot), interrupts=group.name)
 
 
 def _find_postponed_checks(snapshot: Snapshot) -> Iterator[Problem]:

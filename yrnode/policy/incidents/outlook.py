@@ -47,6 +47,10 @@ def build_outlook(summary: IncidentSummary, problems: Sequence[Problem], snapsho
     obstacles = (_find_obstacle(affected, summary, problems, snapshot) for affected in summary.affected)
     obstacle = next(filter(None, obstacles), None)
     record = None if target.node else get_group_record(target.name, snapshot)
+    if record is not None and record.recovery.number and record.incident:
+        obstacle = _find_blocking_problem(target, problems)
+        cause = obstacle.cause if obstacle else Cause(Reason.RECOVERING, "")
+        return Outlook(create_advice(cause, snapshot, target.name), obstacle, None, None)
     last_attempt = None
     if record and record.incident and record.cause.is_problem and f"{target}/{record.generation}" != incident.name:
         last_attempt = record.cause
@@ -73,6 +77,8 @@ def _mark_as_past(cause: Cause, is_first_start: bool) -> Cause:
 def advise_on_problem(problem: Problem, problems: Sequence[Problem], snapshot: Snapshot) -> Advice:
     """A failed component restarts by itself only if no other problem prevents that."""
     cause = problem.cause
+    if cause.reason is Reason.SCALED_DOWN:
+        return create_advice(cause, snapshot, cause.component.removeprefix("rank/").partition("/")[0])
     affected = Affected(problem.interrupts) if problem.interrupts else Affected(cause.component, cause.node)
     obstacle = _find_blocking_problem(affected, problems) if cause.is_failure and not problem.blocks else None
     return create_advice((obstacle or problem).cause, snapshot, affected.name)

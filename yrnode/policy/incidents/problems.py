@@ -11,7 +11,7 @@ from yrnode.model.layout import ETCD_COMPONENT, ROUTER
 from yrnode.model.snapshot import Connection, Snapshot
 from yrnode.policy import protocol
 from yrnode.policy.cluster_sync import LEASE_TTL_S
-from yrnode.policy.operator_requests import ALL_TARGETS
+from yrnode.policy.operator_requests import ALL_TARGETS, get_group_record
 from yrnode.policy.status.postponed_work import describe_postponed_work
 
 _ABSENCES = {
@@ -31,12 +31,27 @@ def list_problems(snapshot: Snapshot, health: Mapping[str, NodeHealth]) -> list[
         *(problem for problem in published if problem.blocks or problem.interrupts),
         *_find_etcd_problems(snapshot),
         *_find_requests(snapshot),
+        *_find_lost_ranks(snapshot),
         *(problem for problem in published if not problem.blocks and not problem.interrupts),
     ]
 
 
 def _list_groups(node: str, snapshot: Snapshot) -> tuple[str, ...]:
-    return tuple(name for name, layout in snapshot.group_layouts.items() if node in layout.node_set)
+    """Return the groups that need the node."""
+    names = (name for name, layout in snapshot.group_layouts.items() if node in layout.node_set)
+    records = {name: get_group_record(name, snapshot) for name in names}
+    return tuple(name for name, record in records.items() if not record or node not in record.recovery.vacated_nodes)
+
+
+def _find_lost_ranks(snapshot: Snapshot) -> Iterator[Problem]:
+    for name in snapshot.group_layouts:
+        record = get_group_record(name, snapshot)
+        for loss in record.recovery.losses[: record.recovery.recovered_losses] if record else ():
+            message = f"lost; {name} serves without it"
+            for rank in loss.ranks:
+                yield Problem(
+                    Cause(Reason.SCALED_DOWN, message, loss.cause.describe(rank), rank, loss.cause.node), loss.at
+                )
 
 
 def _find_absent_nodes(snapshot: Snapshot) -> Iterator[Problem]:

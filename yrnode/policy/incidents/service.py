@@ -24,6 +24,7 @@ class Condition(str, Enum):
     READY = "ready"
     STARTING = "starting"  # for the first time, or after a shutdown
     RESTARTING = "restarting"
+    RECOVERING = "recovering"  # inside its engines
     DRAINING = "draining"
     UNHEALTHY = "unhealthy"  # does not work, and does not restart now
     UNREACHABLE = "unreachable"
@@ -46,7 +47,13 @@ class ServiceState(str, Enum):
 
 
 _STATES = {
-    ServiceState.NOT_SERVING: (Condition.RESTARTING, Condition.UNHEALTHY, Condition.UNREACHABLE, Condition.FAILED),
+    ServiceState.NOT_SERVING: (
+        Condition.RESTARTING,
+        Condition.RECOVERING,
+        Condition.UNHEALTHY,
+        Condition.UNREACHABLE,
+        Condition.FAILED,
+    ),
     ServiceState.STOPPED: (Condition.STOPPED, Condition.DRAINING),
     ServiceState.STARTING: (Condition.STARTING,),
     ServiceState.UNKNOWN: (Condition.UNKNOWN,),
@@ -56,7 +63,8 @@ _STATES = {
 
 @dataclass(frozen=True)
 class ServicePart:
-    """A group or the router. `since`: monotonic seconds, if it is not ready. `detail`: for stopped and unknown."""
+    """A group or the router. `since`: monotonic seconds, if it is not ready. `detail`: for stopped and unknown.
+    A ready group has both if it has lost ranks."""
 
     condition: Condition
     since: float | None = None
@@ -96,6 +104,8 @@ def evaluate_group(
     name: str, snapshot: Snapshot, problems: Sequence[Problem], incident: IncidentSummary | None
 ) -> ServicePart:
     record, phases = operator_requests.get_group_record(name, snapshot), list_phases(name, snapshot, problems)
+    if record is not None and record.recovery.vacated_nodes:
+        phases = {node: phases[node] for node in record.recovery.list_remaining_nodes(phases)}
     if requested := _find_requested_stop(name, tuple(phases), snapshot):
         return requested
     is_readable = snapshot.cluster_synced or name in snapshot.groups
@@ -110,6 +120,8 @@ def evaluate_group(
     may_be_over = (
         record.incident and known == {Phase.READY.value} and (unknown or is_coupled or not snapshot.cluster_synced)
     )
+    if record.recovery.is_active or (record.recovery.number and record.incident and not may_be_over):
+        return ServicePart(Condition.RECOVERING, snapshot.now - incident.duration_s if incident else None)
     if (incident is not None and not may_be_over) or record.state is GroupState.FAILED:
         condition = Condition.FAILED if record.state is GroupState.FAILED else Condition.RESTARTING
         return ServicePart(condition, snapshot.now - incident.duration_s if incident else None)
@@ -120,7 +132,14 @@ def evaluate_group(
     absences = [snapshot.absent_nodes[node] for node in unknown if node in snapshot.absent_nodes]
     if lost := [absence.since for absence in absences if name in absence.unreachable_groups]:
         return ServicePart(Condition.UNREACHABLE, min(lost))
-    return _create_unknown(unknown[0], snapshot) if unknown else ServicePart(Condition.READY)
+    return _create_unknown(unknown[0], snapshot) if unknown else _evaluate_strength(name, record, snapshot)
+
+
+def _evaluate_strength(name: str, record: GroupRecord, snapshot: Snapshot) -> ServicePart:
+    if not record.recovery.losses:
+        return ServicePart(Condition.READY)
+    count, since = snapshot.group_layouts[name].rank_count, snapshot.to_monotonic(record.recovery.losses[0].at)
+    return ServicePart(Condition.READY, since, f"with {count - len(record.recovery.lost_ranks)} of {count} ranks")
 
 
 def _find_requested_stop(name: str, nodes: Sequence[str], snapshot: Snapshot) -> ServicePart | None:
@@ -227,6 +246,10 @@ def has_unrouted_group(snapshot: Snapshot) -> bool:
 
 def _is_ready_for_requests(group: str, snapshot: Snapshot) -> bool:
     reports, nodes = snapshot.cluster.phase_reports(group), snapshot.group_layouts[group].nodes
+    if record := operator_requests.get_group_record(group, snapshot):
+        if record.recovery.is_active:
+            return False
+        nodes = record.recovery.list_remaining_nodes(nodes)
     is_ready = all(node in reports and reports[node].phase is Phase.READY for node in nodes)
     return is_ready and _find_requested_stop(group, nodes, snapshot) is None
 
@@ -258,5 +281,5 @@ def evaluate_service(parts: Mapping[str, ServicePart], snapshot: Snapshot) -> Se
     for state, conditions in _STATES.items():
         if found := {name: parts[name] for name in required if parts[name].condition in conditions}:
             return Service(state, found)
-    unready = {name: part for name, part in parts.items() if part.condition is not Condition.READY}
+    unready = {name: part for name, part in parts.items() if part.condition is not Condition.READY or part.detail}
     return Service(ServiceState.REDUCED if unready else ServiceState.SERVING, unready)

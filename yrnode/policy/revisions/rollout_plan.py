@@ -59,7 +59,8 @@ def may_serve(name: str, snapshot: Snapshot) -> bool:
     record, reports = get_group_record(name, snapshot), snapshot.cluster.phase_reports(name)
     if record is None or record.state is not GroupState.RUNNING:
         return False
-    return all(reports[node].phase is Phase.READY for node in record.nodes if node in reports)
+    nodes = record.recovery.list_remaining_nodes(record.nodes)
+    return all(reports[node].phase is Phase.READY for node in nodes if node in reports)
 
 
 def find_rejection(plan: RolloutPlan, member: str, snapshot: Snapshot) -> str:

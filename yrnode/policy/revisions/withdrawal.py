@@ -21,12 +21,12 @@ from yrnode.policy.protocol import find_incompatible_nodes
 def is_serving(name: str, snapshot: Snapshot) -> bool:
     """Whether all nodes of the group have reported that they are ready."""
     record, layout = operator_requests.get_group_record(name, snapshot), snapshot.group_layouts.get(name)
-    if record is None or layout is None or record.state is not GroupState.RUNNING:
+    if record is None or layout is None or record.state is not GroupState.RUNNING or record.recovery.is_active:
         return False
     # The cache also works without the workers that are stopped or fenced.
     reports = snapshot.cluster.phase_reports(name)
     stopped = {node for node, report in reports.items() if report.phase is Phase.STOPPED}
-    excused = stopped | snapshot.cluster.fences.keys() if name == CACHE_GROUP else set()
+    excused = stopped | snapshot.cluster.fences.keys() if name == CACHE_GROUP else set(record.recovery.vacated_nodes)
     return not describe_unready_nodes(layout.node_set - excused, reports, record.generation)
 
 

@@ -59,6 +59,8 @@ def _describe_group(group: GroupView, snapshot: Snapshot) -> str:
     update = decision.preview_record_update(group, snapshot)
     if update is not None and update.operation is GroupOperation.RESTART:
         return f"{group.name}: restart postponed: {update.cause}"
+    if update is not None and update.operation is GroupOperation.RECOVER:
+        return f"{group.name}: recovery postponed: {update.cause}"
     if update is not None and update.operation is GroupOperation.FAIL:
         return f"{group.name}: will be marked as failed: {update.cause}"
     if group.record.state is GroupState.STOPPING and (group.should_run or group.kind is GroupKind.CACHE):

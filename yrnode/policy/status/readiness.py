@@ -6,7 +6,7 @@ from yrnode.model.cause import Cause, Reason
 from yrnode.model.group import GroupKind
 from yrnode.model.lifecycle import RUNNING, WITH_PROCESS, ComponentState
 from yrnode.model.snapshot import ComponentView, Snapshot
-from yrnode.policy.component import should_run
+from yrnode.policy.component import get_loss, should_run
 
 
 def list_unready_components(snapshot: Snapshot) -> list[ComponentView]:
@@ -23,7 +23,9 @@ def should_serve(snapshot: Snapshot) -> bool:
     """Whether a serving group should run on this node. Without such groups: whether any component should."""
     groups = [group for group in snapshot.groups.values() if group.kind is GroupKind.SERVING]
     if groups:
-        return any(group.should_run for group in groups)
+        return any(
+            group.should_run and snapshot.node_name not in group.record.recovery.vacated_nodes for group in groups
+        )
     return any(should_run(component, snapshot) for component in snapshot.components.values())
 
 
@@ -35,7 +37,11 @@ def get_current_cause(component: ComponentView, snapshot: Snapshot) -> Cause | N
     """Return why the component is in its present state. None if nothing has happened yet."""
     if not should_run(component, snapshot) and component.state not in WITH_PROCESS:
         group = snapshot.groups.get(component.spec.group or "")
-        return (group.stop_cause if group else component.stop_request) or component.cause
+        return (
+            (group.stop_cause if group else component.stop_request)
+            or get_loss(component, snapshot)
+            or component.cause
+        )
     if component.state is ComponentState.CLEANING and component.cleanup_blocker:
         return component.cleanup_blocker
     if component.state in RUNNING and component.exit_cause:

@@ -1,0 +1,25 @@
+"""Find out whether the ranks of a group work in lockstep. Data-parallel ranks of a model with experts do."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Sequence
+from pathlib import Path
+
+_EXPERT_FLAGS = frozenset({"--enable-expert-parallel", "--enable-fault-tolerance"})
+_EXPERT_KEYS = ("num_experts", "moe_num_experts", "n_routed_experts", "num_local_experts")
+
+
+def works_in_lockstep(argv: Sequence[str]) -> bool:
+    """`argv`: of a rank. May read the model's config.json. False if the kind of the model is not known."""
+    if "--data-parallel-size" not in argv:
+        return False
+    return not _EXPERT_FLAGS.isdisjoint(argv) or _has_experts(Path(argv[argv.index("serve") + 1]))
+
+
+def _has_experts(model: Path) -> bool:
+    try:
+        config = json.loads((model / "config.json").read_bytes())
+        return any(part.get(key) for part in (config, config.get("text_config") or {}) for key in _EXPERT_KEYS)
+    except (OSError, ValueError, AttributeError):
+        return False

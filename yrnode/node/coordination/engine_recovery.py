@@ -1,0 +1,154 @@
+"""Poll the engines of groups with fault tolerance, and send them the instruction that is in the group record."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import itertools
+import time
+from collections.abc import Callable
+from dataclasses import replace
+
+import aiohttp
+
+from yrnode.checks.completion import ModelServer
+from yrnode.components.fault_tolerance import FaultToleranceClient, build_instruction
+from yrnode.components.vllm import create_rank_target, get_api_key, get_served_name
+from yrnode.config.arguments import merge_node_args, merge_node_env
+from yrnode.config.cluster import Cluster
+from yrnode.config.layout import list_group_backends
+from yrnode.model.check_result import CheckResult, CheckStatus
+from yrnode.model.engine_recovery import EnginePoll, EngineState, EngineStatus
+from yrnode.model.group import GroupRecord
+from yrnode.model.routing import Backend
+from yrnode.model.snapshot import GroupView, Snapshot
+from yrnode.node import background
+from yrnode.node.coordination.group_coordinator import find_unused_port
+from yrnode.node.state import NodeState
+from yrnode.policy.group import engine_recovery
+from yrnode.store.backoff import run_with_timeout
+
+HEALTHY_PERIOD_S, RECOVERY_PERIOD_S = 0.5, 0.05
+
+
+class EngineMonitor:
+    """For one generation of one group. Each decision is that of `policy/group/engine_recovery.py`."""
+
+    def __init__(self, name: str, node_state: NodeState, cluster: Cluster, http: aiohttp.ClientSession) -> None:
+        self._name, self._node_state, self._cluster = name, node_state, cluster
+        own = create_rank_target(node_state.components[node_state.groups[name].members[0]].spec).server
+        backends = list_group_backends(cluster, name)
+        self._clients = {
+            b.rank: FaultToleranceClient(http, self._create_server(b, own), len(backends)) for b in backends
+        }
+        self._record_changed = asyncio.Event()
+        self._poll = EnginePoll()
+        self._instructed: set[str] = set()
+        self._test_requests: dict[bool, asyncio.Task[CheckResult]] = {}
+        """By whether all engines were healthy when it was sent."""
+
+    def _create_server(self, backend: Backend, own: ModelServer) -> ModelServer:
+        """A key from a script of `env_from` is known only on this node, and is probably the same on all."""
+        group = self._cluster.groups[self._name]
+        args, env = merge_node_args(group, backend.node), merge_node_env(self._cluster, group, backend.node)
+        key = get_api_key(args, {name: value for name, value in env.items() if "$" not in value})
+        return ModelServer(backend.url, get_served_name(group, args), key or own.key)
+
+    def follow_record(self, record: GroupRecord) -> None:
+        if record.order != self._poll.record_order:
+            self._record_changed.set()
+
+    async def run(self) -> None:
+        try:
+            while True:
+                self._record_changed.clear()
+                await self._poll_engines(*self._observe())
+                group, snapshot = self._observe()
+                is_orchestrator = engine_recovery.is_orchestrator(group, snapshot)
+                if is_orchestrator and group.record.order == self._poll.record_order:
+                    self._send_test_request(group, snapshot)
+                    await self._send_instruction(group, snapshot)
+                with contextlib.suppress(asyncio.TimeoutError):
+                    period_s = RECOVERY_PERIOD_S if is_orchestrator else HEALTHY_PERIOD_S
+                    await run_with_timeout(self._record_changed.wait(), period_s)
+        finally:
+            self._forget_step()
+
+    def _observe(self) -> tuple[GroupView, Snapshot]:
+        return self._node_state.groups[self._name], self._node_state.create_snapshot(time.monotonic())
+
+    def _forget_step(self) -> None:
+        for task in self._test_requests.values():
+            task.cancel()
+        self._poll, self._instructed, self._test_requests = EnginePoll(), set(), {}
+
+    async def _poll_engines(self, group: GroupView, snapshot: Snapshot) -> None:
+        if group.record.order != self._poll.record_order:
+            self._forget_step()
+        ranks, port = engine_recovery.list_polled_ranks(group, snapshot), self._poll.free_port
+        if port is None and engine_recovery.is_orchestrator(group, snapshot):
+            port = await asyncio.to_thread(find_unused_port, self._cluster, snapshot.node_name)
+        test = self._test_requests.get(True)
+        completion = test.result() if test is not None and test.done() else None
+        statuses = dict(zip(ranks, await asyncio.gather(*map(self._read_status, ranks)), strict=True))
+        can_scale_down = any(client.can_scale_down for client in self._clients.values())
+        poll = EnginePoll(group.record.order, statuses, can_scale_down, completion, port, snapshot.now)
+        if poll != self._poll:
+            self._poll = poll
+            self._node_state.engine_polls = {**self._node_state.engine_polls, self._name: poll}
+            self._node_state.wake.set()
+
+    async def _read_status(self, rank: str) -> EngineStatus | None:
+        status, redact = await self._clients[rank].read_status(), self._node_state.redact
+        return status and replace(status, exception=redact(status.exception), error=redact(status.error))
+
+    def _send_test_request(self, group: GroupView, snapshot: Snapshot) -> None:
+        """Before an attempt it makes idle engines notice the fault. After one it shows whether they work."""
+        healthy = [rank for rank, s in self._poll.statuses.items() if s and s.state is EngineState.HEALTHY]
+        are_all_healthy = engine_recovery.are_all_engines(EngineState.HEALTHY, group, snapshot)
+        is_attempted = bool(group.record.recovery.request_id)
+        if healthy and (are_all_healthy or not is_attempted):
+            previous = self._test_requests.get(are_all_healthy)
+            if previous is None or (previous.done() and (not is_attempted or _is_inconclusive(previous.result()))):
+                self._test_requests[are_all_healthy] = asyncio.create_task(
+                    self._clients[healthy[0]].send_test_request()
+                )
+
+    async def _send_instruction(self, group: GroupView, snapshot: Snapshot) -> None:
+        """Each rank gets it once: before vLLM 0.34, the status does not show that it has arrived."""
+        ranks = [rank for rank in engine_recovery.list_recipients(group, snapshot) if rank not in self._instructed]
+        master = next(iter(engine_recovery.get_remaining_ranks(group, snapshot).values()))
+        body = build_instruction(group.record.recovery, list(self._clients), self._cluster.nodes[master].address)
+        accepted = await asyncio.gather(*(self._clients[rank].send_instruction(body) for rank in ranks))
+        self._instructed.update(itertools.compress(ranks, accepted))
+
+
+def _is_inconclusive(result: CheckResult) -> bool:
+    return result.status is CheckStatus.UNKNOWN and not result.passes_gate
+
+
+class EngineMonitors:
+    """Runs a monitor for each group with fault tolerance while its generation runs on this node."""
+
+    def __init__(
+        self, node_state: NodeState, get_cluster: Callable[[], Cluster], http: aiohttp.ClientSession
+    ) -> None:
+        self._node_state, self._get_cluster, self._http = node_state, get_cluster, http
+        self._running: dict[tuple[str, int], tuple[EngineMonitor, asyncio.Task[None]]] = {}
+
+    def follow_groups(self, snapshot: Snapshot) -> None:
+        """Called on each reconcile."""
+        state = self._node_state
+        generations = {(group.name, group.record.generation): group for group in snapshot.groups.values()}
+        for name, generation in self._running.keys() - generations.keys():
+            self._running.pop((name, generation))[1].cancel()
+            state.engine_polls = {other: poll for other, poll in state.engine_polls.items() if other != name}
+        for key, group in generations.items():
+            if key in self._running:
+                self._running[key][0].follow_record(group.record)
+            elif group.members and engine_recovery.list_polled_ranks(group, snapshot):
+                monitor = EngineMonitor(group.name, state, self._get_cluster(), self._http)
+                self._running[key] = monitor, background.start_task(f"{group.name} engines", monitor.run)
+
+    async def close(self) -> None:
+        await background.cancel_tasks(*(task for _, task in self._running.values()))
