@@ -25,6 +25,9 @@ class Restarts(Model):
     compile_dir: FilePath | None = None
     """Directory in which the ranks keep compiled graphs, kernels and bytecode for later starts. When left out:
     `compiled` in `state_dir`. A rank uses a new value from its next start on."""
+    recovery_timeout: PositiveDuration = Field(default="90s", validate_default=True)
+    """For a group with `enable-fault-tolerance`: how long a recovery inside its engines may take. Then it restarts.
+    Should be less than vLLM's `engine_recovery_timeout_sec`."""
 
 
 class Network(Model):
