@@ -85,6 +85,7 @@ $(VLLM)/env.sh:
 
 test-vllm: $(VENV)/.dev $(VLLM)/env.sh $(ROUTER)/bin/vllm-router
 	YRNODE_VLLM_ROUTER=$(CURDIR)/$(ROUTER)/bin/vllm-router YRNODE_VLLM_LAB=$(CURDIR)/$(VLLM) $(PY) -m pytest -rs -m vllm $(ARGS)
+	$(if $(ARGS),,$(MAKE) bench ONLY=serve-again)
 
 # Other supervisors, which the benchmarks compare with yrnode.
 $(PEERS)/.done:
@@ -92,10 +93,16 @@ $(PEERS)/.done:
 	$(PEERS)/bin/python -m pip install -q --disable-pip-version-check supervisor==4.3.0 circus==0.19.0
 	@touch $@
 
+ifneq ($(filter serve-again%,$(ONLY)),)
+# Recovery with a real vLLM. `ONLY=serve-again-hang` measures one row, `ARGS="--pairs 1"` shortens the comparisons.
+bench: $(VENV)/.dev $(VLLM)/env.sh $(ROUTER)/bin/vllm-router
+	@YRNODE_VLLM_ROUTER=$(CURDIR)/$(ROUTER)/bin/vllm-router YRNODE_VLLM_LAB=$(CURDIR)/$(VLLM) $(PY) -m bench.serve_again --only "$(ONLY)" $(ARGS)
+else
 # Takes 10 minutes on two idle cores, and writes bench.json after each row. `make bench ONLY=respawn` measures one.
 bench: $(VENV)/.dev
 	@$(MAKE) -s $(PEERS)/.done 1>&2 || echo "bench: other supervisors cannot be installed, and are not measured" 1>&2
 	@YRNODE_BENCH_PEERS=$(CURDIR)/$(PEERS)/bin $(PY) -m bench --only "$(ONLY)" $(ARGS)
+endif
 
 # Random faults on a real stack for MINUTES, with a report: docs/soak.md.
 MINUTES ?= 20

@@ -9,7 +9,7 @@ import signal
 import sys
 import time
 import traceback
-from collections.abc import Callable, Iterator, Sequence, Set
+from collections.abc import Callable, Iterable, Iterator, Sequence, Set
 from pathlib import Path
 
 from bench import alarms, apply, deaths, groups, stack
@@ -46,23 +46,28 @@ def main(argv: Sequence[str] | None = None) -> int:
     except KeyError:
         print(f"bench: unknown name {args.only!r}; use one of {', '.join(LINES)}", file=sys.stderr)
         return 2
+    return report_rows(run_measurements(MEASURES, names), args.out)
+
+
+def report_rows(measured: Iterable[Row], out: Path) -> int:
+    """Write the files and print the table. Return 1 if a row could not be measured, otherwise 0."""
     environment, began = describe_environment(), time.monotonic()
     if warning := describe_load():
         print(f"bench: {warning}", file=sys.stderr)
     rows: dict[str, Row] = {}
-    for row in run_measurements(names):
+    for row in measured:
         rows[row.name] = row
         environment.update(load_after=list(os.getloadavg()), seconds=round(time.monotonic() - began, 1))
         # Written after each row, so that an interrupted run keeps its results.
-        args.out.write_text(json.dumps([row.json() for row in rows.values()], indent=1) + "\n")
-        args.out.with_suffix(".about.json").write_text(json.dumps({"about": environment}, indent=1) + "\n")
+        out.write_text(json.dumps([row.json() for row in rows.values()], indent=1) + "\n")
+        out.with_suffix(".about.json").write_text(json.dumps({"about": environment}, indent=1) + "\n")
     print(format_table(rows.values()))
     return 0 if all(row.samples for row in rows.values()) else 1
 
 
-def run_measurements(names: Set[str]) -> Iterator[Row]:
+def run_measurements(measures: Iterable[tuple[Measure, tuple[str, ...]]], names: Set[str]) -> Iterator[Row]:
     """Yield the rows of all measurements. If one fails, its rows contain the error, and the others continue."""
-    for measure, provided in MEASURES:
+    for measure, provided in measures:
         selected = names & set(provided)
         if not selected:
             continue

@@ -57,6 +57,21 @@ VARIANTS = (
 
 LINES = {line.name: line for line in (*CONTRACT, *VARIANTS)}
 
+SERVE_AGAIN = {
+    name: Line(name, description, unit, target, stat, inclusive=True)
+    for name, description, unit, target, stat in (
+        ("serve-again-killed", "engine killed until both ranks answer", "x bare start", 1.1, "p50"),
+        ("serve-again-standby", "the same with a standby interpreter", "x bare start", 0.85, "p50"),
+        ("serve-again-hang", "hang detected until all processes of the group are gone", "s", 1, "worst"),
+        ("serve-again-weights", "loading 4 GB of weights that are not in the page cache", "s", 4, "p50"),
+        ("serve-again-compile", "compilations of the second start, in a new container", "count", 0, "worst"),
+        ("serve-again-retry", "exception on all ranks until they answer, in the same processes", "s", 2, "worst"),
+        ("serve-again-scale-down", "rank lost until the others answer, without the engine's time", "s", 2, "worst"),
+        ("serve-again-shm", "files left in /dev/shm after each of these", "count", 0, "worst"),
+    )
+}
+"""The rows of bench/serve_again/. They need a real vLLM, so a plain `make bench` omits them."""
+
 
 def select_rows(only: str) -> set[str]:
     """All names, or the given one with its variants. KeyError for an unknown name."""

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from bench.contract import LINES, Line
+from bench.contract import LINES, SERVE_AGAIN, Line
 
 
 def percentile(samples: Sequence[float], share: float) -> float:
@@ -54,7 +54,7 @@ class Row:
 
     @property
     def line(self) -> Line:
-        return LINES[self.name]
+        return (LINES | SERVE_AGAIN)[self.name]
 
     @property
     def stat(self) -> str:

@@ -1,0 +1,52 @@
+"""`make bench ONLY=serve-again`: how soon a real vLLM on CPU answers again after a fault.
+
+The rows and their targets are `SERVE_AGAIN` in bench/contract.py. `ONLY=serve-again-hang` measures one row, and
+`ARGS="--pairs 1"` shortens the comparisons.
+"""
+
+from __future__ import annotations
+
+import argparse
+import signal
+import sys
+from collections.abc import Callable, Iterator, Sequence, Set
+from functools import partial
+from pathlib import Path
+
+from bench.__main__ import report_rows, run_measurements
+from bench.contract import SERVE_AGAIN
+from bench.result import Row
+from bench.serve_again.lab import Lab
+from tests.support import vllm
+
+ALL, LEFTOVERS = "serve-again", "serve-again-shm"
+Measure = Callable[[Lab, Set[str]], Iterator[Row]]
+MEASURES: tuple[tuple[Measure, tuple[str, ...]], ...] = ()
+"""The measurements in their order, with the names of their rows."""
+
+
+def main(argv: Sequence[str] | None = None) -> int:
+    """Return 0 if all rows were measured and no shared memory was left, otherwise 1."""
+    names = [name for name in SERVE_AGAIN if name != LEFTOVERS]
+    parser = argparse.ArgumentParser(prog=f"make bench ONLY={ALL}")
+    parser.add_argument("--only", default=ALL, choices=(ALL, *names))
+    parser.add_argument("--pairs", type=int, default=5, metavar="N", help="repetitions of a comparison (default: 5)")
+    parser.add_argument("--out", type=Path, default=Path("bench-serve-again.json"))
+    args = parser.parse_args(argv)
+    if not vllm.LAB:
+        parser.error("YRNODE_VLLM_LAB is not set; use make")
+    lab = Lab(vllm.lab_env(), args.pairs)
+    code = report_rows(_measure_rows(lab, set(names) if args.only == ALL else {args.only}), args.out)
+    return 1 if any(lab.leftovers) else code
+
+
+def _measure_rows(lab: Lab, names: Set[str]) -> Iterator[Row]:
+    yield from run_measurements([(partial(measure, lab), provided) for measure, provided in MEASURES], names)
+    paths = sorted(path for left in lab.leftovers for path in left)
+    yield Row(LEFTOVERS, tuple(map(len, lab.leftovers)), note=", ".join(paths))
+
+
+if __name__ == "__main__":
+    # An exception, so that everything that was started is also ended.
+    signal.signal(signal.SIGTERM, lambda number, frame: sys.exit(1))
+    sys.exit(main())
