@@ -21,6 +21,7 @@ from yrnode.model.lifecycle import Tier
 from yrnode.model.spec import RPC_PORT_PLACEHOLDER, Account, ComponentSpec
 from yrnode.preflight import vllm_flags
 from yrnode.preflight.vllm_flags import check_flags
+from yrnode.preflight.vllm_python import VLLM_MODULE
 
 FAKE = (sys.executable, "-m", "yrnode.fake_vllm")
 ACCEPTED = FlagCheck(FlagResult.ACCEPTED)
@@ -130,7 +131,7 @@ def test_console_scripts_are_found_behind_wrappers(tmp_path: Path) -> None:
         (build_rank(program=("/usr/bin/ssh", "host", *FAKE)), "not vLLM's own program"),
         (build_rank(program=("/none/vllm",)), "/none/vllm"),
         (build_rank(program=("/none/python", *FAKE[1:])), "/none/python"),
-        (build_rank(program=(sys.executable, "-S", "-m", vllm_flags.VLLM_MODULE)), "No module named 'vllm'"),
+        (build_rank(program=(sys.executable, "-S", "-m", VLLM_MODULE)), "No module named 'vllm'"),
         (replace(build_rank(), account=Account("gone", -1, -1)), "no user gone"),
     ],
 )

@@ -106,7 +106,7 @@ def _build_etcd(snapshot: Snapshot, clock: WallClock) -> dict[str, Any]:
 
 
 def _build_component(component: ComponentView, snapshot: Snapshot, clock: WallClock) -> dict[str, Any]:
-    last = component.last_failure
+    last, standby = component.last_failure, snapshot.standbys.get(component.name)
     duration_s = component.start_duration_s
     return {
         "tier": component.tier.value,
@@ -118,6 +118,7 @@ def _build_component(component: ComponentView, snapshot: Snapshot, clock: WallCl
         "reason": describe_component_cause(component, snapshot),
         "checks": {check.name: _build_check(component.checks[check.name], clock) for check in component.spec.checks},
         "group": component.spec.group,
+        "standby": standby and {"state": standby.state.value, **_copy_fields(standby, "pid", "memory_bytes")},
         "should_run": component_policy.should_run(component, snapshot),
         "waiting_for": component_policy.describe_start_blockers(component, snapshot),
         "start_duration_s": None if duration_s is None else round(duration_s, 3),

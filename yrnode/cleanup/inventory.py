@@ -16,11 +16,12 @@ from yrnode.cleanup import directory_users, etcd_data_dir, orphans, ports
 from yrnode.cleanup.leftover import Leftover, LeftoverStatus
 from yrnode.cleanup.shared_memory import load_remaining_memory, read_memory_users
 from yrnode.model.spec import ComponentSpec
+from yrnode.model.standby import list_marked_names
 from yrnode.process import instance_record, json_file, process_table
 from yrnode.process.instance_record import InstanceRecord
 from yrnode.process.launch import InstanceOwner
 from yrnode.process.ownership import list_instance_processes
-from yrnode.process.paths import get_owner, list_directory, read_text, walk_files
+from yrnode.process.paths import get_owner, list_directory, walk_files
 from yrnode.process.process_table import ProcessInfo, describe_process
 from yrnode.process.shared_memory import SHARED_MEMORY_PREFIXES, SharedMemorySegment, find_segment, list_shared_memory
 
@@ -41,7 +42,7 @@ class InventoryScope:
 
     @property
     def names(self) -> set[str]:
-        return {s.name for s in self.specs}
+        return list_marked_names(self.specs)
 
 
 def find_leftovers(scope: InventoryScope) -> list[Leftover]:
@@ -121,8 +122,7 @@ def _describe_processes(processes: list[ProcessInfo], mark: str, status: Leftove
     owner = f"{orphans.get_marked_component(mark)} instance {mark.rpartition('/')[2]}"
     started_s = min(p.start_ticks for p in processes) / process_table.TICKS_PER_S
     age_s = round(time.clock_gettime(time.CLOCK_BOOTTIME) - started_s, 1)
-    pages = (int((read_text(f"/proc/{p.pid}/statm") or "0 0").split()[1]) for p in processes)
-    size = sum(pages) * os.sysconf("SC_PAGE_SIZE")
+    size = sum(process_table.read_resident_bytes(p.pid) for p in processes)
     return Leftover(PROCESSES, description, owner, status, reason, age_s, size, mark=mark)
 
 

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from datetime import datetime, timedelta
 
 from yrnode.cli.status_summary import Json
-from yrnode.cli.table import MAX_NAMES, format_age, format_local_time, format_table, shorten_names
+from yrnode.cli.table import MAX_NAMES, format_age, format_bytes, format_local_time, format_table, shorten_names
 from yrnode.model.units import format_time_span
 
 RECENT_FAILURE = timedelta(hours=1)
@@ -86,6 +86,8 @@ def describe_component(name: str, status: Json) -> list[str]:
     if component["tier"] == "router" and router and component["state"] in ("ready", "unhealthy"):
         count = sum(backend["state"] == "in" for backend in router["backends"])
         parts.append(router["error"] or f"{count} of {len(router['backends'])} ranks registered")
+    if standby := component["standby"]:
+        parts.append(f"standby {standby['state']} ({format_bytes(standby['memory_bytes'])})")
     return list(filter(None, parts))
 
 

@@ -88,6 +88,8 @@ class Group(Model):
     """KV connectors."""
     start_timeout: PositiveDuration = Field(default="30m", validate_default=True)
     """The longest time that the group may take to become ready."""
+    standby: bool = False
+    """Keep a process with vLLM already imported for the next start of each rank. Each needs up to 1 GB of memory."""
     restart_with: Seq[str] = ()
     """Groups that restart together with this one, and this one with them."""
     nodes: dict[str, GroupNode] = Field(default={})

@@ -19,6 +19,7 @@ from yrnode.model.memory import MemoryStatus
 from yrnode.model.rendered import RecoverySettings, RevisionView
 from yrnode.model.routing import DrainStatus, RouterStatus
 from yrnode.model.spec import ComponentSpec
+from yrnode.model.standby import StandbyStatus
 
 
 @dataclass(frozen=True)
@@ -280,6 +281,8 @@ class Snapshot:
     """Set while etcd answers, but rejects writes."""
     router: RouterStatus | None = None
     """Only on the router's node."""
+    standbys: Mapping[str, StandbyStatus] = field(default_factory=dict)
+    """By rank."""
     drain: DrainStatus | None = None
     """Set while this node finishes its requests before it stops."""
     clock_offsets: Mapping[str, float] = field(default_factory=dict)

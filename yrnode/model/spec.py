@@ -107,6 +107,7 @@ class ComponentSpec:
     unset_env: tuple[str, ...] = ()
     uses_launcher: bool = False
     uses_external_cache: bool = False
+    standby: bool = False
     start_timeout_s: float = 60.0
     stop_grace_s: float = 10.0
     checks: tuple[CheckSpec, ...] = ()
@@ -130,6 +131,11 @@ class ComponentSpec:
     def rollout_target(self) -> str:
         """What changes its revision as a whole."""
         return self.group or self.cache_group or self.name
+
+    @property
+    def program(self) -> tuple[str, ...]:
+        """For a rank: the words of `bin.vllm`."""
+        return self.argv[: self.argv.index("serve")]
 
     @property
     def gates(self) -> tuple[CheckSpec, ...]:

@@ -51,6 +51,7 @@ from yrnode.node.runtime.devices import DeviceMonitor
 from yrnode.node.runtime.directory_monitor import DirectoryMonitor
 from yrnode.node.runtime.maintenance import Maintenance
 from yrnode.node.runtime.runner_set import RunnerSet
+from yrnode.node.runtime.standbys import Standbys
 from yrnode.node.runtime.worker_reconnect import reconnect_after_outages
 from yrnode.node.scheduling import spread_offsets
 from yrnode.node.state import NodeState
@@ -159,10 +160,12 @@ def build_node(
     context = replace(context, get_longest_stall_s=lambda group: node_state.groups[group].record.longest_stall_s)
     owner = InstanceOwner(f"{cluster.cluster}/{node}", directories.state_dir, directories.run_dir)
     turns, devices, offsets = asyncio.Lock(), DeviceMonitor(), iter(spread_offsets())
+    standbys = Standbys(node_state, owner)
+    stack.push_async_callback(standbys.close)
 
     def create_runner(name: str) -> ComponentRunner:
         member = EtcdMembership(cluster, node, node_state, events) if name == ETCD_COMPONENT else None
-        hooks = metrics.count_leftovers, routing.deregister_rank
+        hooks = metrics.count_leftovers, routing.deregister_rank, standbys.prepare_hand_over
         return ComponentRunner(name, node_state, context, owner, turns, next(offsets), member, devices, *hooks)
 
     runners = RunnerSet(node_state, create_runner)

@@ -37,6 +37,7 @@ from yrnode.model.snapshot import (
     TaskFailure,
     WriteRejection,
 )
+from yrnode.model.standby import StandbyStatus
 from yrnode.node import transitions
 from yrnode.policy import health, operator_requests
 from yrnode.policy.group import phase
@@ -111,6 +112,8 @@ class NodeState:
     start_times: StartTimes = field(default_factory=StartTimes)
     # Routing
     router: RouterStatus | None = None
+    # Standbys
+    standbys: Mapping[str, StandbyStatus] = field(default_factory=dict)
     # Draining
     drain: DrainStatus | None = None
     # IncidentTracker

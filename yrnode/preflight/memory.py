@@ -8,9 +8,12 @@ from collections.abc import Iterable
 from yrnode.cleanup import memory
 from yrnode.config.layout import get_devices_per_rank, list_node_servers
 from yrnode.model.memory import MemoryRequirement, MemoryStatus
+from yrnode.model.standby import STANDBY_BYTES
 from yrnode.preflight.finding import Finding, PreflightContext
+from yrnode.preflight.vllm_python import UnknownProgram, find_standby_python
 
 HUGE, PLAIN, START = "huge pages", "memory", "worker's start timeout"
+STANDBY = "standby"
 SHM = "/dev/shm"  # noqa: S108  the check's name
 HUGE_PAGES_START_S = 600.0
 HUGE_PAGES_THRESHOLD = 21 * 1024**3
@@ -30,7 +33,35 @@ def check_memory(context: PreflightContext) -> list[Finding]:
         *(finding for need in needs for finding in _check_worker_memory(context, need)),
         *evaluate_start_timeout(data.shared_memory, data.huge_pages, data.start_timeout),
         _check_queue_memory(context),
+        *_check_standbys(context),
     ]
+
+
+def _check_standbys(context: PreflightContext) -> list[Finding]:
+    """Only warnings, because a rank also starts without a standby."""
+    ranks = [spec for spec in context.specs if spec.standby]
+    if not ranks:
+        return []
+    try:
+        for rank in ranks:
+            find_standby_python(rank)
+    except (UnknownProgram, OSError) as e:
+        return [Finding.warning(STANDBY, str(e), "vLLM's own program", "change bin.vllm, or remove standby: true")]
+    if context.node_running:
+        return [Finding.not_applicable(STANDBY, "yrnode status shows the memory of the running standbys")]
+    status = memory.read_available_memory(False, context.root)
+    if status is None:
+        return [Finding.not_applicable(STANDBY, "not reported by the kernel")]
+    needs = (spec.required_memory for spec in context.specs if spec.required_memory is not None)
+    free = max(0, status.free_bytes - sum(need.size_bytes for need in needs if not need.huge_pages))
+    size = (len(ranks) + 1) * STANDBY_BYTES
+    message, needed = (
+        f"{free // _MIB} MiB free beside the cache",
+        f"{size // _MIB} MiB for the standbys and a reserve",
+    )
+    if free >= size:
+        return [Finding.ok(STANDBY, message, needed)]
+    return [Finding.warning(STANDBY, message, needed, "give this host or container more, or remove standby: true")]
 
 
 def _check_worker_memory(context: PreflightContext, need: MemoryRequirement) -> list[Finding]:

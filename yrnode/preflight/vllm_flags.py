@@ -9,7 +9,6 @@ import contextlib
 import json
 import os
 import re
-import shutil
 import signal
 import subprocess
 import tempfile
@@ -17,13 +16,13 @@ from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from pathlib import Path
 
-from yrnode.components.datasystem import find_sdk_python
 from yrnode.components.known_secrets import list_spec_secrets
 from yrnode.model.flag_check import FlagCheck, FlagResult
 from yrnode.model.redaction import Redactor, shorten_text
 from yrnode.model.spec import NIC_PLACEHOLDER, RPC_PORT_PLACEHOLDER, ComponentSpec
 from yrnode.preflight.accounts import DEVICES
 from yrnode.preflight.command import KILL_WAIT_S, MAX_OUTPUT_BYTES
+from yrnode.preflight.vllm_python import UnknownProgram, find_python
 from yrnode.process.command_output import OutputTooLong, read_command_output
 from yrnode.process.python_command import build_script_command
 from yrnode.process.spawn import spawn_process
@@ -32,9 +31,6 @@ SANDBOX, PROBE = Path(__file__).with_name("sandbox.py"), Path(__file__).with_nam
 TIMEOUT_S = 60.0
 MAX_DETAIL_LENGTH = 200
 EXAMPLE_RPC_PORT = "29550"
-VLLM_MODULE, FAKE_MODULE = "vllm.entrypoints.cli.main", "yrnode.fake_vllm"
-WRAPPERS = ("env", "nice", "numactl", "taskset")
-"""They only run the rest of their command line. Any other wrapper may have side effects, so it is never run."""
 
 
 class _NotChecked(Exception):
@@ -51,13 +47,13 @@ def check_flags(new: ComponentSpec, running: ComponentSpec | None) -> FlagCheck:
         check = _check_after_running(new, running) if running else _parse_commands([new])[0]
     except subprocess.TimeoutExpired:
         check = FlagCheck(FlagResult.NOT_CHECKED, f"vLLM's parser did not finish within {TIMEOUT_S:g} s")
-    except (_NotChecked, OSError, OutputTooLong) as e:
+    except (_NotChecked, UnknownProgram, OSError, OutputTooLong) as e:
         check = FlagCheck(FlagResult.NOT_CHECKED, str(e))
     return replace(check, detail=_format_detail(check.detail, [new, running] if running else [new]))
 
 
 def _check_after_running(new: ComponentSpec, running: ComponentSpec) -> FlagCheck:
-    same_parser = (_get_program(new), new.env, new.account) == (_get_program(running), running.env, running.account)
+    same_parser = (new.program, new.env, new.account) == (running.program, running.env, running.account)
     checks = _parse_commands([running, new] if same_parser else [running])
     if checks[0].result is FlagResult.REJECTED:
         raise _NotChecked(f"vLLM's parser rejects the running command line: {checks[0].detail}")
@@ -66,14 +62,10 @@ def _check_after_running(new: ComponentSpec, running: ComponentSpec) -> FlagChec
     return checks[1] if same_parser else _parse_commands([new])[0]
 
 
-def _get_program(spec: ComponentSpec) -> tuple[str, ...]:
-    return spec.argv[: spec.argv.index("serve")]
-
-
 def _parse_commands(specs: Sequence[ComponentSpec]) -> list[FlagCheck]:
     """Parse all command lines in one process, with the program and the environment of the first."""
-    program = _get_program(specs[0])
-    python, module = _find_python(program, specs[0].env.get("PATH", os.defpath))
+    program = specs[0].program
+    python, module, _ = find_python(specs[0])
     values = {RPC_PORT_PLACEHOLDER: EXAMPLE_RPC_PORT}
     commands = [[values.get(word, word) for word in spec.argv[len(program) :]] for spec in specs]
     # Passed as text: the rank's user may be unable to read yrnode's files.
@@ -85,27 +77,6 @@ def _parse_commands(specs: Sequence[ComponentSpec]) -> list[FlagCheck]:
     except (IndexError, ValueError, TypeError):
         message = errors.decode("utf-8", "replace").strip().rpartition("\n")[2]
         raise _NotChecked(f"cannot run vLLM's parser: {message or 'Python ended without a message'}") from None
-
-
-def _find_python(program: tuple[str, ...], search_path: str) -> tuple[tuple[str, ...], str]:
-    """Return the command that starts the program's Python, and the module that the program runs."""
-    if len(program) == 1 or _is_python(program[0]) or os.path.basename(program[0]) in WRAPPERS:
-        if program[-2:] in (("-m", VLLM_MODULE), ("-m", FAKE_MODULE)):
-            return program[:-2], program[-1]
-        prefix = program[:-1]
-        search_path = next((word.removeprefix("PATH=") for word in prefix if word.startswith("PATH=")), search_path)
-        script = shutil.which(program[-1], path=search_path) or program[-1]
-        with open(script, "rb") as file:
-            is_console_script = f"from {VLLM_MODULE} import main".encode() in file.read(4096)
-        if is_console_script and any(map(_is_python, prefix)):
-            return prefix, VLLM_MODULE
-        if is_console_script and _is_python(python := find_sdk_python((script,))):
-            return (*prefix, shutil.which(python, path=search_path) or python), VLLM_MODULE
-    raise _NotChecked(f"bin.vllm is not vLLM's own program: {' '.join(program)}")
-
-
-def _is_python(word: str) -> bool:
-    return "=" not in word and os.path.basename(word).startswith("python")
 
 
 def _run_in_sandbox(argv: list[str], spec: ComponentSpec, request: object) -> tuple[bytes, bytes]:

@@ -6,7 +6,7 @@ the record. Times are relative to the boot, so they are valid for all daemons un
 
 from __future__ import annotations
 
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, field
 from functools import cache
 from pathlib import Path
 from typing import Annotated
@@ -41,8 +41,9 @@ class ProcessId:
 class InstanceRecord:
     """One run of a component.
 
-    `mark`, `state_dir` and `token`: see `instance_token`. `started_ticks`: no process of the instance is older, in
-    clock ticks since boot. `launcher`: the process that yrnode started; `main`: the process whose end is the
+    `mark`, `state_dir` and `token`: see `instance_token`. `started_ticks`: its start, in clock ticks since boot.
+    Only a former standby is older.
+    `launcher`: the process that yrnode started; `main`: the process whose end is the
     component's end. `ready_at`: monotonic seconds, None before it was ready. `sessions`: leaders of further sessions
     that its processes created. `previous_shared_memory`: paths in /dev/shm before the start. `shared_memory`: what
     its processes mapped there. `log_file`: device and inode of the file that it writes to.
@@ -64,6 +65,8 @@ class InstanceRecord:
     sessions: tuple[ProcessId, ...] = ()
     token: str = ""
     log_file: tuple[int, int] | None = None
+    digests: dict[str, str] = field(default_factory=dict)
+    """For a standby: of the settings that it was started with."""
 
     @property
     def marks(self) -> InstanceMarks:
@@ -92,5 +95,5 @@ def load_record(path: Path) -> InstanceRecord | None:
         return None if data is None else _get_adapter(InstanceRecord).validate_python(data)
     except ValidationError as e:
         error = e.errors(include_url=False, include_context=False, include_input=False)[0]
-        field = ".".join(map(str, error["loc"]))
-        raise json_file.UnreadableFile(f"{path}: invalid {field}: {error['msg']}") from None
+        key = ".".join(map(str, error["loc"]))
+        raise json_file.UnreadableFile(f"{path}: invalid {key}: {error['msg']}") from None

@@ -7,7 +7,7 @@ import errno
 import os
 import secrets
 import subprocess
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import IO, Any
@@ -22,6 +22,7 @@ from yrnode.process.log_rotation import DISK_FULL_ERRORS
 from yrnode.process.paths import create_file
 from yrnode.process.shared_memory import list_shared_memory
 from yrnode.process.spawn import spawn_process
+from yrnode.process.termination import kill_until_gone
 from yrnode.process.user_rights import use_rights_of
 
 _HOST_ERRORS: Mapping[int | None, Reason] = {
@@ -29,6 +30,9 @@ _HOST_ERRORS: Mapping[int | None, Reason] = {
     errno.EAGAIN: Reason.TASK_LIMIT,
     errno.ENOMEM: Reason.INSUFFICIENT_MEMORY,
 }
+
+HandOver = Callable[[ComponentSpec, InstanceRecord, int], process_table.ProcessInfo | None]
+"""Turns a standby into the recorded instance, with this descriptor as its log. None if there is no usable one."""
 
 
 class LaunchError(Exception):
@@ -60,6 +64,8 @@ def launch_instance(
     values: Mapping[str, str],
     group_generation: int = 0,
     instance_id: str = "",
+    hand_over: HandOver | None = None,
+    stdin: int = subprocess.DEVNULL,
 ) -> tuple[Instance, process_table.ProcessInfo]:
     """Start the program. If that fails, nothing runs, and LaunchError is raised.
 
@@ -88,14 +94,15 @@ def launch_instance(
             uid, gid = (spec.account.uid, spec.account.gid) if spec.account else (os.geteuid(), os.getegid())
             if file.st_uid != uid:
                 os.fchown(log.fileno(), uid, gid)
-            child = _execute(spec, argv, record, log)
+            _prepare_files(spec)
+            process = hand_over(replace(spec, argv=tuple(argv)), record, log.fileno()) if hand_over else None
+            process = process or _execute(spec, argv, record, stdin, log)
     except (OSError, ValueError) as e:
         # ValueError: an argument or a variable contains a zero byte.
         with contextlib.suppress(OSError):
             path.unlink()
         problem = f"{e.strerror} ({e.filename})" if isinstance(e, OSError) else str(e)
         raise LaunchError(f"cannot start {argv[0]}: {problem}", e) from e
-    process = process_table.read_process(child.pid)
     if process is None:
         raise LaunchError(f"cannot start {argv[0]}: its process has disappeared")
     process_id = ProcessId.from_process(process)
@@ -105,12 +112,10 @@ def launch_instance(
         record.save(path)
     except OSError as e:
         # Without a record, a later yrnode might not recognize the process.
-        child.kill()
-        with contextlib.suppress(subprocess.TimeoutExpired):
-            child.wait(5)
+        kill_until_gone(lambda: [process] if process_table.is_running(process) else [])
+        with contextlib.suppress(ChildProcessError):
+            os.waitpid(process.pid, os.WNOHANG)
         raise LaunchError(f"cannot start: its record cannot be written: {e.strerror} ({e.filename})", e) from e
-    # From now on the instance's ExitWatcher reaps the process. Popen must not do it.
-    child.returncode = 0
     return Instance(spec, record, path, on_exit), process
 
 
@@ -131,13 +136,21 @@ def build_environment(spec: ComponentSpec, record: InstanceRecord) -> dict[str, 
     return {**variables, **record.marks.to_environment()}
 
 
-def _execute(spec: ComponentSpec, argv: list[str], record: InstanceRecord, log: IO[bytes]) -> subprocess.Popen[bytes]:
+def _prepare_files(spec: ComponentSpec) -> None:
     directories.prepare_directories(spec)
     with use_rights_of(spec.account):
         for path, text in spec.files.items():
             with open(create_file(path, 0o600), "w") as file:
                 file.write(text)
+
+
+def _execute(
+    spec: ComponentSpec, argv: list[str], record: InstanceRecord, stdin: int, log: IO[bytes]
+) -> process_table.ProcessInfo | None:
     options: dict[str, Any] = {"cwd": spec.working_dir, "env": build_environment(spec, record)}
     if spec.account is not None:
         options |= {"user": spec.account.uid, "group": spec.account.gid, "extra_groups": spec.account.groups}
-    return spawn_process(argv, stdin=subprocess.DEVNULL, stdout=log, stderr=log, start_new_session=True, **options)
+    child = spawn_process(argv, stdin=stdin, stdout=log, stderr=log, start_new_session=True, **options)
+    # The instance's ExitWatcher reaps the process. Popen must not do it.
+    child.returncode = 0
+    return process_table.read_process(child.pid)

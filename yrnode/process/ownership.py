@@ -72,7 +72,8 @@ def list_instance_processes(
     own: list[ProcessInfo] = []
     others: list[ProcessInfo] = []
     for process in table.processes:
-        if process.start_ticks >= record.started_ticks and not process.has_exited:
+        # A recorded process is older than its instance if it was a standby.
+        if (process.start_ticks >= record.started_ticks or leaders.get(process.pid)) and not process.has_exited:
             (own if leaders.get(process.session_id) is not None else others).append(process)
     marks = table.read_marks(others, users.of_components)
     marked: list[ProcessInfo] = []

@@ -197,6 +197,14 @@ def read_proc_file(path: str) -> bytes:
         os.close(fd)
 
 
+def read_resident_bytes(pid: int) -> int:
+    """0 if the process has ended."""
+    try:
+        return int(read_proc_file(f"/proc/{pid}/statm").split()[1]) * os.sysconf("SC_PAGE_SIZE")
+    except OSError:
+        return 0
+
+
 def describe_process(pid: int | None) -> str:
     """For messages: "pid 4711 (python3 server.py)". None, 0 or -1: the kernel does not show the process."""
     if pid is None or pid <= 0:

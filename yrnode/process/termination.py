@@ -60,6 +60,13 @@ async def kill_processes(processes: list[ProcessInfo], find: FindProcesses, time
     return processes
 
 
+def kill_until_gone(find: FindProcesses) -> None:
+    """Like `kill_processes`, for a thread. Blocks for up to KILL_TIMEOUT_S."""
+    deadline = time.monotonic() + KILL_TIMEOUT_S
+    while signal_processes(find(), signal.SIGKILL) and time.monotonic() < deadline:
+        time.sleep(_MIN_POLL_S)
+
+
 async def _wait_for_exit(
     find: FindProcesses, deadline: float, is_hopeless: Callable[[list[ProcessInfo]], bool] = lambda _: False
 ) -> list[ProcessInfo]:

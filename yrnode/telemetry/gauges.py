@@ -48,6 +48,7 @@ GAUGES = {
     ),
     "component_state": ("component tier state", "1 for the present state of the component, 0 for the other states."),
     "component_cause": ("component tier reason", "Always 1. The reason for the present state of the component."),
+    "standby_resident_bytes": ("component state", "Resident memory of the standby of the rank, while it has one."),
     "check_status": ("component tier check", "Latest result of the check: 1 passed, 0 failed, -1 unknown."),
     "check_duration_seconds": ("component tier check", "Duration of the latest probe of the check."),
     "node_check_status": ("check", "Latest result of a check of the node itself: 1 passed, 0 failed, -1 unknown."),
@@ -123,6 +124,8 @@ class Gauges:
             self.set("node_check_status", STATUS_VALUES[history.last_result.status], name)
         for view in snapshot.components.values():
             self._set_component(view, snapshot)
+        for rank, standby in snapshot.standbys.items():
+            self.set("standby_resident_bytes", standby.memory_bytes, rank, standby.state.value)
         for group in snapshot.groups.values():
             self.set("group_generation", group.record.generation, group.name)
             self._set_one_of("group_state", GroupState, group.record.state, group.name)

@@ -35,6 +35,8 @@ from yrnode.model.cause import Cause, Reason
 from yrnode.model.check_result import CheckResult
 from yrnode.model.lifecycle import ComponentOperation, ComponentState
 from yrnode.model.snapshot import ComponentView
+from yrnode.model.spec import ComponentSpec
+from yrnode.model.standby import list_marked_names
 from yrnode.node.etcd.etcd_member import EtcdMembership
 from yrnode.node.runtime.devices import DeviceMonitor
 from yrnode.node.runtime.prober import Prober
@@ -47,7 +49,7 @@ from yrnode.process.exit import ProcessExit
 from yrnode.process.instance import SAVE_TIMEOUT_S, Instance
 from yrnode.process.instance_output import read_instance_output
 from yrnode.process.instance_record import InstanceRecord
-from yrnode.process.launch import InstanceOwner, LaunchError, create_instance_id, launch_instance
+from yrnode.process.launch import HandOver, InstanceOwner, LaunchError, create_instance_id, launch_instance
 
 log = logging.getLogger("yrnode.node")
 
@@ -77,11 +79,13 @@ class ComponentRunner:
         devices: DeviceMonitor,
         report_removed: Callable[[str, str, str, int], None],
         pre_stop_hook: Callable[[str], Awaitable[None]],
+        prepare_hand_over: Callable[[ComponentSpec], HandOver | None],
     ) -> None:
         self.name, self._node_state, self.owner, self._member = name, node_state, owner, member
         self._context = context if member is None else member.add_member_clients(context)
         self._turns, self._check_offset_s, self._devices = turns, check_offset_s, devices
         self._report_removed, self._pre_stop_hook = report_removed, pre_stop_hook
+        self._prepare_hand_over = prepare_hand_over
         self._extra_arguments: tuple[str, ...] = ()
         self.instance: Instance | None = None
         """The present instance. None once it is being stopped."""
@@ -175,9 +179,8 @@ class ComponentRunner:
         return Cause(Reason.DISK_FULL, f"cannot start: {problem}", "", self.name) if problem else None
 
     async def _remove_leftovers(self) -> Cause | None:
-        return await component_cleanup.clean_up_component(
-            self.view.spec, self.owner, self._node_state.components, self._count_removed
-        )
+        names = list_marked_names(view.spec for view in self._node_state.components.values())
+        return await component_cleanup.clean_up_component(self.view.spec, self.owner, names, self._count_removed)
 
     async def _find_memory_shortage(self) -> Cause | None:
         """The memory of an ended worker is free only when its last client has released it."""
@@ -218,7 +221,8 @@ class ComponentRunner:
         spec = replace(view.spec, argv=(*view.spec.argv, *self._extra_arguments))
         if self._member is not None:
             values = {**values, **self._member.argument_values}
-        arguments = self.owner, self._handle_exit, values, view.group_generation, view.instance
+        hand_over = self._prepare_hand_over(spec)
+        arguments = self.owner, self._handle_exit, values, view.group_generation, view.instance, hand_over
         self.is_launching = True
         try:
             instance, process = await asyncio.to_thread(launch_instance, spec, view.generation, *arguments)

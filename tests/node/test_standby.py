@@ -1,0 +1,115 @@
+"""`standby: true`: after a fault the ranks start from processes that have already imported vLLM."""
+
+from __future__ import annotations
+
+import os
+import re
+import signal
+import time
+
+import pytest
+
+from tests.support import vllm
+from tests.support.accounts import opened, system_users, users_of
+from tests.support.node import RunningNode, cluster_text, yrnode
+from tests.support.revisions import read_command_line, run_command
+from yrnode.process import instance_record, process_table
+
+RANKS = FIRST, SECOND = "rank/serve/0", "rank/serve/1"
+
+
+def remove_datasystem(text: str) -> str:
+    return re.sub("checks: .*", "", re.sub("datasystem: .*", "datasystem: false", text))
+
+
+def wait_for_standbys(node: RunningNode, seconds: float = 90) -> dict[str, int]:
+    def find() -> dict[str, int]:
+        found = {rank: node.component(rank).get("standby") for rank in RANKS}
+        are_waiting = all(standby and standby["state"] == "waiting" for standby in found.values())
+        return {rank: standby["pid"] for rank, standby in found.items()} if are_waiting else {}
+
+    return node.wait("waiting standbys", find, seconds)
+
+
+def kill_engine(node: RunningNode, seconds: float = 90) -> dict[str, int]:
+    """Return the pids of the next generation."""
+    generation = vllm.generation(node)
+    os.kill(vllm.member(node, SECOND, "EngineCor").pid, signal.SIGKILL)
+    node.wait("restart", lambda: all(node.component(rank)["generation"] > generation for rank in RANKS), seconds)
+    node.wait_ready(seconds)
+    assert vllm.generation(node) == generation + 1
+    return {rank: node.pids()[rank] for rank in RANKS}
+
+
+def check_instances(node: RunningNode) -> None:
+    for rank in RANKS:
+        record = instance_record.load_record(instance_record.get_record_path(node.dir / "run", rank))
+        assert {process_table.read_marks(p.pid) for p in vllm.session(record.main.pid)} == {record.marks}
+        assert record.started_ticks > record.main.start_ticks
+        assert f"--data-parallel-rank {rank[-1]}" in read_command_line(record.main.pid)
+    node.wait("known engines", lambda: all(vllm.check(node, rank, "processes")[0] == "ok" for rank in RANKS))
+
+
+@pytest.mark.long
+@pytest.mark.timeout(600)
+def test_standbys_from_start_to_shutdown() -> None:
+    user, other_user, *_ = system_users()
+    text = re.sub("kv_connector: .*", f"standby: true\n    user: {user}", remove_datasystem(cluster_text()))
+    with yrnode(text, start=False) as node:
+        node.start(prefix=opened(node))
+        standbys = wait_for_standbys(node)
+        assert set(users_of(standbys).values()) == {user}
+        assert node.component(FIRST)["standby"]["memory_bytes"] > 1024**2
+        assert node.get("/metrics")[1].count("yrnode_standby_resident_bytes{") == 2
+        assert "standby waiting" in node.cli("status").stdout
+        assert kill_engine(node) == standbys
+        check_instances(node)
+
+        # Neither `clean` nor a new daemon ends a standby, or a rank that was one.
+        standbys, pids = wait_for_standbys(node), node.pids()
+        node.kill()
+        assert f"{FIRST}.standby" in node.cli("clean", "--yes").stdout
+        node.start(prefix=opened(node))
+        node.wait_ready()
+        assert (wait_for_standbys(node), node.pids()) == (standbys, pids)
+
+        # A lost standby is no failure, and is not replaced.
+        os.kill(standbys[FIRST], signal.SIGKILL)
+        node.wait("no standby", lambda: node.component(FIRST)["standby"] is None)
+        runs = node.component(FIRST)["checks"]["engine"]["run_count"]
+        node.wait("more checks", lambda: node.component(FIRST)["checks"]["engine"]["run_count"] > runs + 1)
+        assert (node.component(FIRST)["standby"], node.pids()) == (None, pids)
+        assert kill_engine(node)[SECOND] == standbys[SECOND]
+        assert not any(vllm.session(pids[rank]) for rank in RANKS)
+
+        # One rank is removed, and the other one gets another user.
+        standbys = wait_for_standbys(node)
+        node.config.write_text(text.replace("n0: 2", "n0: 1").replace(f"user: {user}", f"user: {other_user}"))
+        run_command(node, "apply")
+        run_command(node, "rollout", "serve", "--yes")
+        node.wait("end of the standbys", lambda: not any(map(vllm.session, standbys.values())))
+        node.wait("the reason", lambda: "user changed" in node.output.read_text())
+
+        pid = node.wait("a standby", lambda: node.component(FIRST)["standby"])["pid"]
+        run_command(node, "stop", "serve", "--yes")
+        node.wait("end of the standby", lambda: not vllm.session(pid) and not node.component(FIRST)["standby"])
+        run_command(node, "start", "serve")
+        node.wait("a standby", lambda: node.component(FIRST)["standby"])
+        assert node.stop() == 0
+        assert node.left() == []
+        assert not list(node.dir.glob("run/*standby*"))
+
+
+@pytest.mark.vllm
+@pytest.mark.timeout(1800)
+def test_real_ranks_start_from_their_standbys() -> None:
+    text = vllm.real(vllm.lab_env(), model="tiny-moe", ranks=2, more="    standby: true\n")
+    with vllm.running(remove_datasystem(text)) as node:
+        standbys, began = wait_for_standbys(node, vllm.READY_S), time.monotonic()
+        print(f"standby: {node.component(FIRST)['standby']}")
+        assert kill_engine(node, vllm.READY_S) == standbys
+        print(f"ready {time.monotonic() - began:.0f} s after the fault")
+        assert all(vllm.ask(vllm.url(node, rank), 120)["choices"] for rank in RANKS)
+        check_instances(node)
+        assert node.stop(120) == 0
+        assert (node.left(), node.shm.left()) == ([], set())

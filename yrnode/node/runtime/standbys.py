@@ -1,0 +1,104 @@
+"""Start, observe and end the standbys of this node's ranks, beside the reconcile loop.
+
+Each instance of a rank gets at most one standby, so one that fails is not started again and again.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+
+from yrnode import threads
+from yrnode.cleanup.memory import read_available_memory
+from yrnode.model.snapshot import Snapshot
+from yrnode.model.spec import ComponentSpec
+from yrnode.model.standby import STANDBY_BYTES, StandbyState, StandbyStatus
+from yrnode.node import background
+from yrnode.node.state import SHUTDOWN_CAUSE, NodeState
+from yrnode.policy.standby import find_end_reason, may_start_standby
+from yrnode.preflight.vllm_python import UnknownProgram, find_standby_python
+from yrnode.process.launch import HandOver, InstanceOwner, LaunchError
+from yrnode.process.standby import Standby
+
+log = logging.getLogger("yrnode.node")
+
+PERIOD_S = 1.0
+_MIB = 1024**2
+
+
+class Standbys:
+    def __init__(self, node_state: NodeState, owner: InstanceOwner) -> None:
+        self._node_state, self._owner = node_state, owner
+        self._standbys: dict[str, Standby] = {}
+        self._attempted: dict[str, str] = {}
+        """By rank: the last instance during which a standby was started."""
+        self._task = background.start_periodic_task("standbys", self._update_standbys, PERIOD_S)
+
+    def prepare_hand_over(self, spec: ComponentSpec) -> HandOver | None:
+        """For the start of a component, which uses up its standby."""
+        if not spec.standby:
+            return None
+        self._add_standbys()
+        self._set_status(spec.name, None)
+        return self._standbys[spec.name].hand_over
+
+    def _add_standbys(self) -> None:
+        for name, view in self._node_state.components.items():
+            if view.spec.standby and name not in self._standbys:
+                self._standbys[name] = Standby(view.spec, self._owner)
+
+    def _set_status(self, rank: str, status: StandbyStatus | None) -> None:
+        others = {name: other for name, other in self._node_state.standbys.items() if name != rank}
+        self._node_state.standbys = others if status is None else {**others, rank: status}
+
+    async def _update_standbys(self) -> None:
+        self._add_standbys()
+        for rank in list(self._standbys):
+            snapshot = self._node_state.create_snapshot(time.monotonic())
+            status = await asyncio.to_thread(self._update_standby, rank, snapshot)
+            self._set_status(rank, status if self._standbys[rank].record else None)
+            if status is None and rank not in self._node_state.components:
+                del self._standbys[rank]
+                self._attempted.pop(rank, None)
+
+    def _update_standby(self, rank: str, snapshot: Snapshot) -> StandbyStatus | None:
+        standby = self._standbys[rank]
+        with standby.lock:
+            standby.adopt_process()
+            if reason := find_end_reason(rank, snapshot):
+                standby.end_process(reason)
+            elif may_start_standby(rank, snapshot) and not self._node_state.shutting_down:
+                view = snapshot.components[rank]
+                is_first, self._attempted[rank] = self._attempted.get(rank) != view.instance, view.instance
+                if is_first and standby.record is None and (problem := _start_standby(standby, view.spec, snapshot)):
+                    standby.end_process(problem)
+                    log.warning("%s has no standby: %s; its next start is an ordinary one", rank, problem)
+            return standby.read_status()
+
+    async def close(self) -> None:
+        """Unless the node shuts down, the standbys keep running for the next daemon."""
+        await background.cancel_tasks(self._task)
+        if self._node_state.shutting_down:
+            self._add_standbys()
+            endings = [threads.POOL.submit(_shut_down_standby, standby) for standby in self._standbys.values()]
+            await asyncio.gather(*(threads.wait_until_done(ending, threads.FLUSH_TIMEOUT_S) for ending in endings))
+
+
+def _start_standby(standby: Standby, spec: ComponentSpec, snapshot: Snapshot) -> str:
+    """Return why it was not started, or an empty string."""
+    # Memory for those that still grow, for this one, and as much again for the ranks.
+    needed = STANDBY_BYTES * (sum(s.state is StandbyState.IMPORTING for s in snapshot.standbys.values()) + 2)
+    if (memory := read_available_memory(False)) and memory.free_bytes < needed:
+        return f"{memory.free_bytes // _MIB} MiB of memory are free, {needed // _MIB} MiB are needed"
+    try:
+        standby.start_process(spec, *find_standby_python(spec))
+    except (UnknownProgram, LaunchError, OSError) as e:
+        return str(e)
+    return ""
+
+
+def _shut_down_standby(standby: Standby) -> None:
+    with standby.lock:
+        standby.adopt_process()
+        standby.end_process(SHUTDOWN_CAUSE.message)

@@ -1,0 +1,187 @@
+"""The standby of one rank: a process that imports vLLM in advance, and becomes the rank's next instance.
+
+1. It is launched like a component `rank/serve/0.standby`, with the rank's user and environment, but with its own
+   marks, record, directory and log. So the rank's stop and clean-up do not affect it.
+2. After the imports it listens on `run_dir/rank-serve-0.standby.sock`, to which only yrnode's user can connect.
+3. At the rank's start, yrnode sends it the command line, the marks, the directory and the open log of the instance.
+4. It replaces its own by these, also in /proc, and runs vLLM. Now only its age differs from an ordinary instance.
+
+If a step fails, the standby is killed, and the rank starts without it. All calls block.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import json
+import logging
+import socket
+import threading
+from dataclasses import replace
+from pathlib import Path
+
+from yrnode.model.spec import ComponentSpec
+from yrnode.model.standby import StandbyState, StandbyStatus, get_standby_name
+from yrnode.process import json_file, process_table, standby_program, termination
+from yrnode.process.adoption import find_marked_record
+from yrnode.process.instance_output import read_instance_output
+from yrnode.process.instance_record import InstanceRecord, get_record_path, load_record
+from yrnode.process.launch import InstanceOwner, launch_instance
+from yrnode.process.ownership import list_instance_processes
+from yrnode.process.paths import read_text
+from yrnode.process.process_table import ProcessInfo
+
+log = logging.getLogger("yrnode.node")
+
+ANSWER_TIMEOUT_S = 5.0
+"""How long the start of a rank waits for its standby."""
+_MAX_ANSWER_BYTES = 500
+_MARK_BYTES = 1000
+"""Enough for the marks without the state directory."""
+
+
+class Standby:
+    """Except for `hand_over`, the caller holds `lock`. `record` is None while there is no process."""
+
+    def __init__(self, rank: ComponentSpec, owner: InstanceOwner) -> None:
+        self.lock = threading.Lock()
+        self.record: InstanceRecord | None = None
+        self._rank, self._spec, self._owner = rank.name, _derive_spec(rank), owner
+        self._record_path = get_record_path(owner.run_dir, self._spec.name)
+        self._socket_path = self._record_path.with_suffix(".sock")
+        self._has_searched = self._is_waiting = False
+
+    def adopt_process(self) -> None:
+        """Continue with the process that an earlier yrnode has left running, if any. Only the first call searches."""
+        if self._has_searched:
+            return
+        self._has_searched = True
+        self.record = find_marked_record(self._spec, self._owner)
+        if self.record is None:
+            self._remove_files()
+            return
+        with contextlib.suppress(json_file.UnreadableFile):
+            if (saved := load_record(self._record_path)) and saved.mark == self.record.mark and saved.digests:
+                self.record = saved
+                return
+        self.end_process("its record was lost")
+
+    def start_process(self, rank: ComponentSpec, python: tuple[str, ...], module: str, script: str) -> None:
+        """`python`: the command that starts the rank's interpreter. Raises LaunchError or OSError."""
+        # Passed as text: the rank's user may be unable to read yrnode's files. The blanks reserve room in /proc.
+        source = Path(standby_program.__file__).read_text()
+        argv = (*python, "-c", source, self._spec.name, module, script, " " * len(" ".join(rank.argv)))
+        reserve = " " * (_MARK_BYTES + len(bytes(self._owner.state_dir)))
+        spec = replace(_derive_spec(rank), argv=argv, env={**rank.env, standby_program.RESERVE_VARIABLE: reserve})
+        self._remove_files()
+        spec.log_file.unlink(missing_ok=True)
+        with socket.socket(socket.AF_UNIX) as listener:
+            listener.bind(str(self._socket_path))
+            self._socket_path.chmod(0o600)
+            # Its exit is not watched, so the Reaper reaps it.
+            instance, _ = launch_instance(spec, 0, self._owner, lambda _: None, {}, stdin=listener.fileno())
+        self.record, self._is_waiting = replace(instance.record, digests=_compute_digests(rank)), False
+        self.record.save(self._record_path)
+
+    def read_status(self) -> StandbyStatus | None:
+        """None without a process. Cleans up after one that has exited."""
+        if self.record is None:
+            return None
+        process = self.record.main.find_process() if self.record.main else None
+        if process is None or process.has_exited:
+            output = read_instance_output(self._spec.log_file, self.record.instance)
+            self.end_process(f"it has exited{f'; see {self._spec.log_file}' if output else ''}")
+            return None
+        if not self._is_waiting:
+            with contextlib.suppress(OSError), socket.socket(socket.AF_UNIX) as connection:
+                self._connect(connection)
+                self._is_waiting = True
+        state = StandbyState.WAITING if self._is_waiting else StandbyState.IMPORTING
+        return StandbyStatus(state, process.pid, process_table.read_resident_bytes(process.pid))
+
+    def end_process(self, reason: str) -> None:
+        """With SIGKILL, because it has nothing to finish."""
+        if self.record is not None:
+            log.info("%s standby ended: %s", self._rank, reason)
+            self._kill_processes()
+        self._remove_files()
+
+    def hand_over(self, rank: ComponentSpec, record: InstanceRecord, log_fd: int) -> ProcessInfo | None:
+        """Turn the standby into the recorded instance of the rank. None if the start must be an ordinary one."""
+        if not self.lock.acquire(timeout=ANSWER_TIMEOUT_S):
+            log.info("%s starts without a standby: its files do not answer", self._rank)
+            return None
+        try:
+            process = self._request_start(rank, record, log_fd)
+            log.info("%s starts from its standby (pid %d)", self._rank, process.pid)
+            self.record = None
+        except (_Unusable, OSError) as e:
+            reason = f"it does not answer ({e})" if isinstance(e, OSError) else e
+            log.info("%s starts without a standby: %s", self._rank, reason)
+            process = None
+            self._kill_processes()
+        finally:
+            self._remove_files()
+            self.lock.release()
+        return process
+
+    def _request_start(self, rank: ComponentSpec, record: InstanceRecord, log_fd: int) -> ProcessInfo:
+        self.adopt_process()
+        status = self.read_status()
+        if status is None or self.record is None:
+            raise _Unusable("none is running")
+        # Compared here, because the process of an earlier user must not get the request.
+        if changed := [
+            key for key, digest in _compute_digests(rank).items() if self.record.digests.get(key) != digest
+        ]:
+            raise _Unusable(f"its {' and '.join(changed)} changed")
+        if status.state is StandbyState.IMPORTING:
+            raise _Unusable("it was still importing vLLM")
+        request = {"argv": rank.argv, "marks": record.marks.to_environment(), "directory": str(rank.working_dir)}
+        with socket.socket(socket.AF_UNIX) as connection:
+            self._connect(connection)
+            socket.send_fds(connection, [b" "], [log_fd])
+            connection.sendall(json.dumps(request).encode() + b"\n")
+            answer = connection.recv(_MAX_ANSWER_BYTES)
+        if answer != standby_program.ACCEPTED:
+            raise _Unusable(" ".join(answer.decode("utf-8", "replace").split()) or "it has exited")
+        process = process_table.read_process(status.pid)
+        if process is None or process_table.read_marks(process.pid) != record.marks:
+            raise _Unusable("it does not show the marks of the instance")
+        return process
+
+    def _connect(self, connection: socket.socket) -> None:
+        connection.settimeout(ANSWER_TIMEOUT_S)
+        connection.connect(str(self._socket_path))
+
+    def _kill_processes(self) -> None:
+        record, self.record = self.record, None
+        if record is not None:
+            termination.kill_until_gone(lambda: list_instance_processes(record))
+
+    def _remove_files(self) -> None:
+        for path in (self._record_path, self._socket_path):
+            with contextlib.suppress(OSError):
+                path.unlink()
+
+
+class _Unusable(Exception):
+    """The standby cannot become the rank. The message is the reason."""
+
+
+def _derive_spec(rank: ComponentSpec) -> ComponentSpec:
+    directory = rank.working_dir.with_name(get_standby_name(rank.working_dir.name))
+    log_file = rank.log_file.with_name(f"{directory.name}.log")
+    name = get_standby_name(rank.name)
+    return ComponentSpec(name, "standby", rank.tier, (), {}, directory, log_file, account=rank.account)
+
+
+def _compute_digests(rank: ComponentSpec) -> dict[str, str]:
+    """Of everything that a process gets at its start and that the request does not replace."""
+    settings = {
+        "program": rank.program,
+        "environment": (sorted(rank.env.items()), sorted(rank.files.items())),
+        "user": rank.account,
+        "limits": (read_text("/proc/self/limits"), read_text("/proc/self/cgroup")),
+    }
+    return {key: hashlib.sha256(ascii(value).encode()).hexdigest() for key, value in settings.items()}
