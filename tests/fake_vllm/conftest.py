@@ -255,7 +255,8 @@ class VllmLab:
         """Return argv and environment of `vllm serve`."""
         plain = {k: v for k, v in os.environ.items() if k in ("PATH", "HOME", "LANG")} | {"PYTHONHASHSEED": "0"}
         if not self.real:
-            return [sys.executable, "-m", "yrnode.fake_vllm", "serve", model, *COMMON], plain
+            source = {"PYTHONPATH": str(Path(__file__).parents[2])}
+            return [sys.executable, "-m", "yrnode.fake_vllm", "serve", model, *COMMON], plain | source
         script = f". {shlex.quote(LAB)}/env.sh && env -0"
         dump = subprocess.run(["bash", "-c", script], env=plain, capture_output=True, check=True).stdout
         env = dict(item.split("=", 1) for item in dump.decode().split("\0") if "=" in item)
@@ -271,7 +272,7 @@ class VllmLab:
         self.servers.append(server)
         return server
 
-    def group(self, size=2, flags=(), order=None, rpc_port=None, fake_flags=()):
+    def group(self, size=2, flags=(), order=None, rpc_port=None, fake_flags=(), env=None):
         """Start a data-parallel group with one server for each rank. Return them in the order of ranks."""
         rpc_port = rpc_port or free_port()
         servers = {}
@@ -280,6 +281,7 @@ class VllmLab:
                 *("--data-parallel-size", size, "--data-parallel-rank", rank, "--data-parallel-address", "127.0.0.1"),
                 *("--data-parallel-rpc-port", rpc_port, "--enable-server-load-tracking", *flags),
                 model="moe",
+                env=env,
                 fake_flags=fake_flags,
             )
         return [servers[rank] for rank in sorted(servers)]

@@ -7,9 +7,11 @@ It does not import the rest of yrnode. It can also fail on request:
 - SIGUSR2 to a Worker breaks its connection to the external cache: requests that load blocks from it wait forever,
   others finish. Another SIGUSR2 repairs the connection for new requests.
 - A request with `[fake:stuck]` in its prompt waits forever, as after a lost KV transfer, while others are answered.
-- A request with `[fake:crash]` in its prompt raises an exception in the EngineCore.
+- A request with `[fake:crash]` in its prompt raises an exception in the EngineCore. With
+  `--enable-fault-tolerance` all ranks of its group get the exception, and wait for an instruction.
 
-FAKE_VLLM_VERSION selects a later version: 0.33.0 adds `--watchdog-config`, 0.35.0 adds /health_generate.
+FAKE_VLLM_VERSION selects a later version: 0.33.0 adds `--watchdog-config`, 0.34.0 adds `scale_down` and
+moves fault tolerance below /v1, 0.35.0 adds /health_generate.
 
 Its own options, with times in seconds:
 
@@ -24,4 +26,7 @@ Its own options, with times in seconds:
   --fake-hang-on-term       after SIGTERM, wait for clients that get no answer, as vLLM sometimes does
   --fake-block-bytes        size of a block in the external cache
   --fake-keep-read          use blocks of the external cache in place, without a copy
+  --fake-scale-down-time    duration of `scale_down`
+  --fake-join-timeout       how long an engine waits for the others to get the same instruction (from 0.34)
+  --fake-recovery-file      while this file contains `fail` or `hang`, `retry` and `scale_down` do that
 """

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING
 from aiohttp import web
 
 from yrnode.fake_vllm.completions import BadRequest, Completions, build_error_body
+from yrnode.fake_vllm.fault_tolerance_api import BASE_PATH, FaultToleranceApi
 from yrnode.fake_vllm.frontend import EngineDeadError, Frontend
 from yrnode.fake_vllm.metrics_page import MetricsPage
 from yrnode.fake_vllm.options import RELEASE, VERSION
@@ -50,11 +51,17 @@ class VllmApiServer:
             add_get(f"{prefix}/v1/models", self._get_models)
             add_post(f"{prefix}/v1/completions", self._count_requests(completions.complete_text))
             add_post(f"{prefix}/v1/chat/completions", self._count_requests(completions.complete_chat))
+            if self._options.enable_fault_tolerance:
+                fault_tolerance = FaultToleranceApi(self._frontend)
+                add_get(f"{prefix}{BASE_PATH}/status", fault_tolerance.get_status)
+                add_post(f"{prefix}{BASE_PATH}/apply", fault_tolerance.apply_instruction)
 
     @web.middleware
     async def _guard_request(self, request: web.Request, handler: Handler) -> web.StreamResponse:
         """Check the API key below /v1, return errors in vLLM's format, and write the access log."""
         is_protected = request.path.removeprefix(self._options.root_path).startswith("/v1") and self._credentials
+        if self._frontend.is_dead and self._frontend.has_faulted:
+            await self._ended.wait()
         response: web.StreamResponse
         try:
             if is_protected and request.headers.get("Authorization") not in self._credentials:
@@ -156,9 +163,9 @@ class VllmApiServer:
         self._ended.set()
 
     def _handle_engine_death(self) -> None:
-        """Answer with status 503 for a moment, then exit with code 0."""
+        """Answer with status 503 for a moment, then exit with code 0. After a fault without recovery, hang."""
         write_log_record("ERROR", f"EngineDeadError: {EngineDeadError()}")
-        if not os.environ.get("VLLM_KEEP_ALIVE_ON_ENGINE_DEATH"):
+        if not os.environ.get("VLLM_KEEP_ALIVE_ON_ENGINE_DEATH") and not self._frontend.has_faulted:
             asyncio.get_running_loop().call_later(self._options.fake_death_linger, self._ended.set)
 
 

@@ -13,11 +13,12 @@ from typing import Any
 from aiohttp import web
 
 from yrnode.fake_vllm.frontend import Frontend, PendingRequest
-from yrnode.fake_vllm.options import VllmOptions
+from yrnode.fake_vllm.options import HAS_SCALE_DOWN, VllmOptions
 
 CRASH_MARK = "[fake:crash]"
 STUCK_MARK = "[fake:stuck]"
 """A request with this text in its prompt makes no progress."""
+FAULTED = "The engine has faulted and cannot accept new requests. Please try again later or on a different instance."
 
 
 def build_error_body(message: str, kind: str, code: int, param: str | None = None) -> dict[str, Any]:
@@ -90,6 +91,8 @@ class Completions:
                 f"This model's maximum context length is {limit} tokens. However, you requested {max_tokens} "
                 f"output tokens and your prompt contains {len(tokens)} input tokens."
             )
+        if HAS_SCALE_DOWN and self._frontend.has_faulted:
+            raise BadRequest(FAULTED, "Service Unavailable", 503)
         request_id = ("chatcmpl-" if is_chat else "cmpl-") + uuid.uuid4().hex
         rank = request.headers.get("X-data-parallel-rank", "")
         prompt = json.dumps(body.get("messages" if is_chat else "prompt"))

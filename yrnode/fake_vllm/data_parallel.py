@@ -8,6 +8,7 @@ from __future__ import annotations
 import select
 import socket
 import time
+from typing import Any
 
 from yrnode.fake_vllm.link import Link, Message
 from yrnode.fake_vllm.options import VllmOptions
@@ -31,6 +32,8 @@ class DataParallelGroup:
         self.is_active = False
         """Whether the ranks make steps."""
         self._steps = 0
+        self._never_idles = False
+        self.own_host: str = links[0].sock.getsockname()[0]
 
     def start(self) -> None:
         """Wait until all ranks have loaded the model. Raises DataParallelError if one ends before."""
@@ -41,6 +44,24 @@ class DataParallelGroup:
         else:
             self._broadcast({"op": "ready"})
             self._expect(self._links[0], "start")
+
+    def gather(self, value: Any) -> list[Any]:
+        """Return the values of all ranks."""
+        if not self._is_head:
+            self._broadcast({"op": "value", "value": value})
+            return list(self._expect(self._links[0], "values")["values"])
+        values = [value, *(self._expect(link, "value")["value"] for link in self._links)]
+        self._broadcast({"op": "values", "values": values})
+        return values
+
+    def disconnect(self) -> None:
+        """Make the current or next step of the other ranks fail."""
+        for link in self._links:
+            link.close()
+
+    def reconnect(self, sockets: list[socket.socket], is_head: bool, never_idles: bool) -> None:
+        self._links, self._is_head = [_create_link(sock) for sock in sockets], is_head
+        self.is_active = self._never_idles = never_idles
 
     def list_open_links(self) -> list[Link]:
         return [link for link in self._links if not link.closed]
@@ -62,7 +83,7 @@ class DataParallelGroup:
         if self._is_head:
             others = [self._expect(link, "step")["has_work"] for link in self._links]
             self._steps += 1
-            self.is_active = has_work or any(others) or self._steps % IDLE_CHECK_STEPS != 0
+            self.is_active = self._never_idles or has_work or any(others) or self._steps % IDLE_CHECK_STEPS != 0
             self._broadcast({"op": "next", "is_active": self.is_active})
         else:
             self._broadcast({"op": "step", "has_work": has_work})

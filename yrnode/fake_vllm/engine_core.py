@@ -5,10 +5,12 @@ It does not watch the API server. If that is killed, the engine keeps running, a
 
 from __future__ import annotations
 
+import contextlib
 import os
 import select
 import signal
 import socket
+import threading
 import time
 import traceback
 from typing import Any
@@ -17,6 +19,7 @@ from yrnode.fake_vllm.child_processes import fork_child
 from yrnode.fake_vllm.data_parallel import DataParallelGroup, connect_to_head, host_group, join_group
 from yrnode.fake_vllm.engine_leftovers import EngineLeftovers
 from yrnode.fake_vllm.external_cache import find_yuanrong_connector
+from yrnode.fake_vllm.fault_tolerance import FaultTolerance
 from yrnode.fake_vllm.link import Link, Message
 from yrnode.fake_vllm.options import VllmOptions
 from yrnode.fake_vllm.process_titles import set_prefix, set_title, write_log_record
@@ -37,6 +40,8 @@ class EngineCore:
         self._group: DataParallelGroup | None = None
         self._workers: list[Link] = []
         self._is_spinning = False
+        self._fault_tolerance: FaultTolerance | None = None
+        self._sending = threading.Lock()
 
     def load(
         self, head: tuple[str, int], listener: socket.socket | None, frontend_socket: socket.socket | None
@@ -57,6 +62,8 @@ class EngineCore:
             self._group.start()
             if options.fake_dense:
                 self._group = None
+        if options.enable_fault_tolerance:
+            self._fault_tolerance = FaultTolerance(options, self._rank, self._group, self._send_to_frontend)
         connector = find_yuanrong_connector(options.kv_transfer_config)
         lookups = (self._find_blocks, self._load_blocks) if connector else (None, None)
         self._scheduler = Scheduler(options, *lookups)
@@ -100,6 +107,44 @@ class EngineCore:
 
     def run(self) -> None:
         while True:
+            try:
+                self._run_steps()
+            except RuntimeError:
+                if self._fault_tolerance is None or not self._wait_for_recovery(self._fault_tolerance):
+                    raise
+
+    def _wait_for_recovery(self, tolerance: FaultTolerance) -> bool:
+        """Accept instructions and queue requests. Return whether the engine has recovered in time."""
+        deadline = time.monotonic() + tolerance.timeout_s
+        tolerance.handle_fault(has_workers=not any(link.closed for link in self._workers))
+        if not tolerance.keeps_requests:
+            self._abort_requests(self._list_requests())
+        queued = self._list_requests()
+        while tolerance.status != "healthy":
+            if time.monotonic() > deadline:
+                write_log_record("ERROR", f"[FT] No recovery within {tolerance.timeout_s:g}s timeout.")
+                return False
+            link = self._frontend
+            if link and not link.closed and (link.has_message() or select.select([link], [], [], 0)[0]):
+                # A further exception changes nothing.
+                with contextlib.suppress(RuntimeError):
+                    self._handle_request(link.receive())
+            else:
+                time.sleep(0.01)
+        if tolerance.discards_requests:
+            self._abort_requests(queued)
+        return True
+
+    def _list_requests(self) -> list[str]:
+        return [request.id for request in self._scheduler.waiting + self._scheduler.running]
+
+    def _abort_requests(self, request_ids: list[str]) -> None:
+        for request_id in request_ids:
+            self._scheduler.abort(request_id)
+        self._publish([[request_id, "", "abort"] for request_id in request_ids])
+
+    def _run_steps(self) -> None:
+        while True:
             is_group_active = self._group is not None and self._group.is_active
             self._read_messages(wait=not self._scheduler.has_work() and not is_group_active)
             has_work = self._scheduler.has_work()
@@ -115,6 +160,7 @@ class EngineCore:
         links = list(self._workers)
         if self._group and not self._group.is_active:
             links += self._group.list_open_links()
+            links += [self._fault_tolerance.probes] if self._fault_tolerance else []
         if self._frontend and not self._frontend.closed:
             links.append(self._frontend)
         buffered = [link for link in links if link.has_message()]
@@ -131,9 +177,11 @@ class EngineCore:
         if message is None:
             return
         if message["op"] == "add":
+            self._scheduler.add(message)
             if message["crash"]:
                 raise RuntimeError("the device has failed, as the prompt requested")
-            self._scheduler.add(message)
+        elif message["op"] == "instruction" and self._fault_tolerance:
+            self._fault_tolerance.start_instruction(message)
         elif message["op"] == "probe":
             # In a group with experts, a rank cannot compute alone.
             if self._group is None and not self._scheduler.has_work():
@@ -151,13 +199,13 @@ class EngineCore:
         step = self._scheduler.schedule_step()
         prefill_tokens = sum(count for _, count in step) - len(step)
         self._request_from_workers({"op": "step", "prefill_tokens": prefill_tokens})
+        if self._group:
+            self._group.finish_step(self._scheduler.has_work())
         outputs = self._scheduler.finish_step(step)
         blocks, self._scheduler.blocks_to_save = self._scheduler.blocks_to_save, []
         if blocks and self._saves_blocks:
             for link in self._workers:
                 link.send({"op": "save", "blocks": blocks})
-        if self._group:
-            self._group.finish_step(self._scheduler.has_work())
         if step or outputs or has_new_requests:
             self._publish([[request.id, text, reason] for request, text, reason in outputs])
 
@@ -166,7 +214,8 @@ class EngineCore:
 
     def _send_to_frontend(self, message: Message) -> None:
         if self._frontend:
-            self._frontend.send(message)
+            with self._sending:
+                self._frontend.send(message)
 
     def _request_from_workers(self, message: Message) -> list[Message]:
         """Send a request to all Workers and wait for the replies."""

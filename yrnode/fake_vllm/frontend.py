@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 
 from yrnode.fake_vllm.link import Link, Message
 from yrnode.fake_vllm.metrics_page import EngineMetrics
-from yrnode.fake_vllm.options import VllmOptions
+from yrnode.fake_vllm.options import HAS_SCALE_DOWN, VllmOptions
 
 
 class EngineDeadError(RuntimeError):
@@ -40,6 +40,8 @@ class EngineConnection:
     request_count: int = 0
     probe: asyncio.Future[None] | None = None
     pending_requests: dict[str, PendingRequest] = field(default_factory=dict)
+    status_entry: Message = field(default_factory=lambda: {"status": "healthy"})
+    """Its entry in the status of fault tolerance."""
 
     def send(self, message: Message) -> None:
         """Send without waiting, so that a frozen engine does not block the API server."""
@@ -62,6 +64,10 @@ class Frontend:
         self._options, self._on_engine_death = options, on_engine_death
         self._tasks: list[asyncio.Task[None]] = []
 
+    @property
+    def has_faulted(self) -> bool:
+        return any(engine.status_entry["status"] != "healthy" for engine in self.engines)
+
     async def connect(self, links: dict[int, Link]) -> None:
         """Use the connections of the leader from now on."""
         for rank, link in sorted(links.items()):
@@ -80,6 +86,11 @@ class Frontend:
                 elif message["op"] == "probed" and engine.probe:
                     engine.probe.set_result(None)
                     engine.probe = None
+                elif message["op"] == "status":
+                    engine.status_entry = message["entry"]
+                elif message["op"] == "instruction_failed":
+                    engine.status_entry.update({"ft_state": "failed"} if HAS_SCALE_DOWN else {})
+                    engine.status_entry.update(last_ft_request_id=message["request_id"], ft_error=message["error"])
         if engine.is_local and not self.is_dead and not self.is_stopping:
             self.is_dead = True
             self.end_requests(EngineDeadError())
@@ -93,12 +104,12 @@ class Frontend:
             pending = engine.pending_requests.get(request_id)
             if pending is None:
                 continue
-            if not pending.started:
+            if text and not pending.started:
                 pending.started = True
                 engine.metrics.first_tokens += 1
                 engine.metrics.first_token_wait_s += time.monotonic() - pending.arrived_at
                 prompt_tokens += pending.prompt_tokens
-            generated_tokens += 1
+            generated_tokens += bool(text)
             if reason:
                 engine.metrics.finished[reason] += 1
                 del engine.pending_requests[request_id]

@@ -13,6 +13,7 @@ import yrnode.fake_vllm
 
 VERSION = os.environ.get("FAKE_VLLM_VERSION", "0.32.0")
 RELEASE = tuple(map(int, VERSION.split(".")[:2]))
+HAS_SCALE_DOWN = RELEASE >= (0, 34)
 
 # Accepted and ignored: they change what a model computes, not what a supervisor sees.
 IGNORED_WITH_VALUE = (
@@ -33,7 +34,7 @@ IGNORED_SWITCHES = (
     "async-scheduling", "calculate-kv-scales", "data-parallel-external-lb", "disable-cascade-attn",
     "disable-custom-all-reduce", "disable-frontend-multiprocessing", "disable-hybrid-kv-cache-manager",
     "disable-log-requests", "disable-log-stats", "enable-auto-tool-choice", "enable-chunked-prefill",
-    "enable-dbo", "enable-elastic-ep", "enable-eplb", "enable-fault-tolerance",
+    "enable-dbo", "enable-elastic-ep", "enable-eplb",
     "enable-force-include-usage", "enable-log-requests", "enable-lora", "enable-mfu-metrics",
     "enable-prompt-tokens-details", "enable-request-id-headers", "enable-sleep-mode",
     "enforce-eager", "kv-cache-metrics", "skip-tokenizer-init", "trust-remote-code",
@@ -85,6 +86,8 @@ class VllmOptions(argparse.Namespace):
     cpu_distributed_timeout_seconds: float | None = None
     kv_transfer_config: dict[str, Any] | None = None
     watchdog_config: dict[str, Any] | None = None
+    enable_fault_tolerance: bool = False
+    fault_tolerance_config: dict[str, Any] | None = None
     reasoning_parser: str | None = None
     fake_import_time: float = 0.0
     fake_load_time: float = 0.2
@@ -92,6 +95,9 @@ class VllmOptions(argparse.Namespace):
     fake_prefill_rate: float = 50000.0
     fake_handshake_timeout: float = 300.0
     fake_death_linger: float = 0.5
+    fake_scale_down_time: float = 0.3
+    fake_join_timeout: float = 10.0
+    fake_recovery_file: str = ""
     fake_dense: bool = False
     fake_hang_on_term: bool = False
     fake_block_bytes: int = 1024
@@ -202,5 +208,6 @@ def parse_options(argv: list[str]) -> VllmOptions:
         parser.error(f"data_parallel_rank must be in range [0, {options.data_parallel_size})")
     options.model = options.model_tag or options.model or "Qwen/Qwen3-0.6B"
     options.served_model_name = options.served_model_name or (options.model,)
+    options.enable_fault_tolerance |= options.fault_tolerance_config is not None
     options.root_path = options.root_path.rstrip("/")
     return options
