@@ -15,6 +15,7 @@ import threading
 import time
 from collections.abc import Callable
 from pathlib import Path
+from typing import Any
 
 from yrnode.fake_vllm.data_parallel import DataParallelGroup
 from yrnode.fake_vllm.link import Link, Message
@@ -43,7 +44,7 @@ class FaultTolerance:
         self._one_instruction = threading.Lock()
         self._attempts = 0
         own = start_store((group.own_host if group else "127.0.0.1", 0), self._answer_probe)
-        stores = group.gather([rank, *own]) if group else [[rank, *own]]
+        stores: list[Any] = group.gather([rank, *own]) if group else [[rank, *own]]
         self._members: dict[int, Address] = {member: (host, port) for member, host, port in stores}
         self._master = self._members[min(self._members)]
         self._own_stores = {own}
