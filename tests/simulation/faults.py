@@ -278,7 +278,12 @@ def simulate(
     """
     cluster = SimulatedCluster(size, seed, rules, coupled=coupled)
     cluster.etcd.compares_revisions = compares_revisions
-    faults = FaultInjection(cluster, 20.0 if early else FAULTS_S, kinds)
+    return run_faults(cluster, FaultInjection(cluster, 20.0 if early else FAULTS_S, kinds), count, early=early)
+
+
+def run_faults(
+    cluster: SimulatedCluster, faults: FaultInjection, count: int, *, early: bool = False
+) -> dict[str, str]:
     for node in cluster.nodes.values():
         node.host_up = True
         cluster.schedule(cluster.draw(0.0, 5.0), lambda n=node: faults.start_daemon(n))

@@ -10,6 +10,7 @@ H: Nothing shared is written while nodes run different protocol versions.
 I to N: See `revisions/invariants.py`.
 O: The culprit is the component or node that was hit. It is counted in `test_culprits.py`.
 P: Without the culprits and the reports of faults, every decision is the same.
+Q to T: See `recovery/cluster.py`.
 """
 
 from __future__ import annotations
@@ -188,6 +189,7 @@ def get_final_state(cluster: SimulatedCluster, group: str) -> str:
         cluster.fail(f"G: {group} is given up: {stored.record.cause}")
     if stored.record.state is GroupState.RUNNING:
         nodes = list(cluster.nodes.values()) if group == CACHE else cluster.list_group_nodes(group)
+        nodes = [node for node in nodes if node.name not in stored.record.recovery.vacated_nodes]
         processes = [node.processes.get("worker" if group == CACHE else node.get_rank(group)) for node in nodes]
         is_serving = all(process and process.state == "serving" for process in processes)
         return "serving" if is_serving and stored.record.incident is None else ""
