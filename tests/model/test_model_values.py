@@ -61,6 +61,7 @@ def test_which_reasons_are_failures(reason: Reason) -> None:
         "host-killed",
         "killed",
         "out-of-memory",
+        "engine-fault",
     }
     cause = Cause(reason, "x")
     assert cause.is_failure is (reason.value in failures) is (reason in FAILURE_REASONS)

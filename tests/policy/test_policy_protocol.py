@@ -17,6 +17,7 @@ from yrnode.model.cluster import (
     OperatorRequest,
     StoredRecord,
 )
+from yrnode.model.engine_recovery import EnginePoll
 from yrnode.model.errors import RequestRejected, UsageError
 from yrnode.model.group import GroupOperation, GroupState, Phase
 from yrnode.model.incident import Incident, NodeTime
@@ -57,6 +58,12 @@ WRITING = {
     ),
     "requested restart": snapshot(group=serve(record(), restart_request=RESTART)),
     G.START: snapshot(*CLEAN, group=serve(record(GroupState.STOPPING))),
+    G.RECOVER: snapshot(
+        view(RANKS[0], exit_cause=DEATH),
+        group=serve(record(), ready_since=0.0),
+        group_layouts={"serve": GroupLayout((ME,), tolerant_ranks=dict.fromkeys(RANKS, ME))},
+        engine_polls={"serve": EnginePoll(can_scale_down=True)},
+    ),
     G.RESET_FAILURES: snapshot(group=serve(record(failures=1), ready_since=-600.0)),
     G.MARK_GOOD: add_node(
         snapshot(group=serve(record(rollout=RolloutState(good="1-00000000")), ready_since=-600.0)), PROTOCOL_VERSION

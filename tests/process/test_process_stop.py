@@ -8,6 +8,7 @@ import multiprocessing
 import os
 import signal
 import subprocess
+import sys
 import time
 from dataclasses import replace
 from pathlib import Path
@@ -53,6 +54,27 @@ async def test_a_process_that_ignores_sigterm_is_killed_after_the_grace_time(pro
     assert time.monotonic() - began >= 0.3
     await until(lambda: process_lab.exits)
     assert process_lab.exits == [ProcessExit(signal=9)]
+
+
+async def test_a_kill_sends_no_sigterm(process_lab: ProcessLab) -> None:
+    instance = await process_lab.start_until_up(UP)
+    assert await instance.kill() == []
+    await until(lambda: process_lab.exits)
+    assert process_lab.exits == [ProcessExit(signal=9)]
+
+
+async def test_a_kill_lets_python_remove_memory_that_is_not_mapped(
+    process_lab: ProcessLab, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("yrnode.process.termination._TRACKER_TIMEOUT_S", 30.0)
+    segment = Path(f"/dev/shm/yrnode-test-{os.getpid()}")
+    code = f"from multiprocessing.shared_memory import *; SharedMemory('{segment.name}', True, 8).close()"
+    instance = await process_lab.start_until_up(
+        f"""{sys.executable} -c "{code}; open('up', 'w'); import time; time.sleep(60)" """
+    )
+    assert segment.exists()
+    assert await instance.kill() == []
+    assert not segment.exists()
 
 
 async def test_a_stopped_process_is_killed(process_lab: ProcessLab) -> None:

@@ -1,0 +1,74 @@
+"""Ranks in lockstep are killed at once when a peer is dead or hung. All other stops are graceful."""
+
+from __future__ import annotations
+
+import os
+import re
+import signal
+from pathlib import Path
+
+import pytest
+
+from tests.policy.snapshots import DEATH, RANKS, record, serve, view
+from tests.support.node import RunningNode, cluster_text, yrnode
+from tests.support.rank_client import generation
+from yrnode.components.lockstep import works_in_lockstep
+from yrnode.model.cause import Cause, Reason
+from yrnode.model.group import GroupState
+from yrnode.policy.group.serving import has_group_lost_rank
+from yrnode.process.shared_memory import list_mapped_memory
+
+PARALLEL = ("--data-parallel-size", "2")
+
+
+@pytest.mark.parametrize(
+    ("config", "flags", "expected"),
+    [
+        ('{"n_routed_experts": 256}', PARALLEL, True),
+        ('{"text_config": {"num_experts": 8}}', PARALLEL, True),
+        ('{"n_routed_experts": 256}', (), False),
+        ('{"num_experts": 0}', PARALLEL, False),
+        ("[]", PARALLEL, False),
+        ("", PARALLEL, False),
+        ("", (*PARALLEL, "--enable-expert-parallel"), True),
+    ],
+)
+def test_which_ranks_work_in_lockstep(config: str, flags: tuple[str, ...], expected: bool, tmp_path: Path) -> None:
+    (tmp_path / "config.json").write_text(config)
+    assert works_in_lockstep(("vllm", "serve", str(tmp_path), *flags)) is expected
+
+
+LOSSES = (Reason.KILLED, Reason.HUNG, Reason.NODE_LOST, Reason.START_FAILED, Reason.PORT_IN_USE)
+PLANNED = (Reason.OPERATOR, Reason.SHUTDOWN, Reason.COUPLED, Reason.WORKER_RESTARTED, Reason.INSUFFICIENT_MEMORY)
+
+
+@pytest.mark.parametrize("reason", LOSSES + PLANNED)
+def test_which_restarts_follow_the_loss_of_a_rank(reason: Reason) -> None:
+    group = serve(record(GroupState.STOPPING, 2, cause=Cause(reason, "")))
+    assert has_group_lost_rank(view(RANKS[0]), {"serve": group}) is (reason in LOSSES)
+
+
+def test_the_failure_that_began_the_generation_does_not_count() -> None:
+    rank = view(RANKS[0], stop_cause=Cause(Reason.OPERATOR, ""))
+    assert not has_group_lost_rank(rank, {"serve": serve(record(cause=DEATH))})
+
+
+def count_graceful_stops(node: RunningNode) -> int:
+    return (node.dir / "log" / "rank-serve-0.log").read_text().count("Application shutdown complete.")
+
+
+@pytest.mark.timeout(300)
+@pytest.mark.parametrize(("flag", "graceful"), [("enable-expert-parallel", 0), ("fake-dense", 1)])
+def test_the_peer_of_a_killed_rank(flag: str, graceful: int) -> None:
+    text = re.sub("datasystem: .*", "datasystem: false", cluster_text(extra_args=f", {flag}: true"))
+    with yrnode(re.sub("kv_connector: .*", "", text)) as node:
+        node.wait_ready()
+        pids = node.pids()
+        segments = {segment for rank in RANKS for segment in list_mapped_memory(pids[rank])}
+        os.kill(pids[RANKS[1]], signal.SIGKILL)
+        node.wait("the next generation", lambda: generation(node) == 2 and node.status()["ready"])
+        assert count_graceful_stops(node) == graceful
+        assert segments
+        assert not [segment for segment in segments if segment.exists()]
+        assert node.cli("stop", "serve", "--yes", timeout=90).returncode == 0
+        node.wait("a graceful stop", lambda: count_graceful_stops(node) == graceful + 1)

@@ -1,0 +1,137 @@
+"""The steps of a recovery inside the engines, as n0 decides them. n0, n1 and n2 have two ranks each."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+import pytest
+
+from tests.policy.incident_snapshots import NODES, change_group, cluster, fault, get_status, lose
+from tests.policy.snapshots import DEATH, ME, RANKS, record, view
+from yrnode.components.fault_tolerance import parse_engine_status
+from yrnode.model.cause import Cause, Reason
+from yrnode.model.check_result import fail, ok
+from yrnode.model.cluster import OperatorRequest
+from yrnode.model.engine_recovery import EnginePoll, EngineRecovery, EngineState, EngineStatus, RankLoss
+from yrnode.model.layout import GroupLayout
+from yrnode.model.lifecycle import ComponentOperation, ComponentState
+from yrnode.model.snapshot import ComponentView, Snapshot
+from yrnode.policy import plan
+from yrnode.policy.group import decision
+
+PLACES = {f"rank/serve/{number}": NODES[number // 2] for number in range(6)}
+HEALTHY, WAITING = EngineStatus(EngineState.HEALTHY), EngineStatus(EngineState.UNHEALTHY, "RuntimeError")
+MASKS_4 = replace(WAITING, unreachable_ranks=frozenset({4}))
+ACTIVE = EngineRecovery(1, 1, 1, cause=Cause(Reason.ENGINE_FAULT, "had an exception"))
+ATTEMPT, NONE = replace(ACTIVE, request_id="a"), EngineRecovery()
+KILLED = view(RANKS[1], exit_cause=DEATH)
+PAUSE = {"all": OperatorRequest(1, paused=True)}
+
+
+def create(recovery: EngineRecovery, statuses: list[Any], *views: ComponentView, **poll: Any) -> Snapshot:
+    """`statuses`: of the first remaining ranks."""
+    current, ranks = record(recovery=recovery), [rank for rank in PLACES if rank not in recovery.lost_ranks]
+    polled = replace(EnginePoll(current.order, dict(zip(ranks, statuses, strict=False)), True, None, 29000), **poll)
+    layouts = {"serve": GroupLayout(NODES, rank_count=6, tolerant_ranks=PLACES)}
+    return change_group(
+        cluster(current, *views, group_layouts=layouts, engine_polls={"serve": polled}), ready_since=0.0
+    )
+
+
+def without(node: str) -> EngineRecovery:
+    """The group has scaled down by both ranks of the node."""
+    ranks = tuple(rank for rank, place in PLACES.items() if place == node)
+    return EngineRecovery(3, 1, 1, (RankLoss(ranks, fault(node).cause, fault(node).at),), 1, (node,))
+
+
+def decide(s: Snapshot) -> str:
+    action = decision.preview_record_update(s.groups["serve"], s)
+    return f"{action.operation.value}: {action.cause.describe()}" if action else ""
+
+
+EXCEPTION, DIED = (
+    "rank/serve/0 on n0 had an exception in its engine: RuntimeError",
+    "rank/serve/1 on n0 was killed by SIGKILL",
+)
+RETRY, COMPLETE = "recover: sending retry to the engines", "recover: all ranks serve again"
+CASES = {
+    "healthy": (create(NONE, [HEALTHY] * 2), ""),
+    "exception": (create(NONE, [WAITING]), f"recover: {EXCEPTION}"),
+    "answer from before the last step": (create(NONE, [WAITING], record_order=(1, 0, 0)), ""),
+    "too many in a row": (create(EngineRecovery(15, 5, 5), [WAITING]), f"restart: {EXCEPTION}"),
+    "as many, long ago": (replace(create(EngineRecovery(15, 5, 5), [WAITING]), now=700.0), f"recover: {EXCEPTION}"),
+    "death": (create(NONE, [], KILLED), f"recover: {DIED}"),
+    "death before 0.34": (create(NONE, [], KILLED, can_scale_down=False), f"restart: {DIED}"),
+    "death during the start": (change_group(create(NONE, [], KILLED), ready_since=None), f"restart: {DIED}"),
+    "drill": (create(NONE, [], replace(KILLED, fault_injected=True)), f"restart: {DIED}"),
+    "one engine is idle": (create(ACTIVE, [WAITING] * 5 + [HEALTHY]), ""),
+    "all wait": (create(ACTIVE, [WAITING] * 6), RETRY),
+    "a masked rank answers": (create(ACTIVE, [MASKS_4] * 6), RETRY),
+    "a masked rank is silent, and its node can report": (create(ACTIVE, [MASKS_4] * 4 + [None] * 2), ""),
+    "its node is absent too": (
+        lose(create(ACTIVE, [MASKS_4] * 4 + [None] * 2), "n2"),
+        "recover: rank/serve/4 on n2 is unreachable for yrnode and for the other ranks",
+    ),
+    "attempt fails": (create(ATTEMPT, [replace(WAITING, request_id="a", error="x")]), "restart: retry failed"),
+    "an earlier one has failed": (create(ATTEMPT, [replace(WAITING, request_id="b", error="x")]), ""),
+    "attempt fails before 0.34": (
+        create(ATTEMPT, [replace(WAITING, request_id="b", error="x")], can_scale_down=False),
+        "restart: retry failed",
+    ),
+    "not tested yet": (create(ATTEMPT, [HEALTHY] * 6), ""),
+    "test fails": (
+        create(ATTEMPT, [HEALTHY] * 6, completion=fail("")),
+        "restart: the test request after retry failed",
+    ),
+    "complete": (create(ATTEMPT, [HEALTHY] * 6, completion=ok("")), COMPLETE),
+    "complete in a pause": (
+        replace(create(ATTEMPT, [HEALTHY] * 6, completion=ok("")), operator_requests=PAUSE),
+        COMPLETE,
+    ),
+    "exception in a pause": (replace(create(NONE, [WAITING]), operator_requests=PAUSE), ""),
+    "before the limit": (replace(create(ATTEMPT, []), now=189.0), ""),
+    "at the limit": (replace(create(ATTEMPT, []), now=190.0), "restart: retry did not succeed within 90 s"),
+    "a vacated node is off": (lose(create(without("n2"), []), "n2", probed_at=99.0), ""),
+    "this node is vacated and stops": (change_group(create(without(ME), []), should_run=False), ""),
+}
+
+
+@pytest.mark.parametrize("name", CASES)
+def test_next_step(name: str) -> None:
+    assert decide(CASES[name][0]) == CASES[name][1]
+
+
+def test_lost_ranks_stop_and_do_not_start_again() -> None:
+    def list_operations(*views: ComponentView) -> list[object]:
+        return [a.operation for a in plan.decide_actions(create(without(ME), [], *views)) if a.target in RANKS]
+
+    assert list_operations() == [ComponentOperation.STOP] * 2
+    assert list_operations(*(view(name, ComponentState.STOPPED) for name in RANKS)) == []
+
+
+@pytest.mark.parametrize(
+    ("s", "headline"),
+    [
+        (create(ACTIVE, []), "NOT SERVING: serve is recovering"),
+        (lose(create(without("n2"), []), "n2"), "REDUCED for 12 s: serve is ready (with 4 of 6 ranks)"),
+        (
+            replace(create(NONE, [WAITING], changed_at=97.0), operator_requests=PAUSE),
+            "NOT SERVING for 3 s: serve is unhealthy",
+        ),
+    ],
+)
+def test_headline(s: Snapshot, headline: str) -> None:
+    assert get_status(s)["service"]["headline"].startswith(headline)
+
+
+def test_the_mask_has_several_numbers_for_a_rank_with_tensor_parallelism() -> None:
+    body = b'{"engines":[{"id":0,"status":"unhealthy","fault_info":"RuntimeError","mask":[0,0,0,1,0,0]}]}'
+    assert parse_engine_status(body, 3) == replace(WAITING, unreachable_ranks=frozenset({1}))
+
+
+@pytest.mark.parametrize(
+    "body", [b"", b"[]", b'{"engines":[]}', b'{"engines":[1]}', b'{"engines":[{"status":"new"}]}']
+)
+def test_an_unknown_status_is_no_answer(body: bytes) -> None:
+    assert parse_engine_status(body, 2) is None
