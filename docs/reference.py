@@ -22,6 +22,7 @@ from yrnode.model.cause import COUNTED_REASONS, Reason
 from yrnode.model.event import EventType
 from yrnode.model.group import GroupState
 from yrnode.model.lifecycle import ComponentState, Tier
+from yrnode.model.rank_start import StartPhase
 from yrnode.model.rendered import RecoverySettings
 from yrnode.model.snapshot import Snapshot
 from yrnode.model.spec import CheckSpec
@@ -198,6 +199,7 @@ def format_labels() -> str:
             "phase",
             f"of a recovery, in order: `detected`, {', '.join(f'`{phase}`' for phase in recovery.GROUP_PHASES)}",
         ),
+        ("start_phase", f"{_list_values(StartPhase)}: see [starts](how-it-decides.md#starts)"),
         ("kind", "of an incident or problem: its [reason](events.md#reasons); of leftovers: as in `yrnode clean`"),
     )
     return format_table(("label", "values"), ((f"`{name}`", text) for name, text in rows))

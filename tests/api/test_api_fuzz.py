@@ -14,7 +14,19 @@ from hypothesis import strategies as st
 from tests.api.api_thread import ask, code, get, served, until
 from yrnode.api.rejected_requests import MAX_SINGLE_EVENTS, WINDOW_S
 
-PATHS = ("/", "/livez", "/readyz", "/status", "/incidents", "/cache", "/metrics", "/events", "/stream", "/logs")
+PATHS = (
+    "/",
+    "/livez",
+    "/readyz",
+    "/status",
+    "/incidents",
+    "/starts",
+    "/cache",
+    "/metrics",
+    "/events",
+    "/stream",
+    "/logs",
+)
 CONTROL = ("/control/stop", "/control/drain", "/control/drill-kill", "/control/fence", "/control/x", "/control/")
 ODD = ("*", "", "//", "/../status", "/%00", "/%ff", "http://x/status", "http://[/", "x:443", "/a?b#c", "/status;x=1")
 NAMES = ("Accept", "Last-Event-ID", "Connection", "Upgrade", "Expect", "Content-Encoding", "Cookie", "Yrnode-Node")

@@ -24,9 +24,11 @@ from yrnode.model.event import EventType
 from yrnode.model.group import Phase
 from yrnode.model.incident import Certainty
 from yrnode.model.lifecycle import ComponentState, Tier
+from yrnode.model.rank_start import StartPhase
 from yrnode.policy.incidents.advice import ADVICE
 from yrnode.policy.incidents.service import Condition, ServiceState
 from yrnode.policy.status.cache_stats import CacheCounts, CacheHistory, CacheUse
+from yrnode.policy.status.operation_progress import ACTIVITIES
 from yrnode.policy.status.recovery import GROUP_PHASES
 
 ROOT = Path(__file__).parents[2]
@@ -134,10 +136,10 @@ def find_placeholders(text):
 
 def test_every_text_has_a_chinese_translation():
     translations, texts = read_translations("ZH"), list_texts_of_the_page()
-    enums = (EventType, Reason, ComponentState, Condition, Phase, CacheUse, CheckStatus)
+    enums = (EventType, Reason, ComponentState, Condition, Phase, CacheUse, CheckStatus, StartPhase)
     assert {"Nodes", "obstacle", "postponed", "{0} nodes", "live"} <= texts
     texts |= {value.value for enum in enums for value in enum}
-    texts |= {state.name.replace("_", " ") for state in ServiceState} | set(GROUP_PHASES)
+    texts |= {state.name.replace("_", " ") for state in ServiceState} | {*GROUP_PHASES, *ACTIVITIES.values()}
     assert texts - translations.keys() == set()
     assert all(find_placeholders(text) == find_placeholders(chinese) for text, chinese in translations.items())
     assert read_translations("CERTAINTY_ZH").keys() == {certainty.value for certainty in Certainty}

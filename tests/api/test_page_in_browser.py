@@ -22,6 +22,7 @@ from yrnode.model.cause import Cause, Reason
 from yrnode.model.cluster import OperatorRequest
 from yrnode.model.event import EventType
 from yrnode.model.lifecycle import ComponentState, Tier
+from yrnode.model.rank_start import RankStart, StartMarker, StartPhase
 from yrnode.model.revision import RolloutState
 from yrnode.model.snapshot import StartTimes
 from yrnode.policy.status.cache_stats import CacheCounts
@@ -196,12 +197,13 @@ async def test_the_page_on_a_phone_with_a_keyboard_in_two_languages(node, url):
 async def test_the_progress_of_a_start(node, url):
     name = "rank/serve/0"
     starting = view(name, Tier.ENGINE, ComponentState.STARTING, since=600.0, generation=1)
-    node.state = snapshot(starting, start_times=StartTimes({name: 100.0}, {"serve": 130.0}, {name: HOSTILE}))
+    loading = RankStart(starting.instance, position=StartMarker(StartPhase.WEIGHTS, 33))
+    node.state = snapshot(starting, start_times=StartTimes({name: 100.0}, {"serve": 130.0}, {name: (loading,)}))
     async with chromium() as tab:
         await tab.go(url)
         of = f"document.querySelector('[data-name=\"{name}\"] [data-key=progress]')?.textContent"
         await tab.until(f"{of}?.startsWith('start: 6 min 40 s · typically 1 min 40 s · ')")
-        assert HOSTILE in await tab.run(of)
+        assert "loading weights: 33 %" in await tab.run(of)
         assert (await tab.run(of)).endswith("slow")
         await tab.until(
             "document.querySelector('[data-key=serve] [data-key=progress]').textContent.includes('2 min 10 s')"

@@ -25,6 +25,7 @@ ARGUMENTS = {
     "render": ("render",),
     "import": ("import", "serve.sh"),
     "status": ("status",),
+    "starts": ("starts",),
     "incidents": ("incidents",),
     "events": ("events",),
     "logs": ("logs", "etcd", "-n", "1"),

@@ -26,6 +26,7 @@ from yrnode.model.cause import Cause, Reason
 from yrnode.model.check_result import CheckHistory, fail
 from yrnode.model.group import GroupRecord, GroupState
 from yrnode.model.lifecycle import ComponentState, Tier
+from yrnode.model.rank_start import RankStart, StartMarker, StartPhase
 from yrnode.model.snapshot import StartTimes
 
 KILLED = Cause(Reason.EXITED, "was killed by SIGKILL", "\x1b[31mwait status 9", "rank/serve/1", "n1")
@@ -57,9 +58,8 @@ def get_starting_status(tmp_path, **values):
         generation=3,
         checks={"health": CheckHistory()},
     )
-    starts = StartTimes(
-        {"rank/serve/0": 100.0}, {}, {"rank/serve/0": "loading safetensors checkpoint shards: 33 % (1 of 3)"}
-    )
+    loading = RankStart(rank.instance, position=StartMarker(StartPhase.WEIGHTS, 33))
+    starts = StartTimes({"rank/serve/0": 100.0}, {}, {"rank/serve/0": (loading,)})
     node.state = snapshot(
         rank, start_times=starts, record=GroupRecord(3, GroupState.RUNNING, KILLED, incident=INCIDENT), **values
     )
@@ -72,7 +72,7 @@ def test_80_columns_have_the_important_facts(tmp_path):
     text = " ".join(" ".join(lines).split())
     assert "cluster lab: NOT SERVING" in text
     assert "rank/serve/0 starting" in text
-    assert "checkpoint shards: 33 % (1 of 3); SLOW: a start usually takes 1 min 40 s" in text
+    assert "loading weights: 33 %; SLOW: a start usually takes 1 min 40 s" in text
     assert "rank/serve/1 on n1" in text
     assert "etcd ready" in text
     assert "serve restarting 3 - rank/serve/0 (starting)" in text

@@ -9,11 +9,8 @@ from pathlib import Path
 import pytest
 
 from tests.policy.snapshots import record, serve, snapshot, spec, view
-from yrnode.components.vllm import describe_loading
-from yrnode.model.lifecycle import ComponentState
 from yrnode.model.snapshot import ComponentView
 from yrnode.node.runtime.start_times import START_TIMES_FILE, StartTimeHistory
-from yrnode.process.instance_output import format_header
 
 
 @pytest.fixture
@@ -83,28 +80,3 @@ def test_a_group_counts_only_if_its_start_was_observed(path: Path) -> None:
     assert update(2, record_read_at=created_at + 5, ready_since=None) is None
     assert update(2, record_read_at=created_at + 5, ready_since=created_at + 95) == 90.0
     assert update(2, record_read_at=created_at + 5, ready_since=created_at + 200) == 90.0, "counted once"
-
-
-BAR = "(EngineCore_DP0 pid=7) Loading safetensors checkpoint shards:  33% Completed | 1/3 [00:00<00:00,  5.71it/s]"
-PROGRESS = "loading safetensors checkpoint shards: 33 % (1 of 3)"
-
-
-def test_the_progress_bar_of_a_loading_rank_is_read() -> None:
-    assert describe_loading([]) == ""
-    assert describe_loading(["INFO starting", BAR, "x"]) == PROGRESS
-    assert describe_loading([BAR, "INFO Loading weights took 3.20 seconds"]) not in ("", PROGRESS)
-    assert describe_loading(["Loading 100% Completed", "shards: 5% Completed | a/b "]) == ""
-
-
-def test_progress_is_read_only_from_the_output_of_the_present_instance(path: Path, tmp_path: Path) -> None:
-    log = tmp_path / "rank.log"
-    rank = view("rank/serve/0", ComponentState.STARTING, instance="i2")
-    rank = replace(rank, spec=replace(rank.spec, log_file=log))
-    headers = [format_header("rank/serve/0", f"i{generation}", generation) for generation in (1, 2)]
-    log.write_bytes(headers[0] + BAR.encode() + b"\n" + headers[1])
-    history = StartTimeHistory(path)
-    assert history.update_times(snapshot(rank)).activities == {}
-    with log.open("a") as file:
-        file.write(f"{BAR}\n")
-    assert history.update_times(snapshot(rank)).activities == {rank.name: PROGRESS}
-    assert history.update_times(snapshot(replace(rank, state=ComponentState.READY))).activities == {}

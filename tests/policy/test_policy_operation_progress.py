@@ -11,6 +11,7 @@ from hypothesis import strategies as st
 from tests.policy.snapshots import record, serve, snapshot, view
 from yrnode.model.group import GroupState
 from yrnode.model.lifecycle import ComponentState
+from yrnode.model.rank_start import RankStart, StartMarker, StartPhase
 from yrnode.model.snapshot import StartTimes
 from yrnode.policy.status.operation_progress import (
     SAVED_START_COUNT,
@@ -69,9 +70,12 @@ def test_a_clean_component_that_waits_has_no_progress() -> None:
 
 
 def test_a_start_shows_its_typical_time_and_activity() -> None:
-    s = replace(snapshot(), start_times=StartTimes({"worker": 7.0}, {}, {"worker": "50%"}))
-    progress = get_component_progress(view("worker", S.STARTING, since=40.0), s)
-    assert progress == OperationProgress("start", 60.0, 7.0, "50%")
+    rank = view("rank/serve/0", S.STARTING, since=40.0, instance="i2")
+    loading = RankStart("i2", position=StartMarker(StartPhase.WEIGHTS, 50))
+    s = replace(snapshot(), start_times=StartTimes({rank.name: 7.0}, {}, {rank.name: (loading,)}))
+    assert get_component_progress(replace(rank, instance="i3"), s) == OperationProgress("start", 60.0, 7.0)
+    progress = get_component_progress(rank, s)
+    assert progress == OperationProgress("start", 60.0, 7.0, "loading weights", 50)
     assert progress.is_slow
 
 

@@ -6,6 +6,7 @@ from collections import defaultdict
 from collections.abc import Sequence
 from typing import Any
 
+from yrnode.api.starts import list_incident_starts
 from yrnode.api.timestamps import WallClock, format_timestamp
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.event import Event, EventType
@@ -41,13 +42,13 @@ def build_cluster_status(overview: Overview, snapshot: Snapshot, clock: WallCloc
 def list_incidents(snapshot: Snapshot, events: Sequence[Event], clock: WallClock) -> list[Json]:
     """The open incidents, then the past ones, newest first."""
     overview = build_overview(snapshot)
-    found = {s.incident.name: _build_open_incident(s, overview, snapshot, clock) for s in overview.incidents}
+    found = {s.incident.name: (s, _build_open_incident(s, overview, snapshot, clock)) for s in overview.incidents}
     for name, event in reversed(history.find_last_events(events).items()):
         if name not in found and event.incident is not None and event.type is not EventType.INCIDENT_MERGED:
             state = "closed" if event.type is EventType.INCIDENT_CLOSED else "unknown"
             began_at = format_timestamp(event.at - event.incident.duration_s)
-            found[name] = _build_incident(event.incident) | {"state": state, "began_at": began_at}
-    return list(found.values())
+            found[name] = event.incident, _build_incident(event.incident) | {"state": state, "began_at": began_at}
+    return [incident | {"starts": list_incident_starts(summary, snapshot)} for summary, incident in found.values()]
 
 
 def _build_service(overview: Overview, snapshot: Snapshot, clock: WallClock) -> Json:

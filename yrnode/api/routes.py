@@ -15,6 +15,7 @@ from yrnode.api.hostnames import HostNames
 from yrnode.api.incidents import list_incidents
 from yrnode.api.rejected_requests import RejectionLog
 from yrnode.api.request_limits import Handler
+from yrnode.api.starts import build_rank_starts
 from yrnode.api.status import build_status, list_unready_reasons
 from yrnode.api.timestamps import WallClock
 from yrnode.model.errors import RequestRejected, UsageError
@@ -183,6 +184,10 @@ def _get_incidents(request: web.Request) -> web.Response:
     raise UsageError(f"no incident {ascii(name)[:80]} on this node; yrnode incidents lists them")
 
 
+def _get_starts(request: web.Request) -> web.Response:
+    return web.json_response(build_rank_starts(request.app[NODE].create_snapshot()))
+
+
 def _get_cache(request: web.Request) -> web.Response:
     window_s = _parse_number(request, "window", int(DEFAULT_WINDOW_S))
     if not MIN_WINDOW_S <= window_s <= MAX_WINDOW_S:
@@ -267,6 +272,7 @@ _ROUTES = {
     "/readyz": _get_readyz,
     "/status": _in_turn(_get_status),
     "/incidents": _in_turn(_get_incidents),
+    "/starts": _in_turn(_get_starts),
     "/cache": _in_turn(_get_cache),
     "/metrics": _in_turn(_get_metrics),
     "/events": _get_events,

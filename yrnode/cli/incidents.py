@@ -9,8 +9,7 @@ from yrnode.cli.argument_types import parse_count
 from yrnode.cli.client import DaemonClient, locate_daemon
 from yrnode.cli.events import format_event
 from yrnode.cli.status_summary import Json, describe_incident, format_incident_length
-from yrnode.cli.table import format_local_time, format_table, print_result, sanitize_text
-from yrnode.model.units import format_time_span
+from yrnode.cli.table import format_local_time, format_seconds, format_table, print_result, sanitize_text
 
 _STEPS = {
     "detected": "detect",
@@ -49,16 +48,20 @@ def print_incident(args: argparse.Namespace, client: DaemonClient) -> Json:
 
 
 def describe_steps(incident: Json) -> list[str]:
-    """One line, or none if no step was measured. The remainder includes the steps on other nodes."""
+    """The measured steps, and the phases of the start that ended last. The remainder includes other nodes."""
     ends = {step: incident["phases"][phase] for phase, step in _STEPS.items() if phase in incident["phases"]}
     if ends and incident["duration_s"] - max(ends.values()) >= 1:
         ends["remainder"] = incident["duration_s"]
     steps, previous_s = [], 0.0
     for step, end_s in ends.items():
         seconds = max(0.0, end_s - previous_s)
-        steps.append(f"{step} {seconds:.1f} s" if seconds < 60 else f"{step} {format_time_span(seconds)}")
+        steps.append(f"{step} {format_seconds(seconds)}")
         previous_s += seconds
-    return [f"time spent: {', '.join(steps)}"] if steps else []
+    lines = [f"time spent: {', '.join(steps)}"] if steps else []
+    for start in incident["starts"][:1]:
+        if phases := ", ".join(f"{phase} {format_seconds(seconds)}" for phase, seconds in start["phases"].items()):
+            lines.append(f"start of {start['rank']}: {phases}")
+    return lines
 
 
 def _format_list(incidents: list[Json]) -> list[str]:

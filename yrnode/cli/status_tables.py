@@ -90,11 +90,14 @@ def describe_component(name: str, status: Json) -> list[str]:
 
 
 def format_progress(progress: Json | None) -> str:
-    """Example: "loading weights; a start usually takes 3 min"."""
-    if progress is None or progress["typical_s"] is None:
-        return progress["activity"] if progress else ""
+    """Example: "loading weights: 40 %; a start usually takes 3 min"."""
+    if progress is None:
+        return ""
+    activity: str = progress["activity"] + ("" if progress["percent"] is None else f": {progress['percent']} %")
+    if progress["typical_s"] is None:
+        return activity
     usual = f"a {progress['operation']} usually takes {format_time_span(max(1, progress['typical_s']))}"
-    return "; ".join(filter(None, (progress["activity"], f"SLOW: {usual}" if progress["is_slow"] else usual)))
+    return "; ".join(filter(None, (activity, f"SLOW: {usual}" if progress["is_slow"] else usual)))
 
 
 def build_backend_table(status: Json, name: str) -> StatusTable:

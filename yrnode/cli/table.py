@@ -49,6 +49,11 @@ def format_table(titles: Sequence[str], rows: Sequence[Sequence[object]]) -> lis
     return [line if len(line) <= width else f"{line[: width - 1]}…" for line in lines]
 
 
+def format_seconds(seconds: float) -> str:
+    """A measured time, with tenths of a second below a minute."""
+    return f"{seconds:.1f} s" if seconds < 60 else format_time_span(seconds)
+
+
 def format_age(then: str, now: str) -> str:
     """The time between two ISO timestamps."""
     return format_time_span((datetime.fromisoformat(now) - datetime.fromisoformat(then)).total_seconds())

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from functools import partial
@@ -34,8 +33,6 @@ HASH_SEED = "0"
 """The same for all ranks, so that they compute the same keys for cached blocks."""
 STALL_TIMEOUT_S = 180.0
 """An engine that uses CPU without progress may be compiling for this long."""
-_PROGRESS_BAR = re.compile(r"([Ll]oading [\w ]{3,60}): {1,3}(\d{1,3})% Completed \| (\d+)/(\d+) ")
-_LOADED = "Loading weights took"
 
 
 def build_rank_specs(host: Host) -> list[ComponentSpec]:
@@ -247,16 +244,3 @@ def explain_exit(process_exit: ProcessExit, ready: bool, lines: list[str], name:
     if process_exit.code == 0 and ready:
         return replace(cause, message="exited with code 0, as vLLM does after its engine has failed")
     return cause
-
-
-def describe_loading(lines: list[str]) -> str:
-    """The progress of a rank that loads its model, or an empty string. Example: "loading safetensors: 50 % (2 of 4)".
-
-    Several processes write to the same output, each with a progress bar of its own. The last line counts.
-    """
-    for line in reversed(lines):
-        if found := _PROGRESS_BAR.search(line):
-            return f"{found[1][0].lower()}{found[1][1:]}: {found[2]} % ({found[3]} of {found[4]})"
-        if _LOADED in line:
-            return "model loaded, preparing to serve"
-    return ""

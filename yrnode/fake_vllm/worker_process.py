@@ -9,7 +9,7 @@ import time
 from yrnode.fake_vllm.external_cache import ExternalCache, find_yuanrong_connector
 from yrnode.fake_vllm.link import Link
 from yrnode.fake_vllm.options import VllmOptions
-from yrnode.fake_vllm.process_titles import set_prefix, set_title, write_log_record
+from yrnode.fake_vllm.process_titles import set_prefix, set_title, write_line, write_log_record
 from yrnode.fake_vllm.watchdog import dump_stack_if_slow
 
 
@@ -21,6 +21,14 @@ def simulate_prefill(duration_s: float) -> None:
         while time.monotonic() < busy_until:
             pass
         time.sleep(max(0.0, min(end - time.monotonic(), 0.008)))
+
+
+def simulate_loading(options: VllmOptions, shards: int = 4) -> None:
+    write_log_record("INFO", f"Starting to load model {options.model}...")
+    for done in range(shards + 1):
+        time.sleep(options.fake_load_time / shards if done else 0)
+        write_line(f"Loading safetensors checkpoint shards: {done / shards:4.0%} Completed | {done}/{shards}\n")
+    write_log_record("INFO", f"Loading weights took {options.fake_load_time:.2f} seconds")
 
 
 class Worker:
@@ -40,7 +48,7 @@ class Worker:
         if find_yuanrong_connector(options.kv_transfer_config):
             self._cache = ExternalCache(options, tp_rank)
             signal.signal(signal.SIGUSR2, self._toggle_connection)
-        time.sleep(options.fake_load_time)
+        simulate_loading(options)
 
     def _toggle_connection(self, *_: object) -> None:
         if self._cache:

@@ -16,6 +16,7 @@ from yrnode.model.layout import GroupLayout, RouterLayout
 from yrnode.model.lifecycle import ComponentState, Tier
 from yrnode.model.limits import END
 from yrnode.model.memory import MemoryStatus
+from yrnode.model.rank_start import RankStart
 from yrnode.model.rendered import RecoverySettings, RevisionView
 from yrnode.model.routing import DrainStatus, RouterStatus
 from yrnode.model.spec import ComponentSpec
@@ -209,14 +210,14 @@ class WriteRejection:
 class StartTimes:
     """Typical seconds until a component is ready, and until a group is ready on all nodes, if known. Only shown.
 
-    `activities`: by component, the loading progress that its own output reports.
+    `ranks`: the last starts of each rank, oldest first, including one in progress.
     `stops`: by group, typical seconds from the beginning of a generation to its start.
     `outdated`: groups that were measured with an earlier configuration.
     """
 
     components: Mapping[str, float] = field(default_factory=dict)
     groups: Mapping[str, float] = field(default_factory=dict)
-    activities: Mapping[str, str] = field(default_factory=dict)
+    ranks: Mapping[str, tuple[RankStart, ...]] = field(default_factory=dict)
     stops: Mapping[str, float] = field(default_factory=dict)
     outdated: frozenset[str] = frozenset()
 

@@ -51,6 +51,7 @@ from yrnode.node.runtime.devices import DeviceMonitor
 from yrnode.node.runtime.directory_monitor import DirectoryMonitor
 from yrnode.node.runtime.maintenance import Maintenance
 from yrnode.node.runtime.runner_set import RunnerSet
+from yrnode.node.runtime.start_tracker import StartTracker
 from yrnode.node.runtime.worker_reconnect import reconnect_after_outages
 from yrnode.node.scheduling import spread_offsets
 from yrnode.node.state import NodeState
@@ -191,9 +192,11 @@ def build_node(
         stack.push_async_callback(background.cancel_tasks, background.start_task("address", monitor.run))
     if node_state.revisions.check.revision and (checked := validator.create_context(node_state.revisions.current)):
         publish_facts(partial(_collect_node_facts, checked))
-    incidents = IncidentTracker(node_state, events)
+    starts = StartTracker(node_state, directories.state_dir)
+    stack.push_async_callback(starts.close)
+    trackers = IncidentTracker(node_state, events), starts
     supervisor = Supervisor(
-        node_state, events, metrics, warnings, clock, cluster_sync, groups, revisions, runners, routing, incidents
+        node_state, events, metrics, warnings, clock, cluster_sync, groups, revisions, runners, routing, *trackers
     )
     identity = DaemonIdentity(node, cluster.cluster, version, time.time())
     return LocalNodeService(identity, events, metrics, supervisor, fault_injector)

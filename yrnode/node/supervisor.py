@@ -23,6 +23,7 @@ from yrnode.node.revisions.installation import follow_revisions
 from yrnode.node.revisions.revision_sync import RevisionSync
 from yrnode.node.routing.routing import Routing
 from yrnode.node.runtime.runner_set import RunnerSet
+from yrnode.node.runtime.start_tracker import StartTracker
 from yrnode.node.scheduling import compute_delay
 from yrnode.node.state import NodeState, is_fully_stopped
 from yrnode.node.warning_events import WarningEvents
@@ -56,6 +57,7 @@ class Supervisor:
     runners: RunnerSet
     routing: Routing
     incidents: IncidentTracker
+    starts: StartTracker
 
     detached: bool = field(default=False, init=False)
     reconcile_count: int = field(default=0, init=False)
@@ -143,6 +145,7 @@ class Supervisor:
         return any(completed)
 
     def _record_incidents(self, snapshot: Snapshot) -> None:
+        self.starts.observe_ranks(snapshot)
         self.metrics.observe_recoveries(self.incidents.update_incidents(snapshot), snapshot)
         self.groups.registrar.publish_health(
             build_health(self.node_state.create_snapshot(snapshot.now)), snapshot.now

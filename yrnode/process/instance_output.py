@@ -6,6 +6,7 @@ import os
 from pathlib import Path
 
 from yrnode.process.log_rotation import list_rotated_files
+from yrnode.process.paths import open_regular
 
 MAX_OUTPUT_BYTES = 128 * 1024
 
@@ -25,6 +26,29 @@ def read_instance_output(path: Path, instance: str) -> list[str]:
             break
     _, found, lines = output.decode("utf-8", "replace").rpartition(marker)
     return lines.splitlines()[1 if found else 0 :]
+
+
+class OutputReader:
+    """Reads each line of a launched instance once."""
+
+    def __init__(self, path: Path, instance: str) -> None:
+        self._path, self._marker = path, f" instance {instance} ".encode()
+        self._offset = 0
+
+    def read_new_lines(self) -> str:
+        """The complete lines since the previous call, at most the last 128 KiB. Empty if none can be read."""
+        try:
+            with open_regular(self._path) as file:
+                size = os.fstat(file.fileno()).st_size
+                # A rotation truncates the file.
+                begin = file.seek(max(self._offset if self._offset <= size else 0, size - MAX_OUTPUT_BYTES))
+                output = file.read(size - begin)
+        except OSError:
+            return ""
+        output = output[: output.rfind(b"\n") + 1]
+        self._offset = begin + len(output)
+        _, header, lines = output.rpartition(self._marker)
+        return (lines.partition(b"\n")[2] if header else lines).decode("utf-8", "replace")
 
 
 def read_end(path: Path, max_bytes: int) -> bytes:

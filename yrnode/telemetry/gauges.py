@@ -21,6 +21,7 @@ from yrnode.model.flag_check import FlagResult
 from yrnode.model.group import GroupState, Phase
 from yrnode.model.layout import ROUTER
 from yrnode.model.lifecycle import ComponentState, Tier
+from yrnode.model.rank_start import StartOutcome
 from yrnode.model.revision import get_number
 from yrnode.model.snapshot import ComponentView, GroupView, Snapshot
 from yrnode.policy import component
@@ -48,6 +49,11 @@ GAUGES = {
     ),
     "component_state": ("component tier state", "1 for the present state of the component, 0 for the other states."),
     "component_cause": ("component tier reason", "Always 1. The reason for the present state of the component."),
+    "start_phase_seconds": (
+        "component tier start_phase",
+        "Time that the latest start of the rank has spent in the phase. It grows while the rank starts.",
+    ),
+    "start_weights_ratio": ("component tier", "Fraction of its weights that the rank has loaded, while it loads."),
     "check_status": ("component tier check", "Latest result of the check: 1 passed, 0 failed, -1 unknown."),
     "check_duration_seconds": ("component tier check", "Duration of the latest probe of the check."),
     "node_check_status": ("check", "Latest result of a check of the node itself: 1 passed, 0 failed, -1 unknown."),
@@ -167,6 +173,11 @@ class Gauges:
         if (cause := readiness.get_current_cause(view, snapshot)) is not None:
             reason = cause.reason if cause.component in ("", view.name) else Reason.GROUP
             self.set("component_cause", 1, *labels, reason.value)
+        for start in snapshot.start_times.ranks.get(view.name, ())[-1:]:
+            for phase, seconds in start.phases.items():
+                self.set("start_phase_seconds", seconds, *labels, phase.value)
+            if start.outcome is StartOutcome.STARTING and start.position.percent is not None:
+                self.set("start_weights_ratio", start.position.percent / 100, *labels)
         for check in view.spec.checks:
             result = view.checks.get(check.name, CheckHistory()).last_result
             self.set("check_status", STATUS_VALUES[result.status], *labels, check.name)

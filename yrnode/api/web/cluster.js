@@ -171,14 +171,22 @@ function drawOutcome({state, began_at: beganAt, duration_s: seconds}, now) {
     : drawState(state, t("end not recorded"));
 }
 
+const formatSeconds = (seconds) => (seconds < 60 ? seconds.toFixed(1) + UNITS[lang][3] : formatDuration(seconds));
+
+function describeStart(start) {
+  const phases = Object.entries(start?.phases ?? {}).map(([phase, seconds]) => t(phase) + " " + formatSeconds(seconds));
+  return phases.length ? start.rank + colon() + phases.join(comma()) : "";
+}
+
 function drawPastIncident(incident, timeline, now) {
   const steps = Object.entries(incident.phases).sort((a, b) => a[1] - b[1])
-    .map(([phase, seconds]) => t(phase) + " +" + (seconds < 60 ? seconds.toFixed(1) + UNITS[lang][3] : formatDuration(seconds)));
+    .map(([phase, seconds]) => t(phase) + " +" + formatSeconds(seconds));
   return h("li", {"data-key": incident.name}, h("details", {class: "past", "data-incident": incident.name},
     h("summary", {}, h("span", {class: "tag mono"}, incident.name), drawTime(incident.began_at),
       h("span", {class: "cause"}, describeCulprits(incident)), drawOutcome(incident, now)),
     drawDetails(incident.culprits),
-    h("dl", {}, drawField("affects", describeAffected(incident)), drawField("recovery", steps.join(" → "))),
+    h("dl", {}, drawField("affects", describeAffected(incident)), drawField("recovery", steps.join(" → ")),
+      drawField("start", describeStart(incident.starts[0]))),
     h("ol", {class: "timeline"}, timeline ? timeline.map(drawEvent) : h("li", {class: "soft"}, t("loading")))));
 }
 

@@ -78,8 +78,9 @@ function drawProgress(progress) {
   if (!progress) return null;
   const typical = progress.typical_s === null ? null : t("typically") + " " + formatDuration(progress.typical_s);
   const elapsed = t(progress.operation === "clean" ? "cleaning" : progress.operation) + colon() + formatDuration(progress.elapsed_s);
+  const activity = t(progress.activity) + (progress.percent === null ? "" : colon() + progress.percent + " %");
   return h("p", {class: "why num", "data-key": "progress"},
-    [elapsed, typical, progress.activity].filter(Boolean).join(" · "),
+    [elapsed, typical, activity].filter(Boolean).join(" · "),
     progress.is_slow ? [" ", drawState("starting-slowly", t("slow"))] : null);
 }
 

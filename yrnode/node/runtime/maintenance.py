@@ -10,6 +10,7 @@ import contextlib
 import logging
 import time
 from collections.abc import Iterable
+from dataclasses import replace
 from pathlib import Path
 
 from yrnode.checks import disk
@@ -58,7 +59,8 @@ class Maintenance:
         result = await asyncio.to_thread(self._check_logs, components)
         record_node_check(self._node_state, self._events, LOGS_CHECK, result)
         snapshot = self._node_state.create_snapshot(time.monotonic())
-        self._node_state.start_times = await asyncio.to_thread(self._start_times.update_times, snapshot)
+        times = await asyncio.to_thread(self._start_times.update_times, snapshot)
+        self._node_state.start_times = replace(times, ranks=self._node_state.start_times.ranks)
 
     async def _record_instances(self) -> None:
         # Read once for all components, because it takes long on a large host.

@@ -11,14 +11,11 @@ from typing import Annotated
 
 from pydantic import BaseModel, Field, TypeAdapter, ValidationError
 
-from yrnode.components.vllm import describe_loading
 from yrnode.model.group import GroupState
-from yrnode.model.lifecycle import ComponentState
 from yrnode.model.snapshot import GroupView, Snapshot, StartTimes
 from yrnode.model.spec import ComponentSpec
 from yrnode.policy.status.operation_progress import SAVED_START_COUNT, compute_typical_time
 from yrnode.process import json_file
-from yrnode.process.instance_output import read_instance_output
 
 log = logging.getLogger("yrnode.node")
 
@@ -36,7 +33,7 @@ _FILE_FORMAT = TypeAdapter(dict[str, SavedStarts])
 
 
 class StartTimeHistory:
-    """`path`: the file. `update_times` reads logs and writes the file, so it should run in a thread."""
+    """`path`: the file. `update_times` writes the file, so it should run in a thread."""
 
     def __init__(self, path: Path) -> None:
         self._path = path
@@ -46,7 +43,7 @@ class StartTimeHistory:
         self._write_failed = False
 
     def update_times(self, snapshot: Snapshot) -> StartTimes:
-        """Save the duration of completed starts. Return the typical ones, and the progress of present starts."""
+        """Save the duration of completed starts. Return the typical ones, without `ranks`."""
         previous = self._saved
         components = {
             c.name: self._update(c.name, compute_command_digest(c.spec), c.instance, c.start_duration_s)
@@ -69,8 +66,7 @@ class StartTimeHistory:
                 *(f"{kind} {name}" for name in snapshot.groups for kind in ("group", "stop")),
             }
             self._save({key: starts for key, starts in self._saved.items() if key in known})
-        progress = _describe_progress(snapshot)
-        return StartTimes(_select_known(components), _select_known(groups), progress, _select_known(stops), outdated)
+        return StartTimes(_select_known(components), _select_known(groups), {}, _select_known(stops), outdated)
 
     def _get_duration(self, group: GroupView) -> float | None:
         """None also for a group that started before this daemon: the time of its start is not known."""
@@ -110,13 +106,3 @@ def _select_known(times: Mapping[str, float | None]) -> dict[str, float]:
 
 def compute_command_digest(spec: ComponentSpec) -> str:
     return hashlib.sha256("\0".join(spec.argv).encode()).hexdigest()[:12]
-
-
-def _describe_progress(snapshot: Snapshot) -> dict[str, str]:
-    """What the ranks that are starting report in their output, by name."""
-    progress = {
-        component.name: describe_loading(read_instance_output(component.spec.log_file, component.instance))
-        for component in snapshot.components.values()
-        if component.state is ComponentState.STARTING and component.spec.kind == "rank" and component.instance
-    }
-    return {name: text for name, text in progress.items() if text}

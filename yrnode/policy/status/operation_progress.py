@@ -9,6 +9,7 @@ from dataclasses import dataclass
 
 from yrnode.model.group import GroupKind, GroupState, Phase
 from yrnode.model.lifecycle import ComponentState, Tier
+from yrnode.model.rank_start import StartPhase
 from yrnode.model.snapshot import ComponentView, GroupView, Snapshot
 from yrnode.policy.group import phase
 from yrnode.policy.status import readiness
@@ -17,17 +18,25 @@ SAVED_START_COUNT = 5
 """The typical time is the median of this many starts."""
 SLOW_START_FACTOR, SLOW_START_MARGIN_S = 2.0, 10.0
 """A start is slow if it exceeds the typical time by this factor and by this many seconds."""
+ACTIVITIES = {
+    StartPhase.IMPORTS: "importing and connecting",
+    StartPhase.WEIGHTS: "loading weights",
+    StartPhase.COMPILATION: "compiling",
+    StartPhase.WARM_UP: "warming up",
+    StartPhase.FIRST_ANSWER: "waiting for its first answer",
+}
 
 
 @dataclass(frozen=True)
 class OperationProgress:
-    """`operation`: start, stop or clean. `typical_s` is only known for starts. `activity`: from the component's
-    log."""
+    """`operation`: start, stop or clean. `typical_s` is only known for starts. `activity`: what a starting rank
+    does. `percent`: how much of that is done."""
 
     operation: str
     elapsed_s: float
     typical_s: float | None = None
     activity: str = ""
+    percent: int | None = None
 
     @property
     def is_slow(self) -> bool:
@@ -46,8 +55,12 @@ def get_component_progress(component: ComponentView, snapshot: Snapshot) -> Oper
     elapsed_s = max(0.0, snapshot.now - component.since)
     match component.state:
         case ComponentState.STARTING:
-            times, name = snapshot.start_times, component.name
-            return OperationProgress("start", elapsed_s, times.components.get(name), times.activities.get(name, ""))
+            typical_s = snapshot.start_times.components.get(component.name)
+            starts = snapshot.start_times.ranks.get(component.name)
+            if not starts or starts[-1].instance != component.instance:
+                return OperationProgress("start", elapsed_s, typical_s)
+            position = starts[-1].position
+            return OperationProgress("start", elapsed_s, typical_s, ACTIVITIES[position.phase], position.percent)
         case ComponentState.STOPPING:
             return OperationProgress("stop", elapsed_s)
         case ComponentState.CLEANING if not component.cleanup_done:
