@@ -52,6 +52,7 @@ from yrnode.node.runtime.devices import DeviceMonitor
 from yrnode.node.runtime.directory_monitor import DirectoryMonitor
 from yrnode.node.runtime.maintenance import Maintenance
 from yrnode.node.runtime.runner_set import RunnerSet
+from yrnode.node.runtime.start_tracker import StartTracker
 from yrnode.node.runtime.worker_reconnect import reconnect_after_outages
 from yrnode.node.scheduling import spread_offsets
 from yrnode.node.state import NodeState
@@ -192,6 +193,8 @@ def build_node(
         stack.push_async_callback(background.cancel_tasks, background.start_task("address", monitor.run))
     if node_state.revisions.check.revision and (checked := validator.create_context(node_state.revisions.current)):
         publish_facts(partial(_collect_node_facts, checked))
+    starts = StartTracker(node_state, directories.state_dir)
+    stack.push_async_callback(starts.close)
     incidents = IncidentTracker(node_state, events)
     engines = EngineMonitors(node_state, get_cluster, http)
     stack.push_async_callback(engines.close)
@@ -207,6 +210,7 @@ def build_node(
         runners,
         routing,
         incidents,
+        starts,
         engines,
     )
     identity = DaemonIdentity(node, cluster.cluster, version, time.time())
