@@ -10,12 +10,14 @@ from functools import cached_property
 from yrnode.model.cause import Cause
 from yrnode.model.check_result import CheckHistory
 from yrnode.model.cluster import PROTOCOL_VERSION, ClusterState, KnownNames, OperatorRequest
+from yrnode.model.engine_recovery import EnginePoll
 from yrnode.model.group import GroupKind, GroupRecord, GroupState
 from yrnode.model.incident import FaultReport, Incident, NodeTime
 from yrnode.model.layout import GroupLayout, RouterLayout
 from yrnode.model.lifecycle import ComponentState, Tier
 from yrnode.model.limits import END
 from yrnode.model.memory import MemoryStatus
+from yrnode.model.rank_start import RankStart
 from yrnode.model.rendered import RecoverySettings, RevisionView
 from yrnode.model.routing import DrainStatus, RouterStatus
 from yrnode.model.spec import ComponentSpec
@@ -115,7 +117,7 @@ class GroupView:
 
     `write_pending`: a transaction of this node is in progress. `ready_since`: all members on all nodes have been
     ready for the record's generation since then. `stop_duration_s`: from the fault of a rank to the start of this
-    generation, if it had no backoff.
+    generation, if it had no backoff. `recovery_changed_at`: when a recovery inside the engines last began or ended.
     """
 
     name: str
@@ -136,6 +138,12 @@ class GroupView:
     restart_request: Cause | None = None
     ended: tuple[FaultReport, ...] = ()
     stop_duration_s: float | None = None
+    recovery_changed_at: float = 0.0
+
+    @property
+    def remaining_nodes(self) -> tuple[str, ...]:
+        """Its nodes, except those whose ranks the generation has lost."""
+        return self.record.recovery.list_remaining_nodes(self.nodes)
 
     def get_started_generation(self, member: ComponentView) -> int:
         """The generation that the member was started for."""
@@ -210,14 +218,14 @@ class WriteRejection:
 class StartTimes:
     """Typical seconds until a component is ready, and until a group is ready on all nodes, if known. Only shown.
 
-    `activities`: by component, the loading progress that its own output reports.
+    `ranks`: the last starts of each rank, oldest first, including one in progress.
     `stops`: by group, typical seconds from the beginning of a generation to its start.
     `outdated`: groups that were measured with an earlier configuration.
     """
 
     components: Mapping[str, float] = field(default_factory=dict)
     groups: Mapping[str, float] = field(default_factory=dict)
-    activities: Mapping[str, str] = field(default_factory=dict)
+    ranks: Mapping[str, tuple[RankStart, ...]] = field(default_factory=dict)
     stops: Mapping[str, float] = field(default_factory=dict)
     outdated: frozenset[str] = frozenset()
 
@@ -290,6 +298,8 @@ class Snapshot:
     start_times: StartTimes = field(default_factory=StartTimes)
     failed_tasks: Mapping[str, TaskFailure] = field(default_factory=dict)
     """yrnode's own background tasks that have failed and not recovered yet."""
+    engine_polls: Mapping[str, EnginePoll] = field(default_factory=dict)
+    """By group, if vLLM runs with fault tolerance."""
     revisions: RevisionView = field(default_factory=RevisionView)
     names: KnownNames = field(default_factory=KnownNames)
     group_layouts: Mapping[str, GroupLayout] = field(default_factory=dict)
@@ -323,6 +333,11 @@ class Snapshot:
     def list_members(self, group: GroupView) -> list[ComponentView]:
         """The group's components on this node."""
         return [self.components[name] for name in group.members]
+
+    def list_remaining_members(self, group: GroupView) -> list[ComponentView]:
+        """The same without the ranks that the generation has lost."""
+        lost = group.record.recovery.lost_ranks
+        return [self.components[name] for name in group.members if name not in lost]
 
     def list_lower_components(self, tier: Tier) -> Iterator[ComponentView]:
         """The components that start before this tier. Grouped once: a search for every rank would be quadratic."""

@@ -27,6 +27,7 @@ from yrnode.node.clock_monitor import ClockMonitor
 from yrnode.node.coordination import absent_nodes
 from yrnode.node.coordination.address_monitor import AddressMonitor
 from yrnode.node.coordination.cluster_sync import ClusterSync
+from yrnode.node.coordination.engine_recovery import EngineMonitors
 from yrnode.node.coordination.group_coordinator import (
     GroupCoordinator,
     choose_rpc_port,
@@ -52,6 +53,7 @@ from yrnode.node.runtime.directory_monitor import DirectoryMonitor
 from yrnode.node.runtime.maintenance import Maintenance
 from yrnode.node.runtime.runner_set import RunnerSet
 from yrnode.node.runtime.standbys import Standbys
+from yrnode.node.runtime.start_tracker import StartTracker
 from yrnode.node.runtime.worker_reconnect import reconnect_after_outages
 from yrnode.node.scheduling import spread_offsets
 from yrnode.node.state import NodeState
@@ -194,9 +196,25 @@ def build_node(
         stack.push_async_callback(background.cancel_tasks, background.start_task("address", monitor.run))
     if node_state.revisions.check.revision and (checked := validator.create_context(node_state.revisions.current)):
         publish_facts(partial(_collect_node_facts, checked))
+    starts = StartTracker(node_state, directories.state_dir)
+    stack.push_async_callback(starts.close)
     incidents = IncidentTracker(node_state, events)
+    engines = EngineMonitors(node_state, get_cluster, http)
+    stack.push_async_callback(engines.close)
     supervisor = Supervisor(
-        node_state, events, metrics, warnings, clock, cluster_sync, groups, revisions, runners, routing, incidents
+        node_state,
+        events,
+        metrics,
+        warnings,
+        clock,
+        cluster_sync,
+        groups,
+        revisions,
+        runners,
+        routing,
+        incidents,
+        starts,
+        engines,
     )
     identity = DaemonIdentity(node, cluster.cluster, version, time.time())
     return LocalNodeService(identity, events, metrics, supervisor, fault_injector)

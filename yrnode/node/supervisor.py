@@ -16,6 +16,7 @@ from yrnode.model.snapshot import Snapshot
 from yrnode.model.spec import RPC_PORT_PLACEHOLDER
 from yrnode.node.clock_monitor import ClockMonitor
 from yrnode.node.coordination.cluster_sync import ClusterSync
+from yrnode.node.coordination.engine_recovery import EngineMonitors
 from yrnode.node.coordination.group_coordinator import GroupCoordinator
 from yrnode.node.incidents.incident_tracker import IncidentTracker
 from yrnode.node.operations.operator_requests import list_stop_requests
@@ -23,6 +24,7 @@ from yrnode.node.revisions.installation import follow_revisions
 from yrnode.node.revisions.revision_sync import RevisionSync
 from yrnode.node.routing.routing import Routing
 from yrnode.node.runtime.runner_set import RunnerSet
+from yrnode.node.runtime.start_tracker import StartTracker
 from yrnode.node.scheduling import compute_delay
 from yrnode.node.state import NodeState, is_fully_stopped
 from yrnode.node.warning_events import WarningEvents
@@ -56,6 +58,8 @@ class Supervisor:
     runners: RunnerSet
     routing: Routing
     incidents: IncidentTracker
+    starts: StartTracker
+    engines: EngineMonitors
 
     detached: bool = field(default=False, init=False)
     reconcile_count: int = field(default=0, init=False)
@@ -135,6 +139,7 @@ class Supervisor:
         self.revisions.follow_cluster(snapshot)
         self.warnings.emit_changes(snapshot)
         self.routing.update_desired_state(snapshot)
+        self.engines.follow_groups(snapshot)
         try:
             self._record_incidents(snapshot)
         except Exception as e:
@@ -143,6 +148,7 @@ class Supervisor:
         return any(completed)
 
     def _record_incidents(self, snapshot: Snapshot) -> None:
+        self.starts.observe_ranks(snapshot)
         self.metrics.observe_recoveries(self.incidents.update_incidents(snapshot), snapshot)
         self.groups.registrar.publish_health(
             build_health(self.node_state.create_snapshot(snapshot.now)), snapshot.now

@@ -20,7 +20,7 @@ const ZH = {
   // states of components and groups, phases
   "stopped": "已停止", "cleaning": "清理残留中", "starting": "启动中", "ready": "就绪", "unhealthy": "不健康",
   "stopping": "停止中", "backoff": "回退等待中", "failed": "失败", "running": "运行中", "clean": "无残留",
-  "restarting": "重启中", "unreachable": "不可达",
+  "restarting": "重启中", "recovering": "引擎内恢复中", "unreachable": "不可达",
   // check results
   "ok": "通过", "fail": "失败", "unknown": "未知",
   // reasons
@@ -29,7 +29,7 @@ const ZH = {
   "start-failed": "启动失败", "configuration": "配置错误", "data-corrupted": "数据损坏", "etcd-membership": "etcd 成员不匹配",
   "etcd-data-lost": "etcd 数据丢失", "ring-lost": "哈希环丢失", "insufficient-memory": "内存不足",
   "worker-restarted": "数据系统 Worker 已重启", "clock-changed": "时钟已变更", "leftovers": "存在残留",
-  "mount-unresponsive": "挂载点无响应",
+  "mount-unresponsive": "挂载点无响应", "engine-fault": "引擎异常", "scaled-down": "已缩容",
   "disk-full": "磁盘已满", "internal-error": "内部错误", "recovered": "已恢复健康",
   "node-lost": "断电或断网", "device-busy": "NPU 显存被占用", "port-in-use": "端口被占用", "task-limit": "进程数已达上限",
   "killed": "进程被信号终止", "out-of-memory": "进程因内存耗尽被终止", "host-killed": "多个进程同时被终止", "check-warning": "检查告警", "check-postponed": "检查的新设置尚未生效",
@@ -41,6 +41,7 @@ const ZH = {
   "system-detail": "系统详情",
   // events of groups
   "group-restarting": "整组重启中", "group-starting": "整组启动中", "group-failed": "整组失败",
+  "group-recovering": "引擎内恢复中", "group-recovered": "引擎内恢复完成",
   "group-record-restored": "组记录已恢复", "group-failures-reset": "失败计数已清零",
   // revisions
   "Configuration": "配置变更", "revision": "修订版本", "revision-current": "已更新", "revision-rejected": "未通过本节点校验",
@@ -67,6 +68,10 @@ const ZH = {
   "action-failed": "等待中", "state-file-problem": "状态文件异常", "reconcile-failed": "内部错误", "task-failed": "内部错误",
   "protocol-mismatch": "协议版本不一致", "protocol-mismatch-resolved": "协议版本恢复一致",
   "api-port-in-use": "API 端口被占用", "api-listening": "API 已监听", "events-skipped": "部分事件已跳过",
+  // phases of a start
+  "imports": "导入模块", "weights": "加载权重", "compilation": "编译", "warm-up": "预热", "first-answer": "首次响应",
+  "importing and connecting": "正在导入模块并建立连接", "loading weights": "正在加载权重", "compiling": "正在编译",
+  "warming up": "正在预热", "waiting for its first answer": "正在等待首次响应",
   // use of the cache
   "no-data": "无数据", "idle": "无请求", "not-configured": "未配置外部缓存", "worker-not-ready": "数据系统 Worker 未就绪",
   "connector-inactive": "未查询外部缓存", "local-only": "仅本地命中", "cold": "冷缓存", "no-hits": "未命中", "hits": "命中",
