@@ -62,7 +62,7 @@ class Lab:
         self.script.write_text(SCRIPT)
         self.script.chmod(0o755)
         self.owner = InstanceOwner("c/n", top / "state", top)
-        argv, env = (str(self.script), "serve", "模型 a", "<port>"), {"PYTHONPATH": str(self.site)}
+        argv, env = (str(self.script), "serve", "模型 a", "<port>"), {"PYTHONPATH": str(self.site), "SPT_NOENV": "1"}
         self.spec = ComponentSpec("r", "rank", Tier.ENGINE, argv, env, top / "state/r", top / "r.log")
         self.standby = Standby(self.spec, self.owner)
 

@@ -18,8 +18,8 @@ def find_end_reason(rank: str, snapshot: Snapshot) -> str:
         blocker = other.cause.reason if other.state is ComponentState.CLEANING and other.cause else None
         if blocker is Reason.INSUFFICIENT_MEMORY:
             return f"{other.name} needs memory to start"
-        if other is view and blocker in (Reason.LEFTOVERS, Reason.PORT_IN_USE):
-            return "it may hold a file or port that the start needs"
+        if other is view and blocker is Reason.LEFTOVERS:
+            return "it may use a file that the start must remove"
     return ""
 
 

@@ -143,11 +143,11 @@ class Standby:
             socket.send_fds(connection, [b" "], [log_fd])
             connection.sendall(json.dumps(request).encode() + b"\n")
             answer = connection.recv(_MAX_ANSWER_BYTES)
+        process = process_table.read_process(status.pid)
         if answer != standby_program.ACCEPTED:
             raise _Unusable(" ".join(answer.decode("utf-8", "replace").split()) or "it has exited")
-        process = process_table.read_process(status.pid)
-        if process is None or process_table.read_marks(process.pid) != record.marks:
-            raise _Unusable("it does not show the marks of the instance")
+        if process is None:
+            raise _Unusable("it has exited")
         return process
 
     def _connect(self, connection: socket.socket) -> None:

@@ -161,6 +161,8 @@ def wait_for_start(listener: socket.socket, module: str, script: str) -> None:
 
 def main() -> None:
     name, module, script = sys.argv[1:4]
+    if not os.environ.get("SPT_NOENV"):
+        sys.exit("without SPT_NOENV, process titles would overwrite the marks")
     if not sys.path[0]:
         # As if Python had been started with the script or module.
         sys.path[0] = os.path.dirname(os.path.realpath(script)) if script else os.getcwd()

@@ -8,9 +8,11 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
+from dataclasses import replace
 
 from yrnode import threads
 from yrnode.cleanup.memory import read_available_memory
+from yrnode.components.compiled_files import prepare_compile_dir
 from yrnode.model.snapshot import Snapshot
 from yrnode.model.spec import ComponentSpec
 from yrnode.model.standby import STANDBY_BYTES, StandbyState, StandbyStatus
@@ -91,6 +93,7 @@ def _start_standby(standby: Standby, spec: ComponentSpec, snapshot: Snapshot) ->
     needed = STANDBY_BYTES * (sum(s.state is StandbyState.IMPORTING for s in snapshot.standbys.values()) + 2)
     if (memory := read_available_memory(False)) and memory.free_bytes < needed:
         return f"{memory.free_bytes // _MIB} MiB of memory are free, {needed // _MIB} MiB are needed"
+    spec = replace(spec, env={**prepare_compile_dir(spec), **spec.env})
     try:
         standby.start_process(spec, *find_standby_python(spec))
     except (UnknownProgram, LaunchError, OSError) as e:
