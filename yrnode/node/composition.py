@@ -53,6 +53,8 @@ from yrnode.node.runtime.directory_monitor import DirectoryMonitor
 from yrnode.node.runtime.maintenance import Maintenance
 from yrnode.node.runtime.read_ahead import ReadAhead
 from yrnode.node.runtime.runner_set import RunnerSet
+from yrnode.node.runtime.standbys import Standbys
+from yrnode.node.runtime.start_tracker import StartTracker
 from yrnode.node.runtime.worker_reconnect import reconnect_after_outages
 from yrnode.node.scheduling import spread_offsets
 from yrnode.node.state import NodeState
@@ -161,10 +163,12 @@ def build_node(
     context = replace(context, get_longest_stall_s=lambda group: node_state.groups[group].record.longest_stall_s)
     owner = InstanceOwner(f"{cluster.cluster}/{node}", directories.state_dir, directories.run_dir)
     turns, devices, offsets = asyncio.Lock(), DeviceMonitor(), iter(spread_offsets())
+    standbys = Standbys(node_state, owner)
+    stack.push_async_callback(standbys.close)
 
     def create_runner(name: str) -> ComponentRunner:
         member = EtcdMembership(cluster, node, node_state, events) if name == ETCD_COMPONENT else None
-        hooks = metrics.count_leftovers, routing.deregister_rank
+        hooks = metrics.count_leftovers, routing.deregister_rank, standbys.prepare_hand_over
         return ComponentRunner(name, node_state, context, owner, turns, next(offsets), member, devices, *hooks)
 
     runners = RunnerSet(node_state, create_runner)
@@ -194,6 +198,8 @@ def build_node(
         stack.push_async_callback(background.cancel_tasks, background.start_task("address", monitor.run))
     if node_state.revisions.check.revision and (checked := validator.create_context(node_state.revisions.current)):
         publish_facts(partial(_collect_node_facts, checked))
+    starts = StartTracker(node_state, directories.state_dir)
+    stack.push_async_callback(starts.close)
     incidents = IncidentTracker(node_state, events)
     engines = EngineMonitors(node_state, get_cluster, http)
     stack.push_async_callback(engines.close)
@@ -209,6 +215,7 @@ def build_node(
         runners,
         routing,
         incidents,
+        starts,
         engines,
     )
     identity = DaemonIdentity(node, cluster.cluster, version, time.time())

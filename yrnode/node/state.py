@@ -38,6 +38,7 @@ from yrnode.model.snapshot import (
     TaskFailure,
     WriteRejection,
 )
+from yrnode.model.standby import StandbyStatus
 from yrnode.model.weights import WeightStatus
 from yrnode.node import transitions
 from yrnode.policy import health, operator_requests
@@ -117,6 +118,8 @@ class NodeState:
     router: RouterStatus | None = None
     # ReadAhead
     weights: Mapping[str, WeightStatus] = field(default_factory=dict)
+    # Standbys
+    standbys: Mapping[str, StandbyStatus] = field(default_factory=dict)
     # Draining
     drain: DrainStatus | None = None
     # IncidentTracker

@@ -61,6 +61,13 @@ async def kill_processes(processes: list[ProcessInfo], find: FindProcesses, time
     return processes
 
 
+def kill_until_gone(find: FindProcesses) -> None:
+    """Like `kill_processes`, for a thread. Blocks for up to KILL_TIMEOUT_S."""
+    deadline = time.monotonic() + KILL_TIMEOUT_S
+    while signal_processes(find(), signal.SIGKILL) and time.monotonic() < deadline:
+        time.sleep(_MIN_POLL_S)
+
+
 async def kill_all_but_trackers(processes: list[ProcessInfo], find: FindProcesses) -> list[ProcessInfo]:
     """Send SIGKILL, and give Python's resource trackers a moment. Returns the processes that remain.
 
