@@ -155,6 +155,7 @@ def _build_group(group: GroupView, overview: Overview, snapshot: Snapshot) -> di
         "cause": f"incident {record.incident.name}" if record.incident else cause,
         "waiting_for": _list_awaited(group, phases, snapshot),
         "members": list(group.members),
+        "weights": vars(snapshot.weights[group.name]) if group.name in snapshot.weights else None,
         "lost_ranks": list(record.recovery.lost_ranks),
         "should_run": group.should_run,
         "failures": record.failures,
