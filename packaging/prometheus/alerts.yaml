@@ -46,9 +46,9 @@ groups:
         for: 2h
         labels: {severity: warning}
         annotations:
-          summary: The cluster serves without one of its groups
+          summary: The cluster serves without one of its groups or ranks
           description: >-
-            Requests are served, but for 2 hours not all groups have been ready and in the router. Run yrnode status on
+            Requests are served, but for 2 hours not all ranks have been ready and in the router. Run yrnode status on
             any node: it shows the group, the cause, and what to do.
           runbook: docs/runbook.md#yrnodereduced
 
@@ -157,6 +157,16 @@ groups:
             hour because of its own failures. Run yrnode events on that node: it shows the cause of each restart.
           runbook: docs/runbook.md#yrnoderestartsoften
 
+      - alert: YrnodeRecoversOften
+        expr: max by (group) (increase(yrnode_engine_recoveries_total[1h])) > 2.5
+        labels: {severity: warning}
+        annotations:
+          summary: The engines of {{ $labels.group }} fail repeatedly
+          description: >-
+            {{ $labels.group }} has begun {{ $value | printf "%.0f" }} recoveries without a restart within an hour, and
+            each may abort requests. Run yrnode incidents: it shows the cause of each.
+          runbook: docs/runbook.md#yrnoderecoversoften
+
       - alert: YrnodeRankHung
         expr: >-
           increase(yrnode_component_restarts_total{reason="hung"}[30m]) > 0
@@ -166,7 +176,8 @@ groups:
           summary: '{{ $labels.component }} on {{ $labels.node }} has hung'
           description: >-
             {{ $labels.component }} on {{ $labels.node }} was running, but did not work: two checks failed together.
-            yrnode restarts it. Save its log and the output of yrnode events before they are rotated.
+            yrnode restarts it, unless its group continues without it. Save its log and the output of yrnode events
+            before they are rotated.
           runbook: docs/runbook.md#yrnoderankhung
 
       - alert: YrnodeEtcdUnavailable

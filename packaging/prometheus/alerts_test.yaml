@@ -255,6 +255,18 @@ tests:
         eval_time: 6m
         exp_samples: [{labels: '{alertname="YrnodeGroupWaitsForNode", group="serve", peer="b"}', value: 1}]
 
+  - name: YrnodeRecoversOften, from the third within an hour, also across a restart, and once for all nodes
+    interval: 1m
+    input_series:
+      - {series: 'up{job="yrnode", node="a"}', values: 1x100}
+      - {series: 'yrnode_engine_recoveries_total{node="a", group="serve"}', values: '0x10 1x10 2x10 0x10 1x30'}
+      - {series: 'yrnode_engine_recoveries_total{node="b", group="serve"}', values: '0x10 1x10 2x10 0x10 1x30'}
+    promql_expr_test:
+      - {expr: 'ALERTS{alertstate="firing"}', eval_time: 40m, exp_samples: []}
+      - expr: 'count by (alertname, group) (ALERTS{alertstate="firing"})'
+        eval_time: 46m
+        exp_samples: [{labels: '{alertname="YrnodeRecoversOften", group="serve"}', value: 1}]
+
   - name: YrnodeRestartsOften, from the third within an hour
     interval: 1m
     input_series:

@@ -65,6 +65,18 @@ CASES = {
     "death before 0.34": (create(NONE, [], KILLED, can_scale_down=False), f"restart: {DIED}"),
     "death during the start": (change_group(create(NONE, [], KILLED), ready_since=None), f"restart: {DIED}"),
     "drill": (create(NONE, [], replace(KILLED, fault_injected=True)), f"restart: {DIED}"),
+    "drill that another node has noticed first": (
+        create(ACTIVE, [], replace(KILLED, fault_injected=True)),
+        f"restart: {DIED}",
+    ),
+    "such a drill with a hang": (
+        create(ACTIVE, [], view(RANKS[1], fault_injected=True)),
+        "restart: had an exception",
+    ),
+    "forged for a group without fault tolerance": (
+        replace(create(ATTEMPT, []), group_layouts={}, now=190.0),
+        "restart: retry did not succeed within 90 s",
+    ),
     "one engine is idle": (create(ACTIVE, [WAITING] * 5 + [HEALTHY]), ""),
     "all wait": (create(ACTIVE, [WAITING] * 6), RETRY),
     "a masked rank answers": (create(ACTIVE, [MASKS_4] * 6), RETRY),

@@ -63,10 +63,8 @@ def list_unready_reasons(snapshot: Snapshot) -> list[str]:
     if snapshot.shutting_down:
         return ["yrnode is shutting down"]
     reasons = []
-    if not snapshot.components:
-        reasons.append("no component runs on this node")
-    elif not readiness.should_serve(snapshot):
-        reasons.append(f"all {'groups' if snapshot.groups else 'components'} are stopped by an operator")
+    if not snapshot.components or not readiness.should_serve(snapshot):
+        reasons.append(readiness.explain_idle_node(snapshot).message)
     for component in readiness.list_unready_components(snapshot):
         cause = describe_component_cause(component, snapshot)
         reasons.append(f"{component.name} {component.state.value}{cause and f': {cause}'}")

@@ -60,7 +60,13 @@ class FaultToleranceClient:
         url, timeout = self.server.url + path, aiohttp.ClientTimeout(total=_TIMEOUT_S)
         try:
             async with self.http.request(
-                method, url, json=body, headers=self.server.headers, timeout=timeout, ssl=SKIP_TLS_VERIFICATION
+                method,
+                url,
+                json=body,
+                headers=self.server.headers,
+                timeout=timeout,
+                allow_redirects=False,
+                ssl=SKIP_TLS_VERIFICATION,
             ) as response:
                 return response.status, await read_at_most(response)
         except (aiohttp.ClientError, asyncio.TimeoutError):

@@ -109,9 +109,7 @@ class WarningEvents:
                 f"{c.name} {'has exited' if c.exit_cause else f'is {c.state.value}'}"
                 for c in readiness.list_unready_components(snapshot)
             ]
-            stopped = Cause(
-                Reason.OPERATOR, "stopped by an operator" if snapshot.components else "no component runs on this node"
-            )
+            stopped = readiness.explain_idle_node(snapshot)
             cause = Cause(Reason.CHECK_FAILED, ", ".join(unready)) if unready else stopped
             self._events.emit("yrnode", EventType.NODE_NOT_READY, cause)
 

@@ -121,7 +121,8 @@ def find_draining_groups(snapshot: Snapshot) -> dict[str, RestartRequest]:
 
 def choose_draining_node(group: GroupView, restart: RestartRequest, snapshot: Snapshot) -> str:
     """Return the one node that counts the group's requests and then restarts it. Another continues if it is lost."""
-    candidates = (node for node in (restart.node, *group.nodes) if node in group.nodes)
+    nodes = group.remaining_nodes
+    candidates = (node for node in (restart.node, *nodes) if node in nodes)
     return next((node for node in candidates if node in snapshot.cluster.nodes), snapshot.node_name)
 
 

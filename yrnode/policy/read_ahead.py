@@ -42,7 +42,7 @@ def list_weight_uses(snapshot: Snapshot) -> dict[WeightSource, WeightUse]:
 def _is_start_due(group: GroupView, snapshot: Snapshot) -> bool:
     if not group.should_run or group.record.state is GroupState.FAILED:
         return False
-    return any(member.state not in IN_SERVICE or group.must_stop(member) for member in snapshot.list_members(group))
+    return any(m.state not in IN_SERVICE or group.must_stop(m) for m in snapshot.list_remaining_members(group))
 
 
 def compute_budget(memory: MemoryStatus, worker: MemoryRequirement | None, touched_bytes: int) -> int:

@@ -28,4 +28,5 @@ def may_start_standby(rank: str, snapshot: Snapshot) -> bool:
     if find_end_reason(rank, snapshot):
         return False
     group = snapshot.groups[snapshot.components[rank].restart_target]
-    return all(m.state is ComponentState.READY and m.exit_cause is None for m in snapshot.list_members(group))
+    members = snapshot.list_remaining_members(group)
+    return all(member.state is ComponentState.READY and member.exit_cause is None for member in members)

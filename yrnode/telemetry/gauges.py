@@ -45,7 +45,7 @@ GAUGES = {
     "component_ready": ("component tier", "1 while the component is ready, otherwise 0."),
     "component_should_run": (
         "component tier",
-        "1 while the component should run, 0 while an operator keeps it stopped.",
+        "1 while the component should run, 0 while an operator keeps it stopped or its group has lost it.",
     ),
     "component_state": ("component tier state", "1 for the present state of the component, 0 for the other states."),
     "component_cause": ("component tier reason", "Always 1. The reason for the present state of the component."),
@@ -60,6 +60,7 @@ GAUGES = {
     "node_check_status": ("check", "Latest result of a check of the node itself: 1 passed, 0 failed, -1 unknown."),
     "group_generation": ("group", "Present generation of the group. It increases with each restart."),
     "group_state": ("group state", "1 for the present state of the group, 0 for the other states."),
+    "group_lost_ranks": ("group", "Number of ranks without which the group continues until its next restart."),
     "group_waiting_for_peer": ("group peer", "1 while the start of the group waits for the node, otherwise 0."),
     "weights_bytes": ("group", "Size of the weight files that the group loads on this node."),
     "weights_resident_bytes": ("group", "The part of these files that is in the page cache, from samples."),
@@ -136,6 +137,7 @@ class Gauges:
             self.set("standby_resident_bytes", standby.memory_bytes, rank, standby.state.value)
         for group in snapshot.groups.values():
             self.set("group_generation", group.record.generation, group.name)
+            self.set("group_lost_ranks", len(group.record.recovery.lost_ranks), group.name)
             self._set_one_of("group_state", GroupState, group.record.state, group.name)
         for name, weights in snapshot.weights.items():
             if weights.resident_bytes is not None:
@@ -220,6 +222,13 @@ class Gauges:
                 for result in ("queries", "hits"):
                     tokens.add_metric([self._node, *rank, cache, result], getattr(stats.total, f"{cache}_{result}"))
         return tokens
+
+    def count_engine_recoveries(self, snapshot: Snapshot) -> Metric:
+        text = "Number of recoveries inside the engines that the group has begun since its last restart."
+        recoveries = CounterMetricFamily("yrnode_engine_recoveries", text, labels=("node", "group"))
+        for group in snapshot.groups.values():
+            recoveries.add_metric([self._node, group.name], group.record.recovery.number)
+        return recoveries
 
     def set_daemon(self, certificate_expiries: Mapping[Path, float]) -> None:
         with open("/proc/self/statm") as f:

@@ -84,8 +84,8 @@ class Metrics:
         if self._certificates:
             # For the next page: this one must not wait for a file.
             self._certificate_lane.submit(self._read_certificates)
-        cache_tokens = gauges.set_cache(self.cache_history, snapshot)
-        return self._exposition.render([*self._registry.collect(), *gauges.list_families(), cache_tokens])
+        counters = gauges.set_cache(self.cache_history, snapshot), gauges.count_engine_recoveries(snapshot)
+        return self._exposition.render([*self._registry.collect(), *gauges.list_families(), *counters])
 
     def _read_certificates(self) -> None:
         expiries = {}

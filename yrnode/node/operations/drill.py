@@ -177,6 +177,7 @@ def describe_drill_impact(node_state: NodeState, drill: str, target: str, accept
     else:
         found = operator_requests.compute_impact(node_state, "restart", target)
         detected_by = [name for name in (target, component.spec.group) if name]
+    operator_requests.reject_lasting_outage(node_state, f"drill {drill}", found)
     answer = operator_requests.describe_impact(node_state, "drill", target, found, accepted)
     nodes = answer["nodes"] or [node_state.node_name]
     return {**answer, "nodes": nodes, "drill": drill, "detected_by": detected_by}

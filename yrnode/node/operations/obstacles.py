@@ -1,4 +1,4 @@
-"""Find the earlier requests of operators that keep a new one from having its full effect.
+"""Find what keeps an operator's request from having its full effect: earlier requests, and lost ranks.
 
 Example: after `yrnode stop b`, `yrnode start serve` on node a is accepted, but the group waits for b.
 """
@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from yrnode.node.operations import targets
 from yrnode.node.state import NodeState
+from yrnode.policy.group.lost_ranks import get_recovery
 from yrnode.policy.operator_requests import ALL_TARGETS
 
 
@@ -27,6 +28,16 @@ def list_obstacles(node_state: NodeState, verb: str, target: str) -> list[str]:
     return [
         *(f"{name} stays paused; run: yrnode resume {name}" for name in paused),
         *(f"{name} stays stopped; run: yrnode start {name}" for name in stopped),
+        *(_describe_lost_ranks(node_state, target) if verb == "start" else ()),
+    ]
+
+
+def _describe_lost_ranks(node_state: NodeState, target: str) -> list[str]:
+    snapshot = node_state.create_snapshot(0.0)
+    return [
+        f"{name} continues without {', '.join(lost)}; run: yrnode restart {name}"
+        for name in targets.resolve_target(node_state, "start", target)[0]
+        if (lost := get_recovery(name, snapshot).lost_ranks)
     ]
 
 

@@ -36,7 +36,7 @@ from yrnode.node.operations.targets import (
 from yrnode.node.state import NodeState
 from yrnode.policy import protocol
 from yrnode.policy.component import should_run
-from yrnode.policy.group import coupling
+from yrnode.policy.group import coupling, lost_ranks
 from yrnode.policy.operator_requests import (
     ACCEPT_TIMEOUT_S,
     ALL_TARGETS,
@@ -88,7 +88,16 @@ def validate_request(node_state: NodeState, verb: str, target: str, request: str
         for paused in list_paused_targets(node_state):
             if groups and paused in (ALL_TARGETS, *groups):
                 raise RequestRejected(f"restart {target}: {paused} is paused; first run: yrnode resume {paused}")
+        reject_lasting_outage(node_state, f"restart {target}", impact, list_started_nodes(node_state, verb, target))
     return impact
+
+
+def reject_lasting_outage(node_state: NodeState, request: str, impact: Impact, started: tuple[str, ...] = ()) -> None:
+    """RequestRejected if a serving group would stop and then wait for a node. `started`: nodes, by this request."""
+    snapshot = node_state.create_snapshot(0.0)
+    for name in (*_list_groups(node_state, impact), *impact.coupled_groups):
+        if blocker := lost_ranks.find_restart_blocker(name, snapshot, started):
+            raise RequestRejected(f"{request}: {blocker}")
 
 
 def compute_impact(node_state: NodeState, verb: str, target: str) -> Impact:
@@ -99,6 +108,8 @@ def compute_impact(node_state: NodeState, verb: str, target: str) -> Impact:
     affected = [c for c in components if c.name in members]
     if verb == "start":
         affected = [c for c in affected if not should_run(c, snapshot) or c.state is ComponentState.FAILED]
+        lost = {rank for name in groups for rank in lost_ranks.get_recovery(name, snapshot).lost_ranks}
+        affected = [c for c in affected if c.name not in lost]
     elif verb == "stop":
         running = [c for c in affected if c.state in WITH_PROCESS or should_run(c, snapshot)]
         affected = [c for c in affected if c in running or is_stopped_by_drill(node_state, c)]
@@ -178,6 +189,7 @@ def _begins_generation(node_state: NodeState, name: str, verb: str, target: str)
     state = record.state if record else None
     if verb == "start":
         runs = group.should_run if group else not is_stopped(name, snapshot)
+        runs = runs or lost_ranks.serves_without(name, node_state.node_name, snapshot)
         return not is_node and (not runs or state is GroupState.FAILED)
     # A group that is stopped by its name restarts the others only when it is started again.
     stops_node = is_node or target == LOCAL_TARGETS
@@ -210,7 +222,10 @@ def applies_without_components(node_state: NodeState, verb: str, target: str) ->
     if verb in ("pause", "resume", "fence") or is_node_target(node_state, target):
         return True
     is_remote_group = target in node_state.group_layouts and target not in node_state.groups
-    return target == ALL_TARGETS or is_remote_group
+    if target == ALL_TARGETS or is_remote_group:
+        return True
+    own = (g for g in node_state.groups.values() if target in (LOCAL_TARGETS, g.name, *g.members))
+    return any(node_state.node_name in group.record.recovery.vacated_nodes for group in own)
 
 
 def apply_request(node_state: NodeState, verb: str, target: str, cause: Cause, drain_s: float = 0.0) -> None:

@@ -9,6 +9,7 @@ from yrnode.model.errors import RequestRejected, UsageError
 from yrnode.model.group import GroupKind
 from yrnode.model.snapshot import ComponentView
 from yrnode.node.state import NodeState
+from yrnode.policy.group.lost_ranks import serves_without
 from yrnode.policy.operator_requests import ALL_TARGETS
 
 LOCAL_TARGETS = "local"
@@ -24,17 +25,24 @@ def resolve_target(node_state: NodeState, verb: str, target: str) -> tuple[list[
     if verb in ("pause", "resume"):
         return [], []
     if is_node_target(node_state, target):
-        return [name for name, nodes in serving.items() if target in nodes], []
+        return _select_affected(node_state, [name for name in serving if target in serving[name]], target), []
     if target == ALL_TARGETS:
         return list(serving), []
     if target == LOCAL_TARGETS:
         singles = [name for name, component in node_state.components.items() if component.spec.group is None]
-        return [name for name in serving if name in node_state.groups], singles
+        own = [name for name in serving if name in node_state.groups]
+        return own if verb == "restart" else _select_affected(node_state, own, node_state.node_name), singles
     target = _replace_rank_by_group(node_state, target)
     if target in node_state.components:
         return [], [target]
     # The workers of the cache group start and stop one by one. Only a restart is for the whole group.
     return ([target], []) if target in serving or verb == "restart" else ([], list(node_state.groups[target].members))
+
+
+def _select_affected(node_state: NodeState, groups: list[str], node: str) -> list[str]:
+    """The start or stop of a node does not affect the groups that serve without it."""
+    snapshot = node_state.create_snapshot(0.0)
+    return [name for name in groups if not serves_without(name, node, snapshot)]
 
 
 def list_serving_groups(node_state: NodeState) -> dict[str, tuple[str, ...]]:

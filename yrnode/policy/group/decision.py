@@ -50,7 +50,7 @@ def create_first_record() -> GroupRecord:
 def decide_action(group: GroupView, snapshot: Snapshot) -> Action | None:
     """Return the next action for the group, or None if there is nothing to do or the cluster state is outdated."""
     stored = snapshot.cluster.records.get(group.name)
-    if stored is not None and stored.record.generation > group.record.generation + MAX_GENERATIONS_AHEAD:
+    if stored is not None and not _is_plausible(stored.record, group.record):
         stored = None
     if stored is not None and stored.record != group.record and stored.record.order >= group.record.order:
         # Saved to disk before a member starts, so that this node can restore it if etcd loses data.
@@ -63,6 +63,17 @@ def decide_action(group: GroupView, snapshot: Snapshot) -> Action | None:
         return None
     update = _update_record(group, snapshot) or group_incident.decide_close(group, snapshot)
     return _require_same_protocol(update, snapshot) or _publish_phase(group, snapshot)
+
+
+def _is_plausible(record: GroupRecord, own: GroupRecord) -> bool:
+    """Whether a node can have written the record. Only a running group recovers, and it keeps at least one node."""
+    recovery = record.recovery
+    steps_ahead = max(recovery.step, recovery.number) - own.recovery.step
+    if max(record.generation - own.generation, steps_ahead) > MAX_GENERATIONS_AHEAD:
+        return False
+    if record.state is not GroupState.RUNNING:
+        return not recovery.is_active and not recovery.losses and not recovery.vacated_nodes
+    return not recovery.vacated_nodes or bool(recovery.list_remaining_nodes(record.nodes))
 
 
 def preview_record_update(group: GroupView, snapshot: Snapshot) -> Action | None:

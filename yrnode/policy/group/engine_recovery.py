@@ -40,7 +40,10 @@ Step = EngineRecovery | Cause | None
 def decide_step(group: GroupView, failure: Cause | None, snapshot: Snapshot) -> Step:
     """`failure`: what would restart a group without fault tolerance."""
     if not get_tolerant_ranks(group, snapshot):
-        return failure
+        return failure or (_find_timeout(group, snapshot) if group.record.recovery.is_active else None)
+    if any(member.fault_injected for member in snapshot.list_members(group)):
+        # A drill must not cost a rank, also if another node has noticed it first and has begun a recovery.
+        return failure or group.record.recovery.cause or find_engine_fault(group, snapshot)
     if failure is not None:
         return _handle_failure(group, failure, snapshot)
     if group.record.recovery.is_active:
@@ -113,8 +116,7 @@ def _may_recover(group: GroupView, snapshot: Snapshot) -> bool:
     if group.record.recovery.is_active:
         return True
     was_ready = group.ready_since is not None or group.record.recovery.number > 0
-    is_drill = any(member.fault_injected for member in snapshot.list_members(group))
-    return was_ready and not is_drill and _count_consecutive(group, snapshot) < MAX_CONSECUTIVE
+    return was_ready and _count_consecutive(group, snapshot) < MAX_CONSECUTIVE
 
 
 def _count_consecutive(group: GroupView, snapshot: Snapshot) -> int:

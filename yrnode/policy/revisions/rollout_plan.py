@@ -10,6 +10,7 @@ from yrnode.model.group import GroupState, Phase
 from yrnode.model.layout import CACHE_GROUP, ETCD_COMPONENT, ROUTER, ROUTER_PROCESS
 from yrnode.model.revision import name_revision
 from yrnode.model.snapshot import Snapshot
+from yrnode.policy.group.lost_ranks import find_restart_blocker
 from yrnode.policy.operator_requests import ALL_TARGETS, find_requested_rollouts, get_group_record, is_paused
 from yrnode.policy.revisions.current import choose_current
 from yrnode.policy.revisions.joined_groups import find_joined_groups
@@ -89,7 +90,21 @@ def find_rejection(plan: RolloutPlan, member: str, snapshot: Snapshot) -> str:
     for record in filter(None, (get_group_record(name, snapshot) for name in names)):
         for node in sorted(set(record.nodes) - snapshot.cluster.nodes.keys() - snapshot.cluster.fences.keys()):
             return f"node {node} is absent; if it is powered off, first run: yrnode fence {node} --confirm-off"
-    return _find_unready_member(member, snapshot) if plan.target == ETCD_COMPONENT else ""
+    return (
+        _find_unready_member(member, snapshot)
+        if plan.target == ETCD_COMPONENT
+        else _find_missing_node(plan, snapshot)
+    )
+
+
+def _find_missing_node(plan: RolloutPlan, snapshot: Snapshot) -> str:
+    """A group may serve without a node that it needs for a start, unless the rollout replaces that node."""
+    for name in plan.interrupted:
+        layout = snapshot.revisions.get_layout(snapshot.revisions.current, name)
+        needed = layout.nodes if layout and name in (plan.target, *plan.joined) else None
+        if blocker := find_restart_blocker(name, snapshot, needed_nodes=needed):
+            return blocker
+    return ""
 
 
 def _find_unready_member(member: str, snapshot: Snapshot) -> str:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.group import GroupKind
+from yrnode.model.layout import ROUTER
 from yrnode.model.lifecycle import RUNNING, WITH_PROCESS, ComponentState
 from yrnode.model.snapshot import ComponentView, Snapshot
 from yrnode.policy.component import get_loss, should_run
@@ -23,10 +24,20 @@ def should_serve(snapshot: Snapshot) -> bool:
     """Whether a serving group should run on this node. Without such groups: whether any component should."""
     groups = [group for group in snapshot.groups.values() if group.kind is GroupKind.SERVING]
     if groups:
-        return any(
-            group.should_run and snapshot.node_name not in group.record.recovery.vacated_nodes for group in groups
-        )
+        # The loss of its ranks must not take the router's node out of a load balancer.
+        node, has_router = snapshot.node_name, ROUTER in snapshot.components
+        return any(g.should_run and (has_router or node not in g.record.recovery.vacated_nodes) for g in groups)
     return any(should_run(component, snapshot) for component in snapshot.components.values())
+
+
+def explain_idle_node(snapshot: Snapshot) -> Cause:
+    """Return why the node should not serve."""
+    if not snapshot.components:
+        return Cause(Reason.OPERATOR, "no component runs on this node")
+    for group in snapshot.groups.values():
+        if group.should_run and snapshot.node_name in group.record.recovery.vacated_nodes:
+            return Cause(Reason.SCALED_DOWN, f"{group.name} has lost all its ranks on this node")
+    return Cause(Reason.OPERATOR, f"all {'groups' if snapshot.groups else 'components'} are stopped by an operator")
 
 
 def is_node_ready(snapshot: Snapshot) -> bool:
