@@ -74,6 +74,11 @@ CASES = {
         "recover: rank/serve/4 on n2 is unreachable for yrnode and for the other ranks",
     ),
     "attempt fails": (create(ATTEMPT, [replace(WAITING, request_id="a", error="x")]), "restart: retry failed"),
+    "its error is not known yet": (create(ATTEMPT, [EngineStatus(EngineState.DEAD)]), ""),
+    "dead before an attempt": (
+        create(ACTIVE, [EngineStatus(EngineState.DEAD)]),
+        "recover: rank/serve/0 on n0 lost a process of its engine",
+    ),
     "an earlier one has failed": (create(ATTEMPT, [replace(WAITING, request_id="b", error="x")]), ""),
     "attempt fails before 0.34": (
         create(ATTEMPT, [replace(WAITING, request_id="b", error="x")], can_scale_down=False),

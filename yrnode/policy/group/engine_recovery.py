@@ -208,7 +208,9 @@ def _find_lost_rank(group: GroupView, snapshot: Snapshot) -> Step:
     ranks, polled = get_tolerant_ranks(group, snapshot), _get_poll(group, snapshot).statuses
     masked = {number for status in polled.values() if status for number in status.unreachable_ranks}
     for number, (rank, node) in enumerate(ranks.items()):
-        if (status := polled.get(rank)) and status.state is EngineState.DEAD:
+        status = polled.get(rank)
+        # A failed attempt makes all engines dead, and its error may appear only in a later answer.
+        if status and status.state is EngineState.DEAD and not group.record.recovery.request_id:
             cause = Cause(Reason.EXITED, "lost a process of its engine", "vLLM reports it as dead", rank, node)
             return _record_loss(group, [rank], cause, snapshot)
         if rank in polled and status is None and number in masked and node not in snapshot.cluster.nodes:
