@@ -134,16 +134,23 @@ def test_the_group_serves_without_a_lost_node() -> None:
 
 @pytest.mark.slow
 def test_a_kept_request_survives_a_slow_scale_down_and_a_new_orchestrator() -> None:
-    args = ", fault-tolerance-config: {request_failure_policy: recompute}, fake-scale-down-time: 45"
+    args = ", fault-tolerance-config: {request_failure_policy: recompute}"
     with run_tolerant_cluster("0.35.0", args) as cluster:
+        cluster.outcome.write_text("hang")
         running = cluster.start_request(2, tokens=300)
         cluster.kill_process(3, ENGINE)
         cluster.wait("the instruction", lambda: all(list_instructions(cluster)[:3]))
-        cluster.wait("an outage", lambda: cluster["n0"].status()["service"]["state"] == "not-serving")
+        cluster.wait("a stall", lambda: vllm.check(cluster["n0"], "rank/serve/2", "progress")[0] == "fail")
+        status = cluster["n0"].cli("status").stdout
+        assert "serve is recovering" in status
+        assert "check-warning" not in status
         restart_daemon(cluster, "n1")
+        cluster.wait("adoption", lambda: cluster["n1"].component("rank/serve/0"))
+        cluster.outcome.unlink()
         cluster.wait_serving(1, (0, 1, 2))
         assert running.result()["usage"]["completion_tokens"] == 300
         assert [len(received) for received in list_instructions(cluster)] == [1, 1, 1, 0]
+        assert "rank/serve/2" not in {event["target"] for event in cluster["n0"].find_events("check-failed")}
 
 
 @pytest.mark.slow

@@ -11,6 +11,7 @@ from yrnode.model.event import EventType
 from yrnode.model.lifecycle import ComponentState
 from yrnode.model.snapshot import ComponentView, Connection, Snapshot
 from yrnode.policy import protocol
+from yrnode.policy.hang import is_explained_by_recovery
 from yrnode.policy.status import operation_progress, readiness
 from yrnode.telemetry.events import EventLog
 
@@ -41,7 +42,10 @@ class WarningEvents:
         """Compare the snapshot with the previous one. Called on each reconcile."""
         for component in snapshot.components.values():
             for check in component.spec.checks:
-                if component.state in CHECKED_STATES and (check.needs_corroboration or not check.triggers_restart):
+                warns = component.state in CHECKED_STATES and (
+                    check.needs_corroboration or not check.triggers_restart
+                )
+                if warns and not is_explained_by_recovery(check.name, component, snapshot):
                     self._compare_check(component, check.name)
             self._detect_slow_start(component, snapshot)
             self._detect_blocked_cleanup(component)

@@ -15,6 +15,7 @@ from yrnode.model.snapshot import ComponentView, Snapshot
 from yrnode.policy import etcd_member, operator_requests
 from yrnode.policy.component import describe_start_blockers
 from yrnode.policy.group.engine_recovery import find_engine_fault
+from yrnode.policy.hang import is_explained_by_recovery
 from yrnode.policy.incidents.fault_reports import prepare_cause
 from yrnode.policy.revisions.report import build_revision_report
 from yrnode.policy.revisions.start_blockers import find_revision_blocker
@@ -144,6 +145,7 @@ def _find_warnings(component: ComponentView, snapshot: Snapshot) -> list[Problem
     failing = [
         (h.failing_since, name) for name, h in checks if h.failing and h.last_result.status is CheckStatus.FAIL
     ]
+    failing = [(since, name) for since, name in failing if not is_explained_by_recovery(name, component, snapshot)]
     if not failing:
         return []
     since, name = min(failing)
