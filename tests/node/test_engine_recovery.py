@@ -10,7 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.support import vllm
+from tests.support import routed_node, vllm
+from tests.support.cluster import cluster_of, free_everywhere
 from tests.support.fault_tolerance import (
     ALL,
     API_SERVER,
@@ -18,10 +19,12 @@ from tests.support.fault_tolerance import (
     WORKER,
     TolerantCluster,
     build_real_cluster,
+    is_answering,
     run_tolerant_cluster,
     time_real_retry,
 )
 
+ROUTER = os.environ.get("YRNODE_VLLM_ROUTER", "")
 pytestmark = pytest.mark.timeout(400)
 
 
@@ -166,6 +169,24 @@ def test_two_ranks_are_lost_at_once_and_then_one_freezes() -> None:
         assert running.result()["choices"][0]["finish_reason"] == "abort"
         cluster.kill_process(2, ENGINE)
         cluster.wait_serving(2)
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(not ROUTER, reason="YRNODE_VLLM_ROUTER is not set; use make test-slow")
+def test_vllm_router_follows_a_group_that_has_only_a_fault_tolerance_config() -> None:
+    first = free_everywhere(1, 9)
+    more = "    env: {FAKE_VLLM_VERSION: 0.35.0}\n"
+    more += f"router: {{node: n0, kind: vllm-router, port: {first + 7}, args: {{prometheus-port: {first + 8}}}}}"
+    args = ", fault-tolerance-config: {engine_recovery_timeout_sec: 120}, fake-token-time: 0.02"
+    text = cluster_of(1, ranks=3, args=args, more=more, first=first)
+    text = re.sub(r"datasystem: .*", "datasystem: false", re.sub(r" *kv_connector: .*\n", "", text))
+    with routed_node.running(text.replace("bin: {", f"bin: {{vllm_router: {ROUTER}, ")) as node:
+        node.wait("an answer", lambda: is_answering(node.router, "demo"))
+        os.kill(vllm.member(node, "rank/serve/0", ENGINE).pid, signal.SIGKILL)
+        node.wait("the recovery", lambda: node.find_events("group-recovered"))
+        node.wait("two backends", lambda: list(node.members().values()) == ["out", "in", "in"])
+        assert all(is_answering(node.router, "demo") for _ in range(10))
+        assert vllm.generation(node) == 1
 
 
 @pytest.mark.vllm

@@ -6,7 +6,7 @@ import json
 from collections.abc import Sequence
 from pathlib import Path
 
-_EXPERT_FLAGS = frozenset({"--enable-expert-parallel", "--enable-fault-tolerance"})
+_EXPERT_FLAGS = frozenset({"--enable-expert-parallel", "--enable-fault-tolerance", "--fault-tolerance-config"})
 _EXPERT_KEYS = ("num_experts", "moe_num_experts", "n_routed_experts", "num_local_experts")
 
 

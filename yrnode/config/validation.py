@@ -20,6 +20,7 @@ _RESERVED_GROUPS = _TARGETS | {"rank", "node"}
 _NOT_HEADLESS = (
     *("data-parallel-external-lb", "data-parallel-hybrid-lb", "data-parallel-multi-port-external-lb"),
     "enable-fault-tolerance",
+    "fault-tolerance-config",
 )
 """Flags of vLLM that need a server for each rank."""
 _OWN_KEY, _FIXED = "it has its own key; write", "yrnode sets it and needs its value; remove it"

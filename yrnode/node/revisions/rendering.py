@@ -148,7 +148,9 @@ def build_group_layouts(cluster: Cluster, current: Cluster, digests: Mapping[str
 
 
 def _list_tolerant_ranks(name: str, group: Group) -> dict[str, str]:
-    if not all(merge_node_args(group, node).get("enable-fault-tolerance") for node in layout.list_group_nodes(group)):
+    """In vLLM, `fault-tolerance-config` alone also enables fault tolerance."""
+    node_args = (merge_node_args(group, node) for node in layout.list_group_nodes(group))
+    if not all(args.get("enable-fault-tolerance") or args.get("fault-tolerance-config") for args in node_args):
         return {}
     return {server.name: server.node for server in layout.list_group_servers(name, group)}
 
