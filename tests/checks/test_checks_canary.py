@@ -193,6 +193,7 @@ async def test_a_late_canary_is_no_miss_if_the_engine_makes_progress_for_others(
     assert checks.activity.missed_canaries == 0
 
 
+@pytest.mark.alone
 async def test_a_rank_with_a_stopped_engine_gets_a_canary_at_once_with_a_shorter_timeout(rank: Rank) -> None:
     rank.answers = False
     rank.checks.activity.process_stopped = True

@@ -100,6 +100,7 @@ def test_resources_of_the_running_daemon_are_not_blockers(node: RunningNode) -> 
     checks = by_name(as_json(node, 0))
     assert "ports" not in checks
     assert (checks["memory"]["severity"], checks["other nodes"]["severity"]) == ("not here", "not here")
+    node.wait_for_etcd()
     # Other nodes compare the facts in its key.
     node.wait("its facts", lambda: "PYTHONHASHSEED of serve" in own_key(node).get("facts", {}))
 

@@ -21,6 +21,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.etcd import free_port
+
 PR_SET_CHILD_SUBREAPER = 36
 COMMON = shlex.split("--max-model-len 2048 --max-num-seqs 4 --max-num-batched-tokens 512 --served-model-name tiny")
 LAB = os.environ.get("YRNODE_VLLM_LAB", "")
@@ -35,17 +37,6 @@ def wait_for(condition, seconds, what="the condition"):
             pytest.fail(f"{what} did not come true in {seconds} s")
         time.sleep(0.01)
     return value
-
-
-def free_port():
-    """Return a free port below the ephemeral range."""
-    # Parallel test processes use different parts of the range.
-    worker = int(os.environ.get("PYTEST_XDIST_WORKER", "gw0")[2:]) % 4
-    while True:
-        port = random.randint(20000 + 3000 * worker, 20000 + 3000 * worker + 2999)
-        with socket.socket() as s, contextlib.suppress(OSError):
-            s.bind(("127.0.0.1", port))
-            return port
 
 
 def stat(pid):

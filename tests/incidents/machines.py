@@ -116,8 +116,13 @@ class Machine(netns.NetNode):
     def kill_everything(self) -> None:
         self.kill()
         self.process = None
-        self.signal_components(signal.SIGKILL)
-        self.wait("the end of all processes", lambda: not self.left())
+
+        def kill_components() -> bool:
+            # A component may have forked since the processes were listed.
+            self.signal_components(signal.SIGKILL)
+            return not self.left()
+
+        self.wait("the end of all processes", kill_components)
 
     @contextlib.contextmanager
     def enter_network(self) -> Iterator[None]:

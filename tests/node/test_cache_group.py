@@ -61,11 +61,15 @@ def test_a_restart_of_etcd_restarts_nothing_else() -> None:
         for number, limit in ((signal.SIGKILL, 1), (signal.SIGSTOP, 10)):
             pid = node.pids()["etcd"]
             generation = node.component("etcd")["generation"]
-            began = time.monotonic()
-            os.kill(pid, number)
-            node.wait("etcd not ready", lambda: node.component("etcd")["state"] != "ready", 20)
-            print(f"\netcd {number.name}: detected after {time.monotonic() - began:.2f} s")
-            assert time.monotonic() - began < limit
+            if number == signal.SIGKILL:
+                detected_s = node.measure_detection("etcd", pid)
+            else:
+                began = time.monotonic()
+                os.kill(pid, number)
+                node.wait("etcd not ready", lambda: node.component("etcd")["state"] != "ready", 20)
+                detected_s = time.monotonic() - began
+            print(f"\netcd {number.name}: detected after {detected_s:.2f} s")
+            assert detected_s < limit
             node.wait("etcd again", lambda g=generation: node.component("etcd")["generation"] > g)
             node.wait_ready()
         after = node.pids()

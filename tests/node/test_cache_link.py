@@ -82,8 +82,7 @@ def test_idle_ranks_retrieve_prompts_that_the_other_has_stored(node: RunningNode
 def test_a_lost_connection_of_an_idle_rank_is_reported_without_a_restart(node: RunningNode) -> None:
     toggle_connection(node, BROKEN)
     node.wait("a report", lambda: LOST in check(node, "cache", BROKEN)[1], 20)
-    assert check(node, "canary", BROKEN)[0] == "ok"
-    assert check(node, "cache", HEALTHY)[0] == "ok"
+    node.wait("other checks", lambda: check(node, "canary", BROKEN)[0] == check(node, "cache", HEALTHY)[0] == "ok")
     assert_no_restart(node, STALL_S + 1)
     toggle_connection(node, BROKEN)
     node.wait("recovery", lambda: check(node, "cache", BROKEN)[0] == "ok", 60)
@@ -111,12 +110,15 @@ def test_several_hanging_requests_restart_the_group_once(
     before, worker = generation(node), node.pids()["worker"]
     toggle_connection(node, BROKEN)
     prompts = [store_prompt(node) for _ in range(3)]
-    began = time.monotonic()
-    stuck = [pool.submit(ask, url(node, BROKEN), 120, prompt=p) for p in prompts]
+    server, began = url(node, BROKEN), time.monotonic()
+    stuck = [pool.submit(ask, server, 120, prompt=p) for p in prompts]
     while generation(node) == before:
         assert time.monotonic() - began < 60
         if busy:
-            assert ask(url(node, BROKEN), 5)["usage"]["completion_tokens"] == 4
+            call = pool.submit(ask, server, 5)
+            tokens = call.exception() or call.result()["usage"]["completion_tokens"]
+            # The restart may begin during the request.
+            assert tokens == 4 or node.component(BROKEN)["state"] == "stopping" or generation(node) > before
         time.sleep(0.2)
     assert time.monotonic() - began >= STALL_S
     node.wait_ready()

@@ -104,8 +104,10 @@ def test_replaced_certificates_are_used_without_a_new_daemon(cluster: RunningClu
     assert cluster["n0"].cli("restart", "etcd", "--yes").returncode == 0
     cluster.wait("a new etcd", lambda: cluster["n0"].pids().get("etcd") not in (None, before["n0 etcd"]))
     cluster.wait_ready()
+    cluster.wait(
+        "etcd on all nodes", lambda: all(node.status()["etcd"]["available"] for node in cluster.nodes.values())
+    )
     assert cluster.pids("rank") == {name: pid for name, pid in before.items() if "rank" in name}
-    assert all(node.status()["etcd"]["available"] for node in cluster.nodes.values())
 
 
 @pytest.mark.timeout(300)

@@ -116,6 +116,7 @@ def test_a_restart_waits_for_a_limited_time(node: Node, options: tuple[str, ...]
     node.wait_members(p="in", d="in")
     busy, before = PendingRequest(node, D, 1800), len(node.events())
     found = node.cli("restart", "d", *options, "--yes", timeout=200)
+    node.wait("the restart", lambda: node.marks("group-restarting", since=before))
     events = {event["type"]: event for event in node.events()[before:]}
     assert (found.returncode, events["drain-timeout"]["message"] in found.stderr) == (0, True)
     assert events["group-restarting"]["at"] - events["operator-restart"]["at"] >= limit_s

@@ -10,7 +10,7 @@ import pytest
 
 from tests.support.certs import make_certs
 from tests.support.etcd import post
-from tests.support.node import RunningNode, cluster_text, yrnode
+from tests.support.node import RunningNode, cluster_text, read_existing, yrnode
 from tests.support.users import PASSWORD, enable_auth
 from yrnode.process import process_table
 
@@ -36,7 +36,7 @@ def test_certificates_and_a_user(tmp_path: Path) -> None:
         enable_auth(call, "/yrnode/", "/datasystem/")
         node.wait("restarted worker", lambda: node.cli("restart", "worker", "--yes").returncode == 0)
         now = node.wait("new worker", lambda: (s := node.status())["ready"] and has_new_worker(before, s) and s, 90)
-        assert now["etcd"]["available"]
+        node.wait("etcd", lambda: node.status()["etcd"]["available"])
         assert now["components"]["etcd"]["pid"] == before["components"]["etcd"]["pid"]
         assert now["components"]["rank/serve/0"]["pid"] == before["components"]["rank/serve/0"]["pid"]
         check_password_hidden(node)
@@ -51,9 +51,9 @@ def check_password_hidden(node: RunningNode) -> None:
     texts = [node.get(path)[1] for path in ("/status", "/events?since=0", "/metrics", "/")]
     texts += [node.cli(*words).stdout for words in (["render"], ["render", "-o", "json"], ["status"])]
     texts += [node.tail(), *(p.read_text(errors="replace") for p in node.dir.rglob("*.log"))]
-    texts += [p.read_text(errors="replace") for p in node.dir.rglob("*.json*") if p.is_file()]
+    texts += read_existing(p for p in node.dir.rglob("*.json*") if p.is_file()).values()
     for proc in process_table.list_processes():
         if process_table.read_marks(proc.pid)[1] == str(node.home):
-            texts += [Path(f"/proc/{proc.pid}/{what}").read_text(errors="replace") for what in ("cmdline", "environ")]
+            texts += read_existing(Path(f"/proc/{proc.pid}/{what}") for what in ("cmdline", "environ")).values()
     assert all(texts[:4])
     assert not [text for text in texts if PASSWORD in text]

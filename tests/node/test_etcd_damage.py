@@ -98,16 +98,16 @@ def test_a_full_database_is_reported_with_advice_and_restarts_nothing(binary: Pa
 
         since = get_rejection(node)
         for line in found["advice"]:
+            assert node.status()["groups"]["serve"]["generation"] == 1
             # Debian has etcdctl in a package of its own
             words = [str(BIN / "etcdctl"), *line.split()[1:]]
             subprocess.run(words, env={"PATH": os.defpath}, check=True, capture_output=True, timeout=20)
-        assert node.status()["groups"]["serve"]["generation"] == 1
         node.wait("writes again", lambda: node.status()["etcd"]["write_rejection"] is None, 20)
         node.wait_ready()
         assert node.status()["groups"]["serve"]["generation"] == 2
         assert since is not None
         assert since["since"] == found["since"]
-        assert node.component("etcd")["checks"]["alarms"]["status"] == "ok"
+        node.wait("the check", lambda: node.component("etcd")["checks"]["alarms"]["status"] == "ok")
         assert (node.pids()["etcd"], node.component("etcd")["generation"]) == (before["etcd"], 1)
         assert node.status()["groups"]["cache"]["generation"] == 1
         assert (

@@ -86,7 +86,14 @@ SIDE_EFFECTS = {
 
 def check_nothing_restarts(lab: Lab, begin: Callable[[], None], seconds: float, end: Callable[[], None]) -> None:
     before, last = lab.node.pids(), lab.node.events()[-1]["seq"]
-    found = lab.list_events_during(begin, seconds, end)
+
+    def end_when_detected() -> None:
+        try:
+            lab.node.wait_for_event("etcd", "etcd-unavailable", last)
+        finally:
+            end()
+
+    found = lab.list_events_during(begin, seconds, end_when_detected)
     assert [e for e in found if e[0] == "etcd"] == ONCE
     assert set(found) - set(ONCE) <= SIDE_EFFECTS, [
         e for e in lab.node.events() if e["seq"] > last and e["type"] == "stopping"

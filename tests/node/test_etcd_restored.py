@@ -11,6 +11,7 @@ from tests.support.etcd import encoded, post
 from tests.support.etcd_restore import copy_store, put_back
 from tests.support.keys import etcd_url, record_key, stored
 from tests.support.node import cluster_text, yrnode
+from tests.support.revisions import wait_for_target
 
 pytestmark = pytest.mark.long
 
@@ -44,17 +45,21 @@ def test_an_older_backup_stops_no_rank_and_the_record_is_restored(tmp_path: Path
         after = node.pids()
         assert [after[f"rank/serve/{i}"] for i in (0, 1)] == [before[f"rank/serve/{i}"] for i in (0, 1)]
         assert node.status()["groups"]["serve"]["generation"] == newest["generation"]
+        node.wait_for_event("serve", "group-record-restored")
         (event,) = (e for e in node.events() if (e["type"], e["target"]) == ("group-record-restored", "serve"))
         assert "generation 1" in event["detail"]
-        (loss,) = node.find_events("etcd-data-lost")
+        (loss,) = node.wait("the report", lambda: node.find_events("etcd-data-lost"))
         assert "revision" in loss["detail"]
-        assert node.cli("verify").returncode == 0
+        # A ready worker serves no keys for some seconds while it registers again.
+        node.wait("cache hits", lambda: node.cli("verify").returncode == 0)
 
 
 @pytest.mark.parametrize("lost", ["record", "phase"])
 def test_a_deleted_key_is_written_again_and_nothing_restarts(lost: str) -> None:
     with yrnode(cluster_text(ranks=1)) as node:
         node.wait_ready()
+        # The last writes of the record and the phase follow the readiness.
+        wait_for_target(node, "serve", good=1, progress="ready")
         before, record = node.pids(), stored(node, "serve")
         key = record_key(node, "serve")
         if lost == "phase":

@@ -6,14 +6,13 @@ import contextlib
 import http.client
 import json
 import os
-import signal
 import socket
-import time
 from collections.abc import Iterator
 
 import pytest
 
 from tests.support.node import RunningNode, cluster_text, yrnode
+from tests.support.ports import TEST_PORTS
 from tests.support.prometheus import expressions, unknown
 from yrnode.process import process_table
 
@@ -26,16 +25,13 @@ def node() -> Iterator[RunningNode]:
 
 
 def find_first_event(node: RunningNode, target: str, event: str) -> int:
-    return next(e["seq"] for e in node.events() if (e["target"], e["type"]) == (target, event))
+    return node.wait_for_event(target, event)["seq"]
 
 
 def kill_and_recover(node: RunningNode, name: str, pid: int, seconds: float = 60.0) -> float:
     """Kill a process, and wait until the node is ready again. Return the seconds until the exit was detected."""
     generation = node.component(name)["generation"]
-    killed_at = time.monotonic()
-    os.kill(pid, signal.SIGKILL)
-    node.wait(f"exit of {name}", lambda: node.component(name)["state"] != "ready", 20)
-    detected_s = time.monotonic() - killed_at
+    detected_s = node.measure_detection(name, pid)
     node.wait(
         f"{name} ready again",
         lambda: (s := node.status())["ready"] and s["components"][name]["generation"] > generation,
@@ -186,7 +182,7 @@ def test_a_stop_leaves_no_processes_sockets_or_ports(node: RunningNode) -> None:
     for port in (
         int(word) for word in text.replace(",", " ").replace('"', " ").replace(":", " ").split() if word.isdigit()
     ):
-        if 20000 <= port < 32000:
+        if port in TEST_PORTS:
             with socket.socket() as s:
                 s.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
                 s.bind(("127.0.0.1", port))

@@ -48,6 +48,7 @@ def test_each_component_waits_for_its_port(node: RunningNode) -> None:
             assert purpose in cause
             assert f"pid {os.getpid()} (" in cause
             assert node.component(name)["state"] == "cleaning"
+            node.wait_for_event(name, "action-failed")
             assert [e["type"] for e in node.events() if e["target"] == name][-1] == "action-failed"
             holders[name].close()
     node.wait_ready()

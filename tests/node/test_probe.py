@@ -90,12 +90,16 @@ def test_a_liveness_file_may_be_read_while_it_is_written(node: Node) -> None:
 
 
 def test_cache_statistics_are_published(node: Node) -> None:
-    """They include the requests of the previous `yrnode verify`."""
-    found = node.wait(
-        "counts",
-        lambda: (c := json.loads(node.get("/cache")[1])["ranks"])[LAST]["tokens"]["total"]["local_queries"] and c,
-        30,
-    )
+    verified = json.loads(node.cli("verify", "-o", "json", timeout=90).stdout)["ranks"]
+
+    def read_counts() -> dict[str, object]:
+        # The counters of an idle rank are read every 10 s. Until then they may have only the requests of its checks.
+        ranks = json.loads(node.get("/cache")[1])["ranks"]
+        totals = {name: rank["tokens"]["total"] for name, rank in ranks.items()}
+        has_hits = all(totals[name]["external_hits"] >= rank["external_hits"] for name, rank in verified.items())
+        return ranks if has_hits and all(total["local_queries"] for total in totals.values()) else {}
+
+    found = node.wait("the hits of verify", read_counts)
     assert list(found) == ["rank/d/0", LAST, "rank/p/0"]
     done = node.cli("cache", "--window", "5m", "-o", "json")
     rows = json.loads(done.stdout)["ranks"]

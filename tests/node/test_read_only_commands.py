@@ -37,6 +37,7 @@ def test_read_only_commands_before_and_after_a_restart_of_yrnode() -> None:
         assert node.wait("start times", lambda: get_start_times(node), 30) == first, "an adoption is no start"
 
         good = node.config.read_text()
+        node.wait_for_etcd()
         assert "no change" in node.cli("apply", "--dry-run").stdout
         node.config.write_text(good.replace(", api-key: hush-hush-1", ""))
         done = node.cli("apply", "--dry-run")

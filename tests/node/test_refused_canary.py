@@ -12,6 +12,7 @@ import pytest
 
 from tests.support.etcd import free_ports
 from tests.support.node import RunningNode, yrnode
+from tests.support.rank_client import check
 
 KEY = "sk-do-not-show-0123456789"
 HIDDEN = "sk-nobody-was-told-9876543"
@@ -82,14 +83,16 @@ def test_all_ranks_become_ready_and_are_not_restarted(node: RunningNode) -> None
 
 @pytest.mark.parametrize("group", REJECTED)
 def test_a_rejected_canary_is_no_failure(node: RunningNode, group: str) -> None:
-    canary = node.component(f"rank/{group}/0")["checks"]["canary"]
-    assert canary["status"] == "unknown"
-    assert REJECTED[group] in canary["detail"]
+    # On a busy host, a single canary may exceed its timeout of 1 s.
+    status, _ = node.wait(
+        "the rejection", lambda: REJECTED[group] in (c := check(node, "canary", f"rank/{group}/0"))[1] and c
+    )
+    assert status == "unknown"
 
 
 @pytest.mark.parametrize("group", ["argkey", "envkey", "tls"])
 def test_canaries_use_the_settings_of_the_cluster_file(node: RunningNode, group: str) -> None:
-    assert node.component(f"rank/{group}/0")["checks"]["canary"]["status"] == "ok"
+    node.wait("a good canary", lambda: check(node, "canary", f"rank/{group}/0")[0] == "ok")
 
 
 def test_no_key_is_shown(node: RunningNode) -> None:

@@ -6,9 +6,11 @@ import contextlib
 import json
 import os
 import signal
+import sys
 import threading
 import urllib.request
 from collections.abc import Iterator
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -20,9 +22,32 @@ _OPEN = urllib.request.build_opener(urllib.request.ProxyHandler({})).open
 
 
 @pytest.fixture(scope="module")
-def node() -> Iterator[Node]:
-    with running(split()) as found:
+def gate(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """No rank starts while this file exists."""
+    return tmp_path_factory.mktemp("gate") / "closed"
+
+
+@pytest.fixture(scope="module")
+def node(gate: Path) -> Iterator[Node]:
+    vllm = gate.with_name("vllm")
+    command = f'exec {sys.executable} -m yrnode.fake_vllm "$@"'
+    vllm.write_text(f"#!/bin/sh\nwhile [ -e {gate} ]; do sleep 0.1; done\n{command}\n")
+    vllm.chmod(0o755)
+    with running(split().replace("[python, -m, yrnode.fake_vllm]", str(vllm))) as found:
         yield found
+
+
+@contextlib.contextmanager
+def freeze(node: Node, name: str) -> Iterator[None]:
+    """The component is paused, or yrnode would replace it within seconds."""
+    assert node.cli("pause", name, "--yes").returncode == 0
+    os.kill(pid := node.pids()[name], signal.SIGSTOP)
+    try:
+        yield
+    finally:
+        os.kill(pid, signal.SIGCONT)
+        node.wait_ready()
+        assert node.cli("resume", name, "--yes").returncode == 0
 
 
 def test_ready_ranks_are_backends_and_serve_requests(node: Node) -> None:
@@ -32,12 +57,16 @@ def test_ready_ranks_are_backends_and_serve_requests(node: Node) -> None:
     assert ask(node.router, 10)["usage"]["completion_tokens"] == 4
 
 
-def test_a_rank_is_removed_before_it_stops_and_added_when_it_is_ready(node: Node) -> None:
+def test_a_rank_is_removed_before_it_stops_and_added_when_it_is_ready(node: Node, gate: Path) -> None:
     node.wait_members(p="in", d="in")
     before = len(node.events())
-    assert node.cli("restart", "p", "--yes").returncode == 0
-    node.wait("p out", lambda: node.members()[P] == "out")
-    assert node.listed() == {node.url(D)}
+    gate.touch()
+    try:
+        assert node.cli("restart", "p", "--yes").returncode == 0
+        node.wait("p out", lambda: node.members()[P] == "out")
+        assert node.listed() == {node.url(D)}
+    finally:
+        gate.unlink()
     node.wait_ready()
     node.wait_members(p="in", d="in")
     marks = [
@@ -77,19 +106,14 @@ def test_a_restarted_router_gets_only_the_ready_ranks(node: Node) -> None:
 
 def test_a_frozen_router_delays_a_stop_by_at_most_two_seconds(node: Node) -> None:
     node.wait_members(p="in", d="in")
-    before, pid = len(node.events()), node.component("router")["pid"]
-    os.kill(pid, signal.SIGSTOP)
-    try:
+    before = len(node.events())
+    with freeze(node, "router"):
         assert node.cli("restart", "d", "--drain", "0s", "--yes").returncode == 0
         found = node.wait(
             "d left", lambda: [e for e in node.events()[before:] if e["type"] == "deregistration-failed"], 20
         )[-1]
         stop = next(e for e in node.events()[before:] if (e["target"], e["type"]) == (D, "stopping"))
         assert found["at"] - stop["at"] < 3.0
-    finally:
-        with contextlib.suppress(ProcessLookupError):
-            # It may have been restarted by its health check.
-            os.kill(pid, signal.SIGCONT)
     node.wait_ready()
     node.wait_members(p="in", d="in")
 
@@ -132,14 +156,8 @@ def list_desired(node: Node) -> set[str]:
 def test_without_etcd_the_router_keeps_its_backends(node: Node) -> None:
     node.wait_members(p="in", d="in")
     before = len(node.events())
-    etcd = node.component("etcd")["pid"]
-    os.kill(etcd, signal.SIGSTOP)
-    try:
+    with freeze(node, "etcd"):
         node.wait("undecided backends", lambda: list_desired(node) == {"unchanged"}, 20)
         assert node.listed() == {node.url(P), node.url(D)}
-    finally:
-        with contextlib.suppress(ProcessLookupError):
-            # It may have been restarted.
-            os.kill(etcd, signal.SIGCONT)
     node.wait("desired backends", lambda: list_desired(node) == {"present"}, 30)
     assert node.marks("backend-removed", since=before) == []

@@ -10,7 +10,7 @@ import time
 import pytest
 
 from tests.support.etcd import free_port
-from tests.support.node import BIN, RunningNode, cluster_text, yrnode
+from tests.support.node import BIN, RunningNode, cluster_text, read_existing, yrnode
 
 pytestmark = pytest.mark.long
 
@@ -86,7 +86,7 @@ def read_everything(node: RunningNode, but: str = "*") -> dict[str, str]:
     files = [p for kind in ("*.log*", "*.json*") for p in node.dir.rglob(kind) if p.is_file()]
     # A saved revision is a copy of the cluster file, which no other user may read.
     files = [p for p in files if p.parent.name != "revisions" or p.stat().st_mode & 0o077]
-    texts |= {str(p): p.read_text(errors="replace") for p in files if but not in str(p.relative_to(node.dir))}
+    texts |= read_existing(p for p in files if but not in str(p.relative_to(node.dir)))
     assert str(node.output) in texts
     return texts
 

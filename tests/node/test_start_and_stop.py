@@ -31,7 +31,7 @@ def test_livez_answers_within_a_second() -> None:
 @pytest.mark.parametrize("component", ["etcd", "worker", "rank/serve/0"])
 def test_a_stop_during_a_start_leaves_no_processes(component: str) -> None:
     with yrnode(cluster_text()) as node:
-        node.wait(f"{component} starting", lambda: node.component(component).get("state") == "starting")
+        node.wait_for_event(component, "starting")
         assert node.stop() == 0
         assert node.left() == []
 
@@ -42,6 +42,7 @@ def test_a_new_daemon_adopts_components_and_restarts_those_that_have_exited() ->
         before = node.pids()
         node.kill()
         node.start()
+        node.wait("the new daemon", lambda: node.get("/livez")[0] == 200)
         node.wait("adopted", lambda: node.status()["ready"], 5)
         assert node.pids() == before
         assert node.status()["groups"]["serve"]["generation"] == 1
@@ -75,6 +76,7 @@ def test_a_group_that_an_operator_has_stopped_stays_stopped_with_a_new_daemon() 
     with yrnode(cluster_text(ranks=1)) as node:
         node.wait("etcd", lambda: node.component("etcd").get("state") == "ready")
         assert node.cli("stop", "serve", "--yes").returncode == 0
+        node.wait("the stop", lambda: node.component("rank/serve/0")["state"] == "stopped")
         node.wait("worker", lambda: node.component("worker").get("state") == "ready")
         node.kill()
         node.start()

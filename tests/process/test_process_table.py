@@ -142,6 +142,7 @@ def test_a_process_table_reads_each_mark_once(monkeypatch: pytest.MonkeyPatch) -
     assert look.read_marks(me, {os.geteuid() + 1}) == {}, "of another user"
 
 
+@pytest.mark.alone
 def test_a_hundred_empty_environments_take_no_longer_than_one() -> None:
     children = [subprocess.Popen(["sleep", "60"], env={}) for _ in range(100)]
     try:

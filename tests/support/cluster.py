@@ -4,9 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import os
-import random
 import shutil
-import socket
 import tempfile
 import time
 from collections.abc import Callable, Iterator, Sequence
@@ -14,6 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from tests.support.node import RunningNode
+from tests.support.ports import allocate_ports
 
 
 def address(i: int) -> str:
@@ -22,19 +21,7 @@ def address(i: int) -> str:
 
 def free_everywhere(nodes: int, width: int = 1) -> int:
     """The first of `width` consecutive ports that are free on every node's address."""
-    worker = int(os.environ.get("PYTEST_XDIST_WORKER", "gw0")[2:]) % 4
-    low, high = 20000 + 3000 * worker, 20000 + 3000 * (worker + 1) - width
-    for port in random.sample(range(low, high), 300):
-        with contextlib.ExitStack() as held:
-            try:
-                for i in range(nodes):
-                    for p in range(port, port + width):
-                        probe = held.enter_context(socket.socket())
-                        probe.bind((address(i), p))
-            except OSError:
-                continue
-            return port
-    raise RuntimeError("no port is free on all addresses")
+    return allocate_ports(width, [address(i) for i in range(nodes)])
 
 
 def cluster_of(

@@ -5,9 +5,7 @@ from __future__ import annotations
 import base64
 import json
 import os
-import random
 import signal
-import socket
 import ssl
 import subprocess
 import sys
@@ -20,6 +18,7 @@ from pathlib import Path
 from typing import Any
 
 from tests.support.certs import Certs
+from tests.support.ports import allocate_ports
 
 ETCD_35 = Path(sys.executable).with_name("etcd")
 # Prefer the programs that `make test` unpacks (tests/tools/debian_parts.sh) to those of the system.
@@ -31,26 +30,12 @@ _SEVERAL = ("--heartbeat-interval=50", "--election-timeout=500", "--unsafe-no-fs
 
 
 def free_port() -> int:
-    """A free port below the ephemeral range. The workers of one test run use different parts of it."""
-    worker = int(os.environ.get("PYTEST_XDIST_WORKER", "gw0")[2:]) % 4
-    low, high = 20000 + 3000 * worker, 20000 + 3000 * (worker + 1)
-    for port in random.sample(range(low, high), 200):
-        with socket.socket() as probe:
-            probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-            try:
-                probe.bind(("127.0.0.1", port))
-            except OSError:
-                continue
-            return port
-    raise RuntimeError(f"no free port between {low} and {high}")
+    return allocate_ports(1)
 
 
 def free_ports(count: int) -> list[int]:
     """Return distinct free ports."""
-    found: dict[int, None] = {}
-    while len(found) < count:
-        found[free_port()] = None
-    return list(found)
+    return [free_port() for _ in range(count)]
 
 
 def post(

@@ -38,9 +38,18 @@ def stored(node: RunningNode, group: str) -> dict[str, Any]:
 
 def reset_failures(node: RunningNode, group: str = "serve") -> None:
     """Reset the failure count, as 10 min of being ready do. A third failure would mark the group as failed."""
-    record = stored(node, group) | {"failures": 0}
-    post(etcd_url(node), "kv/put", {"key": encoded(record_key(node, group)), "value": encoded(json.dumps(record))})
-    node.wait("reset", lambda: node.status()["groups"][group]["failures"] == 0, 10)
+    url, key = etcd_url(node), encoded(record_key(node, group))
+
+    def swap_record() -> bool:
+        # Just after a group has become ready, the nodes close its incident and mark its revision as good.
+        (old,) = post(url, "kv/range", {"key": key})["kvs"]
+        record = json.loads(base64.b64decode(old["value"])) | {"failures": 0}
+        unchanged = {"key": key, "target": "MOD", "mod_revision": old["mod_revision"]}
+        put = {"request_put": {"key": key, "value": encoded(json.dumps(record))}}
+        return bool(post(url, "kv/txn", {"compare": [unchanged], "success": [put]}).get("succeeded"))
+
+    node.wait("the new record", swap_record)
+    node.wait("reset", lambda: node.status()["groups"][group]["failures"] == 0)
 
 
 @contextlib.contextmanager

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import json
 import os
+import select
 import shutil
 import signal
 import subprocess
@@ -13,12 +14,13 @@ import tempfile
 import time
 import urllib.error
 import urllib.request
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
 from tests.support import guarded_daemon
-from tests.support.etcd import free_port, free_ports
+from tests.support.etcd import free_ports
+from tests.support.ports import allocate_ports
 from yrnode.process import process_table
 
 BIN = Path(sys.executable).parent
@@ -118,6 +120,29 @@ class RunningNode:
     def wait_ready(self, seconds: float = 90.0) -> dict[str, Any]:
         return self.wait("ready", lambda: (s := self.status())["ready"] and s, seconds)
 
+    def wait_for_event(self, target: str, type: str, after: int = 0) -> dict[str, Any]:
+        """Return the first one with a number above `after`. An event may be later than the status that it reports."""
+
+        def find_event() -> dict[str, Any] | None:
+            events = json.loads(self.get(f"/events?since={after}")[1] or "[]")
+            return next((e for e in events if (e["target"], e["type"]) == (target, type)), None)
+
+        return self.wait(f"event {type} of {target}", find_event)
+
+    def wait_for_etcd(self) -> None:
+        """Until the node accepts changes. It may be ready before it has read etcd."""
+        self.wait("etcd", lambda: self.status().get("config", {}).get("blocker") == "")
+
+    def measure_detection(self, component: str, pid: int) -> float:
+        """Kill a process of the component. Return the seconds from its exit until the daemon stops the component."""
+        last = self.events()[-1]["seq"]
+        with open(os.pidfd_open(pid), "rb", buffering=0) as process:
+            os.kill(pid, signal.SIGKILL)
+            # A process ends only when each of its threads has had the CPU once more.
+            assert select.select([process], [], [], 60)[0]
+        exited_at = time.time()
+        return self.wait_for_event(component, "stopping", last)["at"] - exited_at
+
     def tail(self) -> str:
         return self.output.read_text(errors="replace")[-3000:] if self.output.exists() else ""
 
@@ -156,12 +181,19 @@ class RunningNode:
         shutil.rmtree(self.dir, ignore_errors=True)
 
 
+def read_existing(paths: Iterable[Path]) -> dict[str, str]:
+    """The texts by path, without temporary files and files of processes that have vanished since they were listed."""
+    texts = {}
+    for path in paths:
+        with contextlib.suppress(FileNotFoundError, ProcessLookupError):
+            texts[str(path)] = path.read_text(errors="replace")
+    return texts
+
+
 def cluster_text(ranks: int = 2, extra_args: str = "", more: str = "", bin_: str = "") -> str:
     """The demo's cluster on free ports. `extra_args` is added to the group's args, `more` to the end of the file."""
     etcd, peer, worker, api = free_ports(4)
-    rank = next(
-        p for p in (free_port() for _ in range(50)) if all(p + i not in (etcd, peer, worker, api) for i in (0, 1))
-    )
+    rank = allocate_ports(max(ranks, 2))
     return f"""
 cluster: t{os.getpid()}
 nodes: {{n0: {{address: 127.0.0.1}}}}

@@ -15,7 +15,7 @@ def remove_datasystem(text: str) -> str:
 def run_command(node: RunningNode, *words: str, code: int = 0, timeout: float = 180) -> str:
     """Confirm the command, and return its stdout and stderr."""
     if words[0] in ("apply", "rollout") and not code and "--local" not in words:
-        node.wait("etcd", lambda: node.status().get("config", {}).get("blocker") == "")
+        node.wait_for_etcd()
     result = node.cli(*words, "--yes", timeout=timeout)
     output = result.stdout + result.stderr
     print(f"$ yrnode {' '.join(words)}\n{output}")
