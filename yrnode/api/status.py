@@ -106,7 +106,7 @@ def _build_etcd(snapshot: Snapshot, clock: WallClock) -> dict[str, Any]:
 
 
 def _build_component(component: ComponentView, snapshot: Snapshot, clock: WallClock) -> dict[str, Any]:
-    last = component.last_failure
+    last, standby = component.last_failure, snapshot.standbys.get(component.name)
     duration_s = component.start_duration_s
     return {
         "tier": component.tier.value,
@@ -118,6 +118,7 @@ def _build_component(component: ComponentView, snapshot: Snapshot, clock: WallCl
         "reason": describe_component_cause(component, snapshot),
         "checks": {check.name: _build_check(component.checks[check.name], clock) for check in component.spec.checks},
         "group": component.spec.group,
+        "standby": standby and {"state": standby.state.value, **_copy_fields(standby, "pid", "memory_bytes")},
         "should_run": component_policy.should_run(component, snapshot),
         "waiting_for": component_policy.describe_start_blockers(component, snapshot),
         "start_duration_s": None if duration_s is None else round(duration_s, 3),
@@ -154,6 +155,8 @@ def _build_group(group: GroupView, overview: Overview, snapshot: Snapshot) -> di
         "cause": f"incident {record.incident.name}" if record.incident else cause,
         "waiting_for": _list_awaited(group, phases, snapshot),
         "members": list(group.members),
+        "weights": vars(snapshot.weights[group.name]) if group.name in snapshot.weights else None,
+        "lost_ranks": list(record.recovery.lost_ranks),
         "should_run": group.should_run,
         "failures": record.failures,
         "backoff_s": round(record.backoff_s, 1),
@@ -174,14 +177,16 @@ def _list_awaited(group: GroupView, phases: dict[str, str], snapshot: Snapshot) 
         return ["an operator"]
     if group.record.state is GroupState.FAILED:
         return [f"an operator: yrnode restart {group.name}"]
-    members = snapshot.list_members(group)
+    recovery, members = group.record.recovery, snapshot.list_remaining_members(group)
+    if recovery.is_active:
+        return [recovery.instruction if recovery.request_id else "all engines to notice the fault"]
     if group.record.state is GroupState.RUNNING:
         unready = [f"{c.name} ({c.state.value})" for c in members if c.state is not ComponentState.READY]
         unreported = f"has not reported for generation {group.record.generation}"
         return unready + [
             f"{node} {unreported}" if node_phase == "unknown" else f"{node} ({node_phase})"
             for node, node_phase in phases.items()
-            if node != snapshot.node_name and node_phase != Phase.READY.value
+            if node not in (snapshot.node_name, *recovery.vacated_nodes) and node_phase != Phase.READY.value
         ]
     backoff_s = group.record_read_at + group.record.backoff_s - snapshot.now
     awaited = [f"backoff ({backoff_s:.1f} s)"] if backoff_s > 0 else []

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from functools import partial
@@ -24,6 +23,7 @@ from yrnode.config.layout import Server
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.lifecycle import Tier
 from yrnode.model.spec import RPC_PORT_PLACEHOLDER, CheckSpec, ComponentSpec, RequiredPort
+from yrnode.model.weights import WeightSource
 from yrnode.policy.kv_connectors import uses_external_cache
 from yrnode.process.exit import ProcessExit
 
@@ -34,8 +34,6 @@ HASH_SEED = "0"
 """The same for all ranks, so that they compute the same keys for cached blocks."""
 STALL_TIMEOUT_S = 180.0
 """An engine that uses CPU without progress may be compiling for this long."""
-_PROGRESS_BAR = re.compile(r"([Ll]oading [\w ]{3,60}): {1,3}(\d{1,3})% Completed \| (\d+)/(\d+) ")
-_LOADED = "Loading weights took"
 
 
 def build_rank_specs(host: Host) -> list[ComponentSpec]:
@@ -60,6 +58,7 @@ def _build_spec(host: Host, server: Server, group: Group) -> ComponentSpec:
     env, run_dir = _build_environment(host, server, group, program), host.get_run_dir(name)
     # A headless server has no port. The head of its group answers for it.
     head = server if server.port is not None else layout.list_group_servers(server.group, group)[0]
+    reads_ahead = cluster.restarts.read_ahead and group.model.startswith("/")
     spec = ComponentSpec(
         name,
         "rank",
@@ -72,10 +71,13 @@ def _build_spec(host: Host, server: Server, group: Group) -> ComponentSpec:
         rank=server.first_rank,
         unset_env=group.unset,
         uses_external_cache=uses_external_cache(argv),
+        standby=group.standby,
         start_timeout_s=group.start_timeout,
         stop_grace_s=_get_number(args, "shutdown-timeout", SHUTDOWN_TIMEOUT_S) + 10.0,
         required_ports=tuple(_list_required_ports(host, server, group, args)),
         device_shares=dict.fromkeys(server.devices, _get_memory_share(args)),
+        weights=WeightSource(group.model, str(args.get("load-format", "auto"))) if reads_ahead else None,
+        compile_dir=cluster.restarts.compile_dir or host.directories.state_dir / "compiled",
         created_dirs=(run_dir,),
         stale_paths=(run_dir,),
         files=datasystem_client.build_client_files(host, name, env) if group.kv_connector.ascend_store else {},
@@ -247,16 +249,3 @@ def explain_exit(process_exit: ProcessExit, ready: bool, lines: list[str], name:
     if process_exit.code == 0 and ready:
         return replace(cause, message="exited with code 0, as vLLM does after its engine has failed")
     return cause
-
-
-def describe_loading(lines: list[str]) -> str:
-    """The progress of a rank that loads its model, or an empty string. Example: "loading safetensors: 50 % (2 of 4)".
-
-    Several processes write to the same output, each with a progress bar of its own. The last line counts.
-    """
-    for line in reversed(lines):
-        if found := _PROGRESS_BAR.search(line):
-            return f"{found[1][0].lower()}{found[1][1:]}: {found[2]} % ({found[3]} of {found[4]})"
-        if _LOADED in line:
-            return "model loaded, preparing to serve"
-    return ""

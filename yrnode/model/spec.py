@@ -9,6 +9,7 @@ from typing import Any
 
 from yrnode.model.lifecycle import Tier
 from yrnode.model.memory import MemoryRequirement
+from yrnode.model.weights import WeightSource
 
 RPC_PORT_PLACEHOLDER = "<rpc_port>"
 """Replaced in a command line by the port that is chosen for each generation."""
@@ -107,6 +108,7 @@ class ComponentSpec:
     unset_env: tuple[str, ...] = ()
     uses_launcher: bool = False
     uses_external_cache: bool = False
+    standby: bool = False
     start_timeout_s: float = 60.0
     stop_grace_s: float = 10.0
     checks: tuple[CheckSpec, ...] = ()
@@ -119,6 +121,9 @@ class ComponentSpec:
     replicas: int = 1
     device_shares: Mapping[int, float] = field(default_factory=dict)
     """By NPU: the share of its memory that must be free for the start."""
+    weights: WeightSource | None = None
+    """What is read ahead for a rank."""
+    compile_dir: Path | None = None
     url: str = ""
     account: Account | None = None
     clients: tuple[int, ...] = ()
@@ -130,6 +135,11 @@ class ComponentSpec:
     def rollout_target(self) -> str:
         """What changes its revision as a whole."""
         return self.group or self.cache_group or self.name
+
+    @property
+    def program(self) -> tuple[str, ...]:
+        """For a rank: the words of `bin.vllm`."""
+        return self.argv[: self.argv.index("serve")]
 
     @property
     def gates(self) -> tuple[CheckSpec, ...]:

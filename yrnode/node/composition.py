@@ -27,6 +27,7 @@ from yrnode.node.clock_monitor import ClockMonitor
 from yrnode.node.coordination import absent_nodes
 from yrnode.node.coordination.address_monitor import AddressMonitor
 from yrnode.node.coordination.cluster_sync import ClusterSync
+from yrnode.node.coordination.engine_recovery import EngineMonitors
 from yrnode.node.coordination.group_coordinator import (
     GroupCoordinator,
     choose_rpc_port,
@@ -50,7 +51,10 @@ from yrnode.node.runtime.component_runner import ComponentRunner
 from yrnode.node.runtime.devices import DeviceMonitor
 from yrnode.node.runtime.directory_monitor import DirectoryMonitor
 from yrnode.node.runtime.maintenance import Maintenance
+from yrnode.node.runtime.read_ahead import ReadAhead
 from yrnode.node.runtime.runner_set import RunnerSet
+from yrnode.node.runtime.standbys import Standbys
+from yrnode.node.runtime.start_tracker import StartTracker
 from yrnode.node.runtime.worker_reconnect import reconnect_after_outages
 from yrnode.node.scheduling import spread_offsets
 from yrnode.node.state import NodeState
@@ -159,10 +163,12 @@ def build_node(
     context = replace(context, get_longest_stall_s=lambda group: node_state.groups[group].record.longest_stall_s)
     owner = InstanceOwner(f"{cluster.cluster}/{node}", directories.state_dir, directories.run_dir)
     turns, devices, offsets = asyncio.Lock(), DeviceMonitor(), iter(spread_offsets())
+    standbys = Standbys(node_state, owner)
+    stack.push_async_callback(standbys.close)
 
     def create_runner(name: str) -> ComponentRunner:
         member = EtcdMembership(cluster, node, node_state, events) if name == ETCD_COMPONENT else None
-        hooks = metrics.count_leftovers, routing.deregister_rank
+        hooks = metrics.count_leftovers, routing.deregister_rank, standbys.prepare_hand_over
         return ComponentRunner(name, node_state, context, owner, turns, next(offsets), member, devices, *hooks)
 
     runners = RunnerSet(node_state, create_runner)
@@ -174,6 +180,7 @@ def build_node(
     stack.callback(reaper.close)
     directory_monitor = DirectoryMonitor(get_cluster, node_state, events)
     stack.push_async_callback(directory_monitor.close)
+    stack.push_async_callback(ReadAhead(node_state).close)
     maintenance = Maintenance(node_state, directories.state_dir, runners, events, directory_monitor.disk_growth)
     stack.push_async_callback(maintenance.close)
     reconnect = partial(reconnect_after_outages, runners, etcd_monitor.outage_ended)
@@ -191,9 +198,25 @@ def build_node(
         stack.push_async_callback(background.cancel_tasks, background.start_task("address", monitor.run))
     if node_state.revisions.check.revision and (checked := validator.create_context(node_state.revisions.current)):
         publish_facts(partial(_collect_node_facts, checked))
+    starts = StartTracker(node_state, directories.state_dir)
+    stack.push_async_callback(starts.close)
     incidents = IncidentTracker(node_state, events)
+    engines = EngineMonitors(node_state, get_cluster, http)
+    stack.push_async_callback(engines.close)
     supervisor = Supervisor(
-        node_state, events, metrics, warnings, clock, cluster_sync, groups, revisions, runners, routing, incidents
+        node_state,
+        events,
+        metrics,
+        warnings,
+        clock,
+        cluster_sync,
+        groups,
+        revisions,
+        runners,
+        routing,
+        incidents,
+        starts,
+        engines,
     )
     identity = DaemonIdentity(node, cluster.cluster, version, time.time())
     return LocalNodeService(identity, events, metrics, supervisor, fault_injector)

@@ -21,6 +21,7 @@ from yrnode.model.flag_check import FlagResult
 from yrnode.model.group import GroupState, Phase
 from yrnode.model.layout import ROUTER
 from yrnode.model.lifecycle import ComponentState, Tier
+from yrnode.model.rank_start import StartOutcome
 from yrnode.model.revision import get_number
 from yrnode.model.snapshot import ComponentView, GroupView, Snapshot
 from yrnode.policy import component
@@ -48,12 +49,20 @@ GAUGES = {
     ),
     "component_state": ("component tier state", "1 for the present state of the component, 0 for the other states."),
     "component_cause": ("component tier reason", "Always 1. The reason for the present state of the component."),
+    "standby_resident_bytes": ("component state", "Resident memory of the standby of the rank, while it has one."),
+    "start_phase_seconds": (
+        "component tier start_phase",
+        "Time that the latest start of the rank has spent in the phase. It grows while the rank starts.",
+    ),
+    "start_weights_ratio": ("component tier", "Fraction of its weights that the rank has loaded, while it loads."),
     "check_status": ("component tier check", "Latest result of the check: 1 passed, 0 failed, -1 unknown."),
     "check_duration_seconds": ("component tier check", "Duration of the latest probe of the check."),
     "node_check_status": ("check", "Latest result of a check of the node itself: 1 passed, 0 failed, -1 unknown."),
     "group_generation": ("group", "Present generation of the group. It increases with each restart."),
     "group_state": ("group state", "1 for the present state of the group, 0 for the other states."),
     "group_waiting_for_peer": ("group peer", "1 while the start of the group waits for the node, otherwise 0."),
+    "weights_bytes": ("group", "Size of the weight files that the group loads on this node."),
+    "weights_resident_bytes": ("group", "The part of these files that is in the page cache, from samples."),
     "config_revision": ("", "Number of the current revision of the cluster file, 0 before the first one."),
     "config_rejected": ("", "1 while this node or its vLLM rejects the current revision, otherwise 0."),
     "config_file_unapplied": ("", "1 while the cluster file on this node equals no revision, otherwise 0."),
@@ -123,9 +132,15 @@ class Gauges:
             self.set("node_check_status", STATUS_VALUES[history.last_result.status], name)
         for view in snapshot.components.values():
             self._set_component(view, snapshot)
+        for rank, standby in snapshot.standbys.items():
+            self.set("standby_resident_bytes", standby.memory_bytes, rank, standby.state.value)
         for group in snapshot.groups.values():
             self.set("group_generation", group.record.generation, group.name)
             self._set_one_of("group_state", GroupState, group.record.state, group.name)
+        for name, weights in snapshot.weights.items():
+            if weights.resident_bytes is not None:
+                self.set("weights_bytes", weights.size_bytes, name)
+                self.set("weights_resident_bytes", weights.resident_bytes, name)
         # Without a synced cluster state the other nodes are unknown, and have no series.
         if snapshot.cluster_synced:
             self._set_peers(snapshot)
@@ -167,6 +182,11 @@ class Gauges:
         if (cause := readiness.get_current_cause(view, snapshot)) is not None:
             reason = cause.reason if cause.component in ("", view.name) else Reason.GROUP
             self.set("component_cause", 1, *labels, reason.value)
+        for start in snapshot.start_times.ranks.get(view.name, ())[-1:]:
+            for phase, seconds in start.phases.items():
+                self.set("start_phase_seconds", seconds, *labels, phase.value)
+            if start.outcome is StartOutcome.STARTING and start.position.percent is not None:
+                self.set("start_weights_ratio", start.position.percent / 100, *labels)
         for check in view.spec.checks:
             result = view.checks.get(check.name, CheckHistory()).last_result
             self.set("check_status", STATUS_VALUES[result.status], *labels, check.name)
