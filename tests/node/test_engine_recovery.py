@@ -10,7 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.support import vllm
+from tests.support import routed_node, vllm
+from tests.support.cluster import cluster_of, free_everywhere
 from tests.support.fault_tolerance import (
     ALL,
     API_SERVER,
@@ -18,10 +19,12 @@ from tests.support.fault_tolerance import (
     WORKER,
     TolerantCluster,
     build_real_cluster,
+    is_answering,
     run_tolerant_cluster,
     time_real_retry,
 )
 
+ROUTER = os.environ.get("YRNODE_VLLM_ROUTER", "")
 pytestmark = pytest.mark.timeout(400)
 
 
@@ -134,16 +137,23 @@ def test_the_group_serves_without_a_lost_node() -> None:
 
 @pytest.mark.slow
 def test_a_kept_request_survives_a_slow_scale_down_and_a_new_orchestrator() -> None:
-    args = ", fault-tolerance-config: {request_failure_policy: recompute}, fake-scale-down-time: 45"
+    args = ", fault-tolerance-config: {request_failure_policy: recompute}"
     with run_tolerant_cluster("0.35.0", args) as cluster:
+        cluster.outcome.write_text("hang")
         running = cluster.start_request(2, tokens=300)
         cluster.kill_process(3, ENGINE)
         cluster.wait("the instruction", lambda: all(list_instructions(cluster)[:3]))
-        cluster.wait("an outage", lambda: cluster["n0"].status()["service"]["state"] == "not-serving")
+        cluster.wait("a stall", lambda: vllm.check(cluster["n0"], "rank/serve/2", "progress")[0] == "fail")
+        status = cluster["n0"].cli("status").stdout
+        assert "serve is recovering" in status
+        assert "check-warning" not in status
         restart_daemon(cluster, "n1")
+        cluster.wait("adoption", lambda: cluster["n1"].component("rank/serve/0"))
+        cluster.outcome.unlink()
         cluster.wait_serving(1, (0, 1, 2))
         assert running.result()["usage"]["completion_tokens"] == 300
         assert [len(received) for received in list_instructions(cluster)] == [1, 1, 1, 0]
+        assert "rank/serve/2" not in {event["target"] for event in cluster["n0"].find_events("check-failed")}
 
 
 @pytest.mark.slow
@@ -159,6 +169,24 @@ def test_two_ranks_are_lost_at_once_and_then_one_freezes() -> None:
         assert running.result()["choices"][0]["finish_reason"] == "abort"
         cluster.kill_process(2, ENGINE)
         cluster.wait_serving(2)
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(not ROUTER, reason="YRNODE_VLLM_ROUTER is not set; use make test-slow")
+def test_vllm_router_follows_a_group_that_has_only_a_fault_tolerance_config() -> None:
+    first = free_everywhere(1, 9)
+    more = "    env: {FAKE_VLLM_VERSION: 0.35.0}\n"
+    more += f"router: {{node: n0, kind: vllm-router, port: {first + 7}, args: {{prometheus-port: {first + 8}}}}}"
+    args = ", fault-tolerance-config: {engine_recovery_timeout_sec: 120}, fake-token-time: 0.02"
+    text = cluster_of(1, ranks=3, args=args, more=more, first=first)
+    text = re.sub(r"datasystem: .*", "datasystem: false", re.sub(r" *kv_connector: .*\n", "", text))
+    with routed_node.running(text.replace("bin: {", f"bin: {{vllm_router: {ROUTER}, ")) as node:
+        node.wait("an answer", lambda: is_answering(node.router, "demo"))
+        os.kill(vllm.member(node, "rank/serve/0", ENGINE).pid, signal.SIGKILL)
+        node.wait("the recovery", lambda: node.find_events("group-recovered"))
+        node.wait("two backends", lambda: list(node.members().values()) == ["out", "in", "in"])
+        assert all(is_answering(node.router, "demo") for _ in range(10))
+        assert vllm.generation(node) == 1
 
 
 @pytest.mark.vllm
