@@ -350,6 +350,8 @@ class NodeState:
             view = replace(view, generation=generation, group_generation=group_generation)
         self._set(view)
         if operation is ComponentOperation.STOP:
+            if before.spec.group is not None and not (group := self.groups[before.spec.group]).should_run:
+                self._set_group(replace(group, stopped_on_purpose=action.cause.reason is Reason.OPERATOR))
             try:
                 self._record_fault(before, action.cause, now)
             except Exception:

@@ -179,6 +179,8 @@ class Supervisor:
         port = self.node_state.groups[before.spec.group].record.rpc_port if before.spec.group else None
         arguments = {} if port is None else {RPC_PORT_PLACEHOLDER: str(port)}
         self.runners[action.target].start_operation(operation, arguments)
+        if operation is ComponentOperation.STOP and group is not None:
+            self.groups.record_stop(group)
         after = self.node_state.components[action.target]
         if operation is ComponentOperation.START and before.generation:
             is_own_failure = action.cause.component in ("", after.name)

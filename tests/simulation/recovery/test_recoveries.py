@@ -68,6 +68,11 @@ def test_a_fault_without_a_recovery_causes_one_restart(kind: str, can_scale_down
         assert (cluster.record.generation, cluster.completed) == (2, [])
 
 
+def test_a_stop_that_could_not_be_written_is_no_failure_for_the_next_daemon() -> None:
+    history = simulate(1685, FAULTS, 6, can_scale_down=False).history
+    assert any("start after a shutdown" in line for line in history)
+
+
 Patch = Callable[[pytest.MonkeyPatch], None]
 
 

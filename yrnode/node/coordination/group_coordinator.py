@@ -129,6 +129,11 @@ class GroupCoordinator:
             replace(group, started_generation=generation, stopped_on_purpose=False)
         )
 
+    def record_stop(self, name: str) -> None:
+        """Save an operator's stop. The next record may wait for etcd, and a new daemon must not see a failure."""
+        if self.node_state.groups[name].stopped_on_purpose:
+            self._save_group(self.node_state.groups[name])
+
     def record_clean_shutdown(self) -> None:
         """Save that the groups were stopped on purpose, which is no failure when the daemon starts again."""
         for group in self.node_state.groups.values():
