@@ -12,6 +12,7 @@ import signal
 import struct
 import subprocess
 import tempfile
+import time
 from collections.abc import Iterator, Set
 from pathlib import Path
 
@@ -20,6 +21,7 @@ from bench.serve_again.lab import Lab
 from tests.support import vllm
 from tests.support.etcd import free_port
 from tests.support.page_cache import evict_file, read_share
+from yrnode import threads
 from yrnode.config.arguments import format_arguments
 
 NAME = "serve-again-weights"
@@ -38,15 +40,25 @@ def measure_loading(lab: Lab, names: Set[str]) -> Iterator[Row]:
         _evict_model(model)
         by_hand_s = _load_by_hand(lab, model)
         _evict_model(model)
+        resident_s = threads.POOL.submit(_wait_until_resident, model)
         with lab.run_node(vllm.real({**lab.env, "MODELS": models}, model=model.name, args=ARGS)) as node:
             (loaded_s,) = map(float, _LOADED.findall((node.dir / "log/rank-serve-0.log").read_text()))
-    yield Row(NAME, (loaded_s,), (Peer("by hand", by_hand_s, 1),), f"{loaded_s / by_hand_s:.2f} x by hand")
+    note = f"{loaded_s / by_hand_s:.2f} x by hand; resident {resident_s.result(10):.0f} s after yrnode started"
+    yield Row(NAME, (loaded_s,), (Peer("by hand", by_hand_s, 1),), note)
 
 
 def _evict_model(model: Path) -> None:
     for file in model.glob("*.safetensors"):
         evict_file(file)
         assert read_share(file) < 0.01, f"{file} stays in the page cache"
+
+
+def _wait_until_resident(model: Path) -> float:
+    began_at = time.monotonic()
+    for file in model.glob("*.safetensors"):
+        while read_share(file) < 0.99:
+            time.sleep(0.5)
+    return time.monotonic() - began_at
 
 
 def _load_by_hand(lab: Lab, model: Path) -> float:
