@@ -13,7 +13,7 @@ from yrnode.model.weights import WeightSource
 
 RESERVE_SHARE, MIN_RESERVE_BYTES = 0.1, 1024**3
 """Of all memory, for the processes that are about to start."""
-DueStart = tuple[str, tuple[int, int]]
+DueStart = tuple[str, tuple[int, ...]]
 """A group and the order of its record. A group may wait for hours between its stop and its start, so both count."""
 
 
