@@ -119,10 +119,13 @@ def test_a_recovery_that_does_not_end_leads_to_one_restart() -> None:
         assert "within 4 s" in cluster["n0"].get_restart_cause()
 
 
-@pytest.mark.long
-def test_the_group_serves_without_a_lost_node() -> None:
+@pytest.mark.slow
+@pytest.mark.parametrize("is_busy", [True, False])
+def test_the_group_serves_without_a_lost_node(is_busy: bool) -> None:
     with run_tolerant_cluster("0.35.0") as cluster:
         survivors, leaders = cluster.list_processes((2, 3)), cluster["n1"].pids().values()
+        if is_busy:
+            cluster.start_request(2)
         cluster["n1"].kill()
         for process in [process for leader in leaders for process in vllm.session(leader)]:
             with contextlib.suppress(ProcessLookupError):
