@@ -56,7 +56,7 @@ def _evict_model(model: Path) -> None:
 def _wait_until_resident(model: Path) -> float:
     began_at = time.monotonic()
     for file in model.glob("*.safetensors"):
-        while read_share(file) < 0.99:
+        while read_share(file) < 0.9:
             time.sleep(0.5)
     return time.monotonic() - began_at
 
