@@ -41,10 +41,7 @@ class Place:
 
     def __init__(self, where: Path) -> None:
         self.dir = where
-        found: set[int] = set()
-        while len(found) < len(PURPOSES):
-            found.add(free_port())
-        self.ports = dict(zip(PURPOSES, found, strict=True))
+        self.ports = {name: free_port() for name in PURPOSES}
         self.text = f"""
 cluster: c
 nodes: {{n0: {{address: 127.0.0.1}}}}
