@@ -134,7 +134,7 @@ def _waits_for_cache(component: ComponentView, snapshot: Snapshot) -> bool:
 
 def is_explained_by_recovery(check: str, component: ComponentView, snapshot: Snapshot) -> bool:
     """Whether the check is expected to fail, because the engine answers no request during a recovery."""
-    return check in (CheckName.PROGRESS, CheckName.CANARY) and _waits_for_recovery(component, snapshot)
+    return check in ("progress", "canary") and _waits_for_recovery(component, snapshot)
 
 
 def _waits_for_recovery(component: ComponentView, snapshot: Snapshot) -> bool:
