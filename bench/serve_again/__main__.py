@@ -16,12 +16,13 @@ from pathlib import Path
 from bench.__main__ import report_rows, run_measurements
 from bench.contract import SERVE_AGAIN
 from bench.result import Row
+from bench.serve_again import restarts
 from bench.serve_again.lab import Lab
 from tests.support import vllm
 
 ALL, LEFTOVERS = "serve-again", "serve-again-shm"
 Measure = Callable[[Lab, Set[str]], Iterator[Row]]
-MEASURES: tuple[tuple[Measure, tuple[str, ...]], ...] = ()
+MEASURES: tuple[tuple[Measure, tuple[str, ...]], ...] = ((restarts.measure, restarts.NAMES),)
 """The measurements in their order, with the names of their rows."""
 
 

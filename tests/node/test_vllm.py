@@ -8,6 +8,7 @@ import re
 import shlex
 import subprocess
 from collections.abc import Iterator
+from typing import Any
 
 import pytest
 
@@ -38,6 +39,15 @@ def test_a_real_rank_serves_without_an_external_cache(node: RealNode) -> None:
     assert report["external_cache_hits"] == "not configured"
     assert report["ranks"]["rank/serve/0"]["local_hits"] > 0
     print(f"\nreal vLLM ready {node.component('rank/serve/0')['start_duration_s']} s after its start")
+
+
+def test_the_log_shows_the_phases_of_the_start(node: RealNode) -> None:
+    def read_start() -> dict[str, Any]:
+        return json.loads(node.get("/starts")[1])["rank/serve/0"]["starts"][0]
+
+    node.wait("the end of the start", lambda: read_start()["outcome"] == "ready")
+    assert list(read_start()["phases"]) == ["imports", "weights", "warm-up", "first-answer"]
+    print(f"\n{node.cli('starts').stdout}")
 
 
 def test_every_process_of_the_rank_has_its_mark(node: RealNode) -> None:
