@@ -16,7 +16,7 @@ from pathlib import Path
 from bench.__main__ import report_rows, run_measurements
 from bench.contract import SERVE_AGAIN
 from bench.result import Row
-from bench.serve_again import restarts
+from bench.serve_again import compilation, restarts, weights
 from bench.serve_again.engine_recovery import RETRY, SCALE_DOWN, measure_retry, measure_scale_down
 from bench.serve_again.lab import Lab
 from tests.support import vllm
@@ -25,6 +25,8 @@ ALL, LEFTOVERS = "serve-again", "serve-again-shm"
 Measure = Callable[[Lab, Set[str]], Iterator[Row]]
 MEASURES: tuple[tuple[Measure, tuple[str, ...]], ...] = (
     (restarts.measure, restarts.NAMES),
+    (weights.measure_loading, (weights.NAME,)),
+    (compilation.measure_compilation, (compilation.NAME,)),
     (measure_retry, (RETRY,)),
     (measure_scale_down, (SCALE_DOWN,)),
 )

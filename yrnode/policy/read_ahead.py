@@ -13,8 +13,8 @@ from yrnode.model.weights import WeightSource
 
 RESERVE_SHARE, MIN_RESERVE_BYTES = 0.1, 1024**3
 """Of all memory, for the processes that are about to start."""
-DueStart = tuple[str, tuple[int, ...]]
-"""A group and the order of its record. A group may wait for hours between its stop and its start, so both count."""
+DueStart = tuple[str, int, GroupState]
+"""Group, generation and state. A group may wait for hours between its stop and its start, so both count."""
 
 
 @dataclass(frozen=True)
@@ -34,7 +34,7 @@ def list_weight_uses(snapshot: Snapshot) -> dict[WeightSource, WeightUse]:
         spec = next(iter(rendered.list_specs(name)), None) if rendered else None
         if spec is not None and spec.weights is not None:
             use = uses.get(spec.weights, WeightUse(spec.account))
-            due = {(name, group.record.order)} if _is_start_due(group, snapshot) else set()
+            due = {(name, group.record.generation, group.record.state)} if _is_start_due(group, snapshot) else set()
             uses[spec.weights] = replace(use, groups=(*use.groups, name), due_starts=use.due_starts | due)
     return uses
 
