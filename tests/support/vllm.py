@@ -9,6 +9,7 @@ import subprocess
 import threading
 import time
 import urllib.request
+from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -126,6 +127,7 @@ class Shm:
         """Sessions that are the node's although their processes show no mark."""
         self._home = str(node.dir / "state")
         self._others = _in_shm()
+        self._searches: Counter[tuple[str, int]] = Counter()
         self._done = threading.Event()
         self._thread = threading.Thread(target=self._run)
 
@@ -135,6 +137,10 @@ class Shm:
 
     def _record_mapped_files(self) -> None:
         new = _in_shm() - self.ours - self._others
+        # A file is mapped as soon as it is created. Searching forever for those of other nodes would slow the ranks.
+        leader_count = len(self.leaders)
+        new = {path for path in new if self._searches[path, leader_count] < 10}
+        self._searches.update((path, leader_count) for path in new)
         for proc in process_table.list_processes() if new else ():
             if proc.session_id in self.leaders or process_table.read_marks(proc.pid)[1] == self._home:
                 with contextlib.suppress(OSError):
