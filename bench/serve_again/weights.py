@@ -39,12 +39,13 @@ def measure_loading(lab: Lab, names: Set[str]) -> Iterator[Row]:
         _create_model(Path(lab.env["MODELS"], "tiny-dense"), model)
         _evict_model(model)
         by_hand_s = _load_by_hand(lab, model)
+        cached_s = _load_by_hand(lab, model)
         _evict_model(model)
         resident_s = threads.POOL.submit(_wait_until_resident, model)
         with lab.run_node(vllm.real({**lab.env, "MODELS": models}, model=model.name, args=ARGS)) as node:
             (loaded_s,) = map(float, _LOADED.findall((node.dir / "log/rank-serve-0.log").read_text()))
     note = f"{loaded_s / by_hand_s:.2f} x by hand; resident {resident_s.result(10):.0f} s after yrnode started"
-    yield Row(NAME, (loaded_s,), (Peer("by hand", by_hand_s, 1),), note)
+    yield Row(NAME, (loaded_s,), (Peer("by hand", by_hand_s, 1), Peer("by hand, cached", cached_s, 1)), note)
 
 
 def _evict_model(model: Path) -> None:

@@ -46,6 +46,19 @@ def test_the_directories_are_named_by_user_and_versions(tmp_path: Path) -> None:
     assert set(map(Path, variables.values())) == set(directory.iterdir())
 
 
+def test_the_version_is_found_behind_a_wrapper(tmp_path: Path) -> None:
+    rank = create_rank(tmp_path)
+    assert prepare_compile_dir(replace(rank, argv=("/usr/bin/nice", *rank.argv))) == prepare_compile_dir(rank)
+
+
+def test_only_a_new_version_needs_much_space(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    variables = prepare_compile_dir(rank := create_rank(tmp_path))
+    monkeypatch.setattr(os, "statvfs", lambda _: os.statvfs_result((1, 1, 0, 0, 2**29, 0, 0, 0, 0, 0)))
+    assert prepare_compile_dir(rank) == variables != {}
+    (tmp_path / PACKAGES / "torch-2.13.0.dist-info").mkdir()
+    assert prepare_compile_dir(rank) == {}
+
+
 def test_variables_of_the_cluster_file_win(tmp_path: Path) -> None:
     env = {"XDG_CACHE_HOME": "/a", "TRITON_CACHE_DIR": "/b"}
     rank = replace(create_rank(tmp_path), env=env, unset_env=("ASCEND_CACHE_PATH",))

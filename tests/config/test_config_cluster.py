@@ -83,6 +83,7 @@ groups:
       mooncake: {kv_port: 30000, engine_id: "0", use_ascend_direct: true, extra: {a: 1}}
       ascend_store: {backend: yuanrong, extra: {b: [1, 2.5]}}
     start_timeout: 30m
+    standby: true
     restart_with: [decode]
     nodes: {p1: {args: {seed: 1}, env: {A: b}}}
   decode:

@@ -96,7 +96,7 @@ def test_retry_in_0_32(start_group):
 
 
 def test_0_32_does_not_recover_from_a_death(start_group):
-    group = start_group("0.32.0", 2, engine_recovery_timeout_sec=4)
+    group = start_group("0.32.0", 2, engine_recovery_timeout_sec=10)
     first, second = group.ranks
     os.kill(second.engine(), signal.SIGKILL)
     second.gone(30)

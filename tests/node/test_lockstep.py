@@ -15,7 +15,7 @@ from tests.support.rank_client import generation
 from yrnode.components.lockstep import works_in_lockstep
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.group import GroupState
-from yrnode.policy.group.serving import has_group_lost_rank
+from yrnode.policy.group.serving import is_stopping_after_failure
 from yrnode.process.shared_memory import list_mapped_memory
 
 PARALLEL = ("--data-parallel-size", "2")
@@ -38,6 +38,16 @@ def test_which_ranks_work_in_lockstep(config: str, flags: tuple[str, ...], expec
     assert works_in_lockstep(("vllm", "serve", str(tmp_path), *flags)) is expected
 
 
+def test_an_endless_file_is_not_read(tmp_path: Path) -> None:
+    os.mkfifo(tmp_path / "config.json")
+    assert not works_in_lockstep(("vllm", "serve", str(tmp_path), *PARALLEL))
+
+
+def test_ranks_that_still_answer_some_requests_finish_them() -> None:
+    group = serve(record(GroupState.STOPPING, 2, cause=Cause(Reason.HUNG, "", still_answers=True)))
+    assert not is_stopping_after_failure(view(RANKS[0]), {"serve": group})
+
+
 LOSSES = (Reason.KILLED, Reason.HUNG, Reason.NODE_LOST, Reason.START_FAILED, Reason.PORT_IN_USE)
 PLANNED = (Reason.OPERATOR, Reason.SHUTDOWN, Reason.COUPLED, Reason.WORKER_RESTARTED, Reason.INSUFFICIENT_MEMORY)
 
@@ -45,12 +55,12 @@ PLANNED = (Reason.OPERATOR, Reason.SHUTDOWN, Reason.COUPLED, Reason.WORKER_RESTA
 @pytest.mark.parametrize("reason", LOSSES + PLANNED)
 def test_which_restarts_follow_the_loss_of_a_rank(reason: Reason) -> None:
     group = serve(record(GroupState.STOPPING, 2, cause=Cause(reason, "")))
-    assert has_group_lost_rank(view(RANKS[0]), {"serve": group}) is (reason in LOSSES)
+    assert is_stopping_after_failure(view(RANKS[0]), {"serve": group}) is (reason in LOSSES)
 
 
 def test_the_failure_that_began_the_generation_does_not_count() -> None:
     rank = view(RANKS[0], stop_cause=Cause(Reason.OPERATOR, ""))
-    assert not has_group_lost_rank(rank, {"serve": serve(record(cause=DEATH))})
+    assert not is_stopping_after_failure(rank, {"serve": serve(record(cause=DEATH))})
 
 
 def count_graceful_stops(node: RunningNode) -> int:

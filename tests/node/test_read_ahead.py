@@ -167,6 +167,7 @@ def test_a_node_reads_ahead_for_each_start_and_keeps_compiled_files(tmp_path: Pa
 
         gate.unlink()
         evict_file(files[1])
+        assert read_share(files[1]) < 1
         os.kill(node.pids()["rank/serve/0"], signal.SIGKILL)
         node.wait("resident weights", lambda: read_share(files[1]) == 1)
         assert node.stop() == 0

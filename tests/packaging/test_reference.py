@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import shutil
 import subprocess
 
@@ -23,9 +24,8 @@ def bash() -> str:
 
 
 def section(page: str, verb: str) -> str:
-    _, _, rest = page.partition(f".SS yrnode {verb.replace('-', chr(92) + '-')}")
-    assert rest, verb
-    return rest.partition("\n.S")[0]
+    heading = re.escape(".SS yrnode " + verb.replace("-", r"\-"))
+    return re.split(rf"{heading}\b", page)[1].partition("\n.S")[0]
 
 
 @pytest.mark.parametrize("verb", COMMANDS)
@@ -80,7 +80,7 @@ def completed(script: str, *words: str) -> list[str]:
 
 def test_bash_offers_every_command(bash: str) -> None:
     assert set(completed(bash, "yrnode", "")) == set(COMMANDS)
-    assert completed(bash, "yrnode", "sta") == ["status", "start"]
+    assert completed(bash, "yrnode", "sta") == ["status", "starts", "start"]
 
 
 def test_bash_offers_every_option_of_every_command(bash: str) -> None:

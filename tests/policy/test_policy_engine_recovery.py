@@ -96,6 +96,14 @@ CASES = {
         create(ATTEMPT, [replace(WAITING, request_id="b", error="x")], can_scale_down=False),
         "restart: retry failed",
     ),
+    "the exception returns": (
+        create(ATTEMPT, [WAITING], responsive_ranks=frozenset(RANKS)),
+        "restart: another exception followed retry",
+    ),
+    "a rank that still answers": (
+        create(NONE, [], view(RANKS[1], exit_cause=replace(DEATH, still_answers=True))),
+        f"restart: {DIED}",
+    ),
     "not tested yet": (create(ATTEMPT, [HEALTHY] * 6), ""),
     "test fails": (
         create(ATTEMPT, [HEALTHY] * 6, completion=fail("")),

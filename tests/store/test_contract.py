@@ -573,8 +573,10 @@ async def test_a_full_database_rejects_writes_until_the_alarm_is_disarmed(
     lease, ttl_s = await store.lease_grant(60)
 
     async def fill() -> None:
-        for _ in range(40):
+        for _ in range(500):
             await store.put(prefix + "fill", b"x" * 200_000)
+            # etcd sees the new size only when it commits, every 100 ms.
+            await asyncio.sleep(0.02)
 
     with pytest.raises(StoreRejected, match="database space exceeded") as caught:
         await fill()

@@ -40,7 +40,7 @@ class TolerantCluster(RunningCluster):
     port: {first + 4}
     model: demo
     env: {{FAKE_VLLM_VERSION: {version}}}
-    args: {{served-model-name: demo, enable-fault-tolerance: true, fake-token-time: 0.02,
+    args: {{served-model-name: demo, enable-fault-tolerance: true, enable-eplb: true, fake-token-time: 0.02,
            fake-recovery-file: OUTCOME{args}}}"""
         router = f"router: {{node: n0, script: {FAKE_PROXY}, port: {first + 6}, "
         router += "prefill: prefill, decode: serve, args: {fake-v018: true}}"

@@ -60,7 +60,7 @@ def prepare_compile_dir(spec: ComponentSpec) -> dict[str, str]:
 
 
 def _create_directories(spec: ComponentSpec, top: Path) -> dict[str, str]:
-    if problem := find_unusable(top, spec):
+    if problem := find_unusable(top, spec, MIN_FREE_BYTES // 10):
         raise OSError(problem)
     user_dir = top / f"uid-{spec.account.uid if spec.account else os.geteuid()}"
     make_passable(top)
@@ -71,6 +71,9 @@ def _create_directories(spec: ComponentSpec, top: Path) -> dict[str, str]:
     with use_rights_of(spec.account):
         package_dirs = _list_package_dirs(spec)
         directory = user_dir / _name_version(package_dirs)
+        # A version that was compiled before needs little more space.
+        if not directory.exists() and (problem := find_unusable(top, spec)):
+            raise OSError(problem)
         directory.mkdir(exist_ok=True)
         os.utime(directory)
         # With the variable, Python ignores installed bytecode. Once used, the directory is complete.
@@ -84,7 +87,7 @@ def _create_directories(spec: ComponentSpec, top: Path) -> dict[str, str]:
     return variables
 
 
-def find_unusable(top: Path, spec: ComponentSpec) -> str:
+def find_unusable(top: Path, spec: ComponentSpec, min_free_bytes: int = MIN_FREE_BYTES) -> str:
     """Return why the rank would fail or be unsafe with this directory, which need not exist yet."""
     if character := _REJECTED_BY_CANN.search(str(top)):
         return f"{top} contains {character[0]!r}, which compilers reject"
@@ -103,7 +106,7 @@ def find_unusable(top: Path, spec: ComponentSpec) -> str:
         "is on a read-only file system": disk.f_flag & os.ST_RDONLY,
         "is mounted with noexec": disk.f_flag & os.ST_NOEXEC,
         "cannot be written": not existing[0].is_dir() or not os.access(existing[0], os.W_OK),
-        "has less than 1 GB free": disk.f_bavail * disk.f_frsize < MIN_FREE_BYTES,
+        f"has less than {min_free_bytes / 1024**3:.1g} GB free": disk.f_bavail * disk.f_frsize < min_free_bytes,
     }
     return next((f"{top} {problem}" for problem, is_present in problems.items() if is_present), "")
 
@@ -117,7 +120,10 @@ def _is_shared(path: Path, *, may_be_sticky: bool) -> bool:
 
 def _list_package_dirs(spec: ComponentSpec) -> list[Path]:
     """Where the program probably finds its packages. The Python of a virtual environment is a link out of it."""
-    program = Path(spec.argv[0])
+    # A wrapper such as numactl may precede it.
+    words = (word for word in spec.program if "=" not in word and Path(word).name.startswith(("python", "vllm")))
+    word = next(words, spec.argv[0])
+    program = Path(shutil.which(word, path=spec.env.get("PATH")) or word)
     prefix = (program if program.name.startswith("python") else program.resolve()).parent.parent
     own = (Path(path) for path in spec.env.get("PYTHONPATH", "").split(":") if path.startswith("/"))
     return [*own, *sorted(prefix.glob("lib*/python*/*-packages"))]

@@ -3,10 +3,14 @@
 from __future__ import annotations
 
 import json
+import os
 from collections.abc import Sequence
 from pathlib import Path
 
+from yrnode.process.paths import open_regular
+
 _EXPERT_FLAGS = frozenset({"--enable-expert-parallel", "--enable-fault-tolerance", "--fault-tolerance-config"})
+_MAX_CONFIG_BYTES = 16 * 1024**2
 _EXPERT_KEYS = ("num_experts", "moe_num_experts", "n_routed_experts", "num_local_experts")
 
 
@@ -19,7 +23,9 @@ def works_in_lockstep(argv: Sequence[str]) -> bool:
 
 def _has_experts(model: Path) -> bool:
     try:
-        config = json.loads((model / "config.json").read_bytes())
+        # The user of the ranks may own the file.
+        with open_regular(Path(os.path.realpath(model / "config.json"))) as file:
+            config = json.loads(file.read(_MAX_CONFIG_BYTES))
         return any(part.get(key) for part in (config, config.get("text_config") or {}) for key in _EXPERT_KEYS)
     except (OSError, ValueError, AttributeError):
         return False

@@ -108,6 +108,7 @@ class Cause:
     "was killed by SIGKILL". `node` is empty for this node. `detail` is what was seen, such as the last line of a log.
     `stalled_s`: only for a hang that may have been long work, the limit that it has reached.
     `is_symptom`: a fault of any other rank of the group has the same effect, such as a timeout.
+    `still_answers`: the ranks still answer requests that do not need the external cache.
     """
 
     reason: Reason
@@ -119,6 +120,7 @@ class Cause:
     exit_code: Count | None = None
     signal: Count | None = None
     is_symptom: bool = False
+    still_answers: bool = False
 
     def __post_init__(self) -> None:
         truncate_fields(self, "message", "detail")

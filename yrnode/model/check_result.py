@@ -36,7 +36,7 @@ class Measurements(TypedDict, total=False):
     stale_s: float  # `liveness`: since when the file has not changed, although it can be written
     missed: float  # `canary`: test requests in a row without an answer
     refused: float  # flag of `canary`: the server rejects the test request, but answers
-    stopped_s: float  # `engine`: for how long one of its processes has been seen stopped; only for the culprit
+    stopped_s: float  # `engine`: for how long one of its processes has been seen stopped
     no_cpu: float  # flag of `engine`: its processes use no CPU time, and it waits for no rank of another node
     stalled_s: float  # `progress`: how long nothing has moved in the engine
     requests_stalled_s: float  # `progress`: how long nothing but test requests has moved

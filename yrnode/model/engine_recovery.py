@@ -88,9 +88,10 @@ class EngineStatus:
 class EnginePoll:
     """The answers of a group's engines to requests that were sent while its record had `record_order`.
 
-    `statuses`: by rank; None without an answer. `can_scale_down`: the engines have the API of vLLM 0.34.
+    `statuses`: by rank; None without an answer. `can_scale_down`: the engines run vLLM 0.34 or later, with EPLB.
     Only on the orchestrator: `completion`, the result of a test request after all engines were healthy, and a
-    `free_port` of its node. `changed_at`: monotonic seconds.
+    `free_port` of its node. `responsive_ranks`: were seen to carry out the present attempt.
+    `changed_at`: monotonic seconds.
     """
 
     record_order: tuple[int, ...] = ()
@@ -99,3 +100,4 @@ class EnginePoll:
     completion: CheckResult | None = None
     free_port: int | None = None
     changed_at: float = field(default=0.0, compare=False)
+    responsive_ranks: frozenset[str] = frozenset()

@@ -148,7 +148,7 @@ class Supervisor:
         return any(completed)
 
     def _record_incidents(self, snapshot: Snapshot) -> None:
-        self.starts.observe_ranks(snapshot)
+        self.starts.observe_ranks(self.node_state.create_snapshot(snapshot.now))
         self.metrics.observe_recoveries(self.incidents.update_incidents(snapshot), snapshot)
         self.groups.registrar.publish_health(
             build_health(self.node_state.create_snapshot(snapshot.now)), snapshot.now

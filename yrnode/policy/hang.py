@@ -57,14 +57,14 @@ def _find_engine_hang(component: ComponentView, snapshot: Snapshot) -> Cause | N
     if is_refused and _fails_now(component, "generate") and _may_trigger_restart(component, "generate"):
         # Only its failure counts: vLLM's own test passes without a forward pass in a group with experts.
         test, missed = _get_result(component, "generate"), component.checks["generate"].consecutive_failures
+    if "stopped_s" not in engine.measurements and _waits_for_recovery(component, snapshot):
+        return None
     if _has_reached_threshold(component, "engine"):
         if not missed and not (is_refused and stalled_s >= REJECTED_CANARY_STALL_S):
             return None
         second = test.detail if missed else f"no progress for {stalled_s:.0f} s"
         return Cause(Reason.HUNG, "hangs: its engine is frozen", f"{engine.detail}; {second}", component.name)
     if missed < MISSED_CANARIES or not stalled_s or _waits_for_cache(component, snapshot):
-        return None
-    if _waits_for_recovery(component, snapshot):
         return None
     members = _list_group_members(component, snapshot)
     stall = f"no progress for {stalled_s:.0f} s with {_describe_requests(members)} in flight"
@@ -108,10 +108,10 @@ def _find_lost_cache_connection(component: ComponentView, snapshot: Snapshot) ->
     workers = [other.name for other in snapshot.components.values() if other.tier is Tier.CACHE]
     if len(ranks) > 1 and workers and all(_get_result(rank, "cache").measurements.get("lost") for rank in ranks):
         message = f"does not serve the ranks: their requests with cache hits have not finished for {backlog_s:.0f} s"
-        return Cause(Reason.HUNG, message, detail, workers[0])
+        return Cause(Reason.HUNG, message, detail, workers[0], still_answers=True)
     requests = "requests with external cache hits" if retrievals_fail else "several requests"
     message = f"has lost its connection to the cache: {requests} have not finished for {backlog_s:.0f} s"
-    return Cause(Reason.HUNG, message, detail, component.name)
+    return Cause(Reason.HUNG, message, detail, component.name, still_answers=True)
 
 
 def _list_group_members(component: ComponentView, snapshot: Snapshot) -> list[ComponentView]:

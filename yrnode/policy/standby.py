@@ -19,7 +19,7 @@ def find_end_reason(rank: str, snapshot: Snapshot) -> str:
         if blocker is Reason.INSUFFICIENT_MEMORY:
             return f"{other.name} needs memory to start"
         if other is view and blocker is Reason.LEFTOVERS:
-            return "it may use a file that the start must remove"
+            return f"leftovers block the start of {rank}"
     return ""
 
 

@@ -109,7 +109,7 @@ class Standby:
     def hand_over(self, rank: ComponentSpec, record: InstanceRecord, log_fd: int) -> ProcessInfo | None:
         """Turn the standby into the recorded instance of the rank. None if the start must be an ordinary one."""
         if not self.lock.acquire(timeout=ANSWER_TIMEOUT_S):
-            log.info("%s starts without a standby: its files do not answer", self._rank)
+            log.info("%s starts without a standby: it was busy for %g s", self._rank, ANSWER_TIMEOUT_S)
             return None
         try:
             process = self._request_start(rank, record, log_fd)

@@ -42,6 +42,7 @@ class EngineMonitor:
             b.rank: FaultToleranceClient(http, self._create_server(b, own), len(backends)) for b in backends
         }
         self._record_changed = asyncio.Event()
+        self._has_eplb = bool(merge_node_args(cluster.groups[name], node_state.node_name).get("enable-eplb"))
         self._poll = EnginePoll()
         self._instructed: set[str] = set()
         self._test_requests: dict[bool, asyncio.Task[CheckResult]] = {}
@@ -91,8 +92,12 @@ class EngineMonitor:
         test = self._test_requests.get(True)
         completion = test.result() if test is not None and test.done() else None
         statuses = dict(zip(ranks, await asyncio.gather(*map(self._read_status, ranks)), strict=True))
-        can_scale_down = any(client.can_scale_down for client in self._clients.values())
-        poll = EnginePoll(group.record.order, statuses, can_scale_down, completion, port, snapshot.now)
+        working = (
+            rank for rank, s in statuses.items() if s and s.state in (EngineState.RECOVERING, EngineState.HEALTHY)
+        )
+        responsive = self._poll.responsive_ranks | self._instructed.intersection(working)
+        can_scale_down = self._has_eplb and any(client.can_scale_down for client in self._clients.values())
+        poll = EnginePoll(group.record.order, statuses, can_scale_down, completion, port, snapshot.now, responsive)
         if poll != self._poll:
             self._poll = poll
             self._node_state.engine_polls = {**self._node_state.engine_polls, self._name: poll}

@@ -45,7 +45,7 @@ from yrnode.node.runtime.devices import DeviceMonitor
 from yrnode.node.runtime.prober import Prober
 from yrnode.node.state import NodeState
 from yrnode.policy import mounts
-from yrnode.policy.group.serving import has_group_lost_rank
+from yrnode.policy.group.serving import is_stopping_after_failure
 from yrnode.policy.memory import find_shortage
 from yrnode.process import directories, process_table
 from yrnode.process.adoption import adopt_instance
@@ -330,7 +330,7 @@ class ComponentRunner:
             await prober.close()
         if (instance := self._stopping_instance) is not None:
             in_lockstep = self._lockstep.done() and not self._lockstep.exception() and self._lockstep.result()
-            must_kill = in_lockstep and has_group_lost_rank(self.view, self._node_state.groups)
+            must_kill = in_lockstep and is_stopping_after_failure(self.view, self._node_state.groups)
             await self._pre_stop_hook(self.name, must_kill)
             while problem := await self._end_processes(instance, must_kill):
                 self._node_state.set_cause(self.name, Cause(Reason.LEFTOVERS, problem, "", self.name))

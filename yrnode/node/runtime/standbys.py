@@ -11,12 +11,13 @@ import time
 from dataclasses import replace
 
 from yrnode import threads
-from yrnode.cleanup.memory import read_available_memory
 from yrnode.components.compiled_files import prepare_compile_dir
+from yrnode.components.datasystem import WORKER_COMPONENT
 from yrnode.model.snapshot import Snapshot
 from yrnode.model.spec import ComponentSpec
 from yrnode.model.standby import STANDBY_BYTES, StandbyState, StandbyStatus
 from yrnode.node import background
+from yrnode.node.runtime.read_ahead import read_budget
 from yrnode.node.state import SHUTDOWN_CAUSE, NodeState
 from yrnode.policy.standby import find_end_reason, may_start_standby
 from yrnode.preflight.vllm_python import UnknownProgram, find_standby_python
@@ -89,10 +90,12 @@ class Standbys:
 
 def _start_standby(standby: Standby, spec: ComponentSpec, snapshot: Snapshot) -> str:
     """Return why it was not started, or an empty string."""
-    # Memory for those that still grow, for this one, and as much again for the ranks.
-    needed = STANDBY_BYTES * (sum(s.state is StandbyState.IMPORTING for s in snapshot.standbys.values()) + 2)
-    if (memory := read_available_memory(False)) and memory.free_bytes < needed:
-        return f"{memory.free_bytes // _MIB} MiB of memory are free, {needed // _MIB} MiB are needed"
+    # Memory for those that still grow, and for this one.
+    needed = STANDBY_BYTES * (sum(s.state is StandbyState.IMPORTING for s in snapshot.standbys.values()) + 1)
+    if (free := read_budget(snapshot.components.get(WORKER_COMPONENT))) < needed:
+        return (
+            f"{free // _MIB} MiB of memory are free beside the worker and a reserve, {needed // _MIB} MiB are needed"
+        )
     spec = replace(spec, env={**prepare_compile_dir(spec), **spec.env})
     try:
         standby.start_process(spec, *find_standby_python(spec))

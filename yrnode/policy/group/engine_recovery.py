@@ -133,7 +133,8 @@ def _handle_failure(group: GroupView, failure: Cause, snapshot: Snapshot) -> Ste
     """Continue without the rank or the node that has failed, if that is possible."""
     remaining = get_remaining_ranks(group, snapshot)
     lost = [rank for rank, node in remaining.items() if (failure.component or failure.node) in (rank, node)]
-    if not lost or not failure.is_failure or failure.is_symptom or not _may_recover(group, snapshot):
+    is_gone = failure.is_failure and not failure.is_symptom and not failure.still_answers
+    if not lost or not is_gone or not _may_recover(group, snapshot):
         return failure
     return _record_loss(group, lost, replace(failure, node=remaining[lost[0]]), snapshot)
 
@@ -166,7 +167,7 @@ def _find_timeout(group: GroupView, snapshot: Snapshot) -> Cause | None:
     recovery, limit = group.record.recovery, f"within {snapshot.settings.recovery_timeout_s:g} s"
     if recovery.request_id:
         return _create_failure(f"{recovery.instruction} did not succeed {limit}")
-    return _create_failure(f"not all engines became ready for {recovery.instruction} {limit}")
+    return _create_failure(f"{recovery.instruction} could not begin {limit}", "an engine or a node was not ready")
 
 
 def _create_failure(message: str, detail: str = "") -> Cause:
@@ -200,6 +201,10 @@ def _find_failed_attempt(group: GroupView, snapshot: Snapshot) -> Cause | None:
         has_failed = status.state is EngineState.DEAD or (status.state is EngineState.UNHEALTHY and is_current)
         if has_failed and status.error:
             return _create_failure(f"{recovery.instruction} failed", f"{rank}: {status.error}")
+        if rank in poll.responsive_ranks and status.state is EngineState.UNHEALTHY and not status.request_id:
+            return _create_failure(
+                f"another exception followed {recovery.instruction}", f"{rank}: {status.exception}"
+            )
     if recovery.request_id and poll.completion is not None and poll.completion.status is CheckStatus.FAIL:
         return _create_failure(f"the test request after {recovery.instruction} failed", poll.completion.detail)
     return None

@@ -103,14 +103,16 @@ def _describe_loss(absence: NodeAbsence, snapshot: Snapshot) -> str:
     return "runs neither yrnode nor its ranks (connection refused)" if is_lost else ""
 
 
-def has_group_lost_rank(rank: ComponentView, groups: Mapping[str, GroupView]) -> bool:
+def is_stopping_after_failure(rank: ComponentView, groups: Mapping[str, GroupView]) -> bool:
     """Whether the rank stops because it or a peer is dead or hung. In lockstep, it can then finish no request."""
     group = groups.get(rank.spec.group or "")
     if group is None:
         return False
     causes = (rank.stop_cause, group.record.cause if group.must_stop(rank) else None)
     # The ranks still work when they restart to release memory for their worker.
-    return any(c and c.is_problem and c.reason is not Reason.INSUFFICIENT_MEMORY for c in causes)
+    return any(
+        c and c.is_problem and not c.still_answers and c.reason is not Reason.INSUFFICIENT_MEMORY for c in causes
+    )
 
 
 def find_restart_cause(group: GroupView, snapshot: Snapshot) -> Cause | None:

@@ -132,10 +132,10 @@ def evaluate_group(
     absences = [snapshot.absent_nodes[node] for node in unknown if node in snapshot.absent_nodes]
     if lost := [absence.since for absence in absences if name in absence.unreachable_groups]:
         return ServicePart(Condition.UNREACHABLE, min(lost))
-    return _create_unknown(unknown[0], snapshot) if unknown else _evaluate_strength(name, record, snapshot)
+    return _create_unknown(unknown[0], snapshot) if unknown else _evaluate_lost_ranks(name, record, snapshot)
 
 
-def _evaluate_strength(name: str, record: GroupRecord, snapshot: Snapshot) -> ServicePart:
+def _evaluate_lost_ranks(name: str, record: GroupRecord, snapshot: Snapshot) -> ServicePart:
     if not record.recovery.losses:
         return ServicePart(Condition.READY)
     count, since = snapshot.group_layouts[name].rank_count, snapshot.to_monotonic(record.recovery.losses[0].at)
