@@ -64,6 +64,13 @@ SERVE_AGAIN = {
         ("serve-again-standby", "the same with a standby interpreter", "x bare start", 0.85, "p50"),
         ("serve-again-hang", "hang detected until all processes of the group are gone", "s", 1, "worst"),
         ("serve-again-weights", "loading 4 GB of weights that are not in the page cache", "s", 4, "p50"),
+        (
+            "serve-again-weights-touched",
+            "the same into memory that was written before, as on a device",
+            "s",
+            4,
+            "p50",
+        ),
         ("serve-again-compile", "compilations of the second start, in a new container", "count", 0, "worst"),
         ("serve-again-retry", "exception on all ranks until they answer, in the same processes", "s", 2, "worst"),
         ("serve-again-scale-down", "rank lost until the others answer, without the engine's time", "s", 2, "worst"),

@@ -25,7 +25,7 @@ ALL, LEFTOVERS = "serve-again", "serve-again-shm"
 Measure = Callable[[Lab, Set[str]], Iterator[Row]]
 MEASURES: tuple[tuple[Measure, tuple[str, ...]], ...] = (
     (restarts.measure, restarts.NAMES),
-    (weights.measure_loading, (weights.NAME,)),
+    (weights.measure_loading, tuple(weights.VARIABLES)),
     (compilation.measure_compilation, (compilation.NAME,)),
     (measure_retry, (RETRY,)),
     (measure_scale_down, (SCALE_DOWN,)),

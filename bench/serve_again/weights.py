@@ -14,6 +14,7 @@ import subprocess
 import tempfile
 import time
 from collections.abc import Iterator, Set
+from dataclasses import replace
 from pathlib import Path
 
 from bench.result import Peer, Row
@@ -24,7 +25,9 @@ from tests.support.page_cache import evict_file, read_share
 from yrnode import threads
 from yrnode.config.arguments import format_arguments
 
-NAME = "serve-again-weights"
+VARIABLES = {"serve-again-weights": {}, "serve-again-weights-touched": {"MALLOC_PERTURB_": "255"}}
+"""By row. On a CPU, loading includes the first write to 4 GB of memory, which takes seconds in some virtual machines.
+With the variable, glibc writes memory when it is allocated."""
 LAYERS, HIDDEN, INTERMEDIATE = 20, 2048, 8192
 """4 GB in float32."""
 ARGS = {"max-model-len": "64", "max-num-batched-tokens": "64", "max-num-seqs": "1", "dtype": "float32"}
@@ -37,15 +40,18 @@ def measure_loading(lab: Lab, names: Set[str]) -> Iterator[Row]:
     with tempfile.TemporaryDirectory(dir="/var/tmp") as models:
         model = Path(models, "large")
         _create_model(Path(lab.env["MODELS"], "tiny-dense"), model)
-        _evict_model(model)
-        by_hand_s = _load_by_hand(lab, model)
-        cached_s = _load_by_hand(lab, model)
-        _evict_model(model)
-        resident_s = threads.POOL.submit(_wait_until_resident, model)
-        with lab.run_node(vllm.real({**lab.env, "MODELS": models}, model=model.name, args=ARGS)) as node:
-            (loaded_s,) = map(float, _LOADED.findall((node.dir / "log/rank-serve-0.log").read_text()))
-    note = f"{loaded_s / by_hand_s:.2f} x by hand; resident {resident_s.result(10):.0f} s after yrnode started"
-    yield Row(NAME, (loaded_s,), (Peer("by hand", by_hand_s, 1), Peer("by hand, cached", cached_s, 1)), note)
+        for name in sorted(names & VARIABLES.keys()):
+            yield _compare_loading(name, replace(lab, env={**lab.env, **VARIABLES[name], "MODELS": models}), model)
+
+
+def _compare_loading(name: str, lab: Lab, model: Path) -> Row:
+    _evict_model(model)
+    peers = tuple(Peer(label, _load_by_hand(lab, model), 1) for label in ("by hand", "by hand again, cached"))
+    _evict_model(model)
+    resident_s = threads.POOL.submit(_wait_until_resident, model)
+    with lab.run_node(vllm.real(lab.env, model=model.name, args=ARGS)) as node:
+        (loaded_s,) = map(float, _LOADED.findall((node.dir / "log/rank-serve-0.log").read_text()))
+    return Row(name, (loaded_s,), peers, f"resident {resident_s.result(10):.0f} s after yrnode started")
 
 
 def _evict_model(model: Path) -> None:

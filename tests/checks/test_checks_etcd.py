@@ -138,7 +138,7 @@ async def test_only_the_alarm_check_fails_if_the_database_is_full(tmp_path: Path
             empty = await check.probe(TARGET)
             assert (empty.status, " 0.0 of 16 MB" in empty.detail) == (OK, True)
             with contextlib.suppress(StoreRejected):
-                for i in range(60):
+                for i in range(300):
                     await store.put(f"/fill/{i}", b"x" * 500_000)
             full = await check.probe(TARGET)
             assert full.status is FAIL

@@ -95,7 +95,9 @@ def test_the_three_versions_that_were_started_last_are_kept(tmp_path: Path) -> N
 def test_another_user_has_a_private_directory_and_gains_nothing_by_links(tmp_path: Path) -> None:
     user = system_users()[0]
     with tmpfs("2g") as volume:
-        rank = replace(create_rank(tmp_path), argv=("/vllm",), account=find_account(user), compile_dir=volume / "c")
+        rank = replace(
+            create_rank(tmp_path), argv=("/vllm", "serve"), account=find_account(user), compile_dir=volume / "c"
+        )
         version = Path(prepare_compile_dir(rank)[ROOT]).parent
         assert (version.owner(), version.parent.stat().st_mode & 0o777) == (user, 0o700)
         (volume / "foreign").mkdir(0o755)
