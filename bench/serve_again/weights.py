@@ -46,7 +46,7 @@ def measure_loading(lab: Lab, names: Set[str]) -> Iterator[Row]:
 
 def _compare_loading(name: str, lab: Lab, model: Path) -> Row:
     _evict_model(model)
-    peers = tuple(Peer(label, _load_by_hand(lab, model), 1) for label in ("by hand", "by hand again, cached"))
+    peers = tuple(Peer(label, _load_by_hand(lab, model), 1) for label in ("by hand", "by hand again"))
     _evict_model(model)
     resident_s = threads.POOL.submit(_wait_until_resident, model)
     with lab.run_node(vllm.real(lab.env, model=model.name, args=ARGS)) as node:
