@@ -64,6 +64,7 @@ def _wait_until_resident(model: Path) -> float:
     began_at = time.monotonic()
     for file in model.glob("*.safetensors"):
         while read_share(file) < 0.9:
+            assert time.monotonic() - began_at < vllm.READY_S, f"{file} was not read ahead"
             time.sleep(0.5)
     return time.monotonic() - began_at
 

@@ -43,7 +43,7 @@ def test_the_directories_are_named_by_user_and_versions(tmp_path: Path) -> None:
     variables = prepare_compile_dir(rank)
     assert set(variables) == {ROOT, "TORCHINDUCTOR_CACHE_DIR", "TRITON_CACHE_DIR", "ASCEND_CACHE_PATH"}
     directory = tmp_path / f"state/compiled/uid-{os.geteuid()}/vllm-0.32.0.cpu_torch-2.13.0"
-    assert set(map(Path, variables.values())) == set(directory.iterdir())
+    assert set(map(Path, variables.values())) == set(directory.iterdir()) - {directory / f".yrnode-{directory.name}"}
 
 
 def test_the_version_is_found_behind_a_wrapper(tmp_path: Path) -> None:
@@ -82,14 +82,14 @@ def test_bytecode_is_kept_only_if_the_installation_has_none(tmp_path: Path, sour
 
 def test_the_three_versions_that_were_started_last_are_kept(tmp_path: Path) -> None:
     user_dir = tmp_path / f"state/compiled/uid-{os.geteuid()}"
-    for started_at, name in enumerate(("notes", "vllm-1", "vllm-4", "vllm-2", "vllm-3")):
-        create_file(user_dir / name / "file")
+    for started_at, name in enumerate(("notes", "vllm-1", "vllm-4", "vllm-4.copy", "vllm-2", "vllm-3")):
+        create_file(user_dir / name / f".yrnode-{name.removesuffix('.copy')}")
         os.utime(user_dir / name, (started_at, started_at))
     prepare_compile_dir(create_rank(tmp_path, "1"))
     deadline = time.monotonic() + 60
     while (user_dir / "vllm-4").exists() and time.monotonic() < deadline:
         time.sleep(0.02)
-    assert sorted(os.listdir(user_dir)) == ["notes", "vllm-1", "vllm-2", "vllm-3"]
+    assert sorted(os.listdir(user_dir)) == ["notes", "vllm-1", "vllm-2", "vllm-3", "vllm-4.copy"]
 
 
 def test_another_user_has_a_private_directory_and_gains_nothing_by_links(tmp_path: Path) -> None:

@@ -75,6 +75,7 @@ def _create_directories(spec: ComponentSpec, top: Path) -> dict[str, str]:
         if not directory.exists() and (problem := find_unusable(top, spec)):
             raise OSError(problem)
         directory.mkdir(exist_ok=True)
+        _get_mark(directory).touch()
         os.utime(directory)
         # With the variable, Python ignores installed bytecode. Once used, the directory is complete.
         needs_bytecode = (directory / BYTECODE).exists() or _lacks_bytecode(package_dirs)
@@ -150,9 +151,15 @@ def _lacks_bytecode(package_dirs: Sequence[Path]) -> bool:
     return any(not any(source.parent.glob(f"__pycache__/{source.stem}.*.pyc")) for source in found if source)
 
 
+def _get_mark(directory: Path) -> Path:
+    """Shows that yrnode manages the directory. It contains the name, so that an operator's copy is never removed."""
+    return directory / f".yrnode-{directory.name}"
+
+
 def _remove_old_versions(spec: ComponentSpec, present: Path) -> None:
     """Keep those that were started last. After an error, the next start tries again."""
     with use_rights_of(spec.account):
-        others = sorted(set(present.parent.glob("vllm-*")) - {present}, key=lambda path: -path.lstat().st_mtime)
+        own = {path for path in present.parent.glob("vllm-*") if _get_mark(path).exists()}
+        others = sorted(own - {present}, key=lambda path: -path.lstat().st_mtime)
         for path in others[KEPT_VERSIONS - 1 :]:
             shutil.rmtree(path, ignore_errors=True)

@@ -110,7 +110,7 @@ class NodeState:
     mount_outages: Mapping[str, MountOutage] = field(default_factory=dict)
     # `record_node_check`
     node_checks: dict[str, CheckHistory] = field(default_factory=dict)
-    # Maintenance
+    # Maintenance; its `ranks`: StartTracker
     start_times: StartTimes = field(default_factory=StartTimes)
     # EngineMonitor
     engine_polls: Mapping[str, EnginePoll] = field(default_factory=dict)

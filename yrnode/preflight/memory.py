@@ -9,6 +9,7 @@ from yrnode.cleanup import memory
 from yrnode.config.layout import get_devices_per_rank, list_node_servers
 from yrnode.model.memory import MemoryRequirement, MemoryStatus
 from yrnode.model.standby import STANDBY_BYTES
+from yrnode.policy.read_ahead import compute_budget
 from yrnode.preflight.finding import Finding, PreflightContext
 from yrnode.preflight.vllm_python import UnknownProgram, find_standby_python
 
@@ -53,11 +54,10 @@ def _check_standbys(context: PreflightContext) -> list[Finding]:
     if status is None:
         return [Finding.not_applicable(STANDBY, "not reported by the kernel")]
     needs = (spec.required_memory for spec in context.specs if spec.required_memory is not None)
-    free = max(0, status.free_bytes - sum(need.size_bytes for need in needs if not need.huge_pages))
-    size = (len(ranks) + 1) * STANDBY_BYTES
+    free, size = compute_budget(status, next(needs, None), 0), len(ranks) * STANDBY_BYTES
     message, needed = (
-        f"{free // _MIB} MiB free beside the cache",
-        f"{size // _MIB} MiB for the standbys and a reserve",
+        f"{free // _MIB} MiB free beside the worker and a reserve",
+        f"{size // _MIB} MiB for the standbys",
     )
     if free >= size:
         return [Finding.ok(STANDBY, message, needed)]
