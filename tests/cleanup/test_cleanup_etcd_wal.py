@@ -6,11 +6,13 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.etcd import ETCD_34, ETCD_35, encoded, start_etcd
+from tests.support.etcd import ETCD_34, ETCD_35, cut_to_first_start, encoded, start_etcd
 from yrnode.cleanup import etcd_wal
 
+each_version = pytest.mark.parametrize("binary", [pytest.param(ETCD_35, id="3.5"), pytest.param(ETCD_34, id="3.4")])
 
-@pytest.mark.parametrize("binary", [pytest.param(ETCD_35, id="3.5"), pytest.param(ETCD_34, id="3.4")])
+
+@each_version
 def test_the_log_of_a_real_etcd_names_its_member(binary: Path, tmp_path: Path) -> None:
     if not binary.exists():
         pytest.skip(f"no {binary}")
@@ -35,3 +37,25 @@ def test_the_log_of_a_real_etcd_names_its_member(binary: Path, tmp_path: Path) -
     for at in range(0, 200):
         second.write_bytes(whole[:at] + bytes([whole[at] ^ 0xFF]) + whole[at + 1 :])
         etcd_wal.read_wal_identity(folder)
+
+
+@each_version
+def test_only_a_log_without_entries_is_unused(binary: Path, tmp_path: Path) -> None:
+    if not binary.exists():
+        pytest.skip(f"no {binary}")
+    folder = tmp_path / "data/member/wal"
+    assert not etcd_wal.is_wal_unused(folder)
+    with start_etcd(tmp_path, binary) as etcd:
+        etcd.stop()
+    assert not etcd_wal.is_wal_unused(folder)
+    cut_to_first_start(tmp_path / "data")
+    assert etcd_wal.is_wal_unused(folder)
+    (log,) = folder.glob("*.wal")
+    later = log.with_name("0000000000000001-0000000000000009.wal")
+    later.touch()
+    assert not etcd_wal.is_wal_unused(folder)
+    later.unlink()
+    # A log that was emptied or overwritten is damaged, which an operator has to see.
+    for content in (b"", bytes(4096), b"\xff" * 4096):
+        log.write_bytes(content)
+        assert not etcd_wal.is_wal_unused(folder)

@@ -18,7 +18,7 @@ from typing import Any
 import pytest
 
 from tests.support.background_thread import run_in_thread
-from tests.support.etcd import ETCD_34, ETCD_35, encoded, post
+from tests.support.etcd import ETCD_34, ETCD_35, cut_to_first_start, encoded, post
 from tests.support.node import BIN, RunningNode, cluster_text, yrnode
 
 pytestmark = pytest.mark.long
@@ -159,6 +159,18 @@ def test_a_missing_database() -> None:
         )
         node.wait_ready()
         assert is_unchanged(node, before, ("rank/serve/0",))
+
+
+def test_etcd_starts_again_after_a_kill_during_its_first_start() -> None:
+    with yrnode(text("snapshot-count: 1000")) as node:
+        node.wait("etcd", lambda: node.component("etcd").get("state") == "ready")
+        assert node.stop() == 0
+        cut_to_first_start(node.home / "etcd")
+        node.start()
+        node.wait_ready()
+        (event,) = node.find_events("etcd-data-set-aside")
+        assert event["message"] == "interrupted during its first start; no data is lost"
+        assert (node.home / "etcd/member.aside-1/wal").is_dir()
 
 
 @contextlib.contextmanager

@@ -278,12 +278,10 @@ def test_existing_data_are_used_if_they_belong_to_the_cluster(
         assert text in step.cause.message
 
 
-def test_incomplete_data_are_set_aside() -> None:
+@pytest.mark.parametrize("data", [EtcdDataState.INCOMPLETE, EtcdDataState.UNUSED])
+def test_incomplete_data_are_set_aside(data: EtcdDataState) -> None:
     for saved, cluster in itertools.product((None, SAVED), (None, ACTIVE)):
-        assert (
-            decide(EtcdDataState.INCOMPLETE, saved_membership=saved, active_cluster=cluster).operation
-            is Op.SET_DATA_ASIDE
-        )
+        assert decide(data, saved_membership=saved, active_cluster=cluster).operation is Op.SET_DATA_ASIDE
 
 
 @pytest.mark.parametrize(

@@ -59,6 +59,18 @@ def encoded(text: str | bytes) -> str:
     return base64.b64encode(text.encode() if isinstance(text, str) else text).decode()
 
 
+def cut_to_first_start(data_dir: Path) -> None:
+    """Leave the files as they are if etcd is killed between the creation of its log and the first entry."""
+    (data_dir / "member/snap/db").unlink()
+    (log,) = data_dir.glob("member/wal/*.wal")
+    with open(log, "r+b") as file:
+        for _ in range(3):
+            header = file.read(8)
+            file.seek(int.from_bytes(header[:7], "little") + header[7] % 8, os.SEEK_CUR)
+        file.truncate()
+        file.truncate(2**20)
+
+
 class Etcd:
     """One member. `url` is its client URL, `process` the running one or the last one."""
 

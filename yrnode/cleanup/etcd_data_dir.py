@@ -8,6 +8,7 @@ import json
 import os
 from pathlib import Path
 
+from yrnode.cleanup.etcd_wal import is_wal_unused
 from yrnode.model.etcd_member import EtcdDataState
 from yrnode.model.spec import ComponentSpec
 from yrnode.process.directories import list_foreign_entries
@@ -106,6 +107,8 @@ def get_data_state(data_dir: Path) -> EtcdDataState:
     if not (data_dir / _MEMBER).exists():
         return EtcdDataState.NONE
     wal = data_dir / _MEMBER / "wal"
+    if is_wal_unused(wal):
+        return EtcdDataState.UNUSED
     # Not glob: it treats a directory that cannot be read as an empty one.
     is_complete = wal.exists() and any(path.suffix == ".wal" for path in wal.iterdir())
     return EtcdDataState.COMPLETE if is_complete else EtcdDataState.INCOMPLETE

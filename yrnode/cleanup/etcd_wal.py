@@ -1,4 +1,4 @@
-"""Read from etcd's write-ahead log which member of which cluster it belongs to.
+"""Read from etcd's write-ahead log which member of which cluster it belongs to, and whether it was ever used.
 
 Each file of the log begins with two records in the encoding of protobuf: a checksum, and the metadata with both ids.
 
@@ -21,6 +21,9 @@ _HEAD_BYTES = 128
 """Contains both records, and no data of etcd's clients."""
 _NUMBER = rb"[\x80-\xff]*[\x00-\x7f]"
 _METADATA = re.compile(rb"\x08\x01\x10%b\x1a[\x00-\x7f]\x08(%b)\x10(%b)" % ((_NUMBER,) * 3))
+_FIRST_FILE = "0000000000000000-0000000000000000.wal"
+_INITIAL_TYPES = (4, 1, 5)
+"""The records with which etcd creates the first file: checksum, metadata, and an empty snapshot."""
 
 
 def read_wal_identity(directory: Path) -> tuple[int, int] | None:
@@ -31,6 +34,23 @@ def read_wal_identity(directory: Path) -> tuple[int, int] | None:
                 if metadata := _METADATA.search(f.read(_HEAD_BYTES)):
                     return _decode_number(metadata[2]), _decode_number(metadata[1])
     return None
+
+
+def is_wal_unused(directory: Path) -> bool:
+    """Whether etcd has created the log, but has ended before it wrote the member list or a vote into it."""
+    try:
+        if [path.name for path in directory.glob("*.wal")] != [_FIRST_FILE]:
+            return False
+        with open_regular(directory / _FIRST_FILE) as f:
+            rest = f.read(_HEAD_BYTES)
+    except OSError:
+        return False
+    for record_type in _INITIAL_TYPES:
+        if rest[8:10] != bytes((0x08, record_type)):
+            return False
+        # Eight bytes precede a record: seven of its length, and one with the length of its padding.
+        rest = rest[8 + int.from_bytes(rest[:7], "little") + (rest[7] & 0x07) :]
+    return not any(rest)
 
 
 def _decode_number(encoded: bytes) -> int:

@@ -15,6 +15,7 @@ class EtcdDataState(str, Enum):
 
     COMPLETE = "complete"
     INCOMPLETE = "incomplete"  # files of a member without its log
+    UNUSED = "unused"  # a log without the member list, with which etcd would wait for a leader forever
     NONE = "none"
 
 

@@ -28,6 +28,12 @@ from yrnode.model.snapshot import ComponentView, Snapshot
 QUORUM_CHECK: CheckName = "quorum"
 UNREACHABLE_TIMEOUT_S = 10.0
 """A node that has been unreachable for less may still report that a cluster exists."""
+INTERRUPTED_FIRST_START = Cause(
+    Reason.ETCD_MEMBERSHIP,
+    "was interrupted during its first start; no data is lost",
+    "the write-ahead log has no entries",
+    ETCD_COMPONENT,
+)
 
 
 def get_quorum_size(members: int) -> int:
@@ -43,6 +49,8 @@ def decide_step(view: EtcdMemberView) -> EtcdMemberStep:
         case EtcdDataState.INCOMPLETE:
             message = "has data without a write-ahead log, which it would ignore"
             return _create_step(EtcdMemberOperation.SET_DATA_ASIDE, message, "member/wal does not exist")
+        case EtcdDataState.UNUSED:
+            return EtcdMemberStep(EtcdMemberOperation.SET_DATA_ASIDE, INTERRUPTED_FIRST_START)
         case EtcdDataState.NONE:
             return _create_cluster_or_wait(view) if cluster is None else _join_cluster(view, cluster)
 

@@ -1,7 +1,7 @@
 """Prepare the start of this node's etcd member: take the steps that `yrnode.policy.etcd_member` decides on.
 
 Example: node c has lost its data while a and b were running. Its old entry is removed from etcd's member list, a new
-one is added, and etcd starts as a new member. A single member needs no preparation, it starts with the data it has.
+one is added, and etcd starts as a new member. A single member starts with the data it has, if it has used them.
 
 Whenever the member is ready, its cluster is saved outside the data directory. This shows later whether a node without
 data has lost them or is new.
@@ -98,6 +98,7 @@ class EtcdMembership:
         """Wait until the member can start. Return a cause if it cannot start at all."""
         self.argument_values = {}
         if len(self._peer_urls) == 1:
+            await self._set_unused_data_aside()
             return None
         self._preparation = asyncio.current_task()
         self._port_statuses, self._unreachable_since = {}, {}
@@ -132,6 +133,11 @@ class EtcdMembership:
         finally:
             await self._announcer.stop_announcing()
         return None
+
+    async def _set_unused_data_aside(self) -> None:
+        if await asyncio.to_thread(etcd_wal.is_wal_unused, self._data_dir / "member/wal"):
+            await asyncio.to_thread(etcd_data_dir.set_data_aside, self._data_dir)
+            self._emit_event(EventType.ETCD_DATA_SET_ASIDE, policy.INTERRUPTED_FIRST_START)
 
     async def _create_view(self, was_removed: bool, added_id: int) -> EtcdMemberView:
         others, client = [node for node in self._peer_urls if node != self._node], self._member_client
