@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import json
+import mmap
 import os
 import subprocess
 import time
@@ -80,16 +81,19 @@ def test_bytecode_is_kept_only_if_the_installation_has_none(tmp_path: Path, sour
     assert PREFIX in prepare_compile_dir(rank)
 
 
-def test_the_three_versions_that_were_started_last_are_kept(tmp_path: Path) -> None:
+def test_the_three_versions_that_were_started_last_are_kept_and_those_in_use(tmp_path: Path) -> None:
     user_dir = tmp_path / f"state/compiled/uid-{os.geteuid()}"
-    for started_at, name in enumerate(("notes", "vllm-1", "vllm-4", "vllm-4.copy", "vllm-2", "vllm-3")):
+    for started_at, name in enumerate(("notes", "vllm-1", "vllm-4", "vllm-4.copy", "vllm-5", "vllm-2", "vllm-3")):
         create_file(user_dir / name / f".yrnode-{name.removesuffix('.copy')}")
+        (user_dir / name / "kernel.so").write_bytes(b"code")
         os.utime(user_dir / name, (started_at, started_at))
-    prepare_compile_dir(create_rank(tmp_path, "1"))
-    deadline = time.monotonic() + 60
-    while (user_dir / "vllm-4").exists() and time.monotonic() < deadline:
-        time.sleep(0.02)
-    assert sorted(os.listdir(user_dir)) == ["notes", "vllm-1", "vllm-2", "vllm-3", "vllm-4.copy"]
+    with open(user_dir / "vllm-5/kernel.so", "r+b") as library, mmap.mmap(library.fileno(), 0):
+        prepare_compile_dir(create_rank(tmp_path, "1"))
+        # The oldest one is removed last.
+        deadline = time.monotonic() + 60
+        while (user_dir / "vllm-4").exists() and time.monotonic() < deadline:
+            time.sleep(0.02)
+    assert sorted(os.listdir(user_dir)) == ["notes", "vllm-1", "vllm-2", "vllm-3", "vllm-4.copy", "vllm-5"]
 
 
 def test_another_user_has_a_private_directory_and_gains_nothing_by_links(tmp_path: Path) -> None:

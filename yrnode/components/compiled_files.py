@@ -23,6 +23,7 @@ from urllib.parse import unquote
 
 from yrnode import threads
 from yrnode.model.spec import ComponentSpec
+from yrnode.process import process_table
 from yrnode.process.paths import list_directory, make_passable, open_regular
 from yrnode.process.user_rights import use_rights_of
 
@@ -157,9 +158,21 @@ def _get_mark(directory: Path) -> Path:
 
 
 def _remove_old_versions(spec: ComponentSpec, present: Path) -> None:
-    """Keep those that were started last. After an error, the next start tries again."""
+    """Keep those that were started last, and those in use. After an error, the next start tries again."""
     with use_rights_of(spec.account):
         own = {path for path in present.parent.glob("vllm-*") if _get_mark(path).exists()}
         others = sorted(own - {present}, key=lambda path: -path.lstat().st_mtime)
-        for path in others[KEPT_VERSIONS - 1 :]:
-            shutil.rmtree(path, ignore_errors=True)
+    for path in others[KEPT_VERSIONS - 1 :]:
+        if not _is_mapped(path):
+            with use_rights_of(spec.account):
+                shutil.rmtree(path, ignore_errors=True)
+
+
+def _is_mapped(directory: Path) -> bool:
+    """Whether a process has loaded a compiled library from it. Another group may have run this version for weeks."""
+    prefix = os.fsencode(os.path.realpath(directory) + "/")
+    for process in process_table.list_processes():
+        with contextlib.suppress(OSError):
+            if prefix in process_table.read_proc_file(f"/proc/{process.pid}/maps"):
+                return True
+    return False
