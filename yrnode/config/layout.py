@@ -92,6 +92,12 @@ def list_node_devices(group: Group, node: str) -> tuple[int, ...]:
     return group.devices.get(node) or tuple(range(group.ranks.get(node, 0) * get_devices_per_rank(group)))
 
 
+def has_fault_tolerance(group: Group) -> bool:
+    """In vLLM, `fault-tolerance-config` alone also enables it."""
+    node_args = (merge_node_args(group, node) for node in list_group_nodes(group))
+    return all(args.get("enable-fault-tolerance") or args.get("fault-tolerance-config") for args in node_args)
+
+
 def list_group_servers(name: str, group: Group, node: str | None = None) -> tuple[Server, ...]:
     """List every `vllm serve` of the group, or those of one node, in rank order."""
     servers: list[Server] = []

@@ -12,7 +12,6 @@ from yrnode.components.datasystem import WORKER_COMPONENT
 from yrnode.components.host import Host
 from yrnode.components.specs import build_specs
 from yrnode.config import layout
-from yrnode.config.arguments import merge_node_args
 from yrnode.config.cluster import Cluster
 from yrnode.config.file_permissions import find_world_writable_files
 from yrnode.config.fixed_keys import merge_current_keys
@@ -148,9 +147,7 @@ def build_group_layouts(cluster: Cluster, current: Cluster, digests: Mapping[str
 
 
 def _list_tolerant_ranks(name: str, group: Group) -> dict[str, str]:
-    """In vLLM, `fault-tolerance-config` alone also enables fault tolerance."""
-    node_args = (merge_node_args(group, node) for node in layout.list_group_nodes(group))
-    if not all(args.get("enable-fault-tolerance") or args.get("fault-tolerance-config") for args in node_args):
+    if not layout.has_fault_tolerance(group):
         return {}
     return {server.name: server.node for server in layout.list_group_servers(name, group)}
 
