@@ -124,7 +124,7 @@ def test_metrics() -> None:
     [
         (GroupState.RUNNING, {}, GroupOperation.SAVE_RECORD),
         (GroupState.RUNNING, {"step": END - 1}, GroupOperation.RESTORE_RECORD),
-        (GroupState.RUNNING, {"number": END - 1}, GroupOperation.RESTORE_RECORD),
+        (GroupState.RUNNING, {"count": END - 1}, GroupOperation.RESTORE_RECORD),
         (GroupState.RUNNING, {"vacated_nodes": ("a", "b")}, GroupOperation.RESTORE_RECORD),
         (GroupState.STOPPING, {}, GroupOperation.RESTORE_RECORD),
     ],

@@ -9,7 +9,10 @@ import pytest
 
 from tests.policy.incident_snapshots import NODES, change_group, cluster, fault, get_status, lose
 from tests.policy.snapshots import DEATH, ME, RANKS, record, view
+from tests.policy.test_policy_hang import NO_CPU, missed, stalled
+from tests.policy.test_policy_hang import create as checked
 from yrnode.components.fault_tolerance import parse_engine_status
+from yrnode.model.action import Action
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.check_result import fail, ok
 from yrnode.model.cluster import OperatorRequest
@@ -17,8 +20,10 @@ from yrnode.model.engine_recovery import EnginePoll, EngineRecovery, EngineState
 from yrnode.model.layout import GroupLayout
 from yrnode.model.lifecycle import ComponentOperation, ComponentState
 from yrnode.model.snapshot import ComponentView, Snapshot
+from yrnode.node.transitions import apply_operation
 from yrnode.policy import plan
 from yrnode.policy.group import decision
+from yrnode.policy.hang import find_hang
 
 PLACES = {f"rank/serve/{number}": NODES[number // 2] for number in range(6)}
 HEALTHY, WAITING = EngineStatus(EngineState.HEALTHY), EngineStatus(EngineState.UNHEALTHY, "RuntimeError")
@@ -32,7 +37,8 @@ PAUSE = {"all": OperatorRequest(1, paused=True)}
 def create(recovery: EngineRecovery, statuses: list[Any], *views: ComponentView, **poll: Any) -> Snapshot:
     """`statuses`: of the first remaining ranks."""
     current, ranks = record(recovery=recovery), [rank for rank in PLACES if rank not in recovery.lost_ranks]
-    polled = replace(EnginePoll(current.order, dict(zip(ranks, statuses, strict=False)), True, None, 29000), **poll)
+    polled = EnginePoll(current.order, dict(zip(ranks, statuses, strict=False)), True, None, 29000)
+    polled = replace(polled, **{"keeps_request_id": True, **poll})
     layouts = {"serve": GroupLayout(NODES, rank_count=6, tolerant_ranks=PLACES)}
     return change_group(
         cluster(current, *views, group_layouts=layouts, engine_polls={"serve": polled}), ready_since=0.0
@@ -92,12 +98,16 @@ CASES = {
         "recover: rank/serve/0 on n0 lost a process of its engine",
     ),
     "an earlier one has failed": (create(ATTEMPT, [replace(WAITING, request_id="b", error="x")]), ""),
-    "attempt fails before 0.34": (
+    "the same without EPLB": (
         create(ATTEMPT, [replace(WAITING, request_id="b", error="x")], can_scale_down=False),
+        "",
+    ),
+    "attempt fails before 0.34": (
+        create(ATTEMPT, [replace(WAITING, request_id="b", error="x")], keeps_request_id=False),
         "restart: retry failed",
     ),
     "the exception returns": (
-        create(ATTEMPT, [WAITING], responsive_ranks=frozenset(RANKS)),
+        create(ATTEMPT, [WAITING], executing_ranks=frozenset(RANKS)),
         "restart: another exception followed retry",
     ),
     "a rank that still answers": (
@@ -125,6 +135,50 @@ CASES = {
 @pytest.mark.parametrize("name", CASES)
 def test_next_step(name: str) -> None:
     assert decide(CASES[name][0]) == CASES[name][1]
+
+
+@pytest.mark.parametrize(
+    ("status", "detail"),
+    [
+        (None, "rank/serve/1 did not report its status"),
+        (HEALTHY, "rank/serve/1 did not notice the fault"),
+        (EngineStatus(EngineState.DIAGNOSING), "rank/serve/1 was still diagnosing"),
+    ],
+)
+def test_a_recovery_that_cannot_begin_names_the_engine(status: EngineStatus | None, detail: str) -> None:
+    s = replace(create(ACTIVE, [WAITING, status]), now=190.0)
+    action = decision.preview_record_update(s.groups["serve"], s)
+    assert action is not None
+    assert (action.cause.message, action.cause.detail) == ("retry could not begin within 90 s", detail)
+
+
+BLOCKED = checked(RANKS[0], engine=fail("pid 9 blocked in the kernel for 10 s"), canary=missed(1))
+STOPPED = checked(RANKS[0], engine=fail("pid 9 stopped for 3 s", stopped_s=3), canary=missed(1))
+STALLED, IDLE = (checked(rank, engine=NO_CPU, progress=stalled(25), canary=missed(2)) for rank in RANKS)
+LOSS = (RankLoss((RANKS[1],), DEATH, fault(ME).at),)
+REMOVING, REDUCED = replace(ACTIVE, losses=LOSS), EngineRecovery(3, 1, 1, LOSS, 1)
+HANGS = {
+    "blocked, and the others have raised": (create(ACTIVE, [], BLOCKED), True),
+    "blocked while it waits for a lost rank": (create(REMOVING, [], BLOCKED), False),
+    "blocked while it carries out the instruction": (create(ATTEMPT, [], BLOCKED), False),
+    "stopped meanwhile": (create(ATTEMPT, [], STOPPED), True),
+    "stalled": (create(NONE, [HEALTHY] * 2, STALLED, IDLE), True),
+    "stalled during a recovery": (create(ACTIVE, [], STALLED, IDLE), False),
+    "stalled until a postponed recovery begins": (create(NONE, [WAITING] * 2, STALLED, IDLE), False),
+    "stalled beside a lost rank": (replace(create(REDUCED, [], STALLED, checked(RANKS[1])), now=700.0), True),
+}
+
+
+@pytest.mark.parametrize("name", HANGS)
+def test_a_recovery_explains_a_stall_but_hides_no_hang(name: str) -> None:
+    s, hangs = HANGS[name]
+    assert (find_hang(s.components[RANKS[0]], s) is not None) == hangs
+
+
+def test_a_drill_that_has_passed_without_a_restart_no_longer_counts() -> None:
+    action = Action(ComponentOperation.MARK_RECOVERED, RANKS[0], DEATH)
+    before = view(RANKS[0], ComponentState.UNHEALTHY, fault_injected=True)
+    assert not apply_operation(before, ComponentOperation.MARK_RECOVERED, action, 0.0).fault_injected
 
 
 def test_lost_ranks_stop_and_do_not_start_again() -> None:

@@ -28,7 +28,7 @@ class FaultToleranceClient:
     path: str = ""
 
     @property
-    def can_scale_down(self) -> bool:
+    def is_0_34_or_later(self) -> bool:
         return self.path == PATH_SINCE_0_34
 
     async def read_status(self) -> EngineStatus | None:

@@ -7,9 +7,10 @@ import os
 from collections.abc import Sequence
 from pathlib import Path
 
+from yrnode.config.group import FAULT_TOLERANCE_FLAGS
 from yrnode.process.paths import open_regular
 
-_EXPERT_FLAGS = frozenset({"--enable-expert-parallel", "--enable-fault-tolerance", "--fault-tolerance-config"})
+_EXPERT_FLAGS = frozenset(f"--{flag}" for flag in ("enable-expert-parallel", *FAULT_TOLERANCE_FLAGS))
 _MAX_CONFIG_BYTES = 16 * 1024**2
 _EXPERT_KEYS = ("num_experts", "moe_num_experts", "n_routed_experts", "num_local_experts")
 

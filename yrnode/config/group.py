@@ -6,6 +6,9 @@ from pydantic import Field
 
 from yrnode.config.fields import Args, Devices, Env, EnvName, Model, ModelRef, Port, PositiveDuration, Seq, Text, User
 
+FAULT_TOLERANCE_FLAGS = ("enable-fault-tolerance", "fault-tolerance-config")
+"""In vLLM, each of them alone enables fault tolerance."""
+
 
 class Mooncake(Model):
     """Mooncake transfers KV blocks from prefill to decode ranks."""

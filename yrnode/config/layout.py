@@ -8,7 +8,7 @@ from pathlib import Path
 
 from yrnode.config.arguments import merge_node_args
 from yrnode.config.cluster import Api, Cluster
-from yrnode.config.group import Group
+from yrnode.config.group import FAULT_TOLERANCE_FLAGS, Group
 from yrnode.config.router import Router
 from yrnode.model.layout import RouterLayout
 from yrnode.model.routing import Backend, Role
@@ -93,9 +93,8 @@ def list_node_devices(group: Group, node: str) -> tuple[int, ...]:
 
 
 def has_fault_tolerance(group: Group) -> bool:
-    """In vLLM, `fault-tolerance-config` alone also enables it."""
     node_args = (merge_node_args(group, node) for node in list_group_nodes(group))
-    return all(args.get("enable-fault-tolerance") or args.get("fault-tolerance-config") for args in node_args)
+    return all(any(map(args.get, FAULT_TOLERANCE_FLAGS)) for args in node_args)
 
 
 def list_group_servers(name: str, group: Group, node: str | None = None) -> tuple[Server, ...]:

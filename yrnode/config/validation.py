@@ -10,7 +10,7 @@ from yrnode.config.arguments import list_arg_tables, list_env_tables, merge_node
 from yrnode.config.cluster import Cluster
 from yrnode.config.datasystem import ETCD_TABLES
 from yrnode.config.error_messages import suggest_word
-from yrnode.config.group import Group
+from yrnode.config.group import FAULT_TOLERANCE_FLAGS, Group
 from yrnode.config.yaml import KeyPath, KeyProblem
 
 _MAX_SOCKET_PATH_BYTES = 107
@@ -19,8 +19,7 @@ _TARGETS = frozenset({"all", "local", "cache", "etcd", "worker", "router"})
 _RESERVED_GROUPS = _TARGETS | {"rank", "node"}
 _NOT_HEADLESS = (
     *("data-parallel-external-lb", "data-parallel-hybrid-lb", "data-parallel-multi-port-external-lb"),
-    "enable-fault-tolerance",
-    "fault-tolerance-config",
+    *FAULT_TOLERANCE_FLAGS,
 )
 """Flags of vLLM that need a server for each rank."""
 _OWN_KEY, _FIXED = "it has its own key; write", "yrnode sets it and needs its value; remove it"

@@ -25,8 +25,8 @@ class RankLoss:
 class EngineRecovery:
     """A part of the group record. Each generation begins with the default values.
 
-    Of the generation: `step` counts the changes of this value, `number` the recoveries, and `consecutive` those
-    without a stable period. `losses`: the engines have scaled down after the first `recovered_losses` of them.
+    Of the generation: `step` counts the changes of this value, `count` the recoveries, and `consecutive` those
+    without a stable period. `losses`: the engines have scaled down after the first `recovered_loss_count` of them.
     `vacated_nodes`: have no remaining rank.
 
     Of the recovery in progress: `cause`. `request_id`: of its attempt; empty until all remaining engines wait for an
@@ -34,10 +34,10 @@ class EngineRecovery:
     """
 
     step: Count = 0
-    number: Count = 0
+    count: Count = 0
     consecutive: Count = 0
     losses: tuple[RankLoss, ...] = ()
-    recovered_losses: Count = 0
+    recovered_loss_count: Count = 0
     vacated_nodes: tuple[Name, ...] = ()
     cause: Cause | None = None
     request_id: Name = ""
@@ -54,7 +54,7 @@ class EngineRecovery:
     @property
     def ranks_to_remove(self) -> tuple[str, ...]:
         """The lost ranks that the engines still count as members."""
-        return tuple(rank for loss in self.losses[self.recovered_losses :] for rank in loss.ranks)
+        return tuple(rank for loss in self.losses[self.recovered_loss_count :] for rank in loss.ranks)
 
     @property
     def instruction(self) -> str:
@@ -88,9 +88,10 @@ class EngineStatus:
 class EnginePoll:
     """The answers of a group's engines to requests that were sent while its record had `record_order`.
 
-    `statuses`: by rank; None without an answer. `can_scale_down`: the engines run vLLM 0.34 or later, with EPLB.
+    `statuses`: by rank; None without an answer. `keeps_request_id`: the engines run vLLM 0.34 or later; earlier
+    versions replace the ID with their own. `can_scale_down`: they also use EPLB.
     Only on the orchestrator: `completion`, the result of a test request after all engines were healthy, and a
-    `free_port` of its node. `responsive_ranks`: were seen to carry out the present attempt.
+    `free_port` of its node. `executing_ranks`: were seen to carry out the present attempt.
     `changed_at`: monotonic seconds.
     """
 
@@ -100,4 +101,5 @@ class EnginePoll:
     completion: CheckResult | None = None
     free_port: int | None = None
     changed_at: float = field(default=0.0, compare=False)
-    responsive_ranks: frozenset[str] = frozenset()
+    executing_ranks: frozenset[str] = frozenset()
+    keeps_request_id: bool = False

@@ -42,6 +42,8 @@ def apply_operation(
             return replace(view, deadline=deadline, restart_count=restart_count, checks=checks)
         case ComponentOperation.MARK_READY:
             return replace(view, ready_at=now, start_duration_s=now - before.since)
+        case ComponentOperation.MARK_RECOVERED:
+            return replace(view, fault_injected=False)
         case ComponentOperation.STOP:
             view = replace(view, fully_stopped=False, stop_cause=cause, restart_request=None)
             return _update_failures(view, cause, now)
@@ -73,7 +75,7 @@ def apply_record(group: GroupView, record: GroupRecord, cluster: ClusterState, n
         is_typical = is_start and record.incident is not None and record.incident.culprits[0].component
         stop_s = now - group.record_read_at if is_typical else None
         changed = replace(changed, record_read_at=now, ready_since=None, stop_duration_s=stop_s)
-    elif (record.recovery.number, record.recovery.is_active) != (old.recovery.number, old.recovery.is_active):
+    elif (record.recovery.count, record.recovery.is_active) != (old.recovery.count, old.recovery.is_active):
         ready_since = get_ready_since(replace(changed, ready_since=None), cluster, now)
         changed = replace(changed, recovery_changed_at=now, ready_since=ready_since)
     if record.generation != old.generation:

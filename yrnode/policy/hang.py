@@ -11,6 +11,7 @@ from yrnode.model.check_result import CheckName, CheckResult, CheckStatus
 from yrnode.model.lifecycle import ComponentState, Tier
 from yrnode.model.limits import DAY_S
 from yrnode.model.snapshot import ComponentView, Snapshot
+from yrnode.policy.group.engine_recovery import find_engine_fault
 
 CORROBORATING_CHECKS: dict[str, tuple[tuple[CheckName, CheckName], ...]] = {
     "etcd": (("process", "read"),),
@@ -57,7 +58,7 @@ def _find_engine_hang(component: ComponentView, snapshot: Snapshot) -> Cause | N
     if is_refused and _fails_now(component, "generate") and _may_trigger_restart(component, "generate"):
         # Only its failure counts: vLLM's own test passes without a forward pass in a group with experts.
         test, missed = _get_result(component, "generate"), component.checks["generate"].consecutive_failures
-    if "stopped_s" not in engine.measurements and _waits_for_recovery(component, snapshot):
+    if _waits_for_recovery(component, snapshot) and not _is_frozen_during_recovery(component, snapshot):
         return None
     if _has_reached_threshold(component, "engine"):
         if not missed and not (is_refused and stalled_s >= REJECTED_CANARY_STALL_S):
@@ -115,9 +116,9 @@ def _find_lost_cache_connection(component: ComponentView, snapshot: Snapshot) ->
 
 
 def _list_group_members(component: ComponentView, snapshot: Snapshot) -> list[ComponentView]:
-    """The members of the component's group on this node, itself included."""
-    group = component.spec.group
-    return [c for c in snapshot.components.values() if c.name == component.name or (group and c.spec.group == group)]
+    """The members of the component's group on this node, itself included. The checks of a lost rank are outdated."""
+    group = snapshot.groups.get(component.spec.group or "")
+    return (snapshot.list_remaining_members(group) if group else []) or [component]
 
 
 def _waits_for_cache(component: ComponentView, snapshot: Snapshot) -> bool:
@@ -138,11 +139,24 @@ def is_explained_by_recovery(check: str, component: ComponentView, snapshot: Sna
 
 
 def _waits_for_recovery(component: ComponentView, snapshot: Snapshot) -> bool:
-    """Whether the engine makes no progress because of a recovery, which has its own time limit."""
+    """Whether the engine makes no progress because of a recovery, which has its own time limit.
+
+    During a pause or an outage of etcd, the engines wait for a recovery that is not in the record yet.
+    """
     group = snapshot.groups.get(component.spec.group or "")
-    if group is None or not group.record.recovery.number:
+    if group is None:
         return False
-    return group.record.recovery.is_active or snapshot.now - group.recovery_changed_at < RECOVERY_SETTLED_S
+    recovery = group.record.recovery
+    is_recent = recovery.count > 0 and snapshot.now - group.recovery_changed_at < RECOVERY_SETTLED_S
+    return recovery.is_active or is_recent or find_engine_fault(group, snapshot) is not None
+
+
+def _is_frozen_during_recovery(rank: ComponentView, snapshot: Snapshot) -> bool:
+    """A process that is blocked in the kernel counts only while no lost rank and no instruction explains that."""
+    if "stopped_s" in _get_result(rank, "engine").measurements:
+        return True
+    recovery = snapshot.groups[rank.restart_target].record.recovery
+    return _has_reached_threshold(rank, "engine") and not recovery.ranks_to_remove and not recovery.request_id
 
 
 def _may_trigger_restart(component: ComponentView, *names: CheckName) -> bool:

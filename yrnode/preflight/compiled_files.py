@@ -13,7 +13,7 @@ from yrnode.process.paths import parse_mounts
 
 NAME = "compiled files"
 TEMPORARY = ("overlay", "fuse.fuse-overlayfs", "aufs", "tmpfs", "ramfs")
-_NEEDED = "a lasting directory, or a new container compiles again"
+_NEEDED = "a persistent directory; otherwise each new container compiles again"
 
 
 def check_compiled_files(context: PreflightContext) -> list[Finding]:

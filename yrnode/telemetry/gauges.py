@@ -227,7 +227,7 @@ class Gauges:
         text = "Number of recoveries inside the engines that the group has begun since its last restart."
         recoveries = CounterMetricFamily("yrnode_engine_recoveries", text, labels=("node", "group"))
         for group in snapshot.groups.values():
-            recoveries.add_metric([self._node, group.name], group.record.recovery.number)
+            recoveries.add_metric([self._node, group.name], group.record.recovery.count)
         return recoveries
 
     def set_daemon(self, certificate_expiries: Mapping[Path, float]) -> None:

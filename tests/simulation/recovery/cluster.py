@@ -64,6 +64,7 @@ class TolerantNode(SimulatedNode):
         ):
             completion = ok("1 token") if engines.serve_request() else fail("HTTP 503")
         poll = EnginePoll(group.record.order, statuses, cluster.can_scale_down, completion, 29000)
+        poll = replace(poll, keeps_request_id=cluster.can_scale_down)
         if poll != previous:
             self.state.engine_polls = {GROUP: poll}
             self.wake()
@@ -81,7 +82,7 @@ class TolerantNode(SimulatedNode):
         recovery, now = group.record.recovery, self.cluster.now
         can_write = snapshot.cluster_synced and snapshot.records_restored and self.can_reach_etcd()
         is_held = operator_requests.is_paused(GROUP, snapshot) or protocol.find_incompatible_nodes(snapshot)
-        key = self.daemon_number, snapshot.etcd_status_since, group.record.generation, recovery.number
+        key = self.daemon_number, snapshot.etcd_status_since, group.record.generation, recovery.count
         if (
             not recovery.is_active
             or not can_write

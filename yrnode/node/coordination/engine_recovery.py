@@ -28,7 +28,7 @@ from yrnode.node.state import NodeState
 from yrnode.policy.group import engine_recovery
 from yrnode.store.backoff import run_with_timeout
 
-HEALTHY_PERIOD_S, RECOVERY_PERIOD_S = 0.5, 0.05
+HEALTHY_PERIOD_S, RECOVERY_PERIOD_S, TEST_PERIOD_S = 0.5, 0.05, 0.3
 
 
 class EngineMonitor:
@@ -45,8 +45,10 @@ class EngineMonitor:
         self._has_eplb = bool(merge_node_args(cluster.groups[name], node_state.node_name).get("enable-eplb"))
         self._poll = EnginePoll()
         self._instructed: set[str] = set()
-        self._test_requests: dict[bool, asyncio.Task[CheckResult]] = {}
-        """By whether all engines were healthy when it was sent."""
+        self._trigger: asyncio.Task[CheckResult] | None = None
+        """The test request that makes the last idle engines notice the fault."""
+        self._final_test: asyncio.Task[CheckResult] | None = None
+        """The test request that was sent while all engines were healthy."""
 
     def _create_server(self, backend: Backend, own: ModelServer) -> ModelServer:
         """A key from a script of `env_from` is known only on this node, and is probably the same on all."""
@@ -79,25 +81,38 @@ class EngineMonitor:
         return self._node_state.groups[self._name], self._node_state.create_snapshot(time.monotonic())
 
     def _forget_step(self) -> None:
-        for task in self._test_requests.values():
+        for task in filter(None, (self._trigger, self._final_test)):
             task.cancel()
-        self._poll, self._instructed, self._test_requests = EnginePoll(), set(), {}
+        self._poll, self._instructed, self._trigger, self._final_test = EnginePoll(), set(), None, None
 
     async def _poll_engines(self, group: GroupView, snapshot: Snapshot) -> None:
         if group.record.order != self._poll.record_order:
             self._forget_step()
         ranks, port = engine_recovery.list_polled_ranks(group, snapshot), self._poll.free_port
-        if port is None and engine_recovery.is_orchestrator(group, snapshot):
-            port = await asyncio.to_thread(find_unused_port, self._cluster, snapshot.node_name)
-        test = self._test_requests.get(True)
-        completion = test.result() if test is not None and test.done() else None
+        if (
+            port is None
+            and group.record.recovery.ranks_to_remove
+            and engine_recovery.is_orchestrator(group, snapshot)
+        ):
+            # Only a new master needs it, so an error must not end the polling.
+            with contextlib.suppress(OSError):
+                port = await asyncio.to_thread(find_unused_port, self._cluster, snapshot.node_name)
+        completion = self._final_test.result() if self._final_test and self._final_test.done() else None
         statuses = dict(zip(ranks, await asyncio.gather(*map(self._read_status, ranks)), strict=True))
         working = (
             rank for rank, s in statuses.items() if s and s.state in (EngineState.RECOVERING, EngineState.HEALTHY)
         )
-        responsive = self._poll.responsive_ranks | self._instructed.intersection(working)
-        can_scale_down = self._has_eplb and any(client.can_scale_down for client in self._clients.values())
-        poll = EnginePoll(group.record.order, statuses, can_scale_down, completion, port, snapshot.now, responsive)
+        is_new_api = any(client.is_0_34_or_later for client in self._clients.values())
+        poll = EnginePoll(
+            group.record.order,
+            statuses,
+            can_scale_down=is_new_api and self._has_eplb,
+            completion=completion,
+            free_port=port,
+            changed_at=snapshot.now,
+            executing_ranks=self._poll.executing_ranks | self._instructed.intersection(working),
+            keeps_request_id=is_new_api,
+        )
         if poll != self._poll:
             self._poll = poll
             self._node_state.engine_polls = {**self._node_state.engine_polls, self._name: poll}
@@ -110,14 +125,17 @@ class EngineMonitor:
     def _send_test_request(self, group: GroupView, snapshot: Snapshot) -> None:
         """Before an attempt it makes idle engines notice the fault. After one it shows whether they work."""
         healthy = [rank for rank, s in self._poll.statuses.items() if s and s.state is EngineState.HEALTHY]
-        are_all_healthy = engine_recovery.are_all_engines(EngineState.HEALTHY, group, snapshot)
-        is_attempted = bool(group.record.recovery.request_id)
-        if healthy and (are_all_healthy or not is_attempted):
-            previous = self._test_requests.get(are_all_healthy)
-            if previous is None or (previous.done() and (not is_attempted or _is_inconclusive(previous.result()))):
-                self._test_requests[are_all_healthy] = asyncio.create_task(
-                    self._clients[healthy[0]].send_test_request()
-                )
+        is_attempted, test = bool(group.record.recovery.request_id), self._final_test
+        if engine_recovery.are_all_engines(EngineState.HEALTHY, group, snapshot):
+            if test is None or (test.done() and (not is_attempted or _is_inconclusive(test.result()))):
+                self._final_test = asyncio.create_task(self._test_rank(healthy[0], is_repeated=test is not None))
+        elif healthy and not is_attempted and (self._trigger is None or self._trigger.done()):
+            self._trigger = asyncio.create_task(self._test_rank(healthy[0], is_repeated=self._trigger is not None))
+
+    async def _test_rank(self, rank: str, *, is_repeated: bool) -> CheckResult:
+        """A server that rejects the request answers at once, so a repetition waits."""
+        await asyncio.sleep(TEST_PERIOD_S if is_repeated else 0)
+        return await self._clients[rank].send_test_request()
 
     async def _send_instruction(self, group: GroupView, snapshot: Snapshot) -> None:
         """Each rank gets it once: before vLLM 0.34, the status does not show that it has arrived."""

@@ -93,9 +93,7 @@ def _start_standby(standby: Standby, spec: ComponentSpec, snapshot: Snapshot) ->
     # Memory for those that still grow, and for this one.
     needed = STANDBY_BYTES * (sum(s.state is StandbyState.IMPORTING for s in snapshot.standbys.values()) + 1)
     if (free := read_budget(snapshot.components.get(WORKER_COMPONENT))) < needed:
-        return (
-            f"{free // _MIB} MiB of memory are free beside the worker and a reserve, {needed // _MIB} MiB are needed"
-        )
+        return f"only {free // _MIB} MiB of memory are available, and it needs {needed // _MIB} MiB"
     spec = replace(spec, env={**prepare_compile_dir(spec), **spec.env})
     try:
         standby.start_process(spec, *find_standby_python(spec))

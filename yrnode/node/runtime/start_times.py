@@ -72,7 +72,7 @@ class StartTimeHistory:
         """None also for a group that started before this daemon: the time of its start is not known."""
         is_known = group.record.state is GroupState.RUNNING and group.record_read_at > self._created_at
         # After a recovery inside the engines, `ready_since` is the end of that recovery.
-        is_known = is_known and not group.record.recovery.number
+        is_known = is_known and not group.record.recovery.count
         return group.ready_since - group.record_read_at if is_known and group.ready_since is not None else None
 
     def _update(self, key: str, config_digest: str, start: str | int, duration_s: float | None) -> float | None:

@@ -68,7 +68,7 @@ def decide_action(group: GroupView, snapshot: Snapshot) -> Action | None:
 def _is_plausible(record: GroupRecord, own: GroupRecord) -> bool:
     """Whether a node can have written the record. Only a running group recovers, and it keeps at least one node."""
     recovery = record.recovery
-    steps_ahead = max(recovery.step, recovery.number) - own.recovery.step
+    steps_ahead = max(recovery.step, recovery.count) - own.recovery.step
     if max(record.generation - own.generation, steps_ahead) > MAX_GENERATIONS_AHEAD:
         return False
     if record.state is not GroupState.RUNNING:

@@ -12,7 +12,7 @@ writes the other steps. Example: rank 1 on node b is killed, and node a has rank
 Invariants:
 
 - An attempt is in the record before it is sent, so one request ID has one instruction, whichever node sends it.
-- A rank counts as lost only if it has failed, or if its peers and the orchestrator cannot reach it.
+- A rank counts as lost only if it has failed, its node is lost, or its peers and the orchestrator cannot reach it.
 - A recovery is complete only when all remaining engines are healthy and have answered a test request.
 - Every remaining node enforces the time limit, so the loss of the orchestrator cannot extend it.
 """
@@ -115,7 +115,7 @@ def _get_statuses(group: GroupView, snapshot: Snapshot) -> dict[str, EngineStatu
 def _may_recover(group: GroupView, snapshot: Snapshot) -> bool:
     if group.record.recovery.is_active:
         return True
-    was_ready = group.ready_since is not None or group.record.recovery.number > 0
+    was_ready = group.ready_since is not None or group.record.recovery.count > 0
     return was_ready and _count_consecutive(group, snapshot) < MAX_CONSECUTIVE
 
 
@@ -125,8 +125,8 @@ def _count_consecutive(group: GroupView, snapshot: Snapshot) -> int:
 
 
 def _begin_recovery(group: GroupView, cause: Cause, snapshot: Snapshot) -> EngineRecovery:
-    recovery, count = group.record.recovery, _count_consecutive(group, snapshot)
-    return replace(recovery, number=recovery.number + 1, consecutive=count + 1, cause=cause)
+    recovery, consecutive = group.record.recovery, _count_consecutive(group, snapshot)
+    return replace(recovery, count=recovery.count + 1, consecutive=consecutive + 1, cause=cause)
 
 
 def _handle_failure(group: GroupView, failure: Cause, snapshot: Snapshot) -> Step:
@@ -167,7 +167,19 @@ def _find_timeout(group: GroupView, snapshot: Snapshot) -> Cause | None:
     recovery, limit = group.record.recovery, f"within {snapshot.settings.recovery_timeout_s:g} s"
     if recovery.request_id:
         return _create_failure(f"{recovery.instruction} did not succeed {limit}")
-    return _create_failure(f"{recovery.instruction} could not begin {limit}", "an engine or a node was not ready")
+    return _create_failure(f"{recovery.instruction} could not begin {limit}", _describe_delay(group, snapshot))
+
+
+def _describe_delay(group: GroupView, snapshot: Snapshot) -> str:
+    """Name the first engine that does not wait for an instruction, of those that this node polls."""
+    for rank, status in _get_poll(group, snapshot).statuses.items():
+        if status is None:
+            return f"{rank} did not report its status"
+        if status.state is EngineState.HEALTHY:
+            return f"{rank} did not notice the fault"
+        if status.state is not EngineState.UNHEALTHY:
+            return f"{rank} was still {status.state.value}"
+    return "an engine on another node did not wait for an instruction"
 
 
 def _create_failure(message: str, detail: str = "") -> Cause:
@@ -196,12 +208,11 @@ def are_all_engines(state: EngineState, group: GroupView, snapshot: Snapshot) ->
 def _find_failed_attempt(group: GroupView, snapshot: Snapshot) -> Cause | None:
     recovery, poll = group.record.recovery, _get_poll(group, snapshot)
     for rank, status in _get_statuses(group, snapshot).items():
-        # Before vLLM 0.34, an engine replaces the request ID with its own.
-        is_current = recovery.request_id and (status.request_id == recovery.request_id or not poll.can_scale_down)
+        is_current = recovery.request_id and (status.request_id == recovery.request_id or not poll.keeps_request_id)
         has_failed = status.state is EngineState.DEAD or (status.state is EngineState.UNHEALTHY and is_current)
         if has_failed and status.error:
             return _create_failure(f"{recovery.instruction} failed", f"{rank}: {status.error}")
-        if rank in poll.responsive_ranks and status.state is EngineState.UNHEALTHY and not status.request_id:
+        if rank in poll.executing_ranks and status.state is EngineState.UNHEALTHY and not status.request_id:
             return _create_failure(
                 f"another exception followed {recovery.instruction}", f"{rank}: {status.exception}"
             )
@@ -250,7 +261,9 @@ def complete_recovery(group: GroupView, snapshot: Snapshot) -> EngineRecovery | 
     is_attempted = recovery.request_id or not recovery.ranks_to_remove
     if not (recovery.is_active and has_answered and is_attempted):
         return None
-    complete = replace(recovery, recovered_losses=len(recovery.losses), cause=None, request_id="", store_port=None)
+    complete = replace(
+        recovery, recovered_loss_count=len(recovery.losses), cause=None, request_id="", store_port=None
+    )
     return complete if are_all_engines(EngineState.HEALTHY, group, snapshot) else None
 
 

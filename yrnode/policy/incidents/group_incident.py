@@ -45,9 +45,9 @@ def follow_recovery(group: GroupView, recovery: EngineRecovery, snapshot: Snapsh
     incident = group.record.incident
     if recovery.cause is None:
         return incident
-    losses = tuple(loss.cause for loss in recovery.losses[recovery.recovered_losses :])[: culprit.MAX_CULPRITS]
+    losses = tuple(loss.cause for loss in recovery.losses[recovery.recovered_loss_count :])[: culprit.MAX_CULPRITS]
     if incident is None or not group.record.recovery.is_active:
-        name = f"{group.name}/{group.record.generation}.{recovery.number}"
+        name = f"{group.name}/{group.record.generation}.{recovery.count}"
         incident = Incident(name, snapshot.to_node_time(snapshot.now), (recovery.cause,), Certainty.UNKNOWN)
     return replace(incident, culprits=losses, certainty=Certainty.CERTAIN) if losses else incident
 

@@ -47,7 +47,7 @@ def build_outlook(summary: IncidentSummary, problems: Sequence[Problem], snapsho
     obstacles = (_find_obstacle(affected, summary, problems, snapshot) for affected in summary.affected)
     obstacle = next(filter(None, obstacles), None)
     record = None if target.node else get_group_record(target.name, snapshot)
-    if record is not None and record.recovery.number and record.incident:
+    if record is not None and record.recovery.count and record.incident:
         obstacle = _find_blocking_problem(target, problems)
         cause = obstacle.cause if obstacle else Cause(Reason.RECOVERING, "")
         return Outlook(create_advice(cause, snapshot, target.name), obstacle, None, None)

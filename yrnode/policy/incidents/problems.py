@@ -46,7 +46,7 @@ def _list_groups(node: str, snapshot: Snapshot) -> tuple[str, ...]:
 def _find_lost_ranks(snapshot: Snapshot) -> Iterator[Problem]:
     for name in snapshot.group_layouts:
         record = get_group_record(name, snapshot)
-        for loss in record.recovery.losses[: record.recovery.recovered_losses] if record else ():
+        for loss in record.recovery.losses[: record.recovery.recovered_loss_count] if record else ():
             message = f"lost; {name} serves without it"
             for rank in loss.ranks:
                 yield Problem(

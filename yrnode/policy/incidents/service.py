@@ -120,7 +120,7 @@ def evaluate_group(
     may_be_over = (
         record.incident and known == {Phase.READY.value} and (unknown or is_coupled or not snapshot.cluster_synced)
     )
-    if record.recovery.is_active or (record.recovery.number and record.incident and not may_be_over):
+    if record.recovery.is_active or (record.recovery.count and record.incident and not may_be_over):
         return ServicePart(Condition.RECOVERING, snapshot.now - incident.duration_s if incident else None)
     if (incident is not None and not may_be_over) or record.state is GroupState.FAILED:
         condition = Condition.FAILED if record.state is GroupState.FAILED else Condition.RESTARTING

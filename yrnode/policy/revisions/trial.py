@@ -30,7 +30,7 @@ def has_become_good(state: RolloutState, ready_since: float | None, now: float) 
 
 def find_group_failure(group: GroupView, update: Action | None, snapshot: Snapshot) -> Cause | None:
     """`update`: the restart or failure of the group that is due, if any."""
-    members = snapshot.list_members(group)
+    members = snapshot.list_remaining_members(group)
     if update is not None and update.record is not None:
         cause, record = update.cause, update.record
         is_counted = record.failures > group.record.failures or cause.reason is Reason.CONFIGURATION
