@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import math
+import mmap
 import os
 import random
 import re
@@ -45,13 +46,24 @@ def measure_loading(lab: Lab, names: Set[str]) -> Iterator[Row]:
 
 
 def _compare_loading(name: str, lab: Lab, model: Path) -> Row:
+    floor_s = _time_first_write(sum(file.stat().st_size for file in model.glob("*.safetensors")))
     _evict_model(model)
     peers = tuple(Peer(label, _load_by_hand(lab, model), 1) for label in ("by hand", "by hand again"))
     _evict_model(model)
     resident_s = threads.POOL.submit(_wait_until_resident, model)
     with lab.run_node(vllm.real(lab.env, model=model.name, args=ARGS)) as node:
         (loaded_s,) = map(float, _LOADED.findall((node.dir / "log/rank-serve-0.log").read_text()))
-    return Row(name, (loaded_s,), peers, f"resident {resident_s.result(10):.0f} s after yrnode started")
+    note = f"resident {resident_s.result(10):.0f} s after yrnode started"
+    return Row(name, (loaded_s,), peers, f"{note}; writing as much new memory alone takes {floor_s:.1f} s")
+
+
+def _time_first_write(size: int) -> float:
+    """On a CPU, loading cannot be faster than this, even if it reads no file."""
+    with mmap.mmap(-1, size, mmap.MAP_PRIVATE) as memory:
+        began_at = time.monotonic()
+        for offset in range(0, size, mmap.PAGESIZE):
+            memory[offset] = 1
+        return time.monotonic() - began_at
 
 
 def _evict_model(model: Path) -> None:
