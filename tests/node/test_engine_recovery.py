@@ -117,6 +117,10 @@ def test_a_recovery_that_does_not_end_leads_to_one_restart() -> None:
         cluster.kill_process(3, ENGINE)
         cluster.wait_serving(2)
         assert "within 4 s" in cluster["n0"].get_restart_cause()
+        cluster["n0"].wait_for_event("serve/1.1", "incident-closed")
+        steps = re.search(r"engine recovery ([\d.]+) s", cluster["n0"].cli("incidents").stdout)
+        assert steps is not None
+        assert float(steps[1]) > 2
 
 
 @pytest.mark.slow

@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 
+from tests.node.test_warning_events import list_events
 from tests.policy.incident_snapshots import NODES, change_group, cluster, fault, get_status, lose
 from tests.policy.snapshots import DEATH, ME, RANKS, record, view
 from tests.policy.test_policy_hang import NO_CPU, missed, stalled
@@ -202,6 +203,17 @@ def test_lost_ranks_stop_and_do_not_start_again() -> None:
 )
 def test_headline(s: Snapshot, headline: str) -> None:
     assert get_status(s)["service"]["headline"].startswith(headline)
+
+
+def test_status_advises_no_restart_for_an_earlier_loss_during_a_recovery() -> None:
+    assert len(get_status(create(REDUCED, []))["problems"]) == 1
+    assert get_status(create(replace(REDUCED, cause=ACTIVE.cause), []))["problems"] == []
+
+
+def test_a_node_that_is_ready_again_names_its_lost_rank() -> None:
+    reduced = create(REDUCED, [], view(RANKS[1], ComponentState.STOPPED))
+    event = list_events(create(NONE, [], KILLED), reduced, target="yrnode")[-1]
+    assert event.message == "after 0.0 s, but without rank/serve/1"
 
 
 def test_the_mask_has_several_numbers_for_a_rank_with_tensor_parallelism() -> None:

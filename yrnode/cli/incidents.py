@@ -13,6 +13,7 @@ from yrnode.cli.table import format_local_time, format_seconds, format_table, pr
 
 _STEPS = {
     "detected": "detect",
+    "recovery-ended": "engine recovery",
     "stopped": "stop",
     "cleaned-up": "clean",
     "started": "wait",

@@ -68,4 +68,13 @@ def format_text(report: VerificationReport) -> list[str]:
     method = ["a long prompt was sent to one rank, then to the others; hits and queries are tokens"] if rows else []
     titles = ("rank", *(key.replace("_", " ") for key in keys), "local", "ext", "eff")
     table = format_table(titles, rows) if rows else []
-    return [*table, *router, "", *method, "passed" if report.passed else "FAILED"]
+    return [*table, *router, "", *method, "passed" if report.passed else f"FAILED: {_describe_failure(report)}"]
+
+
+def _describe_failure(report: VerificationReport) -> str:
+    """An operator first needs to see whether clients are affected."""
+    failed = [rank.name for rank in report.ranks if not rank.passed]
+    if report.router not in ("ok", NOT_CONFIGURED):
+        return ", ".join(["the router", *failed])
+    problem = ", ".join(failed) or "the external cache had no hits"
+    return f"{problem}; the request through the router was answered" if report.router == "ok" else problem

@@ -11,6 +11,7 @@ from yrnode.model.event import EventType
 from yrnode.model.lifecycle import ComponentState
 from yrnode.model.snapshot import ComponentView, Connection, Snapshot
 from yrnode.policy import protocol
+from yrnode.policy.component import get_loss
 from yrnode.policy.hang import is_explained_by_recovery
 from yrnode.policy.status import operation_progress, readiness
 from yrnode.telemetry.events import EventLog
@@ -105,7 +106,9 @@ class WarningEvents:
         if self._unready_since is None:
             self._unready_since = snapshot.now
         if self._is_ready and not was_ready:
-            cause = Cause(Reason.READY, f"after {snapshot.now - self._unready_since:.1f} s")
+            lost = ", ".join(c.name for c in snapshot.components.values() if get_loss(c, snapshot))
+            message = f"after {snapshot.now - self._unready_since:.1f} s" + (lost and f", but without {lost}")
+            cause = Cause(Reason.READY, message)
             self._events.emit("yrnode", EventType.NODE_READY, cause)
         elif was_ready and not self._is_ready and not snapshot.shutting_down:
             self._unready_since = snapshot.now

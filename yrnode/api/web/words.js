@@ -12,7 +12,7 @@ const ZH = {
   "affects": "影响范围", "last attempt": "上次尝试", "obstacle": "受阻原因", "recovery": "恢复进度", "runbook": "故障处理手册",
   "measured with another configuration": "按配置变更前的耗时估算", "open for {0}": "未恢复，已持续 {0}",
   "over after {0}": "已结束，历时 {0}", "end not recorded": "未记录结束时间", "no incidents yet": "暂无故障记录",
-  "detected": "发现故障", "cleaned-up": "清理完成", "started": "开始启动", "routed": "加入路由",
+  "detected": "发现故障", "recovery-ended": "引擎内恢复结束", "cleaned-up": "清理完成", "started": "开始启动", "routed": "加入路由",
   "incident-opened": "故障发生", "incident-corrected": "故障源已更正", "incident-merged": "故障已合并", "incident-closed": "故障结束",
   // headings of the runbook
   "Why did it restart?": "为什么重启了？", "How do I take a node out?": "如何将节点下线？", "A node is lost": "节点丢失",

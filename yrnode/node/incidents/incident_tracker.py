@@ -13,6 +13,7 @@ from yrnode.model.units import format_time_span
 from yrnode.node.state import NodeState
 from yrnode.policy.incidents import history, open_incidents, service
 from yrnode.policy.incidents.culprit import describe_culprits
+from yrnode.policy.operator_requests import get_group_record
 from yrnode.policy.status import recovery
 from yrnode.telemetry.events import EventLog
 
@@ -24,6 +25,8 @@ class IncidentTracker:
         self._node_state, self._events = node_state, events
         self._open = history.list_unclosed(events.list_events_after(0))
         self._merged: set[str] = set()
+        self._recovering: set[str] = set()
+        """The incidents whose group recovers inside its engines."""
         self._recoveries = recovery.RecoveryState()
         self._phases: dict[str, dict[str, float]] = {}
         """By incident and phase: when it was reached, in monotonic seconds."""
@@ -49,6 +52,7 @@ class IncidentTracker:
                 self._record_open(name, summary, snapshot)
         self._recoveries, steps = recovery.track_recoveries(self._recoveries, snapshot)
         self._record_phases(steps, snapshot.now)
+        self._record_engine_recoveries(snapshot)
         for name in [name for name in self._open if name not in current]:
             self._close(name, snapshot)
         if not current:
@@ -82,6 +86,14 @@ class IncidentTracker:
             for name, summary in self._open.items():
                 if target == summary.affected[0] and step.phase not in ("detected", "routed"):
                     self._phases.setdefault(name, {})[step.phase] = now
+
+    def _record_engine_recoveries(self, snapshot: Snapshot) -> None:
+        """Record the end of each, so that the time of a failed one does not count as the stop that follows."""
+        records = {name: get_group_record(summary.incident.origin, snapshot) for name, summary in self._open.items()}
+        active = {name for name, record in records.items() if record is not None and record.recovery.is_active}
+        for name in (self._recovering - active) & self._open.keys():
+            self._phases.setdefault(name, {})["recovery-ended"] = snapshot.now
+        self._recovering = active
 
     def _close(self, name: str, snapshot: Snapshot) -> None:
         """Close an incident that is no longer listed, unless its state cannot be read at present."""

@@ -38,7 +38,7 @@ ADVICE = {
     Reason.EXITED: _RESTARTS,
     Reason.CHECK_FAILED: _RESTARTS,
     Reason.HUNG: _RESTARTS,
-    Reason.ENGINE_FAULT: _wait("it restarts by itself; the logs of its ranks show the exception"),
+    Reason.ENGINE_FAULT: _wait("it restarts by itself; the logs of its ranks show the fault"),
     Reason.RECOVERING: _wait("the engines recover without a restart; if they cannot, {target} restarts by itself"),
     Reason.START_TIMEOUT: _RESTARTS,
     Reason.START_FAILED: _RESTARTS,
@@ -111,7 +111,7 @@ ADVICE = {
     ),
     Reason.SCALED_DOWN: AdviceTemplate(
         False,
-        "for full strength, plan a restart of {target} once {node} works; {target} does not serve during it",
+        "not urgent: repair the cause on {node}, then plan a restart of {target}, which interrupts its service",
         "YrnodeReduced",
         (_LOGS, _RESTART),
     ),

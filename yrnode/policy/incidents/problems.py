@@ -46,8 +46,9 @@ def _list_groups(node: str, snapshot: Snapshot) -> tuple[str, ...]:
 def _find_lost_ranks(snapshot: Snapshot) -> Iterator[Problem]:
     for name in snapshot.group_layouts:
         record = get_group_record(name, snapshot)
-        for loss in record.recovery.losses[: record.recovery.recovered_loss_count] if record else ():
-            message = f"lost; {name} serves without it"
+        # During another recovery the group does not serve, and its incident has the advice.
+        for loss in record.recovery.losses if record and not record.recovery.is_active else ():
+            message = f"lost; the other ranks of {name} continue without it"
             for rank in loss.ranks:
                 yield Problem(
                     Cause(Reason.SCALED_DOWN, message, loss.cause.describe(rank), rank, loss.cause.node), loss.at
