@@ -23,7 +23,7 @@ def running() -> Iterator[list[Lab]]:
 @pytest.fixture
 def lab(request: pytest.FixtureRequest, running: list[Lab]) -> Lab:
     settings = replace(request.module.SETTINGS, **request.param)
-    if running and not (running[0].has_recovered and running[0].settings == settings):
+    if running and not (running[0].is_reusable and running[0].settings == settings):
         running.pop().close()
     if not running:
         running.append(Lab(settings))

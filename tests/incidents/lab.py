@@ -87,10 +87,10 @@ class Problem:
 
 
 class Lab(Machines):
-    has_recovered, timeout_s = False, 120.0
+    is_reusable, timeout_s = False, 120.0
 
     def begin_test(self) -> None:
-        self.has_recovered = False
+        self.is_reusable = False
         self._shown: dict[str, Json] = {}
         self._printed: dict[str, object] = {}
         self._incidents: dict[str, tuple[str, str]] = {}
@@ -191,4 +191,4 @@ class Lab(Machines):
         self["n0"].complete("served again", ROUTER_PORT)
         self._retry(check_history)
         check_restarts()
-        self.has_recovered = True
+        self.is_reusable = True

@@ -61,6 +61,8 @@ def test_a_cut_network(lab: Lab) -> None:
         lab.switch.mend("n2")
         lab.expect("not-serving", Incident("node-lost", "n2", "decode", "recovered on n2"))
     lab.expect_recovery(*DECODE)
+    # After another cut within seconds, the worker may end itself `node_dead_timeout` after the beginning of this one.
+    lab.is_reusable = False
 
 
 @row("a machine loses its address, or gets that of another node")
