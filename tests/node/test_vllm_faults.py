@@ -307,7 +307,7 @@ def unmarked(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RealNode]:
 
 def test_a_new_daemon_adopts_ranks_without_marks(unmarked: RealNode) -> None:
     leader = unmarked.pids()[RANKS[0]]
-    assert {process_table.read_marks(p.pid) for p in vllm.session(leader)} == {("", "")}
+    assert {any(process_table.read_marks(p.pid)) for p in vllm.session(leader)} == {False}
     restart_daemon(unmarked)
 
 
