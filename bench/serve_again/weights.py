@@ -46,15 +46,23 @@ def measure_loading(lab: Lab, names: Set[str]) -> Iterator[Row]:
 
 
 def _compare_loading(name: str, lab: Lab, model: Path) -> Row:
-    floor_s = _time_first_write(sum(file.stat().st_size for file in model.glob("*.safetensors")))
+    size = sum(file.stat().st_size for file in model.glob("*.safetensors"))
+    floor = "" if VARIABLES[name] else f"; writing as much new memory alone takes {_time_first_write(size):.1f} s"
     _evict_model(model)
-    peers = tuple(Peer(label, _load_by_hand(lab, model), 1) for label in ("by hand", "by hand again"))
+    by_hand = Peer("by hand", _load_by_hand(lab, model), 1)
+    _evict_model(model)
+    control = Peer("without read-ahead", _load_by_yrnode(lab, model, "restarts: {read_ahead: false}"), 1)
     _evict_model(model)
     resident_s = threads.POOL.submit(_wait_until_resident, model)
-    with lab.run_node(vllm.real(lab.env, model=model.name, args=ARGS)) as node:
+    loaded_s = _load_by_yrnode(lab, model)
+    note = f"resident {resident_s.result(10):.0f} s after yrnode started{floor}"
+    return Row(name, (loaded_s,), (by_hand, control), note)
+
+
+def _load_by_yrnode(lab: Lab, model: Path, more: str = "") -> float:
+    with lab.run_node(f"{vllm.real(lab.env, model=model.name, args=ARGS)}\n{more}\n") as node:
         (loaded_s,) = map(float, _LOADED.findall((node.dir / "log/rank-serve-0.log").read_text()))
-    note = f"resident {resident_s.result(10):.0f} s after yrnode started"
-    return Row(name, (loaded_s,), peers, f"{note}; writing as much new memory alone takes {floor_s:.1f} s")
+    return loaded_s
 
 
 def _time_first_write(size: int) -> float:
