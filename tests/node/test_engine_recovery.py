@@ -184,7 +184,7 @@ def test_vllm_router_follows_a_group_that_has_only_a_fault_tolerance_config() ->
     first = free_everywhere(1, 9)
     more = "    env: {FAKE_VLLM_VERSION: 0.35.0}\n"
     more += f"router: {{node: n0, kind: vllm-router, port: {first + 7}, args: {{prometheus-port: {first + 8}}}}}"
-    args = ", fault-tolerance-config: {engine_recovery_timeout_sec: 120}, fake-token-time: 0.02"
+    args = ", fault-tolerance-config: {engine_recovery_timeout_sec: 120}, enable-eplb: true, fake-token-time: 0.02"
     text = cluster_of(1, ranks=3, args=args, more=more, first=first)
     text = re.sub(r"datasystem: .*", "datasystem: false", re.sub(r" *kv_connector: .*\n", "", text))
     with routed_node.running(text.replace("bin: {", f"bin: {{vllm_router: {ROUTER}, ")) as node:

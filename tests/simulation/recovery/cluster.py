@@ -150,7 +150,7 @@ class TolerantCluster(SimulatedCluster):
             node = self.nodes[rank.rpartition("/")[2]]
             if node.is_serving(GROUP) and self.now > node.cut_until + 2 * POLL_PERIOD_S:
                 self.fail(f"R: {rank} is given up: {new.cause}")
-        began_at = self._began_at.setdefault((record.generation, new.number), self.now)
+        began_at = self._began_at.setdefault((record.generation, new.count), self.now)
         if not new.is_active:
             self.completed.append(old.instruction)
             if engines.working_at < began_at:
