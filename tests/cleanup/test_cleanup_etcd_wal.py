@@ -47,10 +47,15 @@ def test_only_a_log_without_entries_is_unused(binary: Path, tmp_path: Path) -> N
     assert not etcd_wal.is_wal_unused(folder)
     with start_etcd(tmp_path, binary) as etcd:
         etcd.stop()
+    (log,) = folder.glob("*.wal")
+    used = log.read_bytes()[:4096]
+    for at in range(200):
+        log.write_bytes(used[:at] + bytes([used[at] ^ 0xFF]) + used[at + 1 :])
+        assert not etcd_wal.is_wal_unused(folder), f"with damage at byte {at}"
+    log.write_bytes(used)
     assert not etcd_wal.is_wal_unused(folder)
     cut_to_first_start(tmp_path / "data")
     assert etcd_wal.is_wal_unused(folder)
-    (log,) = folder.glob("*.wal")
     later = log.with_name("0000000000000001-0000000000000009.wal")
     later.touch()
     assert not etcd_wal.is_wal_unused(folder)

@@ -50,7 +50,7 @@ def is_wal_unused(directory: Path) -> bool:
             return False
         # Eight bytes precede a record: seven of its length, and one with the length of its padding.
         rest = rest[8 + int.from_bytes(rest[:7], "little") + (rest[7] & 0x07) :]
-    return not any(rest)
+    return len(rest) >= 8 and not any(rest)
 
 
 def _decode_number(encoded: bytes) -> int:

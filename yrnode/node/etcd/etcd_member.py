@@ -1,7 +1,7 @@
 """Prepare the start of this node's etcd member: take the steps that `yrnode.policy.etcd_member` decides on.
 
 Example: node c has lost its data while a and b were running. Its old entry is removed from etcd's member list, a new
-one is added, and etcd starts as a new member. A single member starts with the data it has, if it has used them.
+one is added, and etcd starts as a new member. A single member starts with its data, unless they are empty.
 
 Whenever the member is ready, its cluster is saved outside the data directory. This shows later whether a node without
 data has lost them or is new.
