@@ -116,7 +116,7 @@ def _find_lost_cache_connection(component: ComponentView, snapshot: Snapshot) ->
 
 
 def _list_group_members(component: ComponentView, snapshot: Snapshot) -> list[ComponentView]:
-    """The members of the component's group on this node, itself included. The checks of a lost rank are outdated."""
+    """The members of the component's group on this node, without lost ranks, whose checks are outdated."""
     group = snapshot.groups.get(component.spec.group or "")
     return (snapshot.list_remaining_members(group) if group else []) or [component]
 
