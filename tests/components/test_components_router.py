@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+import site
+import sys
+from pathlib import Path
+
 import pytest
 
 from tests.components.conftest import HostOf, by_name
@@ -91,3 +95,50 @@ def test_a_missing_router_is_reported_before_the_start(create_host: HostOf) -> N
     found = programs.evaluate_programs(create_host(split + "script: /none/proxy.py}\n"))
     assert any("bin.python" in f.message and "/none/python" in f.message for f in found)
     assert any("router.script" in f.message and "/none/proxy.py" in f.message for f in found)
+
+
+def write_program(path: Path, text: str = "") -> Path:
+    path.parent.mkdir(parents=True, exist_ok=True)
+    path.write_text(text)
+    path.chmod(0o755)
+    return path
+
+
+@pytest.mark.parametrize(
+    ("programs", "expected"),
+    [
+        ("vllm: DIR/vllm", "DIR/python3.11"),
+        ("vllm: [taskset, -c, '0', DIR/vllm]", "DIR/python3.11"),
+        ("vllm: [DIR/python3.11, -u, -m, vllm.entrypoints.cli.main]", "DIR/python3.11"),
+        ("vllm: [env, PATH=DIR, vllm]", "DIR/python3.11"),
+        ("vllm: DIR/vllm, python: /bin/sh", "/bin/sh"),
+        ("vllm: DIR/vllm, python: python3", "OWN"),
+        ("vllm: DIR/missing", "OWN"),
+        ("vllm: DIR/wrapper", "OWN"),
+        ("vllm: /bin/true", "OWN"),
+        ("vllm: [docker, exec, c, DIR/vllm]", "OWN"),
+    ],
+)
+def test_the_python_of_the_sample_proxy(
+    create_host: HostOf, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, programs: str, expected: str
+) -> None:
+    monkeypatch.setattr(site, "getsitepackages", list)
+    write_program(tmp_path / "vllm", f"#!{write_program(tmp_path / 'python3.11')}\n")
+    write_program(tmp_path / "wrapper", '#!/bin/bash\nexec vllm "$@"\n')
+    text = SPLIT.replace("python: [/bin/sh, -u]", programs.replace("DIR", str(tmp_path)))
+    own = str(Path(sys.executable).with_name("python3"))
+    python = expected.replace("DIR", str(tmp_path)).replace("OWN", own)
+    assert router(create_host, text + "script: /p.py").argv[:2] == (python, "/p.py")
+
+
+def test_the_sample_proxy_keeps_a_python_that_has_its_packages(
+    create_host: HostOf, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    write_program(tmp_path / "vllm", f"#!{write_program(tmp_path / 'python3.11')}\n")
+    for package in ("fastapi", "httpx", "uvicorn"):
+        write_program(tmp_path / "site" / package / "__init__.py")
+    text = SPLIT.replace("python: [/bin/sh, -u]", f"vllm: {tmp_path}/vllm") + "script: /p.py"
+    own = str(Path(sys.executable).with_name("python3"))
+    assert router(create_host, f"{text}, env: {{PYTHONPATH: {tmp_path}/site}}").argv[0] == own
+    monkeypatch.setattr(site, "getsitepackages", lambda: [str(tmp_path / "site")])
+    assert router(create_host, text).argv[0] == own

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import site
 from collections.abc import Iterable
+from importlib.machinery import PathFinder
 from typing import Any
 from urllib.parse import urlsplit
 
 import aiohttp
 
-from yrnode.components import environment, proxy_variables, vllm
+from yrnode.components import environment, proxy_variables, vllm, vllm_python
 from yrnode.components.account import build_login_variables, find_account_or_default
 from yrnode.components.exit_causes import create_exit_cause, list_messages
 from yrnode.components.host import Host
@@ -16,7 +18,7 @@ from yrnode.components.routers.ascend_proxy import AscendProxy, ReplicaAscendPro
 from yrnode.components.routers.base import RouterClient
 from yrnode.components.routers.vllm_router import VllmRouter
 from yrnode.config.arguments import format_arguments, merge_node_args
-from yrnode.config.cluster import Cluster, Programs
+from yrnode.config.cluster import Cluster
 from yrnode.config.layout import get_router_health, get_router_url, list_backends, list_router_groups
 from yrnode.config.router import Router
 from yrnode.model.cause import Cause
@@ -32,24 +34,39 @@ DEFAULT_USER = "yrnode-router"
 """The user that the packages create for it."""
 BACKEND_POLL_PERIOD_S = 1
 """How often the sample proxy applies changes of its backends. Its default of 10 s delays a restart."""
+PROXY_PACKAGES = ("fastapi", "httpx", "uvicorn")
 PROMETHEUS_PORT = 29000
 """The default of vllm-router, which does not start if the port is in use."""
 
 
-def get_program(programs: Programs, router: Router) -> tuple[str, tuple[str, ...]]:
+def find_program(host: Host, router: Router) -> tuple[str, tuple[str, ...]]:
     """The key of the cluster file that names the router's program, and its command."""
+    programs = host.cluster.bin
     if router.kind == "ascend-proxy":
-        return "bin.python", programs.python
+        return "bin.python", programs.python or (_choose_python(host, router),)
     if router.kind == "vllm-router":
         return "bin.vllm_router", programs.vllm_router
     return "router.argv", router.argv or ()
+
+
+def _choose_python(host: Host, router: Router) -> str:
+    """vLLM depends on the sample proxy's packages, and yrnode does not.
+
+    If they were added to yrnode's environment, its Python is kept: the router's user may be unable to run vLLM's.
+    """
+    added = environment.expand_variables(router.env, host.engine_env).get("PYTHONPATH", "")
+    paths = [*filter(None, added.split(":")), *site.getsitepackages()]
+    if all(PathFinder.find_spec(package, paths) for package in PROXY_PACKAGES):
+        return "python3"
+    program = environment.find_program(host.cluster.bin.vllm, host.engine_env)
+    return vllm_python.find_interpreter(program, host.engine_env) or "python3"
 
 
 def build_spec(host: Host) -> ComponentSpec:
     cluster, router = host.cluster, host.cluster.router
     if router is None:
         raise UsageError("router: it is missing")
-    key, command = get_program(cluster.bin, router)
+    key, command = find_program(host, router)
     if not command:
         raise UsageError(f"{key}: it is missing; write the router's command")
     program = environment.find_program(command, host.engine_env)

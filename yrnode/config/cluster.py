@@ -70,8 +70,9 @@ class Programs(Model):
     """The command of the datasystem."""
     etcd: Argv = ("etcd",)
     """The etcd server."""
-    python: Argv = ("python3",)
-    """The Python that runs the router's script."""
+    python: Argv | None = None
+    """The Python that runs the router's script. By default the Python of `vllm`, or `python3` if yrnode's own
+    environment has the sample proxy's packages or the Python of `vllm` is not known."""
     vllm_router: Argv = ("vllm-router",)
     """vLLM's router."""
 

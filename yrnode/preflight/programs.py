@@ -7,7 +7,7 @@ from pathlib import Path
 
 from yrnode.components.environment import find_program
 from yrnode.components.host import Host
-from yrnode.components.router import get_program
+from yrnode.components.router import find_program as find_router_program
 from yrnode.config.file_permissions import find_world_writable_files
 from yrnode.config.layout import list_etcd_nodes, list_node_servers
 from yrnode.config.programs import resolve_program
@@ -31,7 +31,7 @@ def evaluate_programs(host: Host) -> list[Finding]:
     if list_node_servers(host.cluster, host.node):
         needed.append(("bin.vllm", programs.vllm, host.engine_env))
     if router is not None and router.node == host.node:
-        needed.append((*get_program(programs, router), host.engine_env))
+        needed.append((*find_router_program(host, router), host.engine_env))
     found = []
     for key, argv, env in needed:
         try:
@@ -51,9 +51,13 @@ def check_writable_programs(context: PreflightContext) -> list[Finding]:
     """Programs of `bin` that root runs and every user can change."""
     run_by_root = {word for spec in context.specs if spec.account is None for word in spec.argv}
     found = []
-    for key, argv in context.host.cluster.bin:
-        path = find_program(argv, context.host.engine_env)[0]
+    host, router = context.host, context.host.cluster.router
+    programs = {f"bin.{key}": argv for key, argv in host.cluster.bin if argv}
+    if router is not None and router.kind == "ascend-proxy":
+        programs.update([find_router_program(host, router)])
+    for key, argv in programs.items():
+        path = find_program(argv, host.engine_env)[0]
         if os.path.isabs(path) and path in run_by_root and find_world_writable_files(Path(path)):
-            message, advice = f"bin.{key}: every user can write {path}, and root runs it", f"run: chmod o-w {path}"
+            message, advice = f"{key}: every user can write {path}, and root runs it", f"run: chmod o-w {path}"
             found.append(Finding.start_blocker(WRITABLE, message, "", advice))
     return found

@@ -1,17 +1,12 @@
-"""Find the Python interpreter behind a rank's program."""
+"""Find out how a rank's Python starts vLLM, for the programs that start it in its place."""
 
 from __future__ import annotations
 
-import os
-import shutil
-
-from yrnode.components.datasystem import find_sdk_python
+from yrnode.components.vllm_python import find_python_command, locate_word
 from yrnode.model.spec import ComponentSpec
 from yrnode.process.user_rights import use_rights_of
 
 VLLM_MODULE, FAKE_MODULE = "vllm.entrypoints.cli.main", "yrnode.fake_vllm"
-WRAPPERS = ("env", "nice", "numactl", "taskset")
-"""They only run the rest of their command line. Any other wrapper may have side effects, so it is never run."""
 
 
 class UnknownProgram(Exception):
@@ -20,24 +15,16 @@ class UnknownProgram(Exception):
 
 def find_python(spec: ComponentSpec) -> tuple[tuple[str, ...], str, str]:
     """Return the command that starts the program's Python, the module that it runs, and its script, if any."""
-    program, search_path = spec.program, spec.env.get("PATH", os.defpath)
-    if len(program) == 1 or _is_python(program[0]) or os.path.basename(program[0]) in WRAPPERS:
+    program = spec.program
+    if python := find_python_command(program, spec.env):
         if program[-2:] in (("-m", VLLM_MODULE), ("-m", FAKE_MODULE)):
-            return program[:-2], program[-1], ""
-        prefix = program[:-1]
-        search_path = next((word.removeprefix("PATH=") for word in prefix if word.startswith("PATH=")), search_path)
-        script = shutil.which(program[-1], path=search_path) or program[-1]
-        with open(script, "rb") as file:
-            is_console_script = f"from {VLLM_MODULE} import main".encode() in file.read(4096)
-        if is_console_script and any(map(_is_python, prefix)):
-            return prefix, VLLM_MODULE, script
-        if is_console_script and _is_python(python := find_sdk_python((script,))):
-            return (*prefix, shutil.which(python, path=search_path) or python), VLLM_MODULE, script
+            return python, program[-1], ""
+        if program[-2:-1] != ("-m",):
+            script = locate_word(program[-1], program, spec.env)
+            with open(script, "rb") as file:
+                if f"from {VLLM_MODULE} import main".encode() in file.read(4096):
+                    return python, VLLM_MODULE, script
     raise UnknownProgram(f"bin.vllm is not vLLM's own program: {' '.join(program)}")
-
-
-def _is_python(word: str) -> bool:
-    return "=" not in word and os.path.basename(word).startswith("python")
 
 
 def find_standby_python(spec: ComponentSpec) -> tuple[tuple[str, ...], str, str]:
