@@ -45,6 +45,14 @@ async def test_a_component_has_its_own_session_directory_and_environment(process
     assert instance.watched_pids == {pid}
 
 
+async def test_the_first_variable_is_one_that_no_library_sets(process_lab: ProcessLab) -> None:
+    """setproctitle finds the command line through the first variable, and fails if that has been set again."""
+    process_lab.start("", argv=("/usr/bin/env",), env={"TORCHINDUCTOR_CACHE_DIR": "/x", "YRNODE_INSTANCE": "forged"})
+    await until(lambda: process_lab.exits)
+    instance = process_lab.instances[0]
+    assert read_instance_output(instance.spec.log_file, instance.id)[0] == f"YRNODE_INSTANCE={instance.record.mark}"
+
+
 async def test_each_instance_appends_to_the_log_after_a_header(process_lab: ProcessLab) -> None:
     first = process_lab.start("echo one; echo two >&2")
     await until(lambda: len(process_lab.exits) == 1)

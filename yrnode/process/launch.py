@@ -133,7 +133,9 @@ def create_record(
 def build_environment(spec: ComponentSpec, record: InstanceRecord) -> dict[str, str]:
     """The whole environment of the program: it inherits nothing from yrnode."""
     variables = {name: value for name, value in spec.env.items() if value != NIC_PLACEHOLDER}
-    return {**variables, **record.marks.to_environment()}
+    marks = record.marks.to_environment()
+    # A mark comes first: vLLM's processes get no titles if a library sets the first variable again, as PyTorch does.
+    return marks | variables | marks
 
 
 def _prepare_files(spec: ComponentSpec) -> None:
