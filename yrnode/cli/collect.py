@@ -117,9 +117,9 @@ def _list_yrnode_sources(node: CollectedNode, location: DaemonLocation) -> dict[
             raise SourceUnavailable(str(e)) from None
 
     def render() -> bytes:
-        if not node.specs:
+        if node.cluster is None or not node.specs:
             raise SourceUnavailable("see cluster_file_error in the manifest")
-        return json.dumps(render_node(location.node, node.specs)).encode()
+        return json.dumps(render_node(node.cluster, location.node, node.specs)).encode()
 
     def find_leftovers() -> bytes:
         owner = InstanceOwner(f"{location.cluster}/{location.node}", location.state_dir, location.run_dir)

@@ -10,11 +10,17 @@ from typing import Any
 from yrnode.cli.running_config import describe_file_difference
 from yrnode.cli.table import print_result
 from yrnode.components import specs as components
+from yrnode.components.compiled_files import choose_compile_variables
+from yrnode.components.vllm_watchdog import choose_watchdog_arguments
+from yrnode.config.cluster import Cluster
+from yrnode.config.layout import get_node_directories
 from yrnode.config.load import load_cluster_to_run
 from yrnode.config.local_node import identify_node
 from yrnode.model.secrets import redact_argv, redact_env, redact_text
 from yrnode.model.spec import NIC_PLACEHOLDER, RPC_PORT_PLACEHOLDER, ComponentSpec
+from yrnode.process.process_table import InstanceMarks
 
+NEW_AT_EACH_START = "<new at each start>"
 RUNTIME_PLACEHOLDERS = {RPC_PORT_PLACEHOLDER: "<found on {node}>", NIC_PLACEHOLDER: "<found on {node}>"}
 """Values that only the node itself knows, when it starts."""
 
@@ -33,14 +39,14 @@ def run(args: argparse.Namespace) -> int:
         if script not in scripts:
             print(f"env_from: {script} is not on this host: its variables are not shown", file=sys.stderr)
     hosts = [components.create_host(cluster, node, os.environ, scripts) for node in nodes]
-    rendered = [render_node(host.node, components.build_specs(host)) for host in hosts]
+    rendered = [render_node(cluster, host.node, components.build_specs(host)) for host in hosts]
     lines = [line for node in rendered for line in format_text(node)]
     print_result(args, rendered if args.all else rendered[0], lines)
     return 0
 
 
-def render_node(node: str, specs: Sequence[ComponentSpec]) -> dict[str, Any]:
-    """`after`: the components that must be ready first."""
+def render_node(cluster: Cluster, node: str, specs: Sequence[ComponentSpec]) -> dict[str, Any]:
+    """`after`: the components that must be ready first. `added_at_start`: extends `argv` and `env`."""
 
     def replace_placeholder(value: str) -> str:
         return RUNTIME_PLACEHOLDERS.get(value, "").format(node=node) or value
@@ -52,6 +58,8 @@ def render_node(node: str, specs: Sequence[ComponentSpec]) -> dict[str, Any]:
             "user": spec.account.name if spec.account else None,
             "argv": [replace_placeholder(word) for word in redact_argv(spec.argv)],
             "env": {name: replace_placeholder(value) for name, value in redact_env(spec.env).items()},
+            "added_at_start": _render_additions(cluster, node, spec),
+            "directory": str(spec.working_dir),
             "unset": list(spec.unset_env),
             "files": {str(path): redact_text(content) for path, content in spec.files.items()},
             "after": [other.name for other in specs if other.tier.order < spec.tier.order],
@@ -59,6 +67,16 @@ def render_node(node: str, specs: Sequence[ComponentSpec]) -> dict[str, Any]:
         for spec in specs
     ]
     return {"node": node, "components": components}
+
+
+def _render_additions(cluster: Cluster, node: str, spec: ComponentSpec) -> dict[str, Any]:
+    """The marks of the instance, and what depends on the programs and disks of this host."""
+    mark = f"{cluster.cluster}/{node}/{spec.name}/{NEW_AT_EACH_START}"
+    marks = InstanceMarks(mark, str(get_node_directories(cluster, node).state_dir), NEW_AT_EACH_START)
+    return {
+        "argv": list(choose_watchdog_arguments(spec)),
+        "env": marks.to_environment() | choose_compile_variables(spec),
+    }
 
 
 def format_text(rendered: Mapping[str, Any]) -> list[str]:
@@ -69,6 +87,13 @@ def format_text(rendered: Mapping[str, Any]) -> list[str]:
         lines.append(f"# {rendered['node']}: {component['name']} ({component['tier']}{after})")
         lines += [f"# as the user {component['user']}"] if component["user"] else []
         lines += [f"# file {path}: {content.strip()}" for path, content in component["files"].items()]
-        lines += [f"export {name}={shlex.quote(value)}" for name, value in sorted(component["env"].items())]
-        lines += [shlex.join(component["argv"]), ""]
+        lines.append(f"# in the directory {component['directory']}")
+        added = component["added_at_start"]
+        lines += _format_exports(component["env"])
+        lines += ["# added at the start:", *_format_exports(added["env"])]
+        lines += [shlex.join(component["argv"] + added["argv"]), ""]
     return lines
+
+
+def _format_exports(env: Mapping[str, str]) -> list[str]:
+    return [f"export {name}={shlex.quote(value)}" for name, value in sorted(env.items())]

@@ -3,7 +3,7 @@
     <restarts.compile_dir>/uid-0/vllm-0.32.0_torch-2.13.0/{vllm,inductor,triton,ascend,bytecode}
 
 vLLM may be replaced while yrnode runs, and a disk may fill up. So the variables are chosen before each start, and are
-not part of the rendered environment. The files are code that the rank runs, so users share none of them.
+not part of the component's spec. The files are code that the rank runs, so users share none of them.
 """
 
 from __future__ import annotations
@@ -60,31 +60,48 @@ def prepare_compile_dir(spec: ComponentSpec) -> dict[str, str]:
     return {}
 
 
-def _create_directories(spec: ComponentSpec, top: Path) -> dict[str, str]:
+def choose_compile_variables(spec: ComponentSpec) -> dict[str, str]:
+    """The variables that a start would get now. Creates nothing."""
+    if spec.compile_dir is None:
+        return {}
+    try:
+        return _plan_directories(spec, spec.compile_dir)[1]
+    except OSError:
+        return {}
+
+
+def _plan_directories(spec: ComponentSpec, top: Path) -> tuple[Path, dict[str, str]]:
+    """The directory of the installed version, and the variables that name its parts. OSError if it is unusable."""
     if problem := find_unusable(top, spec, MIN_FREE_BYTES // 10):
         raise OSError(problem)
-    user_dir = top / f"uid-{spec.account.uid if spec.account else os.geteuid()}"
-    make_passable(top)
-    user_dir.mkdir(0o700, exist_ok=True)
-    if spec.account is not None:
-        os.chown(user_dir, spec.account.uid, spec.account.gid, follow_symlinks=False)
-    variables = {}
     with use_rights_of(spec.account):
         package_dirs = _list_package_dirs(spec)
-        directory = user_dir / _name_version(package_dirs)
+        directory = top / f"uid-{spec.account.uid if spec.account else os.geteuid()}" / _name_version(package_dirs)
         # A version that was compiled before needs little more space.
-        if not directory.exists() and (problem := find_unusable(top, spec)):
+        if not os.path.exists(directory) and (problem := find_unusable(top, spec)):
             raise OSError(problem)
+        # With the variable, Python ignores installed bytecode. Once used, the directory is complete.
+        needs_bytecode = os.path.exists(directory / BYTECODE) or _lacks_bytecode(package_dirs)
+    variables = {}
+    for part, names in VARIABLES.items():
+        is_chosen = names[0] in spec.unset_env or any(name in spec.env for name in names)
+        if not is_chosen and (part != BYTECODE or needs_bytecode):
+            variables[names[0]] = str(directory / part)
+    return directory, variables
+
+
+def _create_directories(spec: ComponentSpec, top: Path) -> dict[str, str]:
+    directory, variables = _plan_directories(spec, top)
+    make_passable(top)
+    directory.parent.mkdir(0o700, exist_ok=True)
+    if spec.account is not None:
+        os.chown(directory.parent, spec.account.uid, spec.account.gid, follow_symlinks=False)
+    with use_rights_of(spec.account):
         directory.mkdir(exist_ok=True)
         _get_mark(directory).touch()
         os.utime(directory)
-        # With the variable, Python ignores installed bytecode. Once used, the directory is complete.
-        needs_bytecode = (directory / BYTECODE).exists() or _lacks_bytecode(package_dirs)
-        for part, names in VARIABLES.items():
-            is_chosen = names[0] in spec.unset_env or any(name in spec.env for name in names)
-            if not is_chosen and (part != BYTECODE or needs_bytecode):
-                (directory / part).mkdir(exist_ok=True)
-                variables[names[0]] = str(directory / part)
+        for path in variables.values():
+            Path(path).mkdir(exist_ok=True)
     threads.POOL.submit(_remove_old_versions, spec, directory)
     return variables
 

@@ -24,11 +24,18 @@ _RELEASE = re.compile(r"vllm-(\d+)\.(\d+)[.\d]*(\.post\d+)?(\+.*)?\.dist-info")
 
 def prepare_stack_dumps(spec: ComponentSpec) -> tuple[str, ...]:
     """Remove the oldest dumps, and return the arguments to add to the command line."""
+    arguments = choose_watchdog_arguments(spec)
+    if arguments and spec.stack_dir is not None:
+        with contextlib.suppress(OSError), use_rights_of(spec.account):
+            for path in list_dumps(spec.stack_dir)[:-KEPT_DUMPS]:
+                path.unlink()
+    return arguments
+
+
+def choose_watchdog_arguments(spec: ComponentSpec) -> tuple[str, ...]:
+    """The arguments that a start would get now."""
     if spec.stack_dir is None or not _has_watchdog(spec):
         return ()
-    with contextlib.suppress(OSError), use_rights_of(spec.account):
-        for path in list_dumps(spec.stack_dir)[:-KEPT_DUMPS]:
-            path.unlink()
     # The dump exists before a second canary is missed, which is the earliest that a running engine counts as hung.
     timeout_s = next(check.params["answer_s"] for check in spec.checks if check.name == "canary")
     config = {"timeout": math.ceil(1.5 * timeout_s), "check_interval": 1, "dump_dir": str(spec.stack_dir)}
