@@ -15,7 +15,8 @@ nodes: {                              # change: IPv4 address of each machine; ni
 env_from: [/usr/local/Ascend/ascend-toolkit/set_env.sh, /usr/local/Ascend/nnal/atb/set_env.sh]
 env: {                                # environment variables of all ranks; each group can add its own
   LD_LIBRARY_PATH: "/usr/local/Ascend/ascend-toolkit/latest/python/site-packages/mooncake:${LD_LIBRARY_PATH}:/usr/local/lib",
-  VLLM_USE_V1: 1, VLLM_ENGINE_READY_TIMEOUT_S: 1800, VLLM_NIXL_ABORT_REQUEST_TIMEOUT: 540,
+  VLLM_USE_V1: 1, VLLM_ENGINE_READY_TIMEOUT_S: 1800,
+  VLLM_MOONCAKE_ABORT_REQUEST_TIMEOUT: 540, VLLM_NIXL_ABORT_REQUEST_TIMEOUT: 540,   # the second for 0.18.0rc1
   VLLM_ASCEND_ENABLE_MLAPO: 1, VLLM_ASCEND_ENABLE_NZ: 1, TASK_QUEUE_ENABLE: 1, CPU_AFFINITY_CONF: 1,
   HCCL_OP_EXPANSION_MODE: AIV, HCCL_BUFFSIZE: 512, HCCL_INTRA_ROCE_ENABLE: 1,
   ASCEND_CONNECT_TIMEOUT: 300000, ASCEND_TRANSFER_TIMEOUT: 300000, ASCEND_BUFFER_POOL: "4:8",
@@ -52,7 +53,6 @@ groups:
         fuse_qknorm_rope: false, layer_sharding: [q_b_proj]}}
     env: {VLLM_ASCEND_ENABLE_FLASHCOMM1: 1}
     unset: &unset [GOOGLE_LOGTOSTDERR, GOOGLE_ALSOLOGTOSTDERR]
-    # Do not set engine_id: a restarted rank needs a new one, or decode ranks keep using its previous addresses.
     kv_connector: {mooncake: {kv_port: 30000}, ascend_store: {backend: yuanrong}}
   decode:
     ranks: {d0: 2, d1: 2, d2: 2, d3: 2}

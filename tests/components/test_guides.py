@@ -129,14 +129,17 @@ DIFFERENCES = [
     Difference(
         EIGHT, "p[123]:rank/*", LOOKUP, "0", "{rank}", "one rule, a rank's own number, as for the decode ranks"
     ),
+    Difference(EIGHT, "p*:rank/*", "--kv-transfer-config/engine_id", "0", None, "each start gets a new one anyway"),
     Difference(
         EIGHT,
-        "p*:rank/*",
-        "--kv-transfer-config/engine_id",
-        "0",
+        RANKS,
+        "--kv-transfer-config/kv_connector_extra_config/connectors/0/kv_connector_module_path",
+        "vllm_ascend.distributed.mooncake_connector",
         None,
-        "prefill restarts alone here: with the id of before, decode would go on using the addresses of before",
+        "the module does not exist any more, and vLLM 0.23 and later fail on it",
     ),
+    Difference(EIGHT, RANKS, "$VLLM_MOONCAKE_ABORT_REQUEST_TIMEOUT", None, "540", "the name since 0.18.0"),
+    Difference(ALL, RANKS, "$VLLM_HOST_IP", None, "{ip}", "Mooncake announces it, and vLLM may guess 0.0.0.0"),
     Difference((A3,), RANKS, "$HCCL_IF_IP", None, "{ip}", GUESSED),
     Difference((A3,), RANKS, "$GLOO_SOCKET_IFNAME", None, NIC_PLACEHOLDER, GUESSED),
     Difference((A3,), RANKS, "$TP_SOCKET_IFNAME", None, NIC_PLACEHOLDER, GUESSED),
@@ -298,7 +301,9 @@ def test_the_configuration_of_the_connectors_equals_the_guide() -> None:
     for process, typed in decode.items():
         argv = ours(PD)[process][0].argv
         mine = json.loads(argv[argv.index("--kv-transfer-config") + 1])
-        assert mine == json.loads(typed.flags["kv-transfer-config"]), process
+        expected = json.loads(typed.flags["kv-transfer-config"])
+        del expected["kv_connector_extra_config"]["connectors"][0]["kv_connector_module_path"]
+        assert mine == expected, process
 
 
 def test_the_client_file_enables_remote_h2d() -> None:

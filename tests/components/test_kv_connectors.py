@@ -36,7 +36,6 @@ nodes: {{n0: {{address: 10.0.0.1}}}}
 groups: {{s: {{ranks: {{n0: 2}}, model: m, role: {role}, kv_connector: {{ascend_store: {{}}}}}}}}
 """
 MOONCAKE = "mooncake: {kv_port: 30100}"
-MODULE = "vllm_ascend.distributed.mooncake_connector"
 
 
 def transfer(host_of: HostOf, rank: str, node: str, p: str = MOONCAKE, d: str = MOONCAKE) -> Any:
@@ -49,7 +48,6 @@ def mooncake(role: str, **more: Any) -> dict[str, Any]:
         "kv_connector": "MooncakeConnectorV1",
         "kv_role": role,
         "kv_port": "30100",
-        "kv_connector_module_path": MODULE,
         "kv_connector_extra_config": {"use_ascend_direct": True, **sizes, **more},
     }
 
@@ -127,3 +125,14 @@ def test_the_size_of_the_peer_group_is_part_of_the_config_digest(create_host: Ho
         assert compute_group_digest(create_host(changed).cluster, "p") != before
     other = text.replace("tensor_parallel: 4", "tensor_parallel: 4\n    port: 7000")
     assert compute_group_digest(create_host(other).cluster, "p") == before
+
+
+@pytest.mark.parametrize(("given", "sent"), [("my.connector", "my.connector"), ('""', None)])
+def test_a_module_path_is_sent_only_if_it_is_set(create_host: HostOf, given: str, sent: str | None) -> None:
+    found = transfer(create_host, "rank/p/0", "n0", p=f"mooncake: {{module_path: {given}}}")
+    assert found.get("kv_connector_module_path") == sent
+
+
+def test_both_groups_may_have_the_same_engine_id(create_host: HostOf) -> None:
+    same = 'mooncake: {engine_id: "0"}'
+    assert transfer(create_host, "rank/d/0", "n1", same, same)["engine_id"] == "0"

@@ -118,3 +118,8 @@ def test_render_reports_and_skips_missing_scripts(tmp_path, capsys: pytest.Captu
 def test_a_host_can_be_created_without_the_scripts_of_the_cluster_file(create_host: HostOf) -> None:
     cluster = create_host(BASE).cluster.model_copy(update={"env_from": ("/nowhere.sh",)})
     assert specs.create_host(cluster, "n0", CALLER, ()).engine_env["PATH"] == CALLER["PATH"]
+
+
+@pytest.mark.parametrize("address", ["10.0.0.1", "127.0.0.7"])
+def test_vllm_gets_the_address_of_its_node(create_host: HostOf, address: str) -> None:
+    assert by_name(create_host(BASE.replace("10.0.0.1", address)))["rank/serve/0"].env["VLLM_HOST_IP"] == address

@@ -304,8 +304,6 @@ CONTRADICTIONS = {
     HEAD
     + PAIR.replace("mooncake: {}", "ascend_store: {}", 1): "5: groups.d.kv_connector.mooncake: groups.p.kv_connector "
     "has none, and one group transfers to the other; write it there too",
-    HEAD + PAIR.replace("mooncake: {}", "mooncake: {engine_id: 0}"): "5: groups.d.kv_connector.mooncake.engine_id: "
-    '"0" is groups.p.kv_connector.mooncake.engine_id too, and decode ranks reject that; remove one of the two',
     group("ranks: {n0: 2}\n    kv_connector: {ascend_store: {extra: {lookup_rpc_port: 0}}}"): "7: "
     "groups.serve.kv_connector.ascend_store.extra.lookup_rpc_port: all ranks on n0 would have the same; remove it: "
     "each then gets its own number",

@@ -12,6 +12,7 @@ from yrnode.components import specs as components
 from yrnode.config.load import validate_cluster
 from yrnode.config.yaml import parse_yaml
 from yrnode.script_importer.cluster_file import ImportResult, import_scripts
+from yrnode.script_importer.kv_connectors import convert_connectors
 
 HERE = Path(__file__).parent / "scripts"
 IMAGE_ENV = {"GOOGLE_LOGTOSTDERR": "1", "GOOGLE_ALSOLOGTOSTDERR": "1", "LD_LIBRARY_PATH": "/driver/lib64"}
@@ -42,6 +43,8 @@ CHANGED = {
     ("rank", "DATASYSTEM_CLIENT_LOG_DIR"): "each rank has its own directory, not one named ~",
 }
 """Flags and variables that yrnode changes, by component, with the reason."""
+MODULE = "kv_connector_module_path"
+"""Left out of the connector, because the guide's module does not exist any more."""
 SEEN: set[tuple[str, str]] = set()
 
 
@@ -66,7 +69,7 @@ def render(found: ImportResult) -> dict[tuple[str, str], dict]:
         specs = components.build_specs(
             components.create_host(cluster, node, {"PATH": "/usr/bin", "HOME": "/root", **IMAGE_ENV}, scripts=())
         )
-        for spec, shown in zip(specs, render_node(node, specs)["components"], strict=True):
+        for spec, shown in zip(specs, render_node(cluster, node, specs)["components"], strict=True):
             out[node, spec.name] = {**shown, "argv": list(spec.argv), "env": spec.env, "unset": spec.unset_env}
     return out
 
@@ -102,7 +105,9 @@ def check_component(kind: str, typed: ScriptRun, rendered: dict) -> None:
     unexpected = []
     for name, old, new in list_differences(kind, typed, rendered):
         key = name
-        if name == "kv-transfer-config" and remove_lookup_port(old) == remove_lookup_port(new):
+        if name == "kv-transfer-config" and remove_keys(old, "lookup_rpc_port", MODULE) == remove_keys(
+            new, "lookup_rpc_port"
+        ):
             key = "lookup_rpc_port"
         headless = "--headless" in typed.argv
         if (kind, key) in CHANGED and (headless or key not in ("port", "host")):
@@ -112,8 +117,8 @@ def check_component(kind: str, typed: ScriptRun, rendered: dict) -> None:
     assert unexpected == []
 
 
-def remove_lookup_port(value: object) -> object:
-    return json.loads(json.dumps(value), object_hook=lambda d: {k: v for k, v in d.items() if k != "lookup_rpc_port"})
+def remove_keys(value: object, *keys: str) -> object:
+    return json.loads(json.dumps(value), object_hook=lambda d: {k: v for k, v in d.items() if k not in keys})
 
 
 def find_run(program: str, commands: list[ScriptRun]) -> ScriptRun:
@@ -242,6 +247,13 @@ def test_deploy_env(deployment: str) -> None:
             },
             **{"decoder-hosts": ["10.0.1.2"], "decoder-ports": ["18301"]},
         }
+
+
+@pytest.mark.parametrize(("module", "kept"), [(None, None), ("my.connector", "my.connector")])
+def test_mooncake_is_converted_with_and_without_a_module_path(module: str | None, kept: str | None) -> None:
+    config = {"kv_connector": "MooncakeConnectorV1", "kv_role": "kv_producer", "kv_port": "30000"}
+    settings = convert_connectors(config | ({MODULE: module} if module else {}))
+    assert settings.keys["mooncake"].get("module_path") == kept
 
 
 def test_every_expected_change_was_seen() -> None:

@@ -27,8 +27,6 @@ def build_transfer_config(cluster: Cluster, group: Group, rank: int) -> dict[str
     multi = _build_connector("MultiConnector", group, {"connectors": connectors})
     config = multi if len(connectors) > 1 else connectors[0]
     if mooncake is not None and mooncake.engine_id is not None:
-        # By default each server creates a new id when it starts, so that its peers do not confuse it with the
-        # previous one.
         config["engine_id"] = mooncake.engine_id
     return config
 
@@ -47,4 +45,7 @@ def _build_mooncake(cluster: Cluster, group: Group, settings: Mooncake) -> dict[
         **settings.extra,
     }
     config = _build_connector("MooncakeConnectorV1", group, extra)
-    return {**config, "kv_port": str(settings.kv_port), "kv_connector_module_path": settings.module_path}
+    config["kv_port"] = str(settings.kv_port)
+    if settings.module_path:
+        config["kv_connector_module_path"] = settings.module_path
+    return config

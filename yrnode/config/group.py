@@ -16,13 +16,12 @@ class Mooncake(Model):
     kv_port: Port = 30000
     """First port of the transfer. Each NPU uses this port plus its number in the group."""
     engine_id: Text | None = None
-    """`engine_id` of the connector. The two groups of a pair need different ones. When left out, vLLM creates a new
-    one at each start of a rank. With a fixed one, decode ranks keep using the addresses of prefill ranks that have
-    restarted: write `restart_with` too."""
+    """`engine_id` of the connector. It is not needed: vllm-ascend appends a new random part at each start of a
+    rank."""
     use_ascend_direct: bool = True
     """Transfer between NPUs without using host memory."""
-    module_path: str = "vllm_ascend.distributed.mooncake_connector"
-    """`kv_connector_module_path`. It depends on the release of vllm-ascend."""
+    module_path: str | None = None
+    """`kv_connector_module_path`, only for a connector of your own. vllm-ascend registers its connector by name."""
     extra: dict[str, Any] = Field(default={})
     """More keys of `kv_connector_extra_config`."""
 

@@ -51,9 +51,6 @@ def _check_mooncake(cluster: Cluster, path: KeyPath, group: Group, own: Mooncake
     if other is None:
         yield path, f"{other_path} has none, and one group transfers to the other; write it there too"
     elif group.role == "consumer":
-        if own.engine_id is not None and own.engine_id == other.engine_id:
-            text = f'"{own.engine_id}" is {other_path}.mooncake.engine_id too, and decode ranks reject that'
-            yield (*path, "engine_id"), f"{text}; remove one of the two"
         shared = [node for node, count in group.ranks.items() if count and peer.ranks.get(node)]
         if shared and own.kv_port == other.kv_port:
             text = f"{own.kv_port} is {other_path}.mooncake.kv_port too, and both groups are on {shared[0]}"

@@ -81,7 +81,7 @@ def _build_sections(
     services = ServiceSections(contents, by_name, nodes, notes, comments)
     # These sections can add nodes, so they come before `nodes`.
     datasystem, etcd, router = services.build_datasystem(), services.build_etcd(), services.build_router()
-    entries = _build_groups(by_name, nodes, datasystem, notes, comments)
+    entries = _build_groups(by_name, nodes, datasystem, notes)
     sections: YamlTable = {
         "cluster": _choose_name(groups),
         "nodes": _build_nodes(nodes, notes, comments),
@@ -138,21 +138,13 @@ def _build_nodes(nodes: NodeDrafts, notes: ImportNotes, comments: dict[KeyPath, 
 
 
 def _build_groups(
-    groups: dict[str, list[ServeCommand]],
-    nodes: NodeDrafts,
-    datasystem: YamlTable,
-    notes: ImportNotes,
-    comments: dict[KeyPath, str],
+    groups: dict[str, list[ServeCommand]], nodes: NodeDrafts, datasystem: YamlTable, notes: ImportNotes
 ) -> YamlTable:
     compare_connector_sizes([*groups.values()], notes)
     entries = {name: GroupEntry(group, nodes, notes).build(datasystem) for name, group in groups.items()}
     prefill, decode = ([n for n, g in groups.items() if g[0].role == role] for role in ("producer", "consumer"))
     if len(prefill) == len(decode) == 1:
         entries[prefill[0]]["peer"], entries[decode[0]]["peer"] = decode[0], prefill[0]
-    for name, entry in entries.items():
-        if "engine_id" in entry.get("kv_connector", {}).get("mooncake", {}):
-            reason = "better without: after a restart, decode ranks would keep using the previous prefill ranks"
-            comments["groups", name, "kv_connector", "mooncake", "engine_id"] = reason
     return {name: {key: entry[key] for key in Group.model_fields if key in entry} for name, entry in entries.items()}
 
 

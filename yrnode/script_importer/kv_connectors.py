@@ -13,7 +13,8 @@ from typing import Any
 MAX_DEPTH = 20
 _COMMON_KEYS = {"kv_connector", "kv_role", "kv_connector_extra_config", "engine_id"}
 _STORE, _MOONCAKE = "AscendStoreConnector", "MooncakeConnectorV1"
-_MOONCAKE_MODULE = "vllm_ascend.distributed.mooncake_connector"
+_REMOVED_MODULE = "vllm_ascend.distributed.mooncake_connector"
+"""The guides name it, but vllm-ascend 0.18 and later do not have it. vLLM 0.18 ignores that, later ones fail."""
 _ROLES = {"kv_both": "both", "kv_producer": "producer", "kv_consumer": "consumer"}
 
 
@@ -27,6 +28,8 @@ class ConnectorSettings:
     """`lookup_rpc_port`, which yrnode sets itself."""
     sizes: tuple[Any, Any] = (None, None)
     """Mooncake's sizes of the prefill and the decode group, which yrnode derives from the groups."""
+    removed_module: str = ""
+    """A `kv_connector_module_path` that is left out, because it does not exist any more."""
 
 
 def parse_json_mapping(text: str) -> dict[str, Any] | None:
@@ -86,7 +89,7 @@ def convert_connectors(config: dict[str, Any]) -> ConnectorSettings | None:
             if not isinstance(values["backend"], str):
                 return None
         else:
-            port, module = str(connector.get("kv_port", "")), connector.get("kv_connector_module_path")
+            port, module = str(connector.get("kv_port", "")), connector.get("kv_connector_module_path") or ""
             if not port.isdecimal() or not isinstance(module, str):
                 return None
             key, values = "mooncake", {"kv_port": int(port)}
@@ -94,7 +97,9 @@ def convert_connectors(config: dict[str, Any]) -> ConnectorSettings | None:
                 values["engine_id"] = str(config["engine_id"])
             if extra.pop("use_ascend_direct", False) is not True:
                 values["use_ascend_direct"] = False
-            if module != _MOONCAKE_MODULE:
+            if module == _REMOVED_MODULE:
+                settings.removed_module = module
+            elif module:
                 values["module_path"] = module
             settings.sizes = extra.pop("prefill", None), extra.pop("decode", None)
         settings.keys[key] = {**values, **({"extra": extra} if extra else {})}

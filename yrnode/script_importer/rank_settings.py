@@ -69,8 +69,9 @@ def remove_derived_env(
         if not partial_values.is_known(env.get(name, "")):
             reason = "yrnode finds the interface by the address of the node"
             notes.dropped.add(server.locate_variable(name), f"{name}={env.pop(name)}", reason)
-    if "HCCL_IF_IP" in env and not node.has_loopback_address and _may_be_address_of(node, env["HCCL_IF_IP"]):
-        del env["HCCL_IF_IP"]
+    for name in ("VLLM_HOST_IP",) if node.has_loopback_address else ("VLLM_HOST_IP", "HCCL_IF_IP"):
+        if name in env and _may_be_address_of(node, env[name]):
+            del env[name]
     if "DS_WORKER_ADDR" in env:
         host, port = parse_host_port(env["DS_WORKER_ADDR"])
         if uses_datasystem and port == datasystem.get("port", WORKER_PORT) and _may_be_address_of(node, host):

@@ -104,7 +104,7 @@ def parse_serve_command(
     )
     _read_parallel_flags(server, flags, notes)
     _move_api_key(server, flags, notes)
-    _read_connectors(server, flags)
+    _read_connectors(server, flags, notes)
     env = server.env
     hosts = [env.get(name, "") for name in _ADDRESS_ENV] + [script.variables.get(n, "") for n in ADDRESS_VARIABLES]
     hosts = [parse_host_port(host)[0] if ":" in host else host for host in hosts]
@@ -173,7 +173,7 @@ def _move_api_key(server: ServeCommand, flags: ParsedFlags, notes: ImportNotes) 
         notes.unresolved.add(server.source, text, reason)
 
 
-def _read_connectors(server: ServeCommand, flags: ParsedFlags) -> None:
+def _read_connectors(server: ServeCommand, flags: ParsedFlags, notes: ImportNotes) -> None:
     text = flags.get("kv-transfer-config")
     config = kv_connectors.parse_json_mapping(partial_values.format_unknown(text)) if isinstance(text, str) else None
     if not isinstance(text, str) or config is None:
@@ -181,8 +181,12 @@ def _read_connectors(server: ServeCommand, flags: ParsedFlags) -> None:
     server.role = kv_connectors.get_kv_role(config) or "both"
     # A template with parameters is read again, with their values.
     server.connectors = kv_connectors.convert_connectors(config) if partial_values.is_known(text) else None
-    if server.connectors is not None:
-        del flags["kv-transfer-config"]
+    if server.connectors is None:
+        return
+    del flags["kv-transfer-config"]
+    if module := server.connectors.removed_module:
+        reason = "vllm-ascend no longer has this module, and finds the connector by its name"
+        notes.dropped.add(server.source, f"kv_connector_module_path {module}", reason)
 
 
 def is_address(text: str) -> bool:
