@@ -3,6 +3,9 @@ PYTHON ?= python3.11
 VENV := .venv
 PY := $(VENV)/bin/python
 VLLM := .vllm
+ASCEND := .ascend
+# The releases of vllm-ascend for test-ascend, oldest first.
+RELEASES ?= 0.18.0 0.23.0.post1 0.26.0rc1
 ROUTER := .vllm-router
 PEERS := .bench-peers
 # Number of nodes in tests/node/test_many_nodes.py.
@@ -22,7 +25,7 @@ define install
 	@touch $@
 endef
 
-.PHONY: demo test lint unit test-long test-slow test-vllm packages docs examples bench soak growth lock clean
+.PHONY: demo test lint unit test-long test-slow test-vllm test-ascend packages docs examples bench soak growth lock clean
 demo: $(VENV)/.demo
 	@$(VENV)/bin/yrnode demo $(ARGS)
 
@@ -60,14 +63,14 @@ lint: $(VENV)/.dev
 
 unit: $(VENV)/.dev
 	@tests/tools/debian_parts.sh $(VENV)/parts
-	YRNODE_TEST_PARTS=$(PARTS) $(PY) -m pytest -rs -n 3 --dist loadfile -m "not vllm and not slow and not alone and not long" --ignore=tests/simulation $(ARGS)
+	YRNODE_TEST_PARTS=$(PARTS) $(PY) -m pytest -rs -n 3 --dist loadfile -m "not vllm and not ascend and not slow and not alone and not long" --ignore=tests/simulation $(ARGS)
 	$(PY) -m pytest -rs -n 2 -m "not slow and not long" tests/simulation $(ARGS)
 	YRNODE_TEST_PARTS=$(PARTS) $(PY) -m pytest -rs -m alone
 
 # Tests of faults whose detection and recovery take half a minute or more.
 test-long: $(VENV)/.dev
 	@tests/tools/debian_parts.sh $(VENV)/parts
-	YRNODE_TEST_PARTS=$(PARTS) $(PY) -m pytest -rs -n 2 --dist loadfile -m "long and not slow and not alone" $(ARGS)
+	YRNODE_TEST_PARTS=$(PARTS) $(PY) -m pytest -rs -n 2 --dist loadfile -m "long and not ascend and not slow and not alone" $(ARGS)
 
 # The published router of vLLM.
 $(ROUTER)/bin/vllm-router:
@@ -86,6 +89,13 @@ $(VLLM)/env.sh:
 test-vllm: $(VENV)/.dev $(VLLM)/env.sh $(ROUTER)/bin/vllm-router
 	YRNODE_VLLM_ROUTER=$(CURDIR)/$(ROUTER)/bin/vllm-router YRNODE_VLLM_LAB=$(CURDIR)/$(VLLM) $(PY) -m pytest -rs -m vllm $(ARGS)
 	$(if $(ARGS),,$(MAKE) bench ONLY=serve-again)
+
+# A real vllm-ascend without an NPU: 2 GB and two minutes to install for each release.
+$(ASCEND)/%/.installed:
+	tests/tools/ascend_lab/install.sh $* $(ASCEND)/$* $(PYTHON)
+
+test-ascend: $(VENV)/.dev $(RELEASES:%=$(ASCEND)/%/.installed)
+	YRNODE_ASCEND_RELEASES="$(RELEASES)" $(PY) -m pytest -rs -m ascend $(ARGS)
 
 # Other supervisors, which the benchmarks compare with yrnode.
 $(PEERS)/.done:
@@ -117,4 +127,4 @@ lock:
 	packaging/requirements/lock.sh
 
 clean:
-	rm -rf $(VENV) $(VLLM) $(ROUTER) $(PEERS) build dist .mypy_cache .ruff_cache .pytest_cache .hypothesis
+	rm -rf $(VENV) $(VLLM) $(ASCEND) $(ROUTER) $(PEERS) build dist .mypy_cache .ruff_cache .pytest_cache .hypothesis

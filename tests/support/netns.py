@@ -6,6 +6,7 @@ The host's network is not affected. The namespaces are deleted when the processe
 from __future__ import annotations
 
 import contextlib
+import ctypes
 import hashlib
 import os
 import shutil
@@ -29,7 +30,12 @@ def get_mac(name: str) -> str:
     return "02:" + hashlib.sha256(name.encode()).digest()[:5].hex(":")
 
 
-class _Namespace:
+def _set_namespace(descriptor: int) -> None:
+    if ctypes.CDLL(None, use_errno=True).setns(descriptor, 0) != 0:
+        raise OSError(ctypes.get_errno(), "cannot change the network namespace")
+
+
+class Namespace:
     """Held open by a process that only sleeps."""
 
     def __init__(self) -> None:
@@ -47,6 +53,16 @@ class _Namespace:
     def run(self, *words: str) -> None:
         subprocess.run([*self.prefix, *words], check=True, capture_output=True, timeout=10)
 
+    @contextlib.contextmanager
+    def entered(self) -> Iterator[None]:
+        """Sockets and processes that this thread creates meanwhile belong to the namespace."""
+        with open("/proc/thread-self/ns/net") as outside, open(f"/proc/{self.pid}/ns/net") as inside:
+            _set_namespace(inside.fileno())
+            try:
+                yield
+            finally:
+                _set_namespace(outside.fileno())
+
     def close(self) -> None:
         self._holder.communicate(timeout=10)
 
@@ -55,15 +71,15 @@ class Switch:
     """A bridge with one port for each of `names`. A port can drop all packets, like a failed switch."""
 
     def __init__(self, names: Sequence[str]) -> None:
-        self._middle = _Namespace()
-        self.nodes: dict[str, _Namespace] = {}
+        self._middle = Namespace()
+        self.nodes: dict[str, Namespace] = {}
         self._middle.run("ip", "link", "add", "br0", "type", "bridge", "stp_state", "0", "forward_delay", "0")
         self._middle.run("ip", "link", "set", "br0", "up")
         for i, name in enumerate(names):
             self.add_host(name, address(i))
 
-    def add_host(self, name: str, host_address: str) -> _Namespace:
-        host = self.nodes[name] = _Namespace()
+    def add_host(self, name: str, host_address: str) -> Namespace:
+        host = self.nodes[name] = Namespace()
         self._middle.run("ip", "link", "add", name, "type", "veth", "peer", "name", "eth0", "netns", str(host.pid))
         self._middle.run("ip", "link", "set", name, "master", "br0", "up")
         host.run("ip", "link", "set", "lo", "up")

@@ -30,6 +30,8 @@ _OPEN = urllib.request.build_opener(urllib.request.ProxyHandler({})).open
 class RunningNode:
     """`dir` contains the cluster file and all files of the daemon. `name`: its node, if the file has several."""
 
+    program = BIN / "yrnode"
+
     def __init__(self, text: str, name: str = "", where: Path | None = None) -> None:
         # a short path, because sockets are created in it
         self.dir = where or Path(tempfile.mkdtemp(prefix="yrt-", dir="/tmp"))
@@ -48,7 +50,7 @@ class RunningNode:
             prefix = guarded_daemon.build_prefix(report)
         with open(self.output, "ab") as out:
             self.process = subprocess.Popen(
-                [*prefix, str(BIN / "yrnode"), "run", *self._which],
+                [*prefix, str(self.program), "run", *self._which],
                 stdin=subprocess.DEVNULL,
                 stdout=out,
                 stderr=out,
@@ -58,7 +60,7 @@ class RunningNode:
 
     def cli(self, *words: str, timeout: float = 30) -> subprocess.CompletedProcess[str]:
         return subprocess.run(
-            [str(BIN / "yrnode"), *words, *self._which],
+            [str(self.program), *words, *self._which],
             capture_output=True,
             text=True,
             timeout=timeout,

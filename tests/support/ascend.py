@@ -1,0 +1,121 @@
+"""Real vllm-ascend without an NPU: the labs that `make test-ascend` installs (docs/ascend-lab.md)."""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+import subprocess
+from collections.abc import Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+ROOT = Path(__file__).resolve().parents[2]
+SOURCE = ROOT / "tests" / "tools" / "ascend_lab" / "ascend_lab"
+RELEASES = os.environ.get("YRNODE_ASCEND_RELEASES", "0.18.0 0.23.0.post1 0.26.0rc1").split()
+"""The selected releases, oldest first."""
+WITHOUT_BACKEND = "0.18.0"
+"""This release has no yuanrong backend, so no cure helps."""
+RANK_ENV = {"VLLM_NO_USAGE_STATS": "1", "HF_HUB_OFFLINE": "1"}
+"""Keeps a rank from trying to reach the internet."""
+PROXY = "load_balance_proxy_server_example.py"
+
+
+@dataclass(frozen=True)
+class Lab:
+    """A private environment with one release. Its vllm_ascend may be changed; other packages are links."""
+
+    release: str
+    dir: Path
+
+    @property
+    def python(self):
+        return self.dir / "bin" / "python"
+
+    @property
+    def vllm(self):
+        return self.dir / "bin" / "vllm"
+
+    @property
+    def proxy(self):
+        """The sample proxy of this release."""
+        return self.dir / PROXY
+
+    @property
+    def site_packages(self):
+        return next(self.dir.glob("lib/*/site-packages"))
+
+    def get_model(self, kind="glm5"):
+        """`kind`: glm5, mla, moe or dense."""
+        return self.dir / "models" / kind
+
+    def cure(self):
+        """Let the yuanrong backend accept the argument that the release passes to it."""
+        backend = next(self.site_packages.glob("vllm_ascend/**/yuanrong_backend.py"))
+        script = "s/parallel_config: ParallelConfig):/parallel_config: ParallelConfig, lazy_init: bool = False):/"
+        subprocess.run(["sed", "-i", script, backend], check=True)
+
+    def probe(self, renders: Sequence[Path], *, level=1, model="glm5", ranks: Sequence[str] = ()):
+        """Give ranks to the real programs. `renders`: files with the output of `yrnode render --all -o json`.
+
+        Return a dictionary for each rank, with `render`, `rank`, `passed` (a level), `error`, `notes` and `log`.
+        """
+        words = [self.dir / "bin" / "ascend-probe", *renders, "--level", str(level), "--model", model]
+        words += [f"--rank={pattern}" for pattern in ranks]
+        done = subprocess.run(words, capture_output=True, text=True, env=build_env(), timeout=1800, check=False)
+        results = [json.loads(line) for line in done.stdout.splitlines() if line.startswith('{"render"')]
+        assert results, done.stderr[-3000:]
+        assert done.returncode == any(result["error"] for result in results), done.stderr[-3000:]
+        return results
+
+
+def build_env():
+    """The environment for a program of a lab. Without compiled files, each start of vLLM takes much longer."""
+    return {name: value for name, value in os.environ.items() if name != "PYTHONDONTWRITEBYTECODE"} | RANK_ENV
+
+
+def find_installation(release):
+    """The installed release, which stays as it was published. Tests use `create_lab`."""
+    installation = (ROOT / ".ascend" / release).resolve()
+    if not (installation / ".installed").exists():
+        raise FileNotFoundError(f"vllm-ascend {release} is not installed; run: make .ascend/{release}/.installed")
+    return installation
+
+
+def create_lab(release, directory: Path) -> Lab:
+    """Create a lab in an empty directory, in about a second. It runs the lab's source of this checkout."""
+    installation = find_installation(release)
+    packages = next(installation.glob("lib/*/site-packages"))
+    own_packages = directory / packages.relative_to(installation)
+    own_packages.mkdir(parents=True)
+    for package in packages.iterdir():
+        if package.name == "vllm_ascend":
+            shutil.copytree(package, own_packages / package.name, copy_function=_copy_source_or_link)
+        elif package.name != SOURCE.name:
+            (own_packages / package.name).symlink_to(package)
+    (own_packages / SOURCE.name).symlink_to(SOURCE)
+    (directory / "bin").mkdir()
+    for program in (installation / "bin").iterdir():
+        _copy_program(program, directory / "bin" / program.name)
+    for name in ("pyvenv.cfg", PROXY):
+        shutil.copy(installation / name, directory)
+    lab = Lab(release, directory)
+    subprocess.run([lab.python, "-m", "ascend_lab.models"], check=True, timeout=120)
+    return lab
+
+
+def _copy_source_or_link(source, target):
+    if source.endswith((".py", ".pyc")):
+        shutil.copy2(source, target)
+    else:
+        os.symlink(source, target)
+
+
+def _copy_program(source: Path, target: Path):
+    """A script gets the Python of its new directory."""
+    if not source.is_symlink() and source.is_file() and source.read_bytes().startswith(b"#!"):
+        old, new = (os.fsencode(path.parent) for path in (source, target))
+        target.write_bytes(source.read_bytes().replace(old, new))
+        target.chmod(0o755)
+    else:
+        target.symlink_to(source.resolve())

@@ -1,0 +1,98 @@
+"""Nodes in network namespaces whose ranks are real vllm-ascend, from a lab."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import time
+import urllib.error
+import urllib.request
+
+from tests.support import netns
+from tests.support.ascend import RANK_ENV, Lab
+from tests.support.cluster import RunningCluster, cluster_of
+
+READY_S = 600.0
+"""For a few ranks on two busy cores."""
+MODEL = "tiny"
+ROUTER = f"http://{netns.address(0)}:8000"
+RANK_PORT = 6600
+_OPEN = urllib.request.build_opener(urllib.request.ProxyHandler({})).open
+
+
+def build_group(lab: Lab, ranks, *, model="glm5", args=None, **keys):
+    """A group of a cluster file. `ranks`: their number on each node."""
+    flags = {"served-model-name": MODEL, "max-model-len": 8192, **(args or {})}
+    return {"ranks": ranks, "port": RANK_PORT, "model": str(lab.get_model(model)), "args": flags, **keys}
+
+
+def build_cluster_file(lab: Lab, groups, *, env=None, more=""):
+    """A cluster file for the nodes n0, n1, … that the groups name. `more`: further lines of YAML."""
+    nodes = {node for group in groups.values() for node in group["ranks"]}
+    settings = f"env: {json.dumps(RANK_ENV | (env or {}))}\n{more}"
+    text = cluster_of(len(nodes), groups=f" {json.dumps(groups)}", more=settings, at=netns.address, first=7000)
+    text = text.replace("vllm: [python, -m, yrnode.fake_vllm]", f"vllm: {lab.vllm}")
+    # The starting ranks take the CPU from the workers.
+    return text.replace("node_timeout: 5s, node_dead_timeout: 10s", "node_timeout: 30s, node_dead_timeout: 60s")
+
+
+def build_prefill_decode_file(lab: Lab, *, env=None, more=""):
+    """A prefill rank and the sample proxy (`ROUTER`) on n0, and a decode rank on n1. Mooncake, but no store."""
+    groups = {
+        "prefill": build_group(lab, {"n0": 1}, role="producer", peer="decode", kv_connector={"mooncake": {}}),
+        "decode": build_group(lab, {"n1": 1}, role="consumer", peer="prefill", kv_connector={"mooncake": {}}),
+    }
+    router = {"node": "n0", "port": 8000, "script": str(lab.proxy), "prefill": "prefill", "decode": "decode"}
+    return build_cluster_file(lab, groups, env=env, more=f"router: {json.dumps(router)}\n{more}")
+
+
+class LabNode(netns.NetNode):
+    """Its commands also run in its namespace, where they can reach the ranks."""
+
+    def cli(self, *words, timeout=300):
+        with self.namespace.entered():
+            return super().cli(*words, timeout=timeout)
+
+    def request(self, url, body=None, seconds=30.0):
+        """Send a request from this node. Return the status and the text, or (0, "") without an answer."""
+        data = None if body is None else json.dumps(body).encode()
+        request = urllib.request.Request(url, data, {"Content-Type": "application/json"})
+        with self.namespace.entered():
+            try:
+                with _OPEN(request, timeout=seconds) as answer:
+                    return answer.status, answer.read().decode()
+            except urllib.error.HTTPError as error:
+                return error.code, error.read().decode()
+            except OSError:
+                return 0, ""
+
+    def chat(self, base, model=MODEL, seconds=30.0):
+        """Return the answer to a new chat request, which is "aaaa" from a lab, or "" if there is none."""
+        messages = [{"role": "user", "content": f"Hello at {time.time_ns()}"}]
+        body = {"model": model, "messages": messages, "max_tokens": 4}
+        status, text = self.request(f"{base}/v1/chat/completions", body, seconds)
+        # The sample proxy answers with an empty body if decode fails.
+        if status != 200 or not text:
+            return ""
+        message = json.loads(text)["choices"][0]["message"]
+        # A reasoning parser takes the whole answer for reasoning.
+        return message.get("content") or message.get("reasoning") or ""
+
+
+@contextlib.contextmanager
+def running(text, nodes, *, start=True, kind=LabNode):
+    """The nodes n0, n1, … of the cluster file at the addresses of `netns`. With `start`, all are ready."""
+    netns.require_namespaces()
+    switch = netns.Switch([f"n{i}" for i in range(nodes)])
+    cluster = RunningCluster(text, list(switch.nodes), kind)
+    try:
+        for name, node in cluster.nodes.items():
+            node.namespace = switch.nodes[name]
+            node.inside = node.namespace.prefix
+        if start:
+            cluster.start()
+            cluster.wait_ready(READY_S)
+        yield cluster
+    finally:
+        cluster.close()
+        switch.close()

@@ -1,0 +1,113 @@
+"""Takes the place of vllm-ascend's device worker. It runs the real KV connectors, and always answers with "a"."""
+
+import os
+import time
+from typing import Any
+
+import torch
+from vllm.distributed import ensure_model_parallel_initialized, get_dp_group, init_distributed_environment
+from vllm.distributed import kv_transfer as transfer
+from vllm.forward_context import ForwardContext, override_forward_context
+from vllm.v1.kv_cache_interface import FullAttentionSpec
+from vllm.v1.outputs import ModelRunnerOutput
+from vllm.v1.worker import worker_base
+from vllm.v1.worker.kv_connector_model_runner_mixin import KVConnectorModelRunnerMixin
+from vllm_ascend.ascend_config import init_ascend_config
+
+from ascend_lab import faults
+
+TOKEN, HEAD_SIZE = 64, 8
+
+
+def cache_spec(config: Any) -> dict[str, FullAttentionSpec]:
+    size = config.cache_config.block_size
+    spec = FullAttentionSpec(block_size=size, num_kv_heads=1, head_size=HEAD_SIZE, dtype=torch.bfloat16)
+    return {f"model.layers.{i}.self_attn.attn": spec for i in range(config.model_config.hf_config.num_hidden_layers)}
+
+
+class NPUWorker(worker_base.WorkerBase):  # type: ignore[misc]
+    def init_device(self) -> None:
+        torch._C._get_accelerator = lambda: torch.device("cpu")  # Or a barrier would look for the NPU.
+        init_ascend_config(self.vllm_config)
+        parallel = self.parallel_config
+        faults.worker = parallel.data_parallel_rank, self.rank
+        faults.reach("device")
+        init_distributed_environment(
+            parallel.world_size, self.rank, self.distributed_init_method, self.local_rank, "gloo"
+        )
+        ensure_model_parallel_initialized(parallel.tensor_parallel_size, parallel.pipeline_parallel_size)
+        self.prompt_lengths: dict[str, int] = {}
+
+    def get_kv_cache_spec(self) -> dict[str, FullAttentionSpec]:
+        return cache_spec(self.vllm_config)
+
+    def determine_available_memory(self) -> int:
+        return 1 if faults.reach("memory") else 32 << 20  # Too little: the EngineCore raises.
+
+    def initialize_from_config(self, cache: Any) -> None:
+        transfer.ensure_kv_transfer_initialized(self.vllm_config, cache)
+        if transfer.has_kv_transfer_group():
+            shape = (2, cache.num_blocks, self.cache_config.block_size, 1, HEAD_SIZE)
+            self.caches = {
+                layer: tuple(torch.zeros(shape, dtype=torch.bfloat16)) for layer in self.get_kv_cache_spec()
+            }
+            transfer.get_kv_transfer_group().register_kv_caches(self.caches)
+
+    def get_kv_connector_handshake_metadata(self) -> dict[Any, Any] | None:
+        metadata = transfer.has_kv_transfer_group() and transfer.get_kv_transfer_group().get_handshake_metadata()
+        if not metadata:
+            return None
+        by_stage = hasattr(transfer.get_kv_transfer_group(), "set_xfer_handshake_metadata_pp_aware")
+        return {(0, self.rank) if by_stage else self.rank: metadata}
+
+    def compile_or_warm_up_model(self) -> Any:
+        return worker_base.CompilationTimes(0, 0) if hasattr(worker_base, "CompilationTimes") else 0.0
+
+    def get_supported_tasks(self) -> tuple[str, ...]:
+        return ("generate",)
+
+    def execute_dummy_batch(self) -> None:
+        # The ranks of a model with experts meet in every step, so one that stops holds up all others.
+        torch.distributed.all_reduce(torch.zeros(1), group=get_dp_group().cpu_group)
+        time.sleep(float(os.environ.get("ASCEND_LAB_STEP_SECONDS", "0.02")))
+
+    def execute_model(self, step: Any) -> ModelRunnerOutput | None:
+        for request in step.finished_req_ids:
+            self.prompt_lengths.pop(request, None)
+        cached = step.scheduled_cached_reqs
+        computed = dict(zip(cached.req_ids, cached.num_computed_tokens, strict=True))
+        for new in step.scheduled_new_reqs:
+            self.prompt_lengths[new.req_id], computed[new.req_id] = len(new.prompt_token_ids), new.num_computed_tokens
+            if self.is_only_consumer() and new.num_computed_tokens < len(new.prompt_token_ids) - 1:
+                faults.reach("prompt")
+        scheduled = step.num_scheduled_tokens
+        tokens = [[TOKEN] if computed[r] + count >= self.prompt_lengths[r] else [] for r, count in scheduled.items()]
+        self.output = None  # As in the real worker: a step that raises leaves nothing to sample.
+        output = ModelRunnerOutput(list(scheduled), {r: i for i, r in enumerate(scheduled)}, tokens)
+        context = ForwardContext.__new__(ForwardContext)
+        with override_forward_context(context), KVConnectorModelRunnerMixin.maybe_get_kv_connector_output(step) as kv:
+            if scheduled:
+                if os.environ.get("ASCEND_LAB_TRACE"):
+                    print(
+                        "step:", [(f"computed {computed[r]}", f"new {n}") for r, n in scheduled.items()], flush=True
+                    )
+                if faults.reach("step"):
+                    output.req_id_to_index.clear()  # The scheduler raises KeyError.
+                self.execute_dummy_batch()
+        output.kv_connector_output, self.output = kv, output
+        return None if scheduled else self.output
+
+    def is_only_consumer(self) -> bool:
+        config = self.vllm_config.kv_transfer_config
+        return config is not None and config.kv_role == "kv_consumer"
+
+    def sample_tokens(self, grammar: Any) -> ModelRunnerOutput | None:
+        return self.output
+
+    def load_model(self, *args: Any, **kwargs: Any) -> None:
+        faults.reach("load")
+
+    def nothing(self, *args: Any, **kwargs: Any) -> None:
+        pass
+
+    initialize_cache = update_max_model_len = take_draft_token_ids = reset_encoder_cache = nothing
