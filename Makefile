@@ -94,7 +94,13 @@ test-vllm: $(VENV)/.dev $(VLLM)/env.sh $(ROUTER)/bin/vllm-router
 $(ASCEND)/%/.installed:
 	tests/tools/ascend_lab/install.sh $* $(ASCEND)/$* $(PYTHON)
 
-test-ascend: $(VENV)/.dev $(RELEASES:%=$(ASCEND)/%/.installed)
+# The environment of the quick start. The tests install this checkout into it.
+$(VENV)/quickstart/.installed: packaging/requirements/base.txt | $(VENV)/.dev
+	$(PY) -m venv --clear $(@D)
+	$(@D)/bin/python -m pip install -q --disable-pip-version-check --require-hashes -r $<
+	@touch $@
+
+test-ascend: $(VENV)/.dev $(VENV)/quickstart/.installed $(RELEASES:%=$(ASCEND)/%/.installed)
 	YRNODE_ASCEND_RELEASES="$(RELEASES)" $(PY) -m pytest -rs -m ascend $(ARGS)
 
 # Other supervisors, which the benchmarks compare with yrnode.

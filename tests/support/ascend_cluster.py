@@ -81,9 +81,9 @@ class LabNode(netns.NetNode):
 
 @contextlib.contextmanager
 def running(text, nodes, *, start=True, kind=LabNode):
-    """The nodes n0, n1, … of the cluster file at the addresses of `netns`. With `start`, all are ready."""
+    """The nodes at the addresses of `netns`: their names, or how many of n0, n1, …. With `start`, all are ready."""
     netns.require_namespaces()
-    switch = netns.Switch([f"n{i}" for i in range(nodes)])
+    switch = netns.Switch([f"n{i}" for i in range(nodes)] if isinstance(nodes, int) else nodes)
     cluster = RunningCluster(text, list(switch.nodes), kind)
     try:
         for name, node in cluster.nodes.items():
@@ -93,6 +93,10 @@ def running(text, nodes, *, start=True, kind=LabNode):
             cluster.start()
             cluster.wait_ready(READY_S)
         yield cluster
+    except BaseException:
+        for log in sorted(cluster.dir.glob("*/log/*.log")):
+            print(f"--- {log}\n{log.read_text(errors='replace')[-6000:]}")
+        raise
     finally:
         cluster.close()
         switch.close()
