@@ -25,7 +25,7 @@ def check_secret_files(file: str, cluster: Cluster) -> list[Finding]:
         if _is_readable_by_all(path):
             message = f"every user of this host can read {path}, which contains {content}"
             found.append(Finding.warning(NAME, message, "readable by yrnode's user alone", f"run: chmod o-r {path}"))
-    programs = (find_program(argv, os.environ)[0] for _, argv in cluster.bin)
+    programs = (find_program(argv, os.environ)[0] for _, argv in cluster.bin if argv)
     used_by_root = [Path(file), *cluster.env_from, *(Path(path) for path in programs if os.path.isabs(path))]
     if writers := dict.fromkeys(line for path in used_by_root for line in find_writers(path)):
         message = f"other users can act as root by changing files: {', '.join(writers)}"
