@@ -99,9 +99,9 @@ def test_every_package_belongs_to_a_layer() -> None:
     assert packages - LEVEL.keys() == {"fake_vllm"}
 
 
-@pytest.mark.parametrize("file", FILES, ids=module_of)
-def test_imports_point_down(file: Path) -> None:
-    assert list_violations(module_of(file), file.read_text()) == []
+def test_imports_point_down() -> None:
+    found = [line for file in FILES for line in list_violations(module_of(file), file.read_text())]
+    assert not found, "\n".join(found)
 
 
 @pytest.mark.parametrize(
@@ -126,6 +126,5 @@ def test_violations_are_detected(module: str, source: str) -> None:
     assert len(list_violations(module, source)) == 1
 
 
-@pytest.mark.parametrize("file", FILES, ids=module_of)
-def test_no_file_exceeds_the_line_limit(file: Path) -> None:
-    assert len(file.read_text().splitlines()) <= 400
+def test_no_file_exceeds_the_line_limit() -> None:
+    assert [module_of(file) for file in FILES if len(file.read_text().splitlines()) > 400] == []

@@ -12,8 +12,6 @@ import tokenize
 from collections import defaultdict
 from pathlib import Path
 
-import pytest
-
 import yrnode
 
 ROOT = Path(yrnode.__file__).parent
@@ -91,8 +89,7 @@ def list_texts(source: str) -> list[tuple[int, str]]:
     return [(token.start[0], token.string) for token in tokens if token.type in kinds]
 
 
-@pytest.mark.parametrize("file", FILES, ids=lambda p: str(p.relative_to(ROOT)))
-def test_no_replaced_term_is_used(file: Path) -> None:
+def list_replaced_terms(file: Path) -> list[str]:
     source = file.read_text("utf-8")
     found = [
         f"{line}: {name}: use {NAMES[part]}"
@@ -102,7 +99,12 @@ def test_no_replaced_term_is_used(file: Path) -> None:
     for line, text in list_texts(source):
         for phrase, term in PHRASES.items():
             found += [f"{line}: {m[0]!r}: use {term}" for m in re.finditer(rf"\b(?:{phrase})\b", text, re.IGNORECASE)]
-    assert not found, f"{file}\n" + "\n".join(found)
+    return found
+
+
+def test_no_replaced_term_is_used() -> None:
+    found = [f"{file}:{line}" for file in FILES for line in list_replaced_terms(file)]
+    assert not found, "\n".join(found)
 
 
 def test_a_class_name_is_used_once() -> None:
