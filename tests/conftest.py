@@ -8,7 +8,8 @@ import pytest
 from hypothesis import HealthCheck, settings
 
 # No deadline per example, because the duration depends on the load from parallel tests.
-settings.register_profile("yrnode", deadline=None, suppress_health_check=[HealthCheck.too_slow])
+settings.register_profile("yrnode", deadline=None, suppress_health_check=[HealthCheck.too_slow], derandomize=True)
+settings.register_profile("random", settings.get_profile("yrnode"), derandomize=False, print_blob=True)
 settings.load_profile("yrnode")
 
 

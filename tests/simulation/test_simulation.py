@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import os
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 
 import pytest
 
@@ -17,6 +17,7 @@ from tests.simulation.mutants import MUTANTS, Mutant
 from tests.simulation.scenarios import SCENARIOS, Scenario, start_second_ring, use_outdated_fence
 from tests.simulation.simulated_cluster import SyncRules
 
+FIRST_SEED = int(os.environ.get("YRNODE_SIM_FIRST_SEED", "0"))
 SEED_COUNT = int(os.environ.get("YRNODE_SIM_SEEDS", "2000"))
 SEEDS_PER_TEST = 50
 HISTORY_LINES = 60
@@ -44,17 +45,24 @@ def run_seeds(seeds: range, nodes: int) -> Counter[str]:
     return final_states
 
 
-@pytest.mark.parametrize("first", range(0, SEED_COUNT, SEEDS_PER_TEST))
-def test_eight_nodes(first: int) -> None:
-    final_states = run_seeds(range(first, min(first + SEEDS_PER_TEST, SEED_COUNT)), 8)
+def split_seeds(long_from: int, slow_from: int) -> Iterator[object]:
+    """A range of seeds for each test. The arguments count the seeds before the first test with that mark."""
+    for count in range(0, SEED_COUNT, SEEDS_PER_TEST):
+        seeds = range(FIRST_SEED + count, FIRST_SEED + min(count + SEEDS_PER_TEST, SEED_COUNT))
+        marks = pytest.mark.slow if count >= slow_from else pytest.mark.long if count >= long_from else ()
+        yield pytest.param(seeds, marks=marks, id=str(seeds.start))
+
+
+@pytest.mark.parametrize("seeds", list(split_seeds(long_from=200, slow_from=500)))
+def test_eight_nodes(seeds: range) -> None:
+    final_states = run_seeds(seeds, 8)
     # A protocol that fails or waits after every fault would violate no invariant.
     assert final_states["serving"] > 0.8 * final_states.total()
 
 
-@pytest.mark.long
-@pytest.mark.parametrize("first", range(0, SEED_COUNT, 4 * SEEDS_PER_TEST))
-def test_no_decision_depends_on_the_culprit(first: int) -> None:
-    for seed in range(first, min(first + 4 * SEEDS_PER_TEST, SEED_COUNT)):
+@pytest.mark.parametrize("seeds", list(split_seeds(long_from=0, slow_from=200)))
+def test_no_decision_depends_on_the_culprit(seeds: range) -> None:
+    for seed in seeds:
         run_seed(seed, 3, SyncRules(compares_decisions=True))
 
 
