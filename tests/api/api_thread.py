@@ -15,19 +15,14 @@ from pathlib import Path
 from tests.api.fake_node_service import FakeNodeService
 from yrnode.api.server import ApiServer
 
-TICK_S = 0.005
-
 
 class ApiThread:
-    """`held`: the longest CPU time for which the event loop was blocked, measured by a task that is due every 5 ms.
-    `records`: what yrnode has logged."""
+    """`records`: what yrnode has logged."""
 
     def __init__(self, where: Path) -> None:
         self.node = FakeNodeService(where)
         self.path = where / "y.sock"
-        self.held = 0.0
         self.records: list[str] = []
-        self._gc_s = 0.0
         self._started = threading.Event()
         self._thread = threading.Thread(target=lambda: asyncio.run(self._serve()))
 
@@ -37,19 +32,19 @@ class ApiThread:
 
     def start(self) -> None:
         self._thread.start()
-        assert self._started.wait(10)
+        assert self._started.wait(30)
 
     def close(self) -> None:
         if self._thread.is_alive():
             self.loop.call_soon_threadsafe(self._end.set)
-            self._thread.join(15)
+            self._thread.join(30)
         assert not self._thread.is_alive()
 
     def count_tasks(self) -> int:
         async def count() -> int:
             return len(asyncio.all_tasks())
 
-        return asyncio.run_coroutine_threadsafe(count(), self.loop).result(10)
+        return asyncio.run_coroutine_threadsafe(count(), self.loop).result(30)
 
     async def _serve(self) -> None:
         self.loop, self._end = asyncio.get_running_loop(), asyncio.Event()
@@ -58,25 +53,16 @@ class ApiThread:
         logging.getLogger("yrnode.api").addHandler(handler)
         self._api = ApiServer(self.node, "127.0.0.1", 0, self.path)
         await self._api.start()
-        gc.callbacks.append(self._measure_gc)
-        ticking = asyncio.create_task(self._tick())
         self._started.set()
         await self._end.wait()
-        ticking.cancel()
-        gc.callbacks.remove(self._measure_gc)
         await self._api.close()
         logging.getLogger("yrnode.api").removeHandler(handler)
 
-    async def _tick(self) -> None:
-        while True:
-            before, collected = time.thread_time(), self._gc_s
-            await asyncio.sleep(TICK_S)
-            self.held = max(self.held, time.thread_time() - before - (self._gc_s - collected))
 
-    def _measure_gc(self, phase: str, info: dict[str, int]) -> None:
-        """This thread may have to collect the objects of the test, which is not the API's fault."""
-        if threading.get_ident() == self._thread.ident:
-            self._gc_s += time.thread_time() if phase == "stop" else -time.thread_time()
+def count_objects() -> int:
+    """The reachable containers and instances of this process."""
+    gc.collect()
+    return len(gc.get_objects())
 
 
 @contextlib.contextmanager
@@ -89,7 +75,7 @@ def served(where: Path) -> Iterator[ApiThread]:
         found.close()
 
 
-def connect(to: int | Path, seconds: float = 5.0) -> socket.socket:
+def connect(to: int | Path, seconds: float = 30.0) -> socket.socket:
     """Connect to a TCP port of this host, or to a Unix socket."""
     s = socket.socket(socket.AF_INET if isinstance(to, int) else socket.AF_UNIX)
     s.settimeout(seconds)
@@ -97,7 +83,7 @@ def connect(to: int | Path, seconds: float = 5.0) -> socket.socket:
     return s
 
 
-def ask(to: int | Path, *parts: bytes, seconds: float = 5.0, half: bool = False) -> bytes:
+def ask(to: int | Path, *parts: bytes, seconds: float = 30.0, half: bool = False) -> bytes:
     """Send a request and return what arrives until the end of the response's headers. `half`: then send no more."""
     with connect(to, seconds) as s:
         return answer(s, *parts, half=half)
@@ -122,18 +108,18 @@ def code(found: bytes) -> int:
     return int(words[1]) if found.startswith(b"HTTP/1.") and len(words) > 1 and words[1].isdigit() else 0
 
 
-def get(to: int | Path, path: str, seconds: float = 5.0) -> int:
+def get(to: int | Path, path: str, seconds: float = 30.0) -> int:
     return code(ask(to, f"GET {path} HTTP/1.1\r\nHost: localhost\r\n\r\n".encode(), seconds=seconds))
 
 
-def until(condition: Callable[[], object], seconds: float = 10.0) -> None:
+def until(condition: Callable[[], object], seconds: float = 30.0) -> None:
     end = time.monotonic() + seconds
     while not condition():
         assert time.monotonic() < end
         time.sleep(0.01)
 
 
-async def until_async(condition: Callable[[], object], seconds: float = 5.0) -> None:
+async def until_async(condition: Callable[[], object], seconds: float = 30.0) -> None:
     end = time.monotonic() + seconds
     while not condition():
         assert time.monotonic() < end

@@ -102,9 +102,9 @@ async def test_events_with_wait_returns_the_next_event(node, tcp):
     asking = asyncio.create_task(get(tcp, "/events?since=1&wait=30"))
     await until_async(lambda: node.events.readers)
     emit(node, "new")
-    _, events = await asyncio.wait_for(asking, 5)
+    _, events = await asyncio.wait_for(asking, 30)
     assert [e["target"] for e in events] == ["new"]
-    assert (await asyncio.wait_for(get(tcp, "/events?since=2&wait=1"), 5))[1] == []
+    assert (await asyncio.wait_for(get(tcp, "/events?since=2&wait=1"), 30))[1] == []
     await until_async(lambda: not node.events.readers)
 
 
@@ -133,9 +133,8 @@ async def test_streams_of_one_client_are_bounded_and_end_with_the_server(node, a
             patch.setattr(event_streams, "_get_client", lambda request: "10.0.0.9")
             async with tcp.get("/events", headers=headers) as other:
                 assert other.status == 200
-        began = time.monotonic()
-        await api.close()
-        assert time.monotonic() - began < 3
+        # aiohttp would wait a minute for the streams.
+        await asyncio.wait_for(api.close(), 30)
         with contextlib.suppress(aiohttp.ClientError):
             assert await streams[0].content.read() == b""
     assert not node.events.readers
@@ -176,7 +175,7 @@ def test_the_hosts_full_name_is_accepted(monkeypatch):
     monkeypatch.setattr(socket, "gethostname", lambda: "Node7")
     monkeypatch.setattr(socket, "getfqdn", lambda: "node7.lab.example")
     names = HostNames("n0")
-    deadline = time.monotonic() + 5
+    deadline = time.monotonic() + 30
     while not names.accept("node7.lab.example:8470"):
         assert time.monotonic() < deadline
         time.sleep(0.01)
@@ -417,6 +416,10 @@ async def test_a_removed_socket_is_created_again(node, tmp_path, monkeypatch):
         await asyncio.sleep(0.1)
         run_dir.unlink()
         await until_async((run_dir / "yrnode.sock").exists)
+        async with aiohttp.ClientSession(
+            base_url="http://x", connector=aiohttp.UnixConnector(str(run_dir / "yrnode.sock"))
+        ) as unix:
+            await until_answered(unix)
     finally:
         await api.close()
     assert list(run_dir.iterdir()) == []
@@ -508,7 +511,7 @@ async def test_ipv6(node, tmp_path):
 
 
 async def sse(response):
-    number = (await asyncio.wait_for(response.content.readline(), 5)).decode().strip().removeprefix("id: ")
-    data = json.loads((await asyncio.wait_for(response.content.readline(), 5)).decode().removeprefix("data: "))
+    number = (await asyncio.wait_for(response.content.readline(), 30)).decode().strip().removeprefix("id: ")
+    data = json.loads((await asyncio.wait_for(response.content.readline(), 30)).decode().removeprefix("data: "))
     assert await response.content.readline() == b"\n"
     return number, data["target"]

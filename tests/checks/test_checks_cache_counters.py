@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import time
 from dataclasses import dataclass, field, replace
 
 import aiohttp
@@ -157,15 +156,14 @@ async def test_an_error_in_the_cache_counters_does_not_change_the_result(
 
 
 async def test_the_cache_counters_are_read_within_the_timeout_of_the_check(
-    http: aiohttp.ClientSession, server: Server
+    http: aiohttp.ClientSession, server: Server, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr(engine_progress, "CACHE_COUNTER_TIMEOUT_S", 3600.0)
     check = ProgressCheck(http, server)
     timeout_s = engine_progress.CACHE_COUNTER_MARGIN_S + 0.1
     check.check = EngineProgressCheck(replace(check.check.spec, timeout_s=timeout_s), check.context)
     server.released = asyncio.Event()
-    started_at = time.monotonic()
-    assert await check.probe() is CheckStatus.OK
-    assert time.monotonic() - started_at < engine_progress.CACHE_COUNTER_TIMEOUT_S
+    assert await asyncio.wait_for(check.probe(), 60) is CheckStatus.OK
     server.released.set()
 
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import re
-import time
 from dataclasses import dataclass, field, replace
 from typing import Any
 
@@ -193,14 +192,12 @@ async def test_a_late_canary_is_no_miss_if_the_engine_makes_progress_for_others(
     assert checks.activity.missed_canaries == 0
 
 
-@pytest.mark.alone
 async def test_a_rank_with_a_stopped_engine_gets_a_canary_at_once_with_a_shorter_timeout(rank: Rank) -> None:
     rank.answers = False
     rank.checks.activity.process_stopped = True
-    started_at = time.monotonic()
     result = await rank.checks.probe_canary(1.0)
     assert (result.status, result.measurements) == (FAIL, {"missed": 1})
-    assert time.monotonic() - started_at < 0.2
+    assert "no token within 0.06 s" in result.detail
 
 
 async def test_requests_that_are_stuck_while_canaries_are_answered(rank: Rank) -> None:

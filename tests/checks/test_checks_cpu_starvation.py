@@ -130,13 +130,10 @@ def measure_wait_ratio(pid: int, seconds: float) -> float:
     return sum(after[t] - before[t] for t in before) / SECOND / (time.monotonic() - started_at)
 
 
-@pytest.mark.alone
 def test_the_kernel_counts_waiting_for_a_cpu_but_not_sleeping() -> None:
     with run_on_one_cpu("import time; time.sleep(60)", *[SPIN] * 10) as (sleeping, busy, *_):
-        deadline = time.monotonic() + 20
-        # The processes need a moment to start.
-        while (ratio := measure_wait_ratio(busy.pid, 0.5)) < 0.8 and time.monotonic() < deadline:
-            pass
-        assert ratio >= 0.8
-        assert measure_wait_ratio(sleeping.pid, 0.2) < 0.1
+        deadline = time.monotonic() + 60
+        # Both wait for the CPU while they start.
+        while measure_wait_ratio(busy.pid, 0.5) < 0.8 or measure_wait_ratio(sleeping.pid, 0.2) > 0:
+            assert time.monotonic() < deadline
     assert read_cpu_wait_times(sleeping.pid) == {}

@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import asyncio
 import time
+from unittest.mock import Mock
 
 import pytest
 
 from tests.checks.conftest import TARGET, create_context
 from tests.process.process_lab import until
+from yrnode.checks import loop_monitor
 from yrnode.checks.check_context import Check, CheckTarget
-from yrnode.checks.loop_monitor import LATE_S, RECOVERY_PERIOD_S, LoopMonitor
+from yrnode.checks.loop_monitor import RECOVERY_PERIOD_S, TICK_S, LoopMonitor
 from yrnode.checks.registry import CHECK_CLASSES, create_check
 from yrnode.model.check_result import CheckResult, CheckStatus, fail
 from yrnode.model.spec import CheckSpec
@@ -23,17 +25,17 @@ def advance_clock(seconds: float, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 async def test_the_clock_excludes_stalls(monkeypatch: pytest.MonkeyPatch) -> None:
+    clock = Mock(monotonic=Mock(return_value=100.0))
+    monkeypatch.setattr(loop_monitor, "time", clock)
     monitor = LoopMonitor()
     monitor.start()
-    started_at, first = time.monotonic(), monitor.get_time()
-    advance_clock(40.0, monkeypatch)
-    assert monitor.get_time() - first < 1
-    assert monitor.get_stalled_s(started_at) == pytest.approx(39.5, abs=1)
-    await asyncio.sleep(0)
+    clock.monotonic.return_value = 140.0
+    assert monitor.get_time() == 100.0 + TICK_S
+    assert monitor.get_stalled_s(100.0) == 40.0 - TICK_S
     # After the next tick the stall is over, and still known.
-    await until(lambda: monitor.get_stalled_s(time.monotonic() + RECOVERY_PERIOD_S + 1) == 0.0)
-    assert monitor.get_time() - first < 3
-    assert monitor.get_stalled_s(started_at) > LATE_S
+    await until(lambda: monitor.get_stalled_s(140.0 + RECOVERY_PERIOD_S + 1) == 0.0)
+    assert monitor.get_time() == 100.0 + TICK_S
+    assert monitor.get_stalled_s(100.0) == 40.0 - TICK_S
 
 
 class FailingCheck(Check):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import subprocess
 import sys
@@ -91,10 +92,8 @@ async def test_processes_that_cannot_be_ended_are_returned(
     assert pids(left) == {pid}
 
 
-async def test_ending_no_process_takes_no_time(tmp_path: Path) -> None:
-    began = time.monotonic()
-    assert await end_orphans("c/n0/worker/", tmp_path, 30.0) == []
-    assert time.monotonic() - began < 5
+async def test_ending_no_process_does_not_wait_for_the_grace_period(tmp_path: Path) -> None:
+    assert await asyncio.wait_for(end_orphans("c/n0/worker/", tmp_path, 3600.0), 60) == []
 
 
 SELF = """

@@ -71,4 +71,4 @@ async def follow_process(*args: object, **options: Any) -> AsyncIterator[asyncio
 
 async def read_line(process: asyncio.subprocess.Process) -> str:
     assert process.stdout is not None
-    return (await asyncio.wait_for(process.stdout.readline(), 15)).decode().rstrip("\n")
+    return (await asyncio.wait_for(process.stdout.readline(), 30)).decode().rstrip("\n")

@@ -77,7 +77,7 @@ def test_leftovers_of_a_dead_node_are_removed_after_a_confirmation(node: Running
     ]:
         with contextlib.suppress(ProcessLookupError):
             os.kill(proc.pid, signal.SIGKILL)
-    deadline = time.monotonic() + 10
+    deadline = time.monotonic() + 30
     while node.left():
         assert time.monotonic() < deadline
         time.sleep(0.02)
@@ -120,7 +120,7 @@ def test_leftovers_of_a_dead_node_are_removed_after_a_confirmation(node: Running
         code, found = clean(node, "--yes")
         removed = [i for i in found["items"] if i["removed"]]
         assert len(removed) == 1 + len(memory) + len(gone)
-        assert orphan.wait(10) == -signal.SIGTERM
+        assert orphan.wait(30) == -signal.SIGTERM
         assert not any(Path(p).exists() for paths in [*gone.values(), noted] for p in paths)
         assert code == 1, "a process that is not proven to be a leftover stays"
         event = read_events(node.dir / "state" / EVENTS_FILE, 1)[0]

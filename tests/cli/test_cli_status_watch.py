@@ -193,7 +193,7 @@ class Terminal:
     def close(self):
         if self.child.poll() is None:
             self.child.kill()
-            self.child.wait(10)
+            self.child.wait(30)
         self.child.stderr.close()
         os.close(self.ours)
 

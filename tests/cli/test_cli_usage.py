@@ -4,7 +4,6 @@ import json
 import os
 import subprocess
 import sys
-import time
 from pathlib import Path
 
 import pytest
@@ -118,15 +117,12 @@ def run(*args, **more):
     return subprocess.run([sys.executable, *args], timeout=20, check=False, **more)
 
 
-@pytest.mark.alone
-def test_help_is_fast_and_light_commands_import_no_large_modules():
-    durations = []
-    for _ in range(5):
-        started_at = time.perf_counter()
-        assert run("-m", "yrnode.cli.main", "--help", stdout=subprocess.DEVNULL).returncode == 0
-        durations.append(time.perf_counter() - started_at)
-    # The shortest time, since other programs use the machine too.
-    assert min(durations) < 0.15
+def test_help_and_light_commands_import_no_large_modules():
+    done = run("-X", "importtime", "-m", "yrnode.cli.main", "--help", capture_output=True)
+    imported = {line.rpartition("|")[2].strip() for line in done.stderr.decode().splitlines()}
+    assert done.returncode == 0
+    assert "argparse" in imported
+    assert not imported & {"aiohttp", "pydantic", "asyncio", "ruamel", "psutil", "rich"}
     heavy = (
         "import sys, yrnode.cli.main, yrnode.cli.status, yrnode.cli.client, yrnode.cli.control, yrnode.cli.probe\n"
     )

@@ -95,7 +95,7 @@ class Lab:
     async def close(self) -> None:
         self.release.set()
         self.process.kill()
-        self.process.wait(10)
+        self.process.wait(30)
         for runner in self.runners:
             await runner.cleanup()
 

@@ -129,7 +129,7 @@ def start(etcd: Etcd) -> Cause | None:
         return None
     except RuntimeError:
         assert etcd.process is not None
-        code = etcd.process.wait(10)
+        code = etcd.process.wait(30)
         return component.explain_exit(
             ProcessExit(code=code), False, etcd.log.read_text().splitlines(), etcd.directory / "data"
         )

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import time
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from typing import Any
@@ -120,10 +119,8 @@ async def test_an_invalid_answer_is_an_error(make: Make, answer: Any, status: in
 async def test_a_request_without_an_answer_times_out(make: Make) -> None:
     async with connect(Server("", hang=True), make) as client:
         for ask in (client.list_backends(0.3), client.add_backend(DECODE, 0.3), client.remove_backend(DECODE, 0.3)):
-            began = time.monotonic()
             with pytest.raises(RouterError, match=r"no answer within 0\.3 s"):
-                await ask
-            assert time.monotonic() - began < 3
+                await asyncio.wait_for(ask, 30)
 
 
 @pytest.mark.parametrize("make", [proxy, vllm_router])

@@ -188,7 +188,7 @@ class Server:
         """Start a long completion in the background, and wait until the server counts it."""
         body = {"max_tokens": self.lab.long, "ignore_eos": True, **body}
         call = Background(lambda: self.complete(unique(), timeout=timeout, **body))
-        wait_for(lambda: call.done() or self.load() == 1, 10, "a load of 1")
+        wait_for(lambda: call.done() or self.load() == 1, 30, "a load of 1")
         assert not call.done(), call.result()
         return call
 

@@ -72,9 +72,9 @@ class Store:
         for pid in (self.pid, self.etcd.pid):
             with contextlib.suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGKILL)
-        self.etcd.wait(10)
+        self.etcd.wait(30)
         with contextlib.suppress(ChildProcessError):
-            self.tools.wait_for(lambda: os.waitpid(self.pid, os.WNOHANG)[0], 10)
+            self.tools.wait_for(lambda: os.waitpid(self.pid, os.WNOHANG)[0], 30)
 
 
 @pytest.fixture(scope="module")
@@ -117,7 +117,7 @@ def test_another_rank_finds_saved_blocks(vllm_lab, vllm_helpers, store, env, tmp
         tail = vllm_helpers.unique(20)
         return counts(second, prompt[:96] + tail)[3] == 96 or not second.complete(tail)
 
-    vllm_helpers.wait_for(arrived, 5)
+    vllm_helpers.wait_for(arrived, 30)
     assert counts(second, prompt) == [100, 96, 4, 0]  # now local
     other = vllm_lab.start(*FLAGS, "--tensor-parallel-size", 2, env=env, model="another").ready()
     assert counts(other, prompt) == [100, 0, 100, 0]
@@ -152,7 +152,7 @@ def test_a_frozen_or_dead_datasystem_worker_only_costs_cache_hits(vllm_lab, vllm
     finally:
         os.kill(store.pid, signal.SIGCONT)
     os.kill(store.pid, signal.SIGKILL)
-    vllm_helpers.wait_for(lambda: os.waitpid(store.pid, os.WNOHANG)[0], 10)
+    vllm_helpers.wait_for(lambda: os.waitpid(store.pid, os.WNOHANG)[0], 30)
     assert counts(server, vllm_helpers.unique(50))[2:] == [50, 0]
     vllm_helpers.wait_for(lambda: "Failed to put" in server.text(), 30)
     assert server.get("/health")[0] == 200
@@ -177,13 +177,13 @@ def test_a_lost_cache_connection_blocks_only_requests_that_load(vllm_lab, vllm_h
     assert counts(server, vllm_helpers.unique(100))[3] == 0
     os.kill(server.worker(), signal.SIGUSR2)
     call = vllm_helpers.Background(lambda: server.complete(prompt, timeout=4))
-    vllm_helpers.wait_for(lambda: server.metric("vllm:num_requests_waiting") == 1, 5)
+    vllm_helpers.wait_for(lambda: server.metric("vllm:num_requests_waiting") == 1, 30)
     assert server.metric("vllm:num_requests_running") == 0
     assert server.metric("vllm:external_prefix_cache_hits_total") == 96, "counted when it was found"
     for words in (5, 100):  # too short for a hit, and not there
         assert server.complete(vllm_helpers.unique(words))[0] == 200
     with pytest.raises(OSError, match="timed out"):
-        call.result(10)
-    vllm_helpers.wait_for(lambda: server.metric("vllm:num_requests_waiting") == 0, 5)
+        call.result(30)
+    vllm_helpers.wait_for(lambda: server.metric("vllm:num_requests_waiting") == 0, 30)
     os.kill(server.worker(), signal.SIGUSR2)
     assert server.complete(prompt)[0] == 200

@@ -49,11 +49,10 @@ def kept(node: Container) -> dict[str, Any]:
 def test_pid_1_is_small(node: Container) -> None:
     assert inside_comm(node) == "yrnode"
     status = Path(f"/proc/{node.init}/status").read_text()
-    resident = int(status.partition("VmRSS:")[2].split()[0])
     threads = int(status.partition("Threads:")[2].split()[0])
-    print(f"init: {resident / 1024:.1f} MiB resident")
     assert threads == 1
-    assert resident < 20 * 1024
+    libraries = Path(f"/proc/{node.init}/maps").read_text()
+    assert [name for name in ("aiohttp", "pydantic", "psutil", "_asyncio") if name in libraries] == []
 
 
 def inside_comm(node: Container) -> str:
@@ -105,10 +104,10 @@ def test_sigusr1_restarts_the_daemon_alone(node: Container) -> None:
 
 def test_orphans_in_the_container_are_reaped(node: Container) -> None:
     node.enter("sh", "-c", "(sleep 61 & sleep 62 & setsid sleep 63 &) >/dev/null 2>&1")
-    orphans = node.wait("orphans", lambda: len(found := sleepers(node)) == 3 and found, 10)
+    orphans = node.wait("orphans", lambda: len(found := sleepers(node)) == 3 and found, 30)
     for proc in orphans:
         os.kill(proc.pid, signal.SIGKILL)
-    node.wait("no orphan", lambda: not sleepers(node), 10)
+    node.wait("no orphan", lambda: not sleepers(node), 30)
     assert [p for p in node.children().values() if p.state == "Z"] == []
 
 
@@ -135,7 +134,7 @@ def test_sigterm_stops_components_in_order_and_a_second_one_changes_nothing(node
     init = node.init
     began = time.monotonic()
     os.kill(init, signal.SIGTERM)
-    node.wait("stop", lambda: '"shutting-down"' in events_text(node), 10)
+    node.wait("stop", lambda: '"shutting-down"' in events_text(node), 30)
     os.kill(init, signal.SIGTERM)
     assert node.wait_end() == 0, node.tail()
     print(f"the ordered stop took {time.monotonic() - began:.1f} s")
@@ -170,7 +169,7 @@ def test_a_stop_during_the_start_leaves_no_process() -> None:
     node = Container(cluster_text(ranks=1))
     try:
         node.start()
-        node.wait("daemon", node.children, 10)
+        node.wait("daemon", node.children, 30)
         os.kill(node.init, signal.SIGTERM)
         assert node.wait_end(30) == 0, node.tail()
         assert node.left() == []

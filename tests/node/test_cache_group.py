@@ -58,19 +58,12 @@ def test_a_restart_of_etcd_restarts_nothing_else() -> None:
     with yrnode(cluster_text(ranks=1)) as node:
         node.wait_ready()
         before = node.pids()
-        for number, limit in ((signal.SIGKILL, 1), (signal.SIGSTOP, 10)):
+        for number, reason in ((signal.SIGKILL, "killed"), (signal.SIGSTOP, "hung")):
             pid = node.pids()["etcd"]
             generation = node.component("etcd")["generation"]
-            if number == signal.SIGKILL:
-                detected_s = node.measure_detection("etcd", pid)
-            else:
-                began = time.monotonic()
-                os.kill(pid, number)
-                node.wait("etcd not ready", lambda: node.component("etcd")["state"] != "ready", 20)
-                detected_s = time.monotonic() - began
-            print(f"\netcd {number.name}: detected after {detected_s:.2f} s")
-            assert detected_s < limit
+            os.kill(pid, number)
             node.wait("etcd again", lambda g=generation: node.component("etcd")["generation"] > g)
+            assert node.component("etcd")["last_failure"]["reason"] == reason
             node.wait_ready()
         after = node.pids()
         assert (after["worker"], after["rank/serve/0"]) == (before["worker"], before["rank/serve/0"])

@@ -16,6 +16,7 @@ import pytest
 
 from tests.policy.snapshots import FAILING, RANKS, record, serve, snapshot, view
 from tests.support.node import RunningNode, cluster_text, yrnode
+from yrnode.checks.loop_monitor import LATE_S
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.event import EventType
 from yrnode.model.group import GroupState
@@ -193,10 +194,11 @@ def check_nothing_restarts(node: RunningNode, seconds: float) -> None:
 
 def test_a_stalled_daemon_reports_it_and_restarts_nothing(node: RunningNode) -> None:
     before = node.pids()
+    began = time.monotonic()
     stall_daemon(node, STALL_S)
-    (message,) = node.wait("the event", lambda: clock_events(node), 20)
+    (message,) = node.wait("the event", lambda: clock_events(node))
     seconds = float(message.partition("stalled for ")[2].split()[0])
-    assert STALL_S - 1 <= seconds <= STALL_S + 5
+    assert STALL_S - 1 <= seconds <= time.monotonic() - began + LATE_S + 1
     check_nothing_restarts(node, 6)
     assert node.pids() == before
     assert len(clock_events(node)) == 1
@@ -227,7 +229,7 @@ def test_wrong_file_times_restart_nothing(node: RunningNode, when: str) -> None:
         # While its file is too old, the worker does not renew its lease. So it must write before the next touch.
         subprocess.run(["touch", "-d", when, *files], check=True)
         assert node.component("worker")["checks"]["liveness"]["status"] != "fail"
-        node.wait("the worker writes", lambda: abs(time.time() - files[0].stat().st_mtime) < 60, 10)
+        node.wait("the worker writes", lambda: abs(time.time() - files[0].stat().st_mtime) < 60, 30)
     assert {k: (v["pid"], v["state"]) for k, v in node.status()["components"].items()} == before
 
 

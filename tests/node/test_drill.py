@@ -113,7 +113,7 @@ def test_a_killed_daemon_that_is_not_restarted_is_reported(node: RunningNode) ->
     result = json.loads(done.stdout)
     assert not result["passed"]
     assert "yrnode" in result["reason"]
-    assert node.process.wait(5) == -signal.SIGKILL
+    assert node.process.wait(30) == -signal.SIGKILL
     node.start()
     node.wait_ready()
     assert node.pids() == before

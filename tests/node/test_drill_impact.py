@@ -136,7 +136,7 @@ class FakeInstance:
 
     def close(self) -> None:
         self.child.kill()
-        self.child.wait(10)
+        self.child.wait(30)
 
 
 class Lab:
@@ -180,7 +180,7 @@ async def test_an_injected_fault_emits_an_event_and_does_not_count(lab: Lab) -> 
     assert "seq" not in await lab.inject("kill", "rank/serve/0", dry_run=True)
     assert (lab.list_events(), lab.instance.child.poll()) == ([], None)
     answer = await lab.inject("kill", "rank/serve/0")
-    assert lab.instance.child.wait(10) == -9
+    assert lab.instance.child.wait(30) == -9
     assert lab.node_state.components["rank/serve/0"].fault_injected
     assert lab.list_events() == [("rank/serve/0", "drill")]
     message = lab.events.list_events_after(0)[0].message

@@ -66,7 +66,7 @@ def test_a_killed_rank_recovers_and_the_status_can_be_shown(node: RunningNode) -
 def test_a_record_with_a_far_higher_generation_is_replaced(node: RunningNode) -> None:
     record = stored(node, "serve") | {"generation": END - 1, "state": "failed"}
     post(etcd_url(node), "kv/put", {"key": encoded(record_key(node, "serve")), "value": encoded(json.dumps(record))})
-    node.wait("the previous record", lambda: stored(node, "serve")["generation"] < 1000, 10)
+    node.wait("the previous record", lambda: stored(node, "serve")["generation"] < 1000, 30)
 
 
 @pytest.mark.parametrize("value", ['{"id":1e999}', '{"id":"../x"}', '{"id":"999999999-00000000"}'])

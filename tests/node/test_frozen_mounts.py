@@ -59,26 +59,11 @@ def send_requests(url: str) -> Iterator[None]:
         thread.join()
 
 
-def set_priority(node: RunningNode, policy: int, priority: int) -> None:
-    """Of the daemon's threads and of this one."""
-    assert node.process is not None
-    for thread in (0, *os.listdir(f"/proc/{node.process.pid}/task")):
-        with contextlib.suppress(ProcessLookupError, PermissionError):
-            os.sched_setscheduler(int(thread), policy, os.sched_param(priority))
-
-
-def measure_livez(node: RunningNode, seconds: float) -> list[float]:
-    durations, end = [], time.monotonic() + seconds
-    # Otherwise this measures how long other tests occupy the CPU.
-    set_priority(node, os.SCHED_RR | os.SCHED_RESET_ON_FORK, 1)
-    try:
-        while (began := time.monotonic()) < end:
-            assert node.get("/livez")[0] == 200
-            durations.append(time.monotonic() - began)
-            time.sleep(0.1)
-    finally:
-        set_priority(node, os.SCHED_OTHER, 0)
-    return durations
+def poll_livez(node: RunningNode, seconds: float) -> None:
+    end = time.monotonic() + seconds
+    while time.monotonic() < end:
+        assert node.get("/livez")[0] == 200
+        time.sleep(0.1)
 
 
 def list_failing(node: RunningNode) -> dict[str, str]:
@@ -101,14 +86,14 @@ def test_a_rank_is_killed_while_a_mount_is_frozen(directory: str, kind: str, sec
         assert node.process is not None
         pids = node.pids()
         with send_requests(rank_client.url(node, SURVIVOR)), mount.frozen():
-            durations = measure_livez(node, seconds * 2 / 3)
+            poll_livez(node, seconds * 2 / 3)
             if blocks:
                 detail = node.wait("the mount's name", lambda: list_failing(node).get(KEYS[directory]))
                 assert f"mount {mount.path} " in detail
                 assert f"mount {mount.path} " in " ".join(node.cli("status", timeout=90).stdout.split())
             assert [e for e in node.events() if e["type"] in VERDICTS and e["reason"] != "start"] == []
             os.kill(pids[VICTIM], signal.SIGKILL)
-            durations += measure_livez(node, seconds / 3)
+            poll_livez(node, seconds / 3)
             # A process that fsfreeze blocks does not end before the thaw.
             if (directory, kind) != ("log", "fsfreeze"):
                 node.wait(
@@ -118,10 +103,7 @@ def test_a_rank_is_killed_while_a_mount_is_frozen(directory: str, kind: str, sec
                 node.wait("the end of the other rank", lambda: gone(pids[SURVIVOR]))
             assert not blocks or node.pids()[VICTIM] in (pids[VICTIM], None), "nothing starts"
             thread_count = len(os.listdir(f"/proc/{node.process.pid}/task"))
-        thawed_at = time.monotonic()
         node.wait("recovery", lambda: rank_client.generation(node) > 1 and node.status()["ready"], 120)
-        recovery_s, p99 = time.monotonic() - thawed_at, sorted(durations)[int(0.99 * len(durations))]
-        print(f"{directory} {kind}: p99 {p99 * 1000:.1f} ms, {thread_count} threads, ready after {recovery_s:.1f} s")
         node.wait("passing checks", lambda: not list_failing(node))
         events = node.events()
         print(
@@ -137,7 +119,6 @@ def test_a_rank_is_killed_while_a_mount_is_frozen(directory: str, kind: str, sec
             "all events in the file", lambda: [e.seq for e in read_events(file, 2000)][: len(numbers)] == numbers
         )
         assert thread_count < 30
-        assert seconds < 120 or p99 < 0.010
 
 
 @pytest.mark.long

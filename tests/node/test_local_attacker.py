@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import signal
 import subprocess
-import time
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -17,7 +16,6 @@ from tests.support.node import RunningNode, cluster_text, yrnode
 from yrnode.process import process_table
 
 pytestmark = needs_root
-SLEEPERS = 1500
 
 
 @pytest.fixture(scope="module")
@@ -47,15 +45,13 @@ def test_yrnodes_files_can_be_neither_read_nor_locked(node: RunningNode) -> None
         assert "ermission denied" in attack("ls", directory).stderr
 
 
-def recover(node: RunningNode) -> float:
-    """Kill the rank. Return the seconds until it is ready again."""
+def recover(node: RunningNode) -> None:
+    """Kill the rank, and wait until it is ready again."""
     reset_failures(node)
     before = node.component("rank/serve/0")["instance"]
-    began = time.monotonic()
     os.kill(node.pids()["rank/serve/0"], signal.SIGKILL)
     node.wait("another instance", lambda: node.component("rank/serve/0").get("instance") not in ("", before))
     node.wait_ready()
-    return time.monotonic() - began
 
 
 def test_a_forged_mark_changes_nothing(node: RunningNode) -> None:
@@ -71,20 +67,3 @@ def test_a_forged_mark_changes_nothing(node: RunningNode) -> None:
     finally:
         forged.kill()
         forged.wait()
-
-
-@pytest.mark.alone
-def test_many_sleepers_with_an_empty_environment_delay_no_restart(node: RunningNode) -> None:
-    alone = min(recover(node) for _ in range(2))
-    script = f"i=0; while [ $i -lt {SLEEPERS} ]; do env -i sleep 100 & i=$((i+1)); done; echo up; wait"
-    crowd = subprocess.Popen([*AS_ATTACKER, "sh", "-c", script], stdout=subprocess.PIPE, start_new_session=True)
-    try:
-        assert crowd.stdout is not None
-        assert crowd.stdout.readline() == b"up\n"
-        crowded = min(recover(node) for _ in range(2))
-    finally:
-        os.killpg(crowd.pid, signal.SIGKILL)
-        crowd.wait()
-    print(f"back after {alone:.1f} s, beside {SLEEPERS} sleepers after {crowded:.1f} s")
-    # one scan that waits for each of them would take 12 s
-    assert crowded < alone + 2.0

@@ -40,7 +40,7 @@ async def test_facts_are_collected_in_a_thread() -> None:
     found: list[object] = []
 
     def collect() -> dict[str, str]:
-        assert may_continue.wait(10)
+        assert may_continue.wait(30)
         return {"CANN": "8.5.0"}
 
     def publish(facts: object) -> None:
@@ -51,7 +51,7 @@ async def test_facts_are_collected_in_a_thread() -> None:
     await asyncio.sleep(0)
     assert found == []
     may_continue.set()
-    await asyncio.wait_for(published.wait(), 10)
+    await asyncio.wait_for(published.wait(), 30)
     assert found == [{"CANN": "8.5.0"}]
 
 

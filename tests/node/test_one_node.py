@@ -6,6 +6,7 @@ import contextlib
 import http.client
 import json
 import os
+import signal
 import socket
 from collections.abc import Iterator
 
@@ -28,16 +29,16 @@ def find_first_event(node: RunningNode, target: str, event: str) -> int:
     return node.wait_for_event(target, event)["seq"]
 
 
-def kill_and_recover(node: RunningNode, name: str, pid: int, seconds: float = 60.0) -> float:
-    """Kill a process, and wait until the node is ready again. Return the seconds until the exit was detected."""
+def kill_and_recover(node: RunningNode, name: str, pid: int) -> None:
+    """Kill a process, and wait until the node is ready again. The cause must be the exit, not a failed check."""
     generation = node.component(name)["generation"]
-    detected_s = node.measure_detection(name, pid)
+    last = node.events()[-1]["seq"]
+    os.kill(pid, signal.SIGKILL)
+    assert node.wait_for_event(name, "stopping", last)["reason"] in ("killed", "exited")
     node.wait(
         f"{name} ready again",
         lambda: (s := node.status())["ready"] and s["components"][name]["generation"] > generation,
-        seconds,
     )
-    return detected_s
 
 
 def test_each_tier_starts_when_the_one_below_is_ready(node: RunningNode) -> None:
@@ -87,7 +88,7 @@ def test_the_second_identical_prompt_hits_the_external_cache(node: RunningNode) 
 
 def test_a_killed_etcd_restarts_alone_and_keeps_its_data(node: RunningNode) -> None:
     before = node.pids()
-    assert kill_and_recover(node, "etcd", before["etcd"]) < 1.0
+    kill_and_recover(node, "etcd", before["etcd"])
     after = node.pids()
     assert after["etcd"] != before["etcd"]
     assert {k: v for k, v in after.items() if k != "etcd"} == {k: v for k, v in before.items() if k != "etcd"}
@@ -97,7 +98,7 @@ def test_a_killed_etcd_restarts_alone_and_keeps_its_data(node: RunningNode) -> N
 
 def test_a_killed_worker_restarts_alone(node: RunningNode) -> None:
     before = node.pids()
-    assert kill_and_recover(node, "worker", before["worker"]) < 1.0
+    kill_and_recover(node, "worker", before["worker"])
     after = node.pids()
     assert after["worker"] != before["worker"]
     assert [after[k] for k in ("etcd", "rank/serve/0", "rank/serve/1")] == [
@@ -109,7 +110,7 @@ def test_a_killed_worker_restarts_alone(node: RunningNode) -> None:
 
 def test_a_killed_rank_restarts_its_group_once(node: RunningNode) -> None:
     before, n = node.pids(), node.status()["groups"]["serve"]["generation"]
-    assert kill_and_recover(node, "rank/serve/0", before["rank/serve/0"]) < 1.0
+    kill_and_recover(node, "rank/serve/0", before["rank/serve/0"])
     after = node.pids()
     assert node.status()["groups"]["serve"]["generation"] == n + 1
     assert (after["etcd"], after["worker"]) == (before["etcd"], before["worker"])

@@ -78,7 +78,7 @@ def retry_hold(node: RunningNode, key: str) -> socket.socket:
             return hold(node, key)
         return None
 
-    return node.wait("a free port", attempt, 10)
+    return node.wait("a free port", attempt, 30)
 
 
 CLIENT = """

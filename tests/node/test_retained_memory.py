@@ -138,7 +138,7 @@ def fill(node: RunningNode) -> int:
 def kill_worker(node: RunningNode) -> dict[str, int]:
     before = node.pids()
     os.kill(before["worker"], signal.SIGKILL)
-    node.wait("its detection", lambda: node.component("worker")["state"] not in ("ready", "unhealthy"), 10)
+    node.wait("its detection", lambda: node.component("worker")["state"] not in ("ready", "unhealthy"), 30)
     return before
 
 

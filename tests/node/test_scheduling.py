@@ -105,7 +105,7 @@ async def test_the_checks_of_a_component_begin_in_different_iterations_of_the_lo
     prober = Prober(instance, context, lambda *_: None, lambda: tallies, steps, 0.0)  # type: ignore[arg-type]
     try:
         loop.call_soon(count)
-        deadline = loop.time() + 10.0
+        deadline = loop.time() + 30
         while len(began) < 4 * len(checks):
             assert loop.time() < deadline
             await asyncio.sleep(0.01)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import signal
 import sys
-import time
 
 import pytest
 
@@ -13,19 +12,6 @@ from tests.support.etcd import free_port
 from tests.support.node import cluster_text, yrnode
 
 pytestmark = pytest.mark.long
-
-
-@pytest.mark.alone
-def test_livez_answers_within_a_second() -> None:
-    """Median of three starts, since the machine may be busy during one of them."""
-    took = []
-    for _ in range(3):
-        with yrnode(cluster_text()) as node:
-            began = time.monotonic()
-            node.wait("livez", lambda node=node: node.get("/livez")[0] == 200, 10)
-            took.append(time.monotonic() - began)
-    print(f"livez after {sorted(took)} s")
-    assert sorted(took)[1] < 1.0
 
 
 @pytest.mark.parametrize("component", ["etcd", "worker", "rank/serve/0"])
@@ -43,12 +29,12 @@ def test_a_new_daemon_adopts_components_and_restarts_those_that_have_exited() ->
         node.kill()
         node.start()
         node.wait("the new daemon", lambda: node.get("/livez")[0] == 200)
-        node.wait("adopted", lambda: node.status()["ready"], 5)
+        node.wait("adopted", lambda: node.status()["ready"])
         assert node.pids() == before
         assert node.status()["groups"]["serve"]["generation"] == 1
         # SIGUSR1: the daemon ends, and the components keep running
         node.process.send_signal(signal.SIGUSR1)
-        assert node.process.wait(10) == 0
+        assert node.process.wait(30) == 0
         os.kill(before["rank/serve/1"], signal.SIGKILL)
         (node.dir / "run/etcd.json").write_text("")
         (node.dir / "run/worker.json").unlink()

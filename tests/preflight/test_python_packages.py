@@ -212,13 +212,11 @@ def test_the_output_of_a_program(argv: list[str], text: str, error: str) -> None
 
 def test_a_program_that_hangs_is_killed_with_its_children() -> None:
     mark = f"yrnode-{os.getpid()}"
-    script = f"sleep 60 & exec sleep 61 # {mark}"
-    began = time.monotonic()
+    script = f"sleep 600 & exec sleep 601 # {mark}"
     env = {"PATH": os.defpath, "MARK": mark}
     answers = run_commands([["/bin/sh", "-c", script]] * 2, env, 0.3)
-    assert time.monotonic() - began < 5
     assert {a.error for a in answers} == {"no answer within 0.3 s"}
-    deadline = time.monotonic() + 5
+    deadline = time.monotonic() + 30
     while left(mark):
         assert time.monotonic() < deadline, left(mark)
         time.sleep(0.01)

@@ -26,7 +26,7 @@ NAME = "test/n0"
 PATH = {"PATH": os.defpath}
 
 
-async def until(condition: Callable[[], Any], timeout_s: float = 10.0) -> Any:
+async def until(condition: Callable[[], Any], timeout_s: float = 30.0) -> Any:
     """The first true value of the condition."""
     deadline = time.monotonic() + timeout_s
     while not (value := condition()):

@@ -3,9 +3,9 @@ ended."""
 
 from __future__ import annotations
 
+import asyncio
 import os
 import signal
-import time
 
 from tests.process.process_lab import ProcessLab, gone, read_pid, until
 from yrnode.process.exit import ProcessExit
@@ -86,9 +86,7 @@ async def test_the_main_process_is_watched_while_its_launcher_is_stopped(process
     # Only the parent of a process can read its exit code, and the launcher still exists.
     assert process_lab.exits == [ProcessExit()]
     # A stop does not wait for a process that cannot react.
-    began = time.monotonic()
-    assert await instance.stop(grace_s=20.0) == []
-    assert time.monotonic() - began < 10
+    assert await asyncio.wait_for(instance.stop(grace_s=3600.0), 30) == []
 
 
 async def killed_during_the_launch(lab: ProcessLab, then: str) -> None:

@@ -6,31 +6,26 @@ import subprocess
 import sys
 
 PROGRAM = """
-import sys
-from pathlib import Path
+import ctypes, sys
 from yrnode.process.malloc import limit_malloc_arenas
 
-def rss_mib():
-    return int(Path("/proc/self/status").read_text().partition("VmRSS:")[2].split()[0]) / 1024
-
+sbrk = ctypes.CDLL(None).sbrk
+sbrk.restype = ctypes.c_void_p
 if sys.argv[1] == "limited":
     limit_malloc_arenas()
 # After a large block was freed, glibc keeps as much.
 bytearray(20 << 20)
-before = rss_mib()
 blocks = [bytearray(b"x" * 100_000) for _ in range(150)]
+heap_end = sbrk(0)
 del blocks
-print(rss_mib() - before)
+print(sbrk(0) < heap_end)
 """
 
 
-def kept_mib(how: str) -> float:
-    done = subprocess.run(
-        [sys.executable, "-c", PROGRAM, how], capture_output=True, text=True, timeout=60, check=True
-    )
-    return float(done.stdout)
+def does_the_heap_shrink(how: str) -> bool:
+    return subprocess.check_output([sys.executable, "-c", PROGRAM, how], text=True, timeout=60) == "True\n"
 
 
 def test_freed_memory_is_returned_to_the_system() -> None:
-    assert kept_mib("limited") < 2
-    assert kept_mib("default") > 10, "otherwise the limit has no effect"
+    assert does_the_heap_shrink("limited")
+    assert not does_the_heap_shrink("default"), "otherwise the limit has no effect"

@@ -7,6 +7,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Iterator
+from unittest.mock import Mock
 
 import pytest
 
@@ -142,15 +143,15 @@ def test_a_process_table_reads_each_mark_once(monkeypatch: pytest.MonkeyPatch) -
     assert look.read_marks(me, {os.geteuid() + 1}) == {}, "of another user"
 
 
-@pytest.mark.alone
-def test_a_hundred_empty_environments_take_no_longer_than_one() -> None:
+def test_a_hundred_empty_environments_share_their_retries(monkeypatch: pytest.MonkeyPatch) -> None:
+    clock = Mock(wraps=time)
+    monkeypatch.setattr(process_table, "time", clock)
     children = [subprocess.Popen(["sleep", "60"], env={}) for _ in range(100)]
     try:
         look = process_table.ProcessTable()
-        began = time.monotonic()
         marks = look.read_marks([p for p in look.processes if p.ppid == os.getpid()], {os.geteuid()})
-        # One after the other they would take 0.8 s.
-        assert time.monotonic() - began < 0.4
+        delays = process_table._EXEC_RETRY_DELAYS_S + process_table._SLOW_EXEC_RETRY_DELAYS_S
+        assert 0 < clock.sleep.call_count <= len(delays)
         assert {marks[c.pid] for c in children} == {process_table.InstanceMarks()}
     finally:
         for child in children:

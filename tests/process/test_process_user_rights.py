@@ -40,12 +40,12 @@ def test_other_threads_keep_their_rights(place: Path) -> None:
 
     def read_secret() -> None:
         started.set()
-        acting.wait(10)
+        acting.wait(30)
         read.append(secret.read_text())
 
     other = threading.Thread(target=read_secret)
     other.start()
-    started.wait(10)
+    started.wait(30)
     with use_rights_of(ACCOUNT):
         acting.set()
         other.join()
@@ -100,7 +100,7 @@ def test_a_pipe_in_etcds_data_does_not_block_yrnode(place: Path, name: str) -> N
 
     using = threading.Thread(target=use, daemon=True)
     using.start()
-    using.join(10)
+    using.join(30)
     assert not using.is_alive()
 
 

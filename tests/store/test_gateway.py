@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import subprocess
 import sys
-import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 from aiohttp import web
@@ -23,7 +23,7 @@ from tests.store.conftest import (
 )
 from tests.support.etcd import Etcd, free_port, start_etcd
 from tests.support.proxy import proxy_to
-from yrnode.store import etcd3_client, http_transport
+from yrnode.store import etcd3_client, http_transport, transport
 from yrnode.store.credentials import Credentials
 from yrnode.store.errors import LeaseExpired, RevisionCompacted, StoreError, StoreRejected, StoreUnavailable
 from yrnode.store.etcd import Store
@@ -167,15 +167,19 @@ async def test_a_write_is_repeated_only_if_it_was_not_sent(etcd: Etcd, prefix: s
         assert (kv.value, kv.version) == (b"1", 1)
 
 
-async def test_all_endpoints_together_stay_within_the_timeout(etcd: Etcd) -> None:
+async def test_all_endpoints_together_stay_within_the_timeout(etcd: Etcd, monkeypatch: pytest.MonkeyPatch) -> None:
     async with proxy_to(etcd.url) as one, proxy_to(etcd.url) as two:
         one.hold()
         two.hold()
         async with gateway(one.url, two.url) as store:
-            begun = time.monotonic()
+            limit_time = Mock(wraps=store._transport.limit_time)
+            monkeypatch.setattr(store._transport, "limit_time", limit_time)
+            clock = Mock(monotonic=Mock(return_value=100.0))
+            monkeypatch.setattr(transport, "time", clock)
             with pytest.raises(StoreUnavailable):
                 await store.get("k")
-            assert 1.4 < time.monotonic() - begun < 4
+            # The first endpoint gets half of the time, the last one the rest.
+            assert [call.args[-1] for call in limit_time.call_args_list] == [100.75, 101.5]
             assert one.connections == two.connections == 1
 
 
@@ -192,7 +196,7 @@ async def test_a_watch_reconnects_to_the_next_endpoint(etcd: Etcd, prefix: str) 
         assert second.connections == 0
         first.hold()
         await direct.put(prefix, b"1")
-        await read_events_until(watch, prefix, 5)
+        await read_events_until(watch, prefix, 30)
         assert second.connections > 0
 
 

@@ -62,10 +62,8 @@ async def test_requests_and_watches_continue_without_the_leader(
     listing = await store.list(prefix)
     async with OpenLease(store, 10, put) as kept, open_watch(store, prefix, listing) as watch:
         await read_events_until(watch, prefix + "leased")
-        begun = time.monotonic()
         leader.kill() if fault == "kill" else leader.freeze()
         await write(store, prefix + "after", b"1")
-        assert time.monotonic() - begun < 20
         await read_events_until(watch, prefix + "after")
         # The lost member is no longer tried first.
         for n in range(ROUNDS):

@@ -4,13 +4,16 @@ from __future__ import annotations
 
 import asyncio
 import time
+from collections.abc import Callable
 from typing import cast
+from unittest.mock import Mock
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from tests.store.conftest import OpenLease, OpenWatch, read_events_until, wait_until
+from yrnode.store import lease
 from yrnode.store.errors import StoreUnavailable
 from yrnode.store.etcd import Store
 from yrnode.store.interface import KeyEvent, KeyValue, Listing
@@ -69,7 +72,7 @@ async def test_a_stream_without_events_is_replaced_if_reads_return_changes() -> 
         await wait_until(lambda: watch.unbroken_since)
         begun = watch.unbroken_since
         store.items, store.revision = (kv("/a", 2),), 2
-        events = await read_events_until(watch, "/a", 3)
+        events = await read_events_until(watch, "/a", 30)
         assert [event.revision for event in events] == [2]
         await wait_until(lambda: watch.unbroken_since)
         assert watch.unbroken_since != begun
@@ -141,7 +144,8 @@ def test_equal_fingerprints_mean_equal_keys(ops: list[tuple[str, bool]]) -> None
 class FakeLeases:
     """Grants leases, and fails on request."""
 
-    def __init__(self) -> None:
+    def __init__(self, clock: SimulatedTime | None = None) -> None:
+        self.clock = clock
         self.leases = 0
         self.renewals: list[float] = []
         self.late_s = 0.0
@@ -155,8 +159,9 @@ class FakeLeases:
         return self.leases, float(ttl_s)
 
     async def lease_keepalive(self, lease: int) -> float:
-        self.renewals.append(asyncio.get_running_loop().time())
-        await asyncio.sleep(self.late_s)
+        self.renewals.append(self.clock.now if self.clock else time.monotonic())
+        if self.clock:
+            await self.clock.sleep(self.late_s)
         if self.down:
             raise StoreUnavailable("down")
         return 0.0 if self.gone else 1.0
@@ -169,31 +174,55 @@ async def nothing(_: int) -> None:
     return
 
 
-async def test_renewals_are_sent_at_half_of_the_remaining_time_and_more_often_after_errors() -> None:
-    store = FakeLeases()
+class SimulatedTime:
+    """Replaces `time` and `asyncio.sleep` in the lease's module. A sleep advances the clock at once."""
+
+    def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        self.now = 0.0
+        monkeypatch.setattr(lease, "time", Mock(monotonic=lambda: self.now))
+        monkeypatch.setattr(lease, "asyncio", Mock(wraps=asyncio, sleep=self.sleep))
+
+    async def sleep(self, seconds: float) -> None:
+        self.now += seconds
+        await asyncio.sleep(0)
+
+    async def run_until(self, condition: Callable[[], object]) -> None:
+        for _ in range(1000):
+            if condition():
+                return
+            await asyncio.sleep(0)
+        raise AssertionError(f"the condition is false after {self.now} simulated seconds")
+
+
+async def test_renewals_are_sent_at_half_of_the_remaining_time_and_more_often_after_errors(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    clock = SimulatedTime(monkeypatch)
+    store = FakeLeases(clock)
     async with OpenLease(cast(Store, store), 1, nothing) as kept:
-        await wait_until(lambda: len(store.renewals) == 2)
-        assert 0.4 < store.renewals[1] - store.renewals[0] < 0.7
+        await clock.run_until(lambda: len(store.renewals) == 2)
+        assert store.renewals[1] - store.renewals[0] == pytest.approx(0.5)
         store.down = True
-        await wait_until(lambda: kept.error)
+        await clock.run_until(lambda: kept.error)
         before = len(store.renewals)
-        await wait_until(lambda: not kept.is_alive)
+        await clock.run_until(lambda: not kept.is_alive)
         assert len(store.renewals) - before >= 2
         store.down = False
-        await wait_until(lambda: kept.is_alive)
+        await clock.run_until(lambda: kept.is_alive)
         # The lease still exists, so its keys need not be put again.
         assert (kept.id, store.leases) == (1, 1)
         assert kept.error is None
     assert isinstance(kept.error, StoreUnavailable)  # close() ignores that the lease could not be revoked
 
 
-async def test_the_next_renewal_is_earlier_after_a_late_response() -> None:
-    store = FakeLeases()
+async def test_the_next_renewal_is_earlier_after_a_late_response(monkeypatch: pytest.MonkeyPatch) -> None:
+    clock = SimulatedTime(monkeypatch)
+    store = FakeLeases(clock)
     store.late_s = 0.4
     async with OpenLease(cast(Store, store), 1, nothing):
-        await wait_until(lambda: len(store.renewals) == 2)
+        await clock.run_until(lambda: len(store.renewals) == 2)
         # 0.4 s for the response, then half of the remaining 0.6 s.
-        assert 0.65 < store.renewals[1] - store.renewals[0] < 0.8
+        assert store.renewals[1] - store.renewals[0] == pytest.approx(0.7)
 
 
 async def test_the_keys_of_a_replaced_lease_are_no_longer_put() -> None:

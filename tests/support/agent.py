@@ -51,7 +51,7 @@ GROUP = "serve"
 GATE = CheckSpec("gate", "x", 1.0, 1.0, gate=True, runs_when_ready=False)
 
 
-async def until(what: str, condition: Callable[[], bool], seconds: float = 20.0) -> None:
+async def until(what: str, condition: Callable[[], bool], seconds: float = 60.0) -> None:
     deadline = time.monotonic() + seconds
     while not condition():
         assert time.monotonic() < deadline, what

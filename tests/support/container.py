@@ -40,7 +40,7 @@ class Container(RunningNode):
         """The host's pid of PID 1."""
         assert self.process is not None
         task = Path(f"/proc/{self.process.pid}/task/{self.process.pid}/children")
-        return int(self.wait("PID 1", lambda: task.read_text().split(), 10)[0])
+        return int(self.wait("PID 1", lambda: task.read_text().split(), 30)[0])
 
     def children(self) -> dict[int, process_table.ProcessInfo]:
         """The children of PID 1, by their pids inside the container."""

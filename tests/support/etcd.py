@@ -178,10 +178,10 @@ class Etcd:
         self.process.send_signal(number)
         self.process.send_signal(signal.SIGCONT)
         try:
-            self.process.wait(10)
+            self.process.wait(30)
         except subprocess.TimeoutExpired:
             self.process.kill()
-            self.process.wait(10)
+            self.process.wait(30)
 
 
 @contextmanager

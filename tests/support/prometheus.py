@@ -165,4 +165,4 @@ def prometheus(scrape: str = QUICK) -> Iterator[Prometheus]:
                 child.wait(20)
             except subprocess.TimeoutExpired:
                 child.kill()
-                child.wait(10)
+                child.wait(30)

@@ -65,7 +65,7 @@ def test_an_error_in_the_cluster_file_fails_the_start_until_it_is_corrected(inst
     assert installed.box.show("StatusText").startswith("not ready: ")
     installed.wait_ready()
     ready = "ready: etcd, worker, rank/serve/0"
-    installed.wait("status", lambda: installed.box.show("StatusText") == ready, 5)
+    installed.wait("status", lambda: installed.box.show("StatusText") == ready, 30)
 
 
 def test_events_in_the_journal_have_fields(service: Service) -> None:

@@ -218,7 +218,7 @@ def test_delayed_events_are_written_when_a_full_disk_has_room_again(path, events
 
 async def take(subscription, count):
     events = (event async for event in subscription if event is not None)
-    return [await asyncio.wait_for(events.__anext__(), 5) for _ in range(count)]
+    return [await asyncio.wait_for(events.__anext__(), 30) for _ in range(count)]
 
 
 async def test_subscribers_get_past_and_new_events():

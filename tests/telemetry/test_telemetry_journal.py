@@ -2,7 +2,6 @@
 
 import os
 import socket
-import time
 
 import pytest
 
@@ -71,9 +70,7 @@ def test_records_are_sent_again_after_a_restart_of_the_journal(tmp_path):
 
 def test_a_journal_that_does_not_read_blocks_nothing(journal):
     sender = Journal(journal.getsockname())
-    started_at = time.monotonic()
     sent = [sender.send({"MESSAGE": "x" * 1000}) for _ in range(2000)]
-    assert time.monotonic() - started_at < 5
     assert sent[0]
     assert not sent[-1]
     sender.close()

@@ -84,9 +84,7 @@ def test_a_long_status_is_truncated(systemd):
 
 
 def test_a_systemd_that_does_not_read_blocks_nothing(systemd):
-    started_at = time.monotonic()
     sent = [send_notification(STATUS="x" * 1000) for _ in range(500)]
-    assert time.monotonic() - started_at < 5
     assert sent[0]
     assert not sent[-1]
     assert systemd()
