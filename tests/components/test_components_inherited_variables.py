@@ -93,3 +93,22 @@ def test_etcd_34_gets_the_variable_that_it_requires_on_aarch64(
     assert "ETCD_UNSUPPORTED_ARCH" not in specs["worker"].env
     line = "etcd on unsupported platform without ETCD_UNSUPPORTED_ARCH=arm64 set"
     assert etcd.explain_exit(ProcessExit(code=1), False, [line]).reason is Reason.CONFIGURATION
+
+
+@pytest.mark.parametrize(
+    ("connector", "names", "is_reported"),
+    [
+        ("MooncakeConnectorV1", ["NIXL"], True),
+        ("MooncakeConnectorV1", ["NIXL", "MOONCAKE"], False),
+        ("NixlConnector", ["NIXL"], False),
+    ],
+)
+def test_a_timeout_that_mooncake_ignores_is_reported(
+    create_host: HostOf, tmp_path: Path, connector, names, is_reported
+) -> None:
+    file = text(tmp_path, env=", ".join(f"VLLM_{name}_ABORT_REQUEST_TIMEOUT: 540" for name in names))
+    host = create_host(
+        file.replace("model: m", f"model: m, args: {{kv-transfer-config: {{kv_connector: {connector}}}}}")
+    )
+    lines = describe_inherited_variables(host, by_name(host).values())
+    assert any("set VLLM_MOONCAKE_ABORT_REQUEST_TIMEOUT" in line for line in lines) is is_reported

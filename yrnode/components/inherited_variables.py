@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Mapping
 
 from yrnode.components.environment import locate_variable
 from yrnode.components.host import Host
@@ -12,9 +12,11 @@ from yrnode.model.spec import ComponentSpec
 REPORTED_PREFIXES = ("ETCD_", "ETCDCTL_", "VLLM_", "HCCL_", "DS_", "YR_", "HF_", "GLOO_", "PYTORCH_", "OMP_")
 """Variables that a user may expect to be passed on."""
 _VLLM_PORT = "VLLM_PORT"
+_NIXL_TIMEOUT = "VLLM_NIXL_ABORT_REQUEST_TIMEOUT"
+_MOONCAKE_TIMEOUT = "VLLM_MOONCAKE_ABORT_REQUEST_TIMEOUT"
 
 
-def describe_inherited_variables(host: Host, specs: Iterable[ComponentSpec]) -> list[str]:
+def describe_inherited_variables(host: Host, specs: Collection[ComponentSpec]) -> list[str]:
     """One line for each group of variables without effect. Only their names: a value may be a secret."""
     used = {name for spec in specs for name in spec.env}
     lines = []
@@ -26,7 +28,14 @@ def describe_inherited_variables(host: Host, specs: Iterable[ComponentSpec]) -> 
     if for_etcd:
         effect = "ranks and the router get it, etcd does not: its settings are in etcd of the cluster file"
         lines.append(f"env_from sets {', '.join(for_etcd)}: {effect}")
+    if any(map(_has_only_nixl_timeout, specs)):
+        lines.append(f"Mooncake ignores {_NIXL_TIMEOUT} since vllm-ascend 0.18.0; set {_MOONCAKE_TIMEOUT} too")
     return lines
+
+
+def _has_only_nixl_timeout(spec: ComponentSpec) -> bool:
+    uses_mooncake = any('"Mooncake' in word for word in spec.argv)
+    return uses_mooncake and _NIXL_TIMEOUT in spec.env and _MOONCAKE_TIMEOUT not in spec.env
 
 
 def reject_service_link(host: Host, group: str, env: Mapping[str, str]) -> None:
