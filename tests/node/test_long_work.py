@@ -29,9 +29,10 @@ checks:
   rank.canary: {{period: 2s, timeout: 1s}}
   rank.generate: {{period: 1s, timeout: 1s}}"""
 PAIR = """
-  prefill: {{ranks: {{n0: 1}}, port: {}, model: demo, role: producer, peer: decode}}
+  prefill: {{ranks: {{n0: 1}}, port: {}, model: demo, role: producer, peer: decode,
+            kv_connector: {{mooncake: {{}}}}}}
   decode: {{ranks: {{n0: 1}}, port: {}, model: demo, role: consumer, devices: {{n0: [1]}},
-           kv_connector: {{ascend_store: {{}}}}}}"""
+           peer: prefill, kv_connector: {{mooncake: {{kv_port: 30100}}, ascend_store: {{}}}}}}"""
 
 
 def create_prompt(step_s: int) -> str:

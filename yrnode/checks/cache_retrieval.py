@@ -15,7 +15,13 @@ from dataclasses import replace
 
 from yrnode.checks.cache_counters import read_cache_counts
 from yrnode.checks.check_context import CheckContext, CheckTarget
-from yrnode.checks.completion import LONG_PROMPT_WORDS, PeriodicCompletionCheck, create_long_prompts
+from yrnode.checks.completion import (
+    LONG_PROMPT_WORDS,
+    PeriodicCompletionCheck,
+    Prompt,
+    create_long_prompts,
+    create_short_prompt,
+)
 from yrnode.checks.engine_activity import EngineActivity
 from yrnode.model.check_result import CheckResult, CheckStatus, fail, unknown
 from yrnode.model.spec import CheckSpec
@@ -93,12 +99,12 @@ class CacheRetrievalCheck(PeriodicCompletionCheck):
     async def _send(self, activity: EngineActivity, prompt: str, timeout_s: float) -> CheckResult:
         hits_before, answer, short_answered = await self._read_hits(), None, False
         activity.record_canary_sent()
-        request = asyncio.ensure_future(self.complete(prompt))
+        request = asyncio.ensure_future(self.complete(Prompt(prompt)))
         try:
             await asyncio.wait({request}, timeout=timeout_s)
             if not request.done():
                 with contextlib.suppress(asyncio.TimeoutError):
-                    short = await self.send_canary(activity, self.params["answer_s"])
+                    short = await self.send_canary(activity, create_short_prompt(), self.params["answer_s"])
                     short_answered = short.status is CheckStatus.OK
             if request.done():
                 answer = request.result()

@@ -13,7 +13,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from yrnode.checks.check_context import CheckTarget
-from yrnode.checks.completion import PeriodicCompletionCheck
+from yrnode.checks.completion import PeriodicCompletionCheck, Prompt, create_short_prompt
 from yrnode.checks.engine_activity import EngineActivity
 from yrnode.checks.stack_dumps import describe_dumps
 from yrnode.model.check_result import CheckResult, CheckStatus, fail, ok, unknown
@@ -42,17 +42,17 @@ class CanaryCheck(PeriodicCompletionCheck):
     async def probe(self, target: CheckTarget) -> CheckResult:
         activity, now = self.get_activity(target), self.get_time()
         if not self._has_passed or activity.process_stopped:
-            return await self._send(target, activity)
+            return await self._test_engine(target, activity)
         elapsed_s = now - self._sent_at
         stalled = activity.get_stalled_s(now) >= activity.stall_threshold_s
         if activity.missed_canaries or self._last.status is CheckStatus.FAIL:
             if activity.in_flight and not activity.missed_canaries and not stalled:
                 self._last = _skip(activity)
             elif activity.missed_canaries == 1 or elapsed_s >= self.params["answer_s"]:
-                return await self._send(target, activity)
+                return await self._test_engine(target, activity)
             return self._last
         if stalled:
-            return await self._send(target, activity)
+            return await self._test_engine(target, activity)
         if elapsed_s >= self.params["idle_s"]:
             if activity.in_flight and activity.get_requests_stalled_s(now) < activity.stall_threshold_s:
                 return _skip(activity)
@@ -62,20 +62,23 @@ class CanaryCheck(PeriodicCompletionCheck):
             lock = self.context.activities.canary_locks[group]
             if not lock.locked():
                 async with lock:
-                    return await self._send(target, activity)
+                    return await self._test_engine(target, activity)
         return self.repeat_result(f", {elapsed_s:.0f} s ago")
 
-    async def _send(self, target: CheckTarget, activity: EngineActivity) -> CheckResult:
+    async def _test_engine(self, target: CheckTarget, activity: EngineActivity) -> CheckResult:
+        return self.save_result(await self._send_prompt(target, activity, create_short_prompt()))
+
+    async def _send_prompt(self, target: CheckTarget, activity: EngineActivity, prompt: Prompt) -> CheckResult:
         timeout_s: float = self.params["answer_s"]
         if activity.process_stopped:
             timeout_s *= STOPPED_TIMEOUT_FACTOR
-        elif not self._has_passed:
+        elif not self._was_answered:
             timeout_s = max(timeout_s, FIRST_CANARY_TIMEOUT_S)
         started_at, progress_count = time.monotonic(), activity.progress_count
         if not activity.missed_canaries:
             self._unanswered_since = time.time()
         try:
-            result = await self.send_canary(activity, timeout_s)
+            result = await self.send_canary(activity, prompt, timeout_s)
         except asyncio.TimeoutError:
             delay_s = time.monotonic() - started_at - timeout_s
             if delay_s > MAX_TIMER_DELAY_S:
@@ -87,7 +90,7 @@ class CanaryCheck(PeriodicCompletionCheck):
                 result = fail(f"canary: no token within {timeout_s:g} s", missed=activity.missed_canaries)
                 if stacks := await self._describe_stacks(target):
                     result = replace(result, detail=f"{result.detail}; {stacks}")
-        return self.save_result(result)
+        return result
 
     async def _describe_stacks(self, target: CheckTarget) -> str:
         """Where the engine is, by its stack dumps. A mount that does not answer blocks one thread at most."""

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import time
 from abc import ABC, abstractmethod
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
+from typing import TYPE_CHECKING
 
 import aiohttp
 
@@ -18,6 +19,9 @@ from yrnode.policy.status.cache_stats import CacheHistory
 from yrnode.store.etcd import Store
 from yrnode.store.etcd_member import EtcdMemberClient
 from yrnode.threads import Lane
+
+if TYPE_CHECKING:
+    from yrnode.checks.completion import ModelServer
 
 
 @dataclass(frozen=True)
@@ -45,6 +49,7 @@ class CheckContext:
     `describe_other_unready_nodes(group)`: empty if the group's ranks are ready on all nodes. Otherwise idle ranks get
     no canary: after the death of one vLLM rank, the next request kills the others.
     `get_longest_stall_s(group)`: from the group record.
+    `list_prefill_servers(group)`: those through which a rank of the decode group can be tested now.
     `local_store` and `member_client` reach this node's own etcd member; None if it has none.
     """
 
@@ -55,6 +60,7 @@ class CheckContext:
     activities: EngineActivities = field(default_factory=EngineActivities)
     describe_other_unready_nodes: Callable[[str], str] = lambda _: ""
     get_longest_stall_s: Callable[[str], float] = lambda _: 0.0
+    list_prefill_servers: Callable[[str], Sequence[ModelServer]] = lambda _: ()
     local_store: Store | None = None
     member_client: EtcdMemberClient | None = None
     cache_history: CacheHistory = field(default_factory=CacheHistory)

@@ -8,8 +8,8 @@ from __future__ import annotations
 
 import secrets
 import time
-from collections.abc import Iterator
-from dataclasses import dataclass, replace
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 import aiohttp
@@ -25,16 +25,21 @@ from yrnode.store.http_transport import run_with_timeout
 LONG_PROMPT_WORDS = 320
 """Each word is at least one token, so the prompt fills more than two blocks of 128 tokens."""
 MIN_PROMPT_WORDS = 40
+TRANSFER = "kv_transfer_params"
+MIN_ONE_TOKEN = {"min_tokens": 1}
+"""If prefill generates a stop token, it keeps no blocks, and a router gives the whole prompt to decode."""
 
 
 @dataclass(frozen=True)
 class ModelServer:
-    """A server or router. `key`: its API key, empty for none. `rank`: selects one of several engines behind it."""
+    """A server or router. `key`: its API key, empty for none. `rank`: selects one of several engines behind it.
+    `is_decode`: it only takes prompts that a prefill rank has computed (`handshake.py`)."""
 
     url: str
     model: str
     key: str
     rank: int | None = None
+    is_decode: bool = False
 
     @property
     def headers(self) -> dict[str, str]:
@@ -42,17 +47,36 @@ class ModelServer:
         return headers if self.rank is None else {**headers, "X-data-parallel-rank": str(self.rank)}
 
 
+@dataclass(frozen=True)
+class Prompt:
+    """`fields`: more keys of the request."""
+
+    text: str
+    fields: Mapping[str, Any] = field(default_factory=dict)
+
+
+def create_server(params: Mapping[str, Any]) -> ModelServer:
+    """`params`: those of a `CompletionCheck`."""
+    return ModelServer(
+        params["url"], params["model"], params["key"], params.get("rank"), params.get("is_decode", False)
+    )
+
+
 class CompletionCheck(Check):
-    """params: `url` (with root path), `model`, `key` (API key, may be empty), `rank` (only with several engines)."""
+    """params: `url` (with root path), `model`, `key` (API key, may be empty), `rank` (only with several engines),
+    `is_decode` (optional)."""
+
+    @property
+    def server(self) -> ModelServer:
+        return create_server(self.params)
 
     async def probe(self, target: CheckTarget) -> CheckResult:
-        return await self.complete(create_short_prompt())
+        return await self.complete(create_short_prompt(**MIN_ONE_TOKEN))
 
-    async def complete(self, prompt: str) -> CheckResult:
-        server = ModelServer(self.params["url"], self.params["model"], self.params["key"], self.params.get("rank"))
+    async def complete(self, prompt: Prompt) -> CheckResult:
         started_at = time.monotonic()
         try:
-            result = evaluate_completion(*await request_completion(self.context.http, server, prompt, 1))
+            result = await request_token(self.context.http, self.server, prompt)
             return replace(result, waited_s=time.monotonic() - started_at)
         except aiohttp.ClientError as e:
             return classify_request_error(e, f"completion: {describe_request_error(e)}")
@@ -64,20 +88,22 @@ class PeriodicCompletionCheck(CompletionCheck):
     _last = unknown("no request sent yet")
     _sent_at = 0.0
     _has_passed = False
+    _was_answered = False
 
     def save_result(self, result: CheckResult) -> CheckResult:
         self._last, self._sent_at = result, self.get_time()
-        self._has_passed = self._has_passed or result.status is CheckStatus.OK or result.passes_gate
+        self._was_answered = self._was_answered or result.status is CheckStatus.OK
+        self._has_passed = self._has_passed or self._was_answered or result.passes_gate
         return result
 
     def repeat_result(self, reason: str) -> CheckResult:
         return replace(self._last, detail=f"{self._last.detail}{reason}")
 
-    async def send_canary(self, activity: EngineActivity, timeout_s: float) -> CheckResult:
+    async def send_canary(self, activity: EngineActivity, prompt: Prompt, timeout_s: float) -> CheckResult:
         """Send a short prompt. asyncio.TimeoutError if it is not answered in time."""
         activity.record_canary_sent()
         try:
-            result = await run_with_timeout(self.complete(create_short_prompt()), timeout_s)
+            result = await run_with_timeout(self.complete(prompt), timeout_s)
         finally:
             activity.record_canary_ended()
         if result.status is CheckStatus.OK:
@@ -85,16 +111,23 @@ class PeriodicCompletionCheck(CompletionCheck):
         return result
 
 
+async def request_token(http: aiohttp.ClientSession, server: ModelServer, prompt: Prompt) -> CheckResult:
+    """Raises aiohttp.ClientError."""
+    return evaluate_completion(*await request_completion(http, server, prompt, 1))
+
+
 async def request_completion(
-    http: aiohttp.ClientSession, server: ModelServer, prompt: str, max_tokens: int, *, chat: bool = False
+    http: aiohttp.ClientSession, server: ModelServer, prompt: Prompt, max_tokens: int, *, chat: bool = False
 ) -> tuple[int, Any]:
     """Request a completion without streaming. Return the HTTP status and the body: decoded JSON, or else its text.
 
     `chat`: send the prompt as a chat with one message. The content of the answer may then be null, if the model has a
     reasoning parser.
     """
-    request: dict[str, Any] = {"model": server.model, "max_tokens": max_tokens, "temperature": 0}
-    request |= {"messages": [{"role": "user", "content": prompt}]} if chat else {"prompt": prompt}
+    if server.is_decode and not prompt.fields.get(TRANSFER, {}).get("do_remote_prefill"):
+        raise ValueError(f"{server.url} is a decode rank, and must not get an ordinary prompt")
+    request: dict[str, Any] = {"model": server.model, "max_tokens": max_tokens, "temperature": 0, **prompt.fields}
+    request |= {"messages": [{"role": "user", "content": prompt.text}]} if chat else {"prompt": prompt.text}
     path = "chat/completions" if chat else "completions"
     # The query marks the request in access logs, so that `yrnode logs` can leave it out.
     url = f"{server.url}/v1/{path}?probe=yrnode"
@@ -106,9 +139,9 @@ async def request_completion(
             return response.status, body.decode("utf-8", "replace")
 
 
-def create_short_prompt() -> str:
+def create_short_prompt(**fields: Any) -> Prompt:
     """A new prompt: an answer to a known one could come from a cache."""
-    return f"canary {time.time_ns()}"
+    return Prompt(f"canary {time.time_ns()}", fields)
 
 
 def create_long_prompts(words: int) -> Iterator[str]:
@@ -126,14 +159,14 @@ def evaluate_completion(status: int, body: Any, *, by_router: bool = False) -> C
     if status in (401, 403):
         return _reject(f"canary not authorised (HTTP {status})")
     if status in (400, 404, 405, 422, 501):
-        return _reject(f"canary not supported (HTTP {status}: {_get_error(body)})")
+        return _reject(f"canary not supported (HTTP {status}: {describe_error(body)})")
     if status != 200:
-        return fail(f"completion: HTTP {status}: {_get_error(body)}")
+        return fail(f"completion: HTTP {status}: {describe_error(body)}")
     try:
         finish_reason = body["choices"][0]["finish_reason"]
         tokens = int(body["usage"]["completion_tokens"]) if body.get("usage") or not by_router else 1
     except (KeyError, IndexError, TypeError, ValueError, AttributeError):
-        return fail(f"completion: HTTP 200 without a completion: {_get_error(body)}")
+        return fail(f"completion: HTTP 200 without a completion: {describe_error(body)}")
     if finish_reason not in ("length", "stop", "tool_calls") or tokens < 1:
         return fail(f"completion: finish_reason {finish_reason}, {tokens} tokens")
     return ok(f"completion: {tokens} token, finish_reason {finish_reason}")
@@ -144,7 +177,7 @@ def _reject(reason: str) -> CheckResult:
     return unknown(f"{reason}: the server responds, but the engine was not tested", passes_gate=True, refused=1)
 
 
-def _get_error(body: Any) -> str:
+def describe_error(body: Any) -> str:
     if isinstance(body, dict):
         error = body.get("error", body)
         body = error.get("message", error) if isinstance(error, dict) else error

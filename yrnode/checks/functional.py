@@ -1,7 +1,7 @@
 """The functional checks of the deployment guides: health, a completion, and the same prompt again from the cache.
 
 A chat goes through the router, as clients send it. An idle router always selects the same ranks, so every rank also
-gets a completion directly. Prefill and decode ranks answer these alone too.
+gets a completion directly, a decode rank through a prefill rank.
 
 For the external cache, one rank gets a prompt of several blocks, and then the others get the same one: a rank that
 has it in its own cache would not query the external one. A rank that is alone in its group gets the prompt twice.
@@ -10,6 +10,7 @@ has it in its own cache would not query the external one. A rank that is alone i
 from __future__ import annotations
 
 import asyncio
+import random
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
@@ -18,7 +19,15 @@ import aiohttp
 
 from yrnode.checks import completion
 from yrnode.checks.cache_counters import read_cache_counts
-from yrnode.checks.completion import ModelServer, create_short_prompt, evaluate_completion, request_completion
+from yrnode.checks.completion import (
+    MIN_ONE_TOKEN,
+    ModelServer,
+    Prompt,
+    create_short_prompt,
+    evaluate_completion,
+    request_completion,
+)
+from yrnode.checks.handshake import NO_HANDSHAKE, send_test_request
 from yrnode.checks.http import SKIP_TLS_VERIFICATION, describe_request_error
 from yrnode.model.check_result import CheckResult, CheckStatus
 from yrnode.policy.status.cache_stats import CacheCounts, sum_counts
@@ -26,6 +35,7 @@ from yrnode.store.http_responses import open_session
 from yrnode.store.http_transport import run_with_timeout
 
 NOT_CONFIGURED = "not configured"
+UNTESTABLE = f"not tested: {NO_HANDSHAKE}"
 TIMEOUT_S = 60.0
 LONG_PROMPT_TIMEOUT_S = 20.0
 TIMED_OUT = "long prompt timed out"
@@ -36,28 +46,31 @@ CHAT_TOKENS = 8
 
 @dataclass(frozen=True)
 class RankTarget:
-    """One rank. `prompt_words`: length of a long prompt."""
+    """One rank. `prompt_words`: length of a long prompt. `prefill_servers`: through which a decode rank is tested."""
 
     name: str
     group: str
     server: ModelServer
     uses_external_cache: bool
     prompt_words: int
+    prefill_servers: tuple[ModelServer, ...] = ()
 
 
 @dataclass(frozen=True)
 class RankReport:
-    """The result of one rank. `counts`: tokens, counted while it received the long prompts."""
+    """The result of one rank. `counts`: tokens, counted while it received the long prompts, which a decode
+    rank does not get."""
 
     name: str
     health: str
     completion: str
     uses_external_cache: bool = False
     counts: CacheCounts = field(default_factory=CacheCounts)
+    is_decode: bool = False
 
     @property
     def passed(self) -> bool:
-        return self.health == "ok" and self.completion == "ok"
+        return self.health == "ok" and self.completion in ("ok", UNTESTABLE)
 
     @property
     def external_hits(self) -> int | str:
@@ -102,7 +115,7 @@ class VerificationReport:
         """The router and every rank work, and the external cache had hits if at least two ranks use it."""
         if self.router not in ("ok", NOT_CONFIGURED) or not all(r.passed for r in self.ranks):
             return False
-        return sum(r.uses_external_cache for r in self.ranks) < 2 or self.external_hits != 0
+        return sum(r.uses_external_cache and not r.is_decode for r in self.ranks) < 2 or self.external_hits != 0
 
     def to_dict(self) -> dict[str, Any]:
         return {
@@ -127,7 +140,7 @@ async def verify_ranks(targets: Sequence[RankTarget], router: ModelServer | None
     async with open_session(timeout_s=TIMEOUT_S) as http:
         reports = {target: await _check_rank(http, target) for target in targets}
         for group in dict.fromkeys(target.group for target in targets):
-            members = [t for t in targets if t.group == group and reports[t].passed]
+            members = [t for t in targets if t.group == group and reports[t].passed and not t.server.is_decode]
             if members:
                 await _check_cache(http, members, reports)
         router_result = await _check_router(http, router) if router else NOT_CONFIGURED
@@ -135,7 +148,7 @@ async def verify_ranks(targets: Sequence[RankTarget], router: ModelServer | None
 
 
 async def _check_router(http: aiohttp.ClientSession, router: ModelServer) -> str:
-    request = (http, router, create_short_prompt(), CHAT_TOKENS)
+    request = (http, router, create_short_prompt(**MIN_ONE_TOKEN), CHAT_TOKENS)
     try:
         result = evaluate_completion(*await request_completion(*request, chat=True), by_router=True)
         if result.measurements.get("refused"):
@@ -154,11 +167,14 @@ async def _check_rank(http: aiohttp.ClientSession, target: RankTarget) -> RankRe
     try:
         async with http.get(f"{target.server.url}/health", ssl=SKIP_TLS_VERIFICATION) as response:
             health = "ok" if response.status == 200 else f"HTTP {response.status}"
-        answer = await request_completion(http, target.server, create_short_prompt(), 1)
-        result = _describe(evaluate_completion(*answer))
+        if target.server.is_decode and not target.prefill_servers:
+            result = UNTESTABLE
+        else:
+            prefill_servers = random.sample(target.prefill_servers, len(target.prefill_servers))
+            result = _describe(await send_test_request(http, target.server, prefill_servers, TIMEOUT_S))
     except (aiohttp.ClientError, asyncio.TimeoutError) as e:
         health, result = describe_request_error(e), "not tested"
-    return RankReport(target.name, health, result, target.uses_external_cache)
+    return RankReport(target.name, health, result, target.uses_external_cache, is_decode=target.server.is_decode)
 
 
 async def _check_cache(http: aiohttp.ClientSession, members: Sequence[RankTarget], reports: Reports) -> None:
@@ -196,7 +212,9 @@ async def _send_prompt(http: aiohttp.ClientSession, target: RankTarget, prompt: 
         return 0
     status, error = 0, ""
     try:
-        status, _ = await run_with_timeout(request_completion(http, target.server, prompt, 2), LONG_PROMPT_TIMEOUT_S)
+        status, _ = await run_with_timeout(
+            request_completion(http, target.server, Prompt(prompt), 2), LONG_PROMPT_TIMEOUT_S
+        )
     except asyncio.TimeoutError:
         error = TIMED_OUT
     except aiohttp.ClientError as e:

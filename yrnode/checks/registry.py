@@ -5,7 +5,8 @@ from __future__ import annotations
 from yrnode.checks.cache_retrieval import CacheRetrievalCheck
 from yrnode.checks.canary import CanaryCheck
 from yrnode.checks.check_context import Check, CheckContext
-from yrnode.checks.completion import CompletionCheck
+from yrnode.checks.completion import CompletionCheck, PeriodicCompletionCheck
+from yrnode.checks.decode_canary import DecodeCanaryCheck
 from yrnode.checks.engine import EngineCheck
 from yrnode.checks.engine_processes import EngineProcessesCheck
 from yrnode.checks.engine_progress import EngineProgressCheck
@@ -14,12 +15,13 @@ from yrnode.checks.health_generate import HealthGenerateCheck
 from yrnode.checks.http import HttpCheck
 from yrnode.checks.per_engine import PerEngineCheck
 from yrnode.checks.process import ProcessCheck
+from yrnode.checks.switched_off import SwitchedOffCheck
 from yrnode.checks.worker_kv import WorkerKvCheck
 from yrnode.checks.worker_liveness import WorkerLivenessCheck
 from yrnode.checks.worker_peers import WorkerPeersCheck
 from yrnode.checks.worker_ring import WorkerRegistrationCheck, WorkerRingCheck
 from yrnode.checks.worker_sockets import WorkerSocketsCheck
-from yrnode.model.spec import CheckSpec
+from yrnode.model.spec import SWITCHED_OFF, CheckSpec
 
 CHECK_CLASSES: dict[str, type[Check]] = {
     "process": ProcessCheck,
@@ -27,6 +29,8 @@ CHECK_CLASSES: dict[str, type[Check]] = {
     "http": HttpCheck,
     "completion": CompletionCheck,
     "canary": CanaryCheck,
+    "decode-canary": DecodeCanaryCheck,
+    SWITCHED_OFF: SwitchedOffCheck,
     "cache-retrieval": CacheRetrievalCheck,
     "engine-cpu": EngineCheck,
     "engine-progress": EngineProgressCheck,
@@ -46,5 +50,5 @@ CHECK_CLASSES: dict[str, type[Check]] = {
 
 def create_check(spec: CheckSpec, context: CheckContext) -> Check:
     check_class = CHECK_CLASSES[spec.kind]
-    per_engine = spec.kind in ("canary", "cache-retrieval") and spec.params.get("ranks")
+    per_engine = issubclass(check_class, PeriodicCompletionCheck) and spec.params.get("ranks")
     return PerEngineCheck(spec, context, check_class) if per_engine else check_class(spec, context)

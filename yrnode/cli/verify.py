@@ -7,17 +7,20 @@ from dataclasses import replace
 
 from yrnode.checks import functional
 from yrnode.checks.completion import ModelServer
-from yrnode.checks.functional import NOT_CONFIGURED, VerificationReport
+from yrnode.checks.functional import NOT_CONFIGURED, RankTarget, VerificationReport
 from yrnode.cli.running_config import RunningConfig, find_running_config, list_configured_secrets
 from yrnode.cli.table import format_table, print_result
 from yrnode.components import specs as components
+from yrnode.components.decode_ranks import list_prefill_backends
 from yrnode.components.known_secrets import list_spec_secrets
-from yrnode.components.router import get_completion_target
-from yrnode.components.vllm import create_rank_target
+from yrnode.components.router import find_prompt_hazard, get_completion_target
+from yrnode.components.vllm import create_model_server, create_rank_target
+from yrnode.config.cluster import Cluster
 from yrnode.config.layout import get_router_url, list_router_groups
 from yrnode.model.errors import UsageError
 from yrnode.model.layout import ROUTER
 from yrnode.model.redaction import Redactor
+from yrnode.model.spec import ComponentSpec
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -35,15 +38,22 @@ def run_verification(config: str | None, *nodes: str | None) -> VerificationRepo
     """The report on the ranks of the nodes, with secrets redacted: it has responses of other programs."""
     configs = [find_running_config(argparse.Namespace(config=config, node=node)) for node in nodes]
     cluster, specs = configs[0].cluster, [spec for running in configs for spec in running.build_specs()]
-    targets = [create_rank_target(spec) for spec in specs if spec.kind == "rank"]
+    targets = [_create_target(cluster, spec) for spec in specs if spec.kind == "rank"]
     url = get_router_url(cluster)
     if not targets and not url:
         raise UsageError("verify: this node has no ranks; run it on a node with ranks")
-    router = _create_router_target(configs[0], url) if url else None
+    hazard = find_prompt_hazard(cluster)
+    router = _create_router_target(configs[0], url) if url and not hazard else None
     report = asyncio.run(functional.verify_ranks(targets, router))
     redact = Redactor([*list_configured_secrets(configs[0].location), *list_spec_secrets(specs)])
     ranks = (replace(r, health=redact(r.health), completion=redact(r.completion)) for r in report.ranks)
-    return replace(report, ranks=tuple(ranks), router=redact(report.router))
+    return replace(report, ranks=tuple(ranks), router=f"not tested: {hazard}" if hazard else redact(report.router))
+
+
+def _create_target(cluster: Cluster, spec: ComponentSpec) -> RankTarget:
+    target = create_rank_target(spec)
+    backends = list_prefill_backends(cluster, target.group)
+    return replace(target, prefill_servers=tuple(create_model_server(cluster, backend) for backend in backends))
 
 
 def _create_router_target(running: RunningConfig, url: str) -> ModelServer:

@@ -5,10 +5,10 @@ from __future__ import annotations
 import math
 from dataclasses import replace
 
-from yrnode.checks import cache_retrieval, canary
+from yrnode.checks import cache_retrieval, canary, handshake
 from yrnode.config.cluster import CheckSettings, Cluster
 from yrnode.model.errors import UsageError
-from yrnode.model.spec import CheckSpec, ComponentSpec
+from yrnode.model.spec import SWITCHED_OFF, CheckSpec, ComponentSpec
 
 MAX_POLL_PERIOD_S = 1.0
 TIMEOUT_MARGIN_S = 5.0
@@ -22,6 +22,8 @@ CHECKS_BY_KIND: dict[str, tuple[str, ...]] = {
     "router": ("process", "health", "completion"),
 }
 """Also of components that this node does not run."""
+TEST_REQUEST_CHECKS = ("rank.canary", "rank.cache", "rank.generate", "router.completion")
+"""They make an engine compute, and can be switched off."""
 
 
 def reject_unknown_checks(cluster: Cluster) -> None:
@@ -34,6 +36,8 @@ def reject_unknown_checks(cluster: Cluster) -> None:
             errors.append(f"checks.{key}: there is no such check; write one of {', '.join(similar)}")
         elif settings.stall_timeout is not None and key != "rank.progress":
             errors.append(f"checks.{key}.stall_timeout: this check does not have it; remove it")
+        elif settings.mode == "off" and key not in TEST_REQUEST_CHECKS:
+            errors.append(f"checks.{key}.mode: only {', '.join(TEST_REQUEST_CHECKS)} can be off; write observe")
     if errors:
         raise UsageError(*errors)
 
@@ -41,8 +45,25 @@ def reject_unknown_checks(cluster: Cluster) -> None:
 def apply_check_settings(cluster: Cluster, spec: ComponentSpec) -> ComponentSpec:
     """Add the process check, and the periods, timeouts, thresholds and modes of the cluster file to all checks."""
     checks = (PROCESS_CHECK, *spec.checks)
-    configured = (_apply_settings(check, cluster.checks.get(f"{spec.kind}.{check.name}")) for check in checks)
-    return replace(spec, checks=tuple(map(_configure_prompts, configured)))
+    return replace(
+        spec, checks=tuple(_configure_check(cluster, f"{spec.kind}.{check.name}", check) for check in checks)
+    )
+
+
+def _configure_check(cluster: Cluster, key: str, check: CheckSpec) -> CheckSpec:
+    check = _configure_prompts(_apply_settings(check, cluster.checks.get(key)))
+    # The check of the cache sends canaries too.
+    switches = (key, "rank.canary") if key == "rank.cache" else (key,)
+    off = next((name for name in switches if name in cluster.checks and cluster.checks[name].mode == "off"), None)
+    return switch_off(check, f"{off} is switched off") if off else check
+
+
+def switch_off(check: CheckSpec, reason: str) -> CheckSpec:
+    """The canary keeps its mode, so that a frozen engine is still restarted if its requests do not move."""
+    triggers_restart = check.triggers_restart and check.name == "canary"
+    return replace(
+        check, kind=SWITCHED_OFF, triggers_restart=triggers_restart, params={**check.params, "reason": reason}
+    )
 
 
 def _apply_settings(check: CheckSpec, settings: CheckSettings | None) -> CheckSpec:
@@ -57,15 +78,17 @@ def _apply_settings(check: CheckSpec, settings: CheckSettings | None) -> CheckSp
         timeout_s=settings.timeout or check.timeout_s,
         failure_threshold=settings.failures or check.failure_threshold,
         success_threshold=settings.successes or check.success_threshold,
-        triggers_restart=check.triggers_restart and settings.mode == "act",
+        triggers_restart=check.triggers_restart and settings.mode != "observe",
     )
 
 
 def _configure_prompts(check: CheckSpec) -> CheckSpec:
     """The period of a check that sends prompts applies to an idle rank. It runs more often, to see whether another
     prompt is due, and takes as long as its prompts may."""
-    if check.kind == "canary":
+    if check.name == "canary":
         timeout_s = max(check.timeout_s, canary.FIRST_CANARY_TIMEOUT_S)
+        if check.params["is_decode"]:
+            timeout_s = handshake.ATTEMPTS * (check.timeout_s + timeout_s)
     elif check.kind == "cache-retrieval":
         # The first or a late long prompt, and a short one after it.
         factor = cache_retrieval.MAX_TIMEOUT_FACTOR + 2

@@ -8,7 +8,8 @@ from dataclasses import dataclass
 
 import aiohttp
 
-from yrnode.checks.completion import ModelServer, create_short_prompt, evaluate_completion, request_completion
+from yrnode.checks.completion import ModelServer
+from yrnode.checks.handshake import send_test_request
 from yrnode.checks.http import SKIP_TLS_VERIFICATION, describe_request_error
 from yrnode.model.check_result import CheckResult, unknown
 from yrnode.model.engine_recovery import EngineRecovery, EngineState, EngineStatus
@@ -16,6 +17,7 @@ from yrnode.store.http_responses import parse_json, read_at_most
 
 PATH_SINCE_0_34, EARLIER_PATH = "/v1/fault_tolerance", "/fault_tolerance"
 _TIMEOUT_S = 2.0
+_PREFILL_TIMEOUT_S = 10.0
 
 
 @dataclass
@@ -47,10 +49,10 @@ class FaultToleranceClient:
         """Return whether the server has accepted it. Only the status shows its result."""
         return (await self._request("POST", f"{self.path}/apply", body))[0] == 202
 
-    async def send_test_request(self) -> CheckResult:
+    async def send_test_request(self, prefill_servers: Sequence[ModelServer]) -> CheckResult:
         """Has no time limit, because it may wait behind the requests that arrived during the fault."""
         try:
-            return evaluate_completion(*await request_completion(self.http, self.server, create_short_prompt(), 1))
+            return await send_test_request(self.http, self.server, prefill_servers, _PREFILL_TIMEOUT_S)
         except (aiohttp.ClientError, asyncio.TimeoutError) as e:
             # The rank may have failed too, which its own node reports.
             return unknown(describe_request_error(e))

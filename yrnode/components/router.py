@@ -12,6 +12,8 @@ import aiohttp
 
 from yrnode.components import environment, proxy_variables, vllm, vllm_python
 from yrnode.components.account import build_login_variables, find_account_or_default
+from yrnode.components.check_settings import switch_off
+from yrnode.components.decode_ranks import is_decode_group
 from yrnode.components.exit_causes import create_exit_cause, list_messages
 from yrnode.components.host import Host
 from yrnode.components.routers.ascend_proxy import AscendProxy, ReplicaAscendProxy
@@ -75,13 +77,6 @@ def build_spec(host: Host) -> ComponentSpec:
     env = environment.prepend_program_dir({**host.engine_env, **login, **_build_variables(host, router)}, program)
     script = [str(router.script)] if router.kind == "ascend-proxy" else []
     url = get_router_url(cluster)
-    completion = get_completion_target(host, url)
-    checks = (
-        CheckSpec("health", "http", 2.0, 5.0, gate=True, params={"url": url + get_router_health(router)}),
-        CheckSpec(
-            "completion", "completion", 30.0, 30.0, triggers_restart=False, depends_on=("health",), params=completion
-        ),
-    )
     return ComponentSpec(
         NAME,
         "router",
@@ -90,10 +85,32 @@ def build_spec(host: Host) -> ComponentSpec:
         proxy_variables.bypass_proxies(cluster, environment.expand_variables(router.env, env)),
         host.get_working_dir(NAME),
         host.get_log_file(NAME),
-        checks=checks,
+        checks=_build_checks(host, router, url),
         required_ports=tuple(_list_required_ports(host, router)),
         url=url,
         account=account,
+    )
+
+
+def _build_checks(host: Host, router: Router, url: str) -> tuple[CheckSpec, ...]:
+    health = CheckSpec("health", "http", 2.0, 5.0, gate=True, params={"url": url + get_router_health(router)})
+    target = get_completion_target(host, url)
+    completion = CheckSpec(
+        "completion", "completion", 30.0, 30.0, triggers_restart=False, depends_on=("health",), params=target
+    )
+    hazard = find_prompt_hazard(host.cluster)
+    return health, switch_off(completion, hazard) if hazard else completion
+
+
+def find_prompt_hazard(cluster: Cluster) -> str:
+    """Why a request through the router would reach a decode rank as an ordinary prompt, or an empty string."""
+    router = cluster.router
+    if router is None or router.kind == "command":
+        return ""
+    prompted = (router.prefill,) if router.prefill else list_router_groups(cluster)
+    name = next((name for name in prompted if is_decode_group(cluster.groups[name])), None)
+    return (
+        f"the router sends prompts to decode group {name}; correct router.prefill and router.decode" if name else ""
     )
 
 

@@ -7,21 +7,32 @@ from dataclasses import replace
 from functools import partial
 from typing import Any
 
-from yrnode.checks.completion import LONG_PROMPT_WORDS, ModelServer
+from yrnode.checks.completion import LONG_PROMPT_WORDS, ModelServer, create_server
 from yrnode.checks.engine_errors import find_root_cause
 from yrnode.checks.functional import RankTarget
-from yrnode.components import datasystem_client, environment, inherited_variables, kv_connectors, proxy_variables
+from yrnode.checks.handshake import NO_HANDSHAKE
+from yrnode.components import (
+    datasystem_client,
+    decode_ranks,
+    environment,
+    inherited_variables,
+    kv_connectors,
+    proxy_variables,
+)
 from yrnode.components.account import build_login_variables, find_account
+from yrnode.components.check_settings import switch_off
 from yrnode.components.exit_causes import create_exit_cause, list_messages
 from yrnode.components.host import Host
 from yrnode.components.network import build_network_variables
 from yrnode.config import layout
 from yrnode.config.arguments import format_arguments, merge_node_args, merge_node_env
+from yrnode.config.cluster import Cluster
 from yrnode.config.fields import to_json
 from yrnode.config.group import Group
 from yrnode.config.layout import Server
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.lifecycle import Tier
+from yrnode.model.routing import Backend
 from yrnode.model.spec import RPC_PORT_PLACEHOLDER, CheckSpec, ComponentSpec, RequiredPort
 from yrnode.model.weights import WeightSource
 from yrnode.policy.kv_connectors import uses_external_cache
@@ -155,11 +166,13 @@ def _build_checks(
     # seems to have stopped.
     prompts = {"url": url, "model": model, "key": key, "group": server.group, "idle": is_head, **by_rank}
     prompts["stack_dir"] = str(spec.stack_dir or "")
+    is_decode = decode_ranks.is_decode_group(group)
+    prompts["is_decode"] = is_decode
     # Several API servers count their requests separately. A head without the flag has one server for each rank.
     has_one_server = str(args.get("api-server-count", 0 if ranks else 1)) == "1"
     tracks_load = has_one_server and "enable-server-load-tracking" in args
     load = {"url": url, "load": tracks_load, "stall_timeout_s": STALL_TIMEOUT_S, **by_rank}
-    load |= {"group": server.group, "kv_source": _find_kv_source(host, server.group)}
+    load |= {"group": server.group, "kv_source": decode_ranks.find_prefill_group(host.cluster, server.group)}
     # All ranks of a group wait for the slowest one, which may run on another node.
     alone = layout.get_data_parallel_size(group) == 1 or set(layout.list_group_nodes(group)) == {host.node}
     # None of these signals is reliable alone. `policy.hang` combines them.
@@ -172,18 +185,14 @@ def _build_checks(
     if is_head:
         yield signal("progress", "engine-progress", 2.0, 5.0, params=load)
         yield signal("generate", "health-generate", 30.0, 25.0, failure_threshold=2, params={"url": url})
-    yield test("canary", "canary", depends_on=("health",), params=prompts)
+    canary = test("canary", "decode-canary" if is_decode else "canary", depends_on=("health",), params=prompts)
+    can_be_tested = not is_decode or decode_ranks.find_handshake_group(host.cluster, server.group)
+    yield canary if can_be_tested else switch_off(canary, NO_HANDSHAKE)
     if is_head and spec.uses_external_cache:
         # A canary is too short to retrieve anything from the external cache. Each word is at least one token.
         params = {**prompts, "words": max(LONG_PROMPT_WORDS, 3 * _get_number(args, "block-size", 0))}
-        yield test("cache", "cache-retrieval", depends_on=("canary",), gate_period_s=0.1, params=params)
-
-
-def _find_kv_source(host: Host, name: str) -> str | None:
-    """The prefill group of a decode group. Either one may name the other."""
-    groups = host.cluster.groups
-    peer = groups[name].peer or next((other for other, group in groups.items() if group.peer == name), None)
-    return peer if groups[name].role == "consumer" else None
+        cache = test("cache", "cache-retrieval", depends_on=("canary",), gate_period_s=0.1, params=params)
+        yield switch_off(cache, "a decode rank must not get a prompt") if is_decode else cache
 
 
 def list_engine_ranks(server: Server, group: Group) -> tuple[int, ...]:
@@ -200,8 +209,15 @@ def create_rank_target(spec: ComponentSpec) -> RankTarget:
     """The rank as the functional checks need it."""
     canary = next(check.params for check in spec.checks if check.name == "canary")
     words = next((check.params["words"] for check in spec.checks if check.name == "cache"), LONG_PROMPT_WORDS)
-    server = ModelServer(spec.url, canary["model"], canary["key"])
-    return RankTarget(spec.name, spec.group or "", server, spec.uses_external_cache, words)
+    return RankTarget(spec.name, spec.group or "", create_server(canary), spec.uses_external_cache, words)
+
+
+def create_model_server(cluster: Cluster, backend: Backend) -> ModelServer:
+    """A server on any node. Its key is empty if only that node knows it, from a script of `env_from`."""
+    group = cluster.groups[backend.group]
+    args, env = merge_node_args(group, backend.node), merge_node_env(cluster, group, backend.node)
+    key = get_api_key(args, {name: value for name, value in env.items() if "$" not in value})
+    return ModelServer(backend.url, get_served_name(group, args), key)
 
 
 def get_request_settings(host: Host, group: Group) -> tuple[str, str]:

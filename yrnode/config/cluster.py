@@ -91,8 +91,9 @@ class CheckSettings(Model):
     stall_timeout: PositiveDuration | None = None
     """For rank.progress: how long an engine that uses CPU may make no progress. After a stall the limit grows, up
     to four times this value."""
-    mode: Literal["act", "observe"] = "act"
-    """act: restart what has failed. observe: only report it."""
+    mode: Literal["act", "observe", "off"] = "act"
+    """act: restart what has failed. observe: only report it. off: send no test requests, for rank.canary, rank.cache,
+    rank.generate and router.completion."""
 
 
 class Cluster(Model):

@@ -23,6 +23,7 @@ Its own options, with times in seconds:
   --fake-death-linger       time between the death of the engine and the exit, with status 503
   --fake-busy-file          while this file exists, the device's memory is in use, and the start fails
   --fake-dense              a model without experts, whose engines work independently of each other
+  --fake-decode-only        a consumer dies of a prompt that no prefill rank has computed, as quantized models do
   --fake-hang-on-term       after SIGTERM, wait for clients that get no answer, as vLLM sometimes does
   --fake-block-bytes        size of a block in the external cache
   --fake-keep-read          use blocks of the external cache in place, without a copy

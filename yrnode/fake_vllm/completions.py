@@ -13,6 +13,7 @@ from typing import Any
 from aiohttp import web
 
 from yrnode.fake_vllm.frontend import Frontend, PendingRequest
+from yrnode.fake_vllm.handshake import describe_blocks, is_fatal
 from yrnode.fake_vllm.options import HAS_SCALE_DOWN, VllmOptions
 
 CRASH_MARK = "[fake:crash]"
@@ -95,6 +96,7 @@ class Completions:
             raise BadRequest(FAULTED, "Service Unavailable", 503)
         request_id = ("chatcmpl-" if is_chat else "cmpl-") + uuid.uuid4().hex
         rank = request.headers.get("X-data-parallel-rank", "")
+        transfer = body.get("kv_transfer_params") or {}
         prompt = json.dumps(body.get("messages" if is_chat else "prompt"))
         message = {
             "id": request_id,
@@ -102,7 +104,7 @@ class Completions:
             "max_tokens": max_tokens,
             "ignore_eos": bool(body.get("ignore_eos")),
             "stuck": STUCK_MARK in prompt,
-            "crash": CRASH_MARK in prompt,
+            "crash": CRASH_MARK in prompt or is_fatal(self._options, transfer),
         }
         try:
             pending = self._frontend.submit_request(message, int(rank) if rank.isdecimal() else None)
@@ -119,7 +121,9 @@ class Completions:
             while reason is None:
                 text, reason = await _read_output(pending)
                 texts.append(text)
-            return web.json_response(reply.build_response("".join(texts), reason, sum(map(bool, texts))))
+            response = reply.build_response("".join(texts), reason, sum(map(bool, texts)))
+            place = describe_blocks(self._options, transfer, request_id, len(tokens)) if reason == "length" else None
+            return web.json_response({**response, "kv_transfer_params": place})
         finally:
             self._frontend.abort_request(request_id, pending)
 

@@ -99,6 +99,7 @@ class VllmOptions(argparse.Namespace):
     fake_join_timeout: float = 10.0
     fake_recovery_file: str = ""
     fake_dense: bool = False
+    fake_decode_only: bool = False
     fake_hang_on_term: bool = False
     fake_block_bytes: int = 1024
     fake_keep_read: bool = False

@@ -18,6 +18,9 @@ NIC_PLACEHOLDER = "<nic>"
 """Replaced in an environment by the node's network interface. If no interface has the node's address, the variable is
 left out."""
 
+SWITCHED_OFF = "switched-off"
+"""The kind of a check that must send no test request."""
+
 
 @dataclass(frozen=True)
 class CheckLimits:

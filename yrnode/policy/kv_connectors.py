@@ -23,18 +23,19 @@ def config_uses_external_cache(text: str) -> bool:
     """The same for the value of the flag."""
     try:
         config = json.loads(text)
-        return any(_reads_from_cache(connector, config) for connector in _list_connectors(config))
+        return any(_reads_from_cache(connector, config) for connector in list_connectors(config))
     except (ValueError, AttributeError, TypeError):
         # vLLM reports what is wrong with it.
         return True
 
 
-def _list_connectors(config: dict[str, Any]) -> Iterator[dict[str, Any]]:
+def list_connectors(config: dict[str, Any]) -> Iterator[dict[str, Any]]:
+    """The connector itself, or those inside a MultiConnector."""
     parts = (config.get("kv_connector_extra_config") or {}).get("connectors")
     if not parts:
         yield config
     for part in parts or ():
-        yield from _list_connectors(part)
+        yield from list_connectors(part)
 
 
 def _reads_from_cache(connector: dict[str, Any], config: dict[str, Any]) -> bool:

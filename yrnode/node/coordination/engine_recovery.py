@@ -11,10 +11,11 @@ from dataclasses import replace
 
 import aiohttp
 
-from yrnode.checks.completion import ModelServer
+from yrnode.checks.completion import ModelServer, create_server
+from yrnode.checks.handshake import NotTested
 from yrnode.components.fault_tolerance import FaultToleranceClient, build_instruction
-from yrnode.components.vllm import create_rank_target, get_api_key, get_served_name
-from yrnode.config.arguments import merge_node_args, merge_node_env
+from yrnode.components.vllm import create_model_server
+from yrnode.config.arguments import merge_node_args
 from yrnode.config.cluster import Cluster
 from yrnode.config.layout import list_group_backends
 from yrnode.model.check_result import CheckResult, CheckStatus
@@ -22,8 +23,10 @@ from yrnode.model.engine_recovery import EnginePoll, EngineState, EngineStatus
 from yrnode.model.group import GroupRecord
 from yrnode.model.routing import Backend
 from yrnode.model.snapshot import GroupView, Snapshot
+from yrnode.model.spec import SWITCHED_OFF, CheckSpec
 from yrnode.node import background
 from yrnode.node.coordination.group_coordinator import find_unused_port
+from yrnode.node.coordination.prefill_servers import list_ready_prefill_servers
 from yrnode.node.state import NodeState
 from yrnode.policy.group import engine_recovery
 from yrnode.store.backoff import run_with_timeout
@@ -34,13 +37,13 @@ HEALTHY_PERIOD_S, RECOVERY_PERIOD_S, TEST_PERIOD_S = 0.5, 0.05, 0.3
 class EngineMonitor:
     """For one generation of one group. Each decision is that of `policy/group/engine_recovery.py`."""
 
-    def __init__(self, name: str, node_state: NodeState, cluster: Cluster, http: aiohttp.ClientSession) -> None:
-        self._name, self._node_state, self._cluster = name, node_state, cluster
-        own = create_rank_target(node_state.components[node_state.groups[name].members[0]].spec).server
+    def __init__(
+        self, name: str, node_state: NodeState, get_cluster: Callable[[], Cluster], http: aiohttp.ClientSession
+    ) -> None:
+        self._name, self._node_state, self._get_cluster = name, node_state, get_cluster
+        self._cluster = cluster = get_cluster()
         backends = list_group_backends(cluster, name)
-        self._clients = {
-            b.rank: FaultToleranceClient(http, self._create_server(b, own), len(backends)) for b in backends
-        }
+        self._clients = {b.rank: FaultToleranceClient(http, self._create_server(b), len(backends)) for b in backends}
         self._record_changed = asyncio.Event()
         self._has_eplb = bool(merge_node_args(cluster.groups[name], node_state.node_name).get("enable-eplb"))
         self._poll = EnginePoll()
@@ -50,12 +53,17 @@ class EngineMonitor:
         self._final_test: asyncio.Task[CheckResult] | None = None
         """The test request that was sent while all engines were healthy."""
 
-    def _create_server(self, backend: Backend, own: ModelServer) -> ModelServer:
+    @property
+    def _canary(self) -> CheckSpec:
+        """Of this node's first rank. Its settings change without a restart."""
+        rank = self._node_state.components[self._node_state.groups[self._name].members[0]]
+        return next(check for check in rank.spec.checks if check.name == "canary")
+
+    def _create_server(self, backend: Backend) -> ModelServer:
         """A key from a script of `env_from` is known only on this node, and is probably the same on all."""
-        group = self._cluster.groups[self._name]
-        args, env = merge_node_args(group, backend.node), merge_node_env(self._cluster, group, backend.node)
-        key = get_api_key(args, {name: value for name, value in env.items() if "$" not in value})
-        return ModelServer(backend.url, get_served_name(group, args), key or own.key)
+        server = create_model_server(self._cluster, backend)
+        own = create_server(self._canary.params)
+        return replace(server, key=server.key or own.key, is_decode=own.is_decode)
 
     def follow_record(self, record: GroupRecord) -> None:
         if record.order != self._poll.record_order:
@@ -135,7 +143,10 @@ class EngineMonitor:
     async def _test_rank(self, rank: str, *, is_repeated: bool) -> CheckResult:
         """A server that rejects the request answers at once, so a repetition waits."""
         await asyncio.sleep(TEST_PERIOD_S if is_repeated else 0)
-        return await self._clients[rank].send_test_request()
+        if self._canary.kind == SWITCHED_OFF:
+            return NotTested(self._canary.params["reason"]).result
+        prefill_servers = list_ready_prefill_servers(self._node_state, self._get_cluster(), self._name)
+        return await self._clients[rank].send_test_request(prefill_servers)
 
     async def _send_instruction(self, group: GroupView, snapshot: Snapshot) -> None:
         """Each rank gets it once: before vLLM 0.34, the status does not show that it has arrived."""
@@ -170,7 +181,7 @@ class EngineMonitors:
             if key in self._running:
                 self._running[key][0].follow_record(group.record)
             elif group.members and engine_recovery.list_polled_ranks(group, snapshot):
-                monitor = EngineMonitor(group.name, state, self._get_cluster(), self._http)
+                monitor = EngineMonitor(group.name, state, self._get_cluster, self._http)
                 self._running[key] = monitor, background.start_task(f"{group.name} engines", monitor.run)
 
     async def close(self) -> None:

@@ -1,0 +1,64 @@
+"""Decode ranks that die of an ordinary prompt start, are tested, and are healed."""
+
+from __future__ import annotations
+
+import re
+import signal
+
+import psutil
+import pytest
+
+from tests.support.cluster import cluster, cluster_of, free_everywhere
+from tests.support.rank_client import check
+
+pytestmark = [pytest.mark.long, pytest.mark.timeout(400)]
+PAIR = """
+  prefill: {{ranks: {{n0: 1}}, port: {0}, model: demo, role: producer, peer: decode,
+            kv_connector: {{mooncake: {{}}}}}}
+  decode: {{ranks: {{n1: 2}}, port: {0}, model: demo, role: consumer, peer: prefill,
+           kv_connector: {{mooncake: {{}}}}, mode: {1}, args: {{fake-decode-only: true, shutdown-timeout: 1}}}}"""
+RANK = "rank/decode/0"
+
+
+def create_text(mode: str, canary: str) -> str:
+    port = free_everywhere(2, 6)
+    more = f"checks: {{rank.canary: {{{canary}}}}}"
+    text = cluster_of(2, groups=PAIR.format(port + 4, mode), more=more, first=port)
+    return re.sub("datasystem: .*", "datasystem: false", text)
+
+
+def freeze_engine(pid: int) -> None:
+    engine = next(child for child in psutil.Process(pid).children(recursive=True) if "EngineCor" in child.name())
+    engine.send_signal(signal.SIGSTOP)
+
+
+@pytest.mark.parametrize("mode", ["external", "headless"])
+def test_decode_is_tested_through_prefill_and_starts_without_it(mode: str) -> None:
+    with cluster(create_text(mode, "period: 1s"), 2) as nodes:
+        decode = nodes["n1"]
+        nodes.wait("a test", lambda: nodes.is_serving("decode") and check(decode, "canary", RANK)[0] == "ok", 120)
+        verified = decode.cli("verify")
+        assert verified.returncode == 0, verified
+        assert nodes.get_running_generation("decode") == 1
+
+        freeze_engine(decode.pids()[RANK])
+        nodes.wait("a restart", lambda: nodes.get_generations("decode") == {(2, "running")}, 120)
+        assert "frozen" in decode.get_restart_cause("decode")
+
+        assert decode.cli("stop", "prefill", "--yes").returncode == 0
+        assert decode.cli("restart", "decode", "--yes", timeout=120).returncode == 0
+        decode.wait("a start", lambda: "no prefill rank is ready" in check(decode, "canary", RANK)[1])
+        assert decode.component(RANK)["state"] == "ready"
+
+        assert decode.cli("start", "prefill", "--yes", timeout=120).returncode == 0
+        decode.wait("a test again", lambda: check(decode, "canary", RANK)[0] == "ok", 120)
+        assert nodes.get_running_generation("decode") == 3
+
+
+def test_with_the_canary_off_no_rank_gets_a_request() -> None:
+    with cluster(create_text("external", "period: 100ms, mode: off"), 2) as nodes:
+        nodes.wait_ready()
+        assert check(nodes["n1"], "canary", RANK) == ("ok", "not used: rank.canary is switched off")
+        logs = [log.read_text() for log in nodes.dir.glob("*/log/rank-*.log")]
+        assert ["/health" in log for log in logs] == [True] * 3
+        assert not any("/v1/completions" in log for log in logs)

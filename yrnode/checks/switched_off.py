@@ -1,0 +1,16 @@
+"""Takes the place of a check that must send no test request."""
+
+from __future__ import annotations
+
+from yrnode.checks.check_context import Check, CheckTarget
+from yrnode.model.check_result import CheckResult, ok
+
+
+class SwitchedOffCheck(Check):
+    """params: `reason`. It passes, so that a start completes and an earlier failure ends.
+
+    measurements: `refused`, because a hang must be found without test requests, as with a server that rejects them.
+    """
+
+    async def probe(self, target: CheckTarget) -> CheckResult:
+        return ok(f"not used: {self.params['reason']}", refused=1)
