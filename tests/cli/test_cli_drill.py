@@ -133,7 +133,7 @@ async def test_a_daemon_is_killed_only_after_it_has_recorded_the_drill(
 ) -> None:
     killed: list[tuple[int, int]] = []
     # The process that listens is this one.
-    monkeypatch.setattr(signal, "pidfd_send_signal", lambda _, number: killed.append((number, len(node.asked))))
+    monkeypatch.setattr("yrnode.cli.drill.send_signal", lambda *call: killed.append((call[-1], len(node.asked))))
     options = ("--yes", "--reason", "test", "--timeout", "100ms", "-o", "json", "--config", file)
     code, out, _ = await run_command("drill", "daemon-kill", *options)
     assert (code, killed) == (1, [(signal.SIGKILL, 1)])

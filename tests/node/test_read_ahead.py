@@ -20,6 +20,7 @@ from tests.support.freezable_mount import FreezableMount
 from tests.support.node import cluster_text, yrnode
 from tests.support.node_state import create_node_state
 from tests.support.page_cache import evict_file, read_share
+from tests.support.python_builds import create_memory_file
 from tests.support.tmpfs import tmpfs
 from tests.support.vllm_package import install_fake_vllm
 from yrnode.cleanup.memory import read_touched_bytes
@@ -109,7 +110,7 @@ def test_files_are_opened_as_the_user_of_the_ranks() -> None:
 
 def test_only_written_shared_memory_counts_as_touched() -> None:
     before = read_touched_bytes(os.getpid())
-    with open(os.memfd_create("datasystem"), "wb", buffering=0) as file:
+    with open(create_memory_file("datasystem"), "wb", buffering=0) as file:
         file.truncate(64 * MB)
         file.write(bytes(2 * MB))
         assert read_touched_bytes(os.getpid()) - before == 2 * MB

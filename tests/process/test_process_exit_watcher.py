@@ -18,6 +18,7 @@ from typing import Any
 import pytest
 
 from tests.process.process_lab import ProcessLab, launch_and_watch, state_of, until
+from tests.support.python_builds import remove_pidfd_functions
 from yrnode.cleanup import orphans
 from yrnode.model.spec import ComponentSpec
 from yrnode.process import exit_watcher, instance_record, process_table
@@ -49,14 +50,16 @@ def without_pidfd(monkeypatch: pytest.MonkeyPatch) -> None:
     def refused(pid: int, flags: int = 0) -> int:
         raise OSError(errno.ENOSYS, "Function not implemented")
 
-    monkeypatch.setattr(os, "pidfd_open", refused)
+    monkeypatch.setattr(os, "pidfd_open", refused, raising=False)
     monkeypatch.setattr(exit_watcher, "POLL_PERIOD_S", 0.02)
 
 
-@pytest.fixture(params=["pidfd", "polling"])
+@pytest.fixture(params=["pidfd", "system call", "polling"])
 def way(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> str:
     if request.param == "polling":
         without_pidfd(monkeypatch)
+    if request.param == "system call":
+        remove_pidfd_functions(monkeypatch)
     return str(request.param)
 
 

@@ -249,7 +249,7 @@ def test_signals_are_sent_without_pidfds(monkeypatch: pytest.MonkeyPatch) -> Non
     def refused(pid: int, flags: int = 0) -> int:
         raise PermissionError(1, "Operation not permitted")
 
-    monkeypatch.setattr(os, "pidfd_open", refused)
+    monkeypatch.setattr(os, "pidfd_open", refused, raising=False)
     child = subprocess.Popen(["sleep", "60"])
     proc = process_table.read_process(child.pid)
     assert proc is not None

@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import json
 import os
-import select
 import shutil
 import signal
 import subprocess
@@ -138,10 +137,10 @@ class RunningNode:
     def measure_detection(self, component: str, pid: int) -> float:
         """Kill a process of the component. Return the seconds from its exit until the daemon stops the component."""
         last = self.events()[-1]["seq"]
-        with open(os.pidfd_open(pid), "rb", buffering=0) as process:
-            os.kill(pid, signal.SIGKILL)
-            # A process ends only when each of its threads has had the CPU once more.
-            assert select.select([process], [], [], 60)[0]
+        process = process_table.read_process(pid)
+        os.kill(pid, signal.SIGKILL)
+        # A process ends only when each of its threads has had the CPU once more.
+        self.wait("exit", lambda: not process_table.is_running(process))
         exited_at = time.time()
         return self.wait_for_event(component, "stopping", last)["at"] - exited_at
 

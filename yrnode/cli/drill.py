@@ -14,6 +14,7 @@ from yrnode.cli.client import DaemonClient, locate_daemon
 from yrnode.cli.table import print_result
 from yrnode.model.errors import CommandFailed, UsageError
 from yrnode.model.event import EventType
+from yrnode.process.pidfd import open_pidfd, send_signal
 
 DRILL_DESCRIPTIONS = {
     "kill": "SIGKILL to the main process of the target",
@@ -122,15 +123,16 @@ def _kill_daemon(
 ) -> Measurement:
     """Kill the process that listens on the control socket: a pid file may name a process that no longer exists."""
     pid = client.daemon_pid()
-    pidfd = os.pidfd_open(pid)
+    pidfd = open_pidfd(pid)
     try:
         record_drill()
         if client.daemon_pid() != pid:
             raise CommandFailed("drill: yrnode has just restarted; retry")
         killed_at = time.monotonic()
-        signal.pidfd_send_signal(pidfd, signal.SIGKILL)
+        send_signal(pid, pidfd, signal.SIGKILL)
     finally:
-        os.close(pidfd)
+        if pidfd is not None:
+            os.close(pidfd)
     detected_ms = recovered_ms = None
     after = before
     while recovered_ms is None and time.monotonic() - killed_at < min(timeout_s, _MAX_DAEMON_RESTART_S):

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import os
 
 from yrnode.process import process_table
 from yrnode.process.exit import OnExit, ProcessExit
+from yrnode.process.pidfd import open_pidfd
 
 POLL_PERIOD_S = 0.5
 
@@ -24,31 +26,30 @@ class ExitWatcher:
         self._loop = asyncio.get_running_loop()
         self._timer: asyncio.TimerHandle | None = None
         self._fd: int | None = None
-        try:
-            self._fd = os.pidfd_open(process.pid)
-        except ProcessLookupError:
-            now = None
-        except OSError:
+        with contextlib.suppress(ProcessLookupError):
+            self._fd = open_pidfd(process.pid)
+        if self._fd is not None and self._has_own_pid():
+            self._loop.add_reader(self._fd, self._finish)
+        else:
             self._timer = self._loop.call_later(0, self._poll)
-            return
-        else:
-            now = process_table.read_process(process.pid)
-        if self._fd is not None and now is not None and now.start_ticks == process.start_ticks:
-            self._loop.add_reader(self._fd, lambda: self._finish(self._reap()))
-        else:
-            # It has ended, and another process has reaped it. A pidfd is that of a later process with the same pid.
-            self._timer = self._loop.call_later(0, self._finish, ProcessExit())
+
+    def _has_own_pid(self) -> bool:
+        """False once another process has reaped it. The pid may then be that of a later process."""
+        now = process_table.read_process(self.process.pid)
+        return now is not None and now.start_ticks == self.process.start_ticks
 
     def _poll(self) -> None:
-        if process_table.is_running(self.process):
-            self._timer = self._loop.call_later(POLL_PERIOD_S, self._poll)
-        else:
-            self._finish(self._reap())
+        # Scheduled first, so that an error does not end the polling.
+        self._timer = self._loop.call_later(POLL_PERIOD_S, self._poll)
+        if not process_table.is_running(self.process):
+            self._finish()
 
     def _reap(self) -> ProcessExit:
-        id_type, number = (os.P_PIDFD, self._fd) if self._fd is not None else (os.P_PID, self.process.pid)
+        if not self._has_own_pid():
+            return ProcessExit()
         try:
-            status = os.waitid(id_type, number, os.WEXITED | os.WNOHANG)
+            # By the pid, because Linux 5.3 cannot wait for a pidfd. A child keeps its pid until it is reaped.
+            status = os.waitid(os.P_PID, self.process.pid, os.WEXITED | os.WNOHANG)
         except ChildProcessError:
             return ProcessExit()
         if status is None:
@@ -56,11 +57,16 @@ class ExitWatcher:
         exited = status.si_code == os.CLD_EXITED
         return ProcessExit(code=status.si_status) if exited else ProcessExit(signal=status.si_status)
 
-    def _finish(self, process_exit: ProcessExit) -> None:
-        if self.exit is None:
-            self.exit = process_exit
-            self.close()
-            self._on_exit(process_exit)
+    def _finish(self) -> None:
+        self.close()
+        if self.exit is not None:
+            return
+        # The exit counts even if its status cannot be read.
+        self.exit = ProcessExit()
+        try:
+            self.exit = self._reap()
+        finally:
+            self._on_exit(self.exit)
 
     def reap(self) -> None:
         """Reap the process if it has ended and the event loop has not noticed yet. Does not call `on_exit`."""

@@ -7,24 +7,25 @@ other datasystem workers have removed the node's worker from the ring, although 
 from __future__ import annotations
 
 import contextlib
-import ctypes
 import os
 import socket
 
 from yrnode.process import process_table
+from yrnode.process.pidfd import copy_descriptor, open_pidfd
 from yrnode.process.process_table import ProcessInfo
 
 MIN_RETRANSMISSIONS = 5
 """A connection with so many has not delivered anything for at least 6 s."""
-_PIDFD_GETFD = 438
-"""The number of this system call on all architectures. It needs Linux 5.6, and the right to trace the process."""
 
 
 def end_stalled_connections(process: ProcessInfo) -> int:
     """Return their number. 0 also if the kernel does not allow it."""
     with contextlib.suppress(OSError), contextlib.ExitStack() as stack:
-        pidfd, directory = os.pidfd_open(process.pid), f"/proc/{process.pid}/fd"
+        pidfd = open_pidfd(process.pid)
+        if pidfd is None:
+            return 0
         stack.callback(os.close, pidfd)
+        directory = f"/proc/{process.pid}/fd"
         if process_table.is_running(process):
             return sum(_end_if_stalled(pidfd, directory, fd) for fd in os.listdir(directory))
     return 0
@@ -32,9 +33,8 @@ def end_stalled_connections(process: ProcessInfo) -> int:
 
 def _end_if_stalled(pidfd: int, directory: str, fd: str) -> bool:
     with contextlib.suppress(OSError):
-        is_socket = os.readlink(f"{directory}/{fd}").startswith("socket:")
-        if is_socket and (copy := ctypes.CDLL(None).syscall(_PIDFD_GETFD, pidfd, int(fd), 0)) >= 0:
-            with socket.socket(fileno=copy) as connection:
+        if os.readlink(f"{directory}/{fd}").startswith("socket:"):
+            with socket.socket(fileno=copy_descriptor(pidfd, int(fd))) as connection:
                 _, _, retransmissions = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 3)
                 if retransmissions >= MIN_RETRANSMISSIONS:
                     connection.shutdown(socket.SHUT_RDWR)

@@ -8,6 +8,7 @@ import signal
 import time
 from collections.abc import Callable, Iterable
 
+from yrnode.process.pidfd import open_pidfd, send_signal
 from yrnode.process.process_table import ProcessInfo, is_running, read_argv
 
 KILL_TIMEOUT_S = 5.0
@@ -106,19 +107,13 @@ def signal_processes(processes: Iterable[ProcessInfo], number: int) -> int:
     count = 0
     for process in processes:
         try:
-            fd = os.pidfd_open(process.pid)
+            fd = open_pidfd(process.pid)
         except ProcessLookupError:
             continue
-        except OSError:
-            # The kernel, or a filter of system calls, does not provide pidfds.
-            fd = None
         try:
             # Checked after the pidfd was opened: from then on the pid cannot be reused unnoticed.
             if is_running(process):
-                if fd is not None:
-                    signal.pidfd_send_signal(fd, number)
-                else:
-                    os.kill(process.pid, number)
+                send_signal(process.pid, fd, number)
                 count += 1
         except ProcessLookupError:
             pass
