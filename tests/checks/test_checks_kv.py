@@ -197,11 +197,11 @@ class KVClient:
 """
 
 
-def run_helper(directory: Path, *requests: dict[str, Any]) -> tuple[list[dict[str, Any]], bytes]:
+def run_helper(directory: Path, *requests: dict[str, Any], sdk: str = SDK) -> tuple[list[dict[str, Any]], bytes]:
     """The answers of the real helper program with a fake SDK, and its stderr."""
     package = directory / "yr/datasystem"
     package.mkdir(parents=True)
-    (package / "__init__.py").write_text(SDK)
+    (package / "__init__.py").write_text(sdk)
     done = subprocess.run(
         [sys.executable, "-S", str(HELPER), "800", "30", "127.0.0.1:18481"],
         input="".join(json.dumps(request) + "\n" for request in requests).encode(),
@@ -224,6 +224,23 @@ def test_the_helper_checks_keys_and_connects_again_after_an_error(tmp_path: Path
     assert torn.keys() == lost.keys() == {"error"}
     assert rejected == {"error": "hash master get failed"}
     assert b"the SDK prints on stdout" in stderr
+
+
+@pytest.mark.parametrize("keyword", ["timeout_ms", "connect_timeout_ms"])
+def test_the_helper_connects_with_each_name_of_the_timeout(tmp_path: Path, keyword: str) -> None:
+    (tmp_path / "flag").touch()
+    answers, _ = run_helper(tmp_path, {"call": "connect"}, sdk=SDK.replace("connect_timeout_ms", keyword))
+    assert answers == [{}]
+
+
+@pytest.mark.parametrize("name", ["req_timeout_ms", "generate_key", "ttl_second", "KVClient"])
+async def test_a_call_that_the_sdk_lacks_is_unknown(create: Create, tmp_path: Path, name: str) -> None:
+    (tmp_path / "flag").touch()
+    request = {"call": "check", "key": "a", "size": 8, "suffix": ""}
+    (answer,), _ = run_helper(tmp_path, request, sdk=SDK.replace(name, "renamed"))
+    result = await probe(create(f"answer(**{answer!r})"))
+    assert result.status is UNKNOWN
+    assert name in result.detail
 
 
 def test_the_helper_sets_gets_and_deletes_keys(tmp_path: Path) -> None:

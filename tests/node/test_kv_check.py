@@ -28,7 +28,7 @@ EXIST = """
 import sys
 from yr.datasystem import KVClient
 host, _, port = sys.argv[1].rpartition(":")
-client = KVClient(host, int(port), connect_timeout_ms=5000, req_timeout_ms=5000)
+client = KVClient(host, int(port), 5000, req_timeout_ms=5000)
 client.init()
 print(sum(client.exist(sys.argv[2:])), flush=True)
 import os

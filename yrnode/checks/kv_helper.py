@@ -4,7 +4,7 @@ usage: python kv_helper.py TIMEOUT_MS TTL_S WRITE_HOST:PORT [READ_HOST:PORT]
 
 It prints `{"hello": true}` once the SDK is loaded. Then it reads one JSON request per line, which names a method of
 `KvClients` and its arguments, such as `{"call": "get", "key": "a"}`. It prints each result on one line, or
-`{"error": …}`.
+`{"error": …}`. An error also has `"incompatible": true` if the SDK does not accept the call.
 
 It imports nothing from yrnode, because the SDK may need another Python. It is a process of its own, because the SDK's
 calls block and hold the interpreter's lock.
@@ -37,8 +37,8 @@ class KvClients:
         clients = []
         for address in dict.fromkeys(self._addresses):
             host, _, port = address.rpartition(":")
-            timeouts = {"connect_timeout_ms": self._timeout_ms, "req_timeout_ms": self._timeout_ms}
-            clients.append(KVClient(host, int(port), **timeouts))
+            # By position, because the timeout of the connection has another name before datasystem 0.7.6.
+            clients.append(KVClient(host, int(port), self._timeout_ms, req_timeout_ms=self._timeout_ms))
             clients[-1].init()
         self._clients = clients
         return {}
@@ -85,6 +85,8 @@ class KvClients:
 def handle_request(clients: KvClients, request: dict[str, Any]) -> dict[str, Any]:
     try:
         return dict(getattr(clients, request.pop("call"))(**request))
+    except (TypeError, AttributeError, ImportError) as e:
+        return {"error": shorten_error(e), "incompatible": True}
     except Exception as e:
         return {"error": shorten_error(e)}
 

@@ -69,6 +69,8 @@ class SdkCheck(Check):
         answer = await helper.send_request({"call": "check", "key": key, "size": VALUE_BYTES, "suffix": suffix})
         if answer is None:
             return unknown(f"no answer from the SDK helper; see {self.params['log']}")
+        if answer.get("incompatible"):
+            return unknown(f"this version of the SDK does not accept yrnode's call: {answer['error']}")
         return fail(f"KV: {answer['error']}") if "error" in answer else ok("KV: set and get of a key")
 
     async def close(self) -> None:

@@ -59,7 +59,7 @@ class ExternalCache:
         self._value = os.urandom(options.fake_block_bytes)
         host, _, port = settings["worker_addr"].rpartition(":")
         connect_ms, request_ms = settings.get("connect_timeout_ms", 9000), settings.get("request_timeout_ms", 0)
-        self._client = KVClient(host, int(port), connect_timeout_ms=int(connect_ms), req_timeout_ms=int(request_ms))
+        self._client = KVClient(host, int(port), int(connect_ms), req_timeout_ms=int(request_ms))
         self._client.init()
         self.connection_lost = False
         self._keep_buffers = options.fake_keep_read
