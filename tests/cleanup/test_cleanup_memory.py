@@ -12,6 +12,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.python_builds import create_memory_file
 from yrnode.cleanup import memory
 from yrnode.model.memory import MemoryRequirement, MemoryStatus, RetainedMemory
 from yrnode.process import instance_record, process_table
@@ -82,7 +83,9 @@ def test_the_limit_of_a_control_group_version_2(tmp_path: Path, cgroup: str, top
     assert found.source == f"memory limit of the control group {(root / at)}"
 
 
-def test_the_limit_of_a_parent_control_group_version_1(tmp_path: Path) -> None:
+@pytest.mark.parametrize("own", [0, 512, 2048])
+def test_the_limit_of_a_parent_control_group_version_1(tmp_path: Path, own: int) -> None:
+    """`own`: the part of the page cache that no group below has. It is a part of the total."""
     files = {}
     for at, limit, used in (
         ("pod/box", 9223372036854771712, 2 * MIB),
@@ -92,7 +95,8 @@ def test_the_limit_of_a_parent_control_group_version_1(tmp_path: Path) -> None:
         folder = f"sys/fs/cgroup/memory/{at}"
         files[f"{folder}/memory.limit_in_bytes"] = f"{limit}\n"
         files[f"{folder}/memory.usage_in_bytes"] = f"{used}\n"
-        files[f"{folder}/memory.stat"] = "cache 9\nactive_file 0\ntotal_active_file 4096\n"
+        totals = "total_active_file 2048\ntotal_inactive_file 2048\n"
+        files[f"{folder}/memory.stat"] = f"cache 9\nactive_file {own}\ninactive_file {own}\n{totals}"
     root = host(
         tmp_path, "9:pids:/x\n4:cpu,memory:/pod/box\n0::/\n", V1.format(top="/") + V2.format(top="/"), **files
     )
@@ -139,7 +143,7 @@ def client(fd: int) -> Iterator[subprocess.Popen[bytes]]:
 
 
 def region(size: int, filled: int) -> int:
-    fd = os.memfd_create("datasystem")
+    fd = create_memory_file("datasystem")
     os.ftruncate(fd, size)
     os.pwrite(fd, b"x" * filled, 0)
     return fd

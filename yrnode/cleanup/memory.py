@@ -27,7 +27,7 @@ WORKER_MEMORY_NAME = b"/memfd:datasystem"
 WORKER = "datasystem_work"
 """The worker's process name, which the kernel truncates."""
 _KIB = 1024
-_RECLAIMABLE = {"inactive_file", "active_file", "slab_reclaimable", "total_inactive_file", "total_active_file"}
+_RECLAIMABLE = ("inactive_file", "active_file", "slab_reclaimable")
 
 
 def read_available_memory(huge: bool, root: Path = Path("/")) -> MemoryStatus | None:
@@ -58,7 +58,8 @@ def _read_memory_limits(root: Path) -> Iterator[tuple[Path, int, int]]:
     """The control groups of this process that limit memory, each with its limit and its usage in bytes."""
     for limit in ControlGroup(root).read_limits("memory"):
         statistics = read_numbers(limit.directory / "memory.stat")
-        reclaimable = sum(count for name, count in statistics.items() if name in _RECLAIMABLE)
+        # Version 1 has each number twice. Like its usage, the total includes the groups below.
+        reclaimable = sum(statistics.get(f"total_{name}", statistics.get(name, 0)) for name in _RECLAIMABLE)
         yield limit.directory, limit.maximum, max(0, limit.used - reclaimable)
 
 
