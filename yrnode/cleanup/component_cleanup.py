@@ -1,10 +1,10 @@
-"""Before a component starts: end and remove what earlier instances left, and check that nothing else is in the
-way."""
+"""End and remove what instances of a component have left. Before a start, check that nothing else is in the way."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import logging
 from collections.abc import Callable, Collection
 from enum import Enum
 from functools import partial
@@ -13,9 +13,12 @@ from yrnode.cleanup import directory_users, orphans, ports, shared_memory, stale
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.spec import ComponentSpec
 from yrnode.process import instance_token, process_table
+from yrnode.process.instance import Instance
 from yrnode.process.launch import InstanceOwner
 from yrnode.process.process_table import ProcessInfo
 from yrnode.process.termination import FindProcesses, end_processes
+
+log = logging.getLogger("yrnode.node")
 
 UNLISTED_GRACE_S = 20.0
 """The time between SIGTERM and SIGKILL for components that are no longer in the cluster file."""
@@ -55,6 +58,33 @@ async def clean_up_component(
     return None
 
 
+async def end_marked_processes(
+    spec: ComponentSpec, owner: InstanceOwner, count_removed: CountRemoved
+) -> list[ProcessInfo]:
+    """End the processes of all instances of the component, without a record. Returns those that remain."""
+    prefix = orphans.build_mark_prefix(owner.name, spec.name)
+    find = partial(orphans.find_own_processes, prefix, owner.state_dir, spec.log_file)
+    return await _end_processes(find, spec.stop_grace_s, count_removed)
+
+
+def remove_instance_leftovers(instance: Instance, owner: InstanceOwner, count_removed: CountRemoved) -> None:
+    """After its processes have ended. OSError is only logged: the clean-up before the next start tries again."""
+
+    def remove_memory() -> None:
+        started_ticks = instance.record.started_ticks
+        removed = shared_memory.remove_instance_memory(owner.run_dir, instance.shared_memory, started_ticks)
+        count_removed(LeftoverKind.MEMORY, len(removed))
+
+    def remove_files() -> None:
+        count_removed(LeftoverKind.FILE, stale_files.remove_stale_files(instance.spec.stale_paths))
+
+    for remove in (instance.remove_record, remove_memory, remove_files):
+        try:
+            remove()
+        except OSError as e:
+            log.warning("%s: cannot remove a leftover: %s", instance.spec.name, e)
+
+
 async def _end_earlier_instances(
     spec: ComponentSpec, owner: InstanceOwner, components: Collection[str], count_removed: CountRemoved
 ) -> str:
@@ -66,8 +96,7 @@ async def _end_earlier_instances(
     if spec.name not in running and (not components or running <= set(components)):
         # The usual case, for which all processes are read only once: on a large host that takes long.
         return ""
-    find_own = partial(orphans.find_own_processes, prefix, state_dir, spec.log_file)
-    remaining = await _end_processes(find_own, spec.stop_grace_s, count_removed)
+    remaining = await end_marked_processes(spec, owner, count_removed)
     if components:
         find_unlisted = partial(orphans.find_unlisted_processes, owner.name, state_dir, components, listed_ticks)
         remaining += await _end_processes(find_unlisted, UNLISTED_GRACE_S, count_removed)

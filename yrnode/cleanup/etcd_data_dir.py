@@ -9,6 +9,7 @@ import os
 from pathlib import Path
 
 from yrnode.cleanup.etcd_wal import is_wal_unused
+from yrnode.model.cause import Cause, Reason
 from yrnode.model.etcd_member import EtcdDataState
 from yrnode.model.spec import ComponentSpec
 from yrnode.process.directories import list_foreign_entries
@@ -133,3 +134,19 @@ def write_owner(data_dir: Path, cluster: str, node: str) -> None:
         f.flush()
         # Otherwise a power cut could leave etcd's data without an owner.
         os.fsync(f.fileno())
+
+
+def claim_data_dir(spec: ComponentSpec, owner: str) -> Cause | None:
+    """Make sure that etcd's data belongs to `owner`, which is "<cluster>/<node>", and is not in use."""
+    if spec.data_dir is None:
+        return None
+    cluster, node = owner.split("/", 1)
+    if error := find_other_owner(spec.data_dir, cluster, node) or find_shared_use(spec):
+        return Cause(Reason.CONFIGURATION, f"cannot start: {error}", "", spec.name)
+    problem = find_unwritable_files(spec.data_dir) or find_lock_holder(spec.data_dir)
+    if not problem:
+        try:
+            write_owner(spec.data_dir, cluster, node)
+        except OSError as e:
+            problem = f"cannot write {e.filename}: {e.strerror}"
+    return Cause(Reason.LEFTOVERS, f"cannot start: {problem}", "", spec.name) if problem else None

@@ -3,14 +3,17 @@
 If a critical task fails, which keeps the cluster state up to date, the daemon restarts instead: it reads that state
 again and adopts its components. Exceptions: the daemon has just started, the task has failed before, or nothing would
 start the daemon again.
+
+Every error of yrnode itself is an event at once, also that of a task that runs only once, and of a callback.
 """
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
 import time
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Iterator
 from contextvars import ContextVar
 from typing import Any
 
@@ -29,6 +32,8 @@ MIN_UPTIME_S = 60.0
 RECOVERED_S = 300.0
 """A task that has run for this long after a failure has recovered."""
 MIN_DELAY_S, MAX_DELAY_S = 1.0, 60.0
+REPEAT_S = 60.0
+"""The same error of the same work is reported again only after this time."""
 
 Work = Callable[[], Coroutine[Any, Any, None]]
 
@@ -48,6 +53,7 @@ class BackgroundTasks:
         self._events, self._restart_daemon = events, restart_daemon
         self._node_state = node_state or NodeState({})
         self._started_at = time.monotonic()
+        self._reported_at: dict[tuple[str, str], float] = {}
 
     async def run_forever(self, name: str, work: Work, *, may_end: bool = False, critical: bool = False) -> None:
         """Run `work` until it is cancelled, and again if it fails. `may_end`: it may return, which ends the task."""
@@ -81,29 +87,86 @@ class BackgroundTasks:
     def _handle_failure(self, name: str, error: BaseException | None, critical: bool) -> float | None:
         """Return the seconds until the task is started again, or None if the daemon restarts."""
         now, previous = time.monotonic(), self._node_state.failed_tasks.get(name)
-        text = "it has ended" if error is None else f"{type(error).__name__}: {error}"
-        text = truncate_text(self._node_state.redact(text))
+        text = self._describe_error(error)
         count = previous.count + 1 if previous is not None else 1
         self._set_failure(name, TaskFailure(count, now, text))
         delay_s = min(MIN_DELAY_S * 2.0 ** min(count - 1, 10), MAX_DELAY_S)
         may_restart = critical and previous is None and now - self._started_at >= MIN_UPTIME_S
         restarts = may_restart and self._restart_daemon()
+        next_step = "restarting yrnode; components keep running" if restarts else f"retrying in {delay_s:g} s"
+        self._emit_failure(name, error, next_step)
+        return None if restarts else delay_s
+
+    def report_error(self, name: str, error: BaseException, next_step: str) -> None:
+        """For work that `run_forever` does not run."""
+        now = time.monotonic()
+        self._reported_at = {key: at for key, at in self._reported_at.items() if now - at < REPEAT_S}
+        key = name, self._describe_error(error)
+        if key not in self._reported_at:
+            self._reported_at[key] = now
+            self._emit_failure(name, error, next_step)
+
+    def handle_loop_error(self, loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
+        """The event loop's handler. Without it, the error of a callback is only logged."""
+        if "handle" in context and "exception" in context:
+            self.report_error("callback", context["exception"], "continuing")
+        else:
+            loop.default_exception_handler(context)
+
+    def _describe_error(self, error: BaseException | None) -> str:
+        text = "it has ended" if error is None else f"{type(error).__name__}: {error}"
+        return truncate_text(self._node_state.redact(text))
+
+    def _emit_failure(self, name: str, error: BaseException | None, next_step: str) -> None:
         log.error("task %r failed", name, exc_info=error)
         if self._events is not None:
-            next_step = "restarting yrnode; components keep running" if restarts else f"retrying in {delay_s:g} s"
-            cause = Cause(Reason.INTERNAL_ERROR, f"task {name!r} failed: {text}; {next_step}")
+            cause = Cause(Reason.INTERNAL_ERROR, f"task {name!r} failed: {self._describe_error(error)}; {next_step}")
             self._events.emit("yrnode", EventType.TASK_FAILED, cause)
-        return None if restarts else delay_s
 
 
 TASKS: ContextVar[BackgroundTasks] = ContextVar("tasks")
 """Those of the running daemon. Everything that it starts inherits them."""
 
 
+def install_tasks(tasks: BackgroundTasks) -> None:
+    """Use them for everything that is started from now on, and for the errors of the running loop."""
+    TASKS.set(tasks)
+    asyncio.get_running_loop().set_exception_handler(tasks.handle_loop_error)
+
+
+def _get_tasks() -> BackgroundTasks:
+    return TASKS.get(None) or BackgroundTasks()
+
+
+def report_error(name: str, error: BaseException, next_step: str) -> None:
+    """Emit the event of an internal error. `next_step`: what yrnode does about it."""
+    _get_tasks().report_error(name, error, next_step)
+
+
+@contextlib.contextmanager
+def continue_after_error(name: str) -> Iterator[None]:
+    """For a step whose failure must not prevent the following ones."""
+    try:
+        yield
+    except Exception as e:
+        report_error(name, e, "continuing without it")
+
+
+def start_once(name: str, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+    """Run `work` once, and report its error."""
+
+    def report_result(task: asyncio.Task[None]) -> None:
+        if not task.cancelled() and (error := task.exception()):
+            report_error(name, error, "continuing without it")
+
+    task = asyncio.create_task(work, name=name)
+    task.add_done_callback(report_result)
+    return task
+
+
 def start_task(name: str, work: Work, *, may_end: bool = False, critical: bool = False) -> asyncio.Task[None]:
     """Run a task until it is cancelled. See `BackgroundTasks.run_forever`."""
-    tasks = TASKS.get(None) or BackgroundTasks()
-    return asyncio.create_task(tasks.run_forever(name, work, may_end=may_end, critical=critical), name=name)
+    return asyncio.create_task(_get_tasks().run_forever(name, work, may_end=may_end, critical=critical), name=name)
 
 
 def start_periodic_task(
@@ -126,7 +189,7 @@ def start_critical_task(name: str, work: Work) -> asyncio.Task[None]:
 
 def run_in_background(tasks: set[asyncio.Task[None]], name: str, work: Coroutine[Any, Any, None]) -> None:
     """Run `work` once. While it runs, the task is in `tasks`: asyncio itself keeps no reference."""
-    task = asyncio.create_task(work, name=name)
+    task = start_once(name, work)
     tasks.add(task)
     task.add_done_callback(tasks.discard)
 

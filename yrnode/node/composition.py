@@ -98,7 +98,7 @@ def build_node(
     directories, keys = layout.get_node_directories(cluster, node), ClusterKeys(cluster.cluster)
     persisted_state = PersistedState(directories.state_dir)
     events = EventLog(directories.state_dir / "events.jsonl", redact=redact)
-    background.TASKS.set(background.BackgroundTasks(events, node_state, restart_daemon))
+    background.install_tasks(background.BackgroundTasks(events, node_state, restart_daemon))
 
     # Connections
     store = connect(cluster, timeout_s=ETCD_TIMEOUT_S)

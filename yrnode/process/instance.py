@@ -7,9 +7,11 @@ import contextlib
 import math
 import os
 import time
+from collections.abc import Callable, Coroutine
 from concurrent.futures import Future
 from dataclasses import dataclass, field, replace
 from pathlib import Path
+from typing import Any
 
 from yrnode.model.spec import ComponentSpec
 from yrnode.process import termination
@@ -39,12 +41,14 @@ class Instance:
 
     yrnode starts the main process itself, or starts a launcher, which starts the main process in a session of its
     own. `on_exit` is called on the event loop when the main process ends, and also when a launcher fails.
+    `on_error` is called if the search for the main process fails.
     """
 
     spec: ComponentSpec
     record: InstanceRecord
     record_path: Path
     on_exit: OnExit
+    on_error: Callable[[BaseException], None] | None = None
     launcher_watcher: ExitWatcher | None = None
     main_watcher: ExitWatcher | None = None
     shared_memory: set[SharedMemorySegment] = field(default_factory=set)
@@ -84,7 +88,7 @@ class Instance:
         """Watch the process that yrnode started: the launcher or the main process."""
         if self.spec.uses_launcher:
             self.launcher_watcher = ExitWatcher(process, self._handle_launcher_exit)
-            self._search = asyncio.create_task(self._search_main(), name=f"{self.spec.name} launch")
+            self._start_search(self._search_main())
         else:
             self.launcher_watcher = self.main_watcher = ExitWatcher(process, self.on_exit)
 
@@ -97,9 +101,7 @@ class Instance:
         if failed:
             self.on_exit(launcher_exit)
         elif self.main_watcher is None:
-            if self._search is not None:
-                self._search.cancel()
-            self._search = asyncio.create_task(self._require_main(launcher_exit), name=f"{self.spec.name} launch")
+            self._start_search(self._require_main(launcher_exit))
         elif self._main_exit is not None:
             self.on_exit(self._main_exit)
 
@@ -118,6 +120,16 @@ class Instance:
     @property
     def _is_launching(self) -> bool:
         return self.spec.uses_launcher and self.launcher_watcher is not None and self.launcher_watcher.exit is None
+
+    def _start_search(self, search: Coroutine[Any, Any, None]) -> None:
+        if self._search is not None:
+            self._search.cancel()
+        self._search = asyncio.create_task(search, name=f"{self.spec.name} launch")
+        self._search.add_done_callback(self._report_search_error)
+
+    def _report_search_error(self, search: asyncio.Task[None]) -> None:
+        if self.on_error is not None and not search.cancelled() and (error := search.exception()):
+            self.on_error(error)
 
     async def _search_main(self) -> None:
         """Watch the main process as soon as it exists: its launcher may run for much longer."""

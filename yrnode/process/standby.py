@@ -52,11 +52,11 @@ class Standby:
         self._has_searched = self._is_waiting = False
 
     def adopt_process(self) -> None:
-        """Continue with the process that an earlier yrnode has left running, if any. Only the first call searches."""
+        """Continue with the process that an earlier yrnode or a failed launch has left running, if any."""
         if self._has_searched:
             return
-        self._has_searched = True
         self.record = find_marked_record(self._spec, self._owner)
+        self._has_searched = True
         if self.record is None:
             self._remove_files()
             return
@@ -78,9 +78,12 @@ class Standby:
         with socket.socket(socket.AF_UNIX) as listener:
             listener.bind(str(self._socket_path))
             self._socket_path.chmod(0o600)
+            # If the launch fails half-way, `adopt_process` finds the process by its marks and ends it.
+            self._has_searched = False
             # Its exit is not watched, so the Reaper reaps it.
             instance, _ = launch_instance(spec, 0, self._owner, lambda _: None, {}, stdin=listener.fileno())
         self.record, self._is_waiting = replace(instance.record, digests=_compute_digests(rank)), False
+        self._has_searched = True
         self.record.save(self._record_path)
 
     def read_status(self) -> StandbyStatus | None:
@@ -155,9 +158,9 @@ class Standby:
         connection.connect(str(self._socket_path))
 
     def _kill_processes(self) -> None:
-        record, self.record = self.record, None
-        if record is not None:
+        if (record := self.record) is not None:
             termination.kill_until_gone(lambda: list_instance_processes(record))
+        self.record = None
 
     def _remove_files(self) -> None:
         for path in (self._record_path, self._socket_path):

@@ -19,6 +19,7 @@ from yrnode.model.event import EventType
 from yrnode.model.identity import Requester
 from yrnode.model.layout import CACHE_GROUP
 from yrnode.model.lifecycle import ComponentState, Tier
+from yrnode.node import background
 from yrnode.node.operations import operator_requests
 from yrnode.node.operations.operator_requests import Impact
 from yrnode.node.operations.targets import get_component
@@ -122,7 +123,7 @@ class FaultInjector:
     def _stop_etcd(self, name: str, cause: Cause, remove_data: bool) -> None:
         self._node_state.drill_request = cause
         operator_requests.apply_request(self._node_state, "stop", name, cause)
-        self._etcd_restart = asyncio.create_task(self._restart_etcd(name, cause, remove_data), name="drill")
+        self._etcd_restart = background.start_once("drill", self._restart_etcd(name, cause, remove_data))
 
     async def _restart_etcd(self, name: str, cause: Cause, remove_data: bool) -> None:
         """Start etcd again after some seconds, or without its data, unless an operator makes another request."""

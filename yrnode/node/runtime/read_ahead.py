@@ -60,7 +60,8 @@ class ReadAhead:
             if reading.task is None or (reading.task.done() and is_due):
                 should_read = bool(use.due_starts - reading.handled_starts)
                 reading.handled_starts, reading.started_at = use.due_starts, now
-                reading.task = asyncio.create_task(self._update_model(source, reading, should_read))
+                update = self._update_model(source, reading, should_read)
+                reading.task = background.start_once(f"read-ahead of {source.path}", update)
         self._node_state.weights = {
             group: status
             for source, use in self._uses.items()

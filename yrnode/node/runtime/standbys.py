@@ -58,12 +58,13 @@ class Standbys:
     async def _update_standbys(self) -> None:
         self._add_standbys()
         for rank in list(self._standbys):
-            snapshot = self._node_state.create_snapshot(time.monotonic())
-            status = await asyncio.to_thread(self._update_standby, rank, snapshot)
-            self._set_status(rank, status if self._standbys[rank].record else None)
-            if status is None and rank not in self._node_state.components:
-                del self._standbys[rank]
-                self._attempted.pop(rank, None)
+            with background.continue_after_error(f"{rank} standby"):
+                snapshot = self._node_state.create_snapshot(time.monotonic())
+                status = await asyncio.to_thread(self._update_standby, rank, snapshot)
+                self._set_status(rank, status if self._standbys[rank].record else None)
+                if status is None and rank not in self._node_state.components:
+                    del self._standbys[rank]
+                    self._attempted.pop(rank, None)
 
     def _update_standby(self, rank: str, snapshot: Snapshot) -> StandbyStatus | None:
         standby = self._standbys[rank]
@@ -84,8 +85,13 @@ class Standbys:
         await background.cancel_tasks(self._task)
         if self._node_state.shutting_down:
             self._add_standbys()
-            endings = [threads.POOL.submit(_shut_down_standby, standby) for standby in self._standbys.values()]
-            await asyncio.gather(*(threads.wait_until_done(ending, threads.FLUSH_TIMEOUT_S) for ending in endings))
+            await asyncio.gather(*map(self._end_standby, self._standbys))
+
+    async def _end_standby(self, rank: str) -> None:
+        ending = threads.POOL.submit(_shut_down_standby, self._standbys[rank])
+        with background.continue_after_error(f"{rank} standby"):
+            if await threads.wait_until_done(ending, threads.FLUSH_TIMEOUT_S):
+                ending.result()
 
 
 def _start_standby(standby: Standby, spec: ComponentSpec, snapshot: Snapshot) -> str:
