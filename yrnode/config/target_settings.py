@@ -11,7 +11,6 @@ from yrnode.config import hccl, layout
 from yrnode.config.arguments import merge_node_args, merge_node_env
 from yrnode.config.cluster import Cluster
 from yrnode.config.diff import diff_settings
-from yrnode.config.group import Group
 from yrnode.config.router import Router
 from yrnode.model.layout import CACHE_GROUP, ETCD_COMPONENT, ROUTER, ROUTER_PROCESS
 from yrnode.model.revision import ConfigChange
@@ -19,7 +18,6 @@ from yrnode.model.revision import ConfigChange
 Settings = dict[str, Any]
 """By key of the cluster file, or by the name of a derived value."""
 _DIGEST_LENGTH = 12
-_BLOCK_FLAGS = ("quantization", "dtype", "kv-cache-dtype")
 _ROUTED = ("router.groups", "router.prefill", "router.decode", "models behind the router")
 
 
@@ -114,14 +112,6 @@ def _resolve_group(cluster: Cluster, name: str, settings: Settings) -> Settings:
     ]
     resolved = dict.fromkeys(("ranks", "devices", "args", "env", "nodes"))
     return {**settings, key: settings[key] | resolved, "env": None, "nodes": nodes}
-
-
-def compute_block_format(group: Group) -> str:
-    """A digest of what determines the content of the group's cached blocks. Empty without the external cache."""
-    args = merge_node_args(group, layout.get_head_node(group))
-    if group.kv_connector.ascend_store is None and "AscendStore" not in str(args.get("kv-transfer-config")):
-        return ""
-    return _compute_digest([group.model, *(args.get(flag) for flag in _BLOCK_FLAGS)])
 
 
 def _compute_digest(settings: object) -> str:

@@ -13,14 +13,17 @@ ETCD_COMPONENT = "etcd"
 CACHE_GROUP = "cache"
 """The group of all datasystem workers, which share one hash ring in etcd."""
 
+BlockFormat = Mapping[str, frozenset[str]]
+"""The settings that determine a group's blocks in the external cache: by name, the values on its nodes."""
+
 
 @dataclass(frozen=True)
 class GroupLayout:
     """Where a group runs: its nodes in rank order, a digest of its ranks' configuration, the groups that restart with
     it, and the number of its ranks on all nodes.
 
-    `resources`: by node, its ports and devices, such as "NPU 3". `block_format`: a digest of what determines the
-    content of its blocks in the external cache, if it uses that. `peers`: its prefill or decode group.
+    `resources`: by node, its ports and devices, such as "NPU 3". `block_format`: empty unless it reads or writes
+    blocks in the external cache. `peers`: its prefill or decode group.
     `tolerant_ranks`: the node of each rank, in rank order, if vLLM runs with fault tolerance.
     """
 
@@ -29,7 +32,7 @@ class GroupLayout:
     coupled_groups: tuple[str, ...] = ()
     rank_count: int = 0
     resources: Mapping[str, frozenset[str]] = field(default_factory=dict)
-    block_format: str = ""
+    block_format: BlockFormat = field(default_factory=dict)
     peers: tuple[str, ...] = ()
     tolerant_ranks: Mapping[str, str] = field(default_factory=dict)
 

@@ -59,7 +59,7 @@ def render_file(revision: str, file: ClusterFile, current: ClusterFile, node: st
         else:
             devices = dict.fromkeys(group.nodes, frozenset({f"NPU {group.device}"}))
             digest, coupled = f"{group} {file.block_format}", current.list_coupled_groups(name)
-            blocks = str(file.block_format) if file.has_cache else ""
+            blocks = {"model": frozenset({str(file.block_format)})} if file.has_cache else {}
             layouts[name] = GroupLayout(group.nodes, digest, coupled, len(group.nodes), devices, blocks)
             spec = create_spec(f"rank/{name}/{node}", "rank", Tier.ENGINE, group=name)
         if node in group.nodes:

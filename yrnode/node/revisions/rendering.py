@@ -7,6 +7,7 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from yrnode.components import environment
+from yrnode.components.block_format import compute_block_format
 from yrnode.components.check_settings import reject_unknown_checks
 from yrnode.components.datasystem import WORKER_COMPONENT
 from yrnode.components.host import Host
@@ -22,7 +23,6 @@ from yrnode.config.local_node import find_interface
 from yrnode.config.ports import list_group_port_usages
 from yrnode.config.target_settings import (
     Settings,
-    compute_block_format,
     compute_digests,
     diff_target_settings,
     select_target_settings,
@@ -138,7 +138,7 @@ def build_group_layouts(cluster: Cluster, current: Cluster, digests: Mapping[str
             coupled[name],
             layout.get_data_parallel_size(group),
             {node: _list_resources(cluster, name, node) for node in layout.list_group_nodes(group)},
-            compute_block_format(group),
+            compute_block_format(cluster, group),
             tuple(other for other, theirs in cluster.groups.items() if other == group.peer or theirs.peer == name),
             _list_tolerant_ranks(name, group),
         )

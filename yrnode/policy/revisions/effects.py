@@ -9,7 +9,7 @@ from yrnode.model.revision import ConfigChange
 from yrnode.model.snapshot import Snapshot
 from yrnode.model.units import format_time_span
 from yrnode.policy.operator_requests import is_stopped
-from yrnode.policy.revisions.joined_groups import list_active_groups
+from yrnode.policy.revisions.joined_groups import describe_block_change, list_active_groups
 from yrnode.policy.revisions.report import list_target_statuses
 from yrnode.policy.revisions.rollout_plan import RolloutPlan, plan_rollout
 
@@ -58,7 +58,12 @@ def _overlap(one: str, other: str) -> bool:
 
 def _describe_rollout(target: str, snapshot: Snapshot) -> str:
     plan = plan_rollout(target, snapshot)
-    return f"{target} ({describe_outage(plan, snapshot)})" if plan.has_outage else target
+    notes = [describe_outage(plan, snapshot)] if plan.has_outage else []
+    new = snapshot.revisions.get_layout(snapshot.revisions.current, target)
+    settings = describe_block_change(snapshot.group_layouts.get(target), new, snapshot)
+    if settings and CACHE_GROUP in plan.joined:
+        notes.append(f"the change of {settings} empties the cache")
+    return f"{target} ({'; '.join(notes)})" if notes else target
 
 
 def describe_outage(plan: RolloutPlan, snapshot: Snapshot) -> str:

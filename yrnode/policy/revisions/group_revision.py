@@ -17,10 +17,10 @@ from yrnode.model.snapshot import GroupView, Snapshot
 from yrnode.policy import operator_requests
 from yrnode.policy.revisions import trial
 from yrnode.policy.revisions.joined_groups import (
-    changes_block_format,
     find_joined_groups,
     get_group_rollout,
     list_active_groups,
+    list_block_changes,
 )
 from yrnode.policy.revisions.withdrawal import must_withdraw
 
@@ -89,7 +89,7 @@ def _follow_current(group: GroupView, snapshot: Snapshot) -> RevisionChange | No
         return None
     # The start has emptied the cache only if it changed the format itself.
     good, planned = (revisions.get_layout(revision, group.name) for revision in (state.good, state.revision))
-    if changes_block_format(good, layout) and not changes_block_format(good, planned):
+    if list_block_changes(good, layout) and not list_block_changes(good, planned):
         return None
     cause = Cause(Reason.START, f"first start with {name_revision(revisions.current)}")
     return RevisionChange(cause, {group.name: replace(state, revision=revisions.current)})
@@ -121,6 +121,6 @@ def _can_run(states: Mapping[str, RolloutState], good: str, snapshot: Snapshot) 
         absent = layout.node_set - cluster.nodes.keys() - set(cluster.fences if name == CACHE_GROUP else ())
         is_taken = any(layout.find_overlap(theirs) for other, theirs in active.items() if other != name)
         lacks_workers = workers is not None and not layout.node_set <= workers.node_set
-        if absent or is_taken or lacks_workers or changes_block_format(revisions.get_layout(good, name), layout):
+        if absent or is_taken or lacks_workers or list_block_changes(revisions.get_layout(good, name), layout):
             return False
     return True

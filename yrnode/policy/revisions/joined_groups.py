@@ -51,8 +51,8 @@ def _find_reason(name: str, other: str, get_next: Callable[[str], str], snapshot
         return f"it is the peer of {name}"
     if overlap := new.find_overlap(theirs):
         return f"{name} needs its {overlap}"
-    if changes_block_format(old, new) and (other == CACHE_GROUP or theirs.block_format):
-        return f"the cached blocks are not valid for the other model or data type of {name}"
+    if (other == CACHE_GROUP or theirs.block_format) and (settings := describe_block_change(old, new, snapshot)):
+        return f"the cached blocks are not valid after {name} changes {settings}"
     workers, ranks = (new, theirs) if name == CACHE_GROUP else (theirs, new)
     if CACHE_GROUP in (name, other) and (missing := ranks.node_set - workers.node_set):
         return f"the ranks on {min(missing)} need a worker"
@@ -63,6 +63,18 @@ def _changes(name: str, get_next: Callable[[str], str], snapshot: Snapshot) -> b
     return snapshot.revisions.is_different(name, get_group_rollout(name, snapshot).revision, get_next(name))
 
 
-def changes_block_format(old: GroupLayout | None, new: GroupLayout | None) -> bool:
-    """The keys of cached blocks contain neither the weights nor the data type."""
-    return bool(old and new and old.block_format and new.block_format and old.block_format != new.block_format)
+def list_block_changes(old: GroupLayout | None, new: GroupLayout | None) -> list[str]:
+    """Return the settings whose change makes the blocks wrong that a group has left in the cache."""
+    if not (old and new and old.block_format and new.block_format):
+        return []
+    names = old.block_format.keys() | new.block_format.keys()
+    return sorted(name for name in names if old.block_format.get(name) != new.block_format.get(name))
+
+
+def describe_block_change(old: GroupLayout | None, new: GroupLayout | None, snapshot: Snapshot) -> str:
+    """Return the settings because of which a group needs an empty cache, or an empty string."""
+    is_new_user = old and new and new.block_format and not old.block_format
+    if is_new_user and not any(layout.block_format for layout in list_active_groups(snapshot).values()):
+        # Any setting may have changed since the last group has used the cache.
+        return "its use of the cache"
+    return ", ".join(list_block_changes(old, new))

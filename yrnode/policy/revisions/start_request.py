@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Collection
 
 from yrnode.model.errors import RequestRejected
-from yrnode.model.layout import CACHE_GROUP
+from yrnode.model.layout import CACHE_GROUP, GroupLayout
 from yrnode.model.revision import RolloutRequest, name_revision
 from yrnode.model.snapshot import Snapshot
 from yrnode.policy.operator_requests import is_stopped
 from yrnode.policy.revisions.group_revision import get_last_attempt
-from yrnode.policy.revisions.joined_groups import changes_block_format, get_group_rollout, list_active_groups
+from yrnode.policy.revisions.joined_groups import describe_block_change, get_group_rollout, list_active_groups, list_block_changes
 from yrnode.policy.revisions.report import RolloutProgress, collect_revision_reports, list_target_statuses
 
 
@@ -25,15 +25,23 @@ def create_start_rollout(name: str, snapshot: Snapshot) -> RolloutRequest | None
     is_taken = any(map(layout.find_overlap, active.values()))
     if not is_taken and not revisions.is_different(name, running, revisions.current):
         return None
-    needs_empty_cache = CACHE_GROUP in active and changes_block_format(revisions.get_layout(running, name), layout)
-    if {theirs.block_format for theirs in active.values()} - {""} == {layout.block_format}:
-        # The cache was emptied when the other groups got this format.
-        needs_empty_cache = False
+    old = revisions.get_layout(running, name)
+    settings = describe_block_change(old, layout, snapshot)
+    needs_empty_cache = CACHE_GROUP in active and settings and not _was_emptied(old, layout, active.values())
     if needs_empty_cache and (others := [other for other, theirs in active.items() if theirs.block_format]):
-        problem = f"its other model or data type needs an empty cache, so {', '.join(others)} must restart too"
+        problem = f"the change of {settings} needs an empty cache, so {', '.join(others)} must restart too"
         raise RequestRejected(f"start {name}: {problem}; first run: yrnode rollout {name}")
     joined = (CACHE_GROUP,) if needs_empty_cache else ()
     return RolloutRequest(revisions.current, get_last_attempt(name, snapshot) + 1, joined, is_start=True)
+
+
+def _was_emptied(old: GroupLayout | None, new: GroupLayout, active: Collection[GroupLayout]) -> bool:
+    """Whether another group of the same model has the new values already. The cache was emptied when it got them.
+
+    Other settings may differ, as the sizes of a prefill and a decode group do.
+    """
+    names = ("model", *list_block_changes(old, new))
+    return any(all(theirs.block_format.get(name) == new.block_format.get(name) for name in names) for theirs in active)
 
 
 def list_revision_notes(verb: str, targets: Collection[str], snapshot: Snapshot) -> list[str]:

@@ -1,0 +1,168 @@
+"""Which settings of vLLM and vllm-ascend can make the blocks in the external cache wrong.
+
+The key of a block has the last part of the model's path, the parallel ranks, and a hash of its token IDs, LoRA name
+and media. Its value is the raw memory of all layers. So a setting is harmful if it changes the keys, the layout of
+that memory, or by more than rounding the numbers in it.
+
+Only the harmless settings decide, because an unknown one counts as harmful. The harmful ones are listed so that
+`tests/ascend/test_block_settings.py` finds those of a release that are in neither list.
+"""
+
+from __future__ import annotations
+
+
+def _list_names(*texts: str, prefix: str = "") -> frozenset[str]:
+    return frozenset(prefix + name for text in texts for name in text.split())
+
+
+HARMFUL_FLAGS = _list_names(
+    # The weights, and the code that runs them. The file of `config` may contain any flag.
+    """model revision code-revision config config-format hf-config-path hf-overrides model-class-overrides model-impl
+    runner convert load-format model-loader-extra-config ignore-patterns worker-cls worker-extension-cls
+    diffusion-config weight-transfer-config""",
+    # Data types and attention.
+    """dtype quantization quantization-config kv-cache-dtype kv-cache-dtype-skip-layers calculate-kv-scales
+    override-attention-dtype attention-backend attention-config disable-sliding-window kv-sharing-fast-prefill
+    mamba-backend mamba-cache-dtype mamba-ssm-cache-dtype""",
+    # Which tokens, heads and layers are in a block.
+    """tensor-parallel-size pipeline-parallel-size decode-context-parallel-size prefill-context-parallel-size
+    cp-kv-cache-interleave-size dcp-kv-cache-interleave-size block-size mamba-block-size mamba-cache-mode
+    prefix-match-unit prefix-caching-hash-algo disable-hybrid-kv-cache-manager""",
+    # A draft model adds layers, and its number of tokens enlarges the state of a Mamba layer.
+    "speculative-config spec-method spec-model spec-tokens",
+    # An adapter's name is in the hash, but not its weights.
+    "lora-modules default-mm-loras lora-dtype lora-target-modules enable-tower-connector-lora",
+    # What the same image or video becomes.
+    """media-io-kwargs mm-processor-kwargs mm-encoder-only mm-encoder-attn-dtype mm-encoder-fp8-scale-path
+    video-pruning-rate io-processor-plugin""",
+    # Except for their harmless keys. Another connector may come with the store, or replace it.
+    "additional-config kv-transfer-config",
+)
+
+HARMLESS_FLAGS = _list_names(
+    # The server.
+    """help headless api-server-count grpc host port uds root-path middleware api-key allow-credentials
+    allowed-origins allowed-methods allowed-headers ssl-keyfile ssl-certfile ssl-ca-certs ssl-cert-reqs ssl-ciphers
+    enable-ssl-refresh enable-request-id-headers disable-fastapi-docs enable-offline-docs h11-max-header-count
+    h11-max-incomplete-event-size served-model-name shutdown-timeout fail-on-environ-validation
+    disable-frontend-multiprocessing enable-tokenizer-info-endpoint enable-server-load-tracking""",
+    # From a request to token IDs, which are in the hash.
+    """tokenizer tokenizer-mode tokenizer-revision skip-tokenizer-init tokens-only chat-template
+    chat-template-content-format trust-request-chat-template default-chat-template-kwargs renderer-num-workers
+    exclude-tools-when-tool-choice-none enable-prompt-embeds enable-mm-embeds interleave-mm-strings
+    allowed-local-media-path allowed-media-domains limit-mm-per-prompt language-model-only""",
+    # From the last layer to the response.
+    """seed generation-config override-generation-config logits-processors max-logprobs logprobs-mode use-fp64-gumbel
+    structured-outputs-config pooler-config enable-flash-late-interaction response-role return-tokens-as-token-ids
+    enable-auto-tool-choice tool-call-parser tool-parser-plugin tool-server reasoning-parser reasoning-parser-plugin
+    reasoning-config enable-prompt-tokens-details enable-force-include-usage enable-return-routed-experts
+    fingerprint-mode fingerprint-value stream-interval""",
+    # Logs, metrics and profiles.
+    """log-config-file max-log-len enable-log-requests enable-log-outputs enable-log-deltas log-error-stack
+    uvicorn-log-level disable-uvicorn-access-log disable-access-log-for-endpoints disable-log-stats
+    aggregate-engine-logging enable-logging-iteration-details enable-per-request-metrics enable-mfu-metrics
+    show-hidden-metrics-for-version kv-cache-metrics kv-cache-metrics-sample cudagraph-metrics kv-events-config
+    otlp-traces-endpoint collect-detailed-traces enable-layerwise-nvtx-tracing profiler-config ray-workers-use-nsight
+    jit-monitor-mode jit-monitor-verbose use-tqdm-on-load""",
+    # The scheduler.
+    """max-model-len max-num-seqs max-num-batched-tokens max-num-scheduled-tokens max-num-partial-prefills
+    max-long-partial-prefills long-prefill-token-threshold scheduling-policy scheduler-cls scheduler-reserve-full-isl
+    watermark prefill-schedule-interval async-scheduling enable-chunked-prefill disable-chunked-mm-input
+    enable-prefix-caching""",
+    # Amounts and places of memory.
+    """gpu-memory-utilization kv-cache-memory-bytes num-gpu-blocks-override kv-offloading-size kv-offloading-backend
+    offload-backend cpu-offload-gb cpu-offload-params offload-group-size offload-num-in-group offload-prefetch-step
+    offload-params enable-sleep-mode enable-cumem-allocator mm-processor-cache-gb mm-processor-cache-type
+    mm-shm-cache-max-object-size-mb mm-tensor-ipc mm-ipc-gpu-memory-gb skip-mm-profiling ec-transfer-config
+    enable-lora max-loras max-lora-rank max-cpu-loras fully-sharded-loras specialize-active-lora
+    enable-mixed-moe-lora-format enable-moe-shared-loras""",
+    # How the same weights are read.
+    """trust-remote-code hf-token download-dir allow-deprecated-quantization safetensors-load-strategy
+    safetensors-prefetch-num-threads safetensors-prefetch-block-size pt-load-map-location
+    max-parallel-loading-workers enable-ep-weight-filter""",
+    # Processes, data parallelism and experts.
+    """distributed-executor-backend master-addr master-port nnodes node-rank device-ids numa-bind numa-bind-nodes
+    numa-bind-cpus distributed-timeout-seconds cpu-distributed-timeout-seconds data-parallel-size data-parallel-rank
+    data-parallel-start-rank data-parallel-size-local data-parallel-address data-parallel-rpc-port
+    data-parallel-backend data-parallel-hybrid-lb data-parallel-external-lb data-parallel-multi-port-external-lb
+    data-parallel-supervisor-port dp-supervisor-probe-interval-s dp-supervisor-probe-timeout-s
+    dp-supervisor-probe-failure-threshold disable-nccl-for-dp-synchronization disable-custom-all-reduce
+    dcp-comm-backend enable-expert-parallel all2all-backend enable-elastic-ep enable-eplb eplb-config
+    expert-placement-strategy enable-dbo ubatch-size dbo-decode-token-threshold dbo-prefill-token-threshold
+    mm-encoder-tp-mode enable-fault-tolerance fault-tolerance-config watchdog-config""",
+    # Graphs and kernels.
+    """enforce-eager compilation-config optimization-level performance-mode cudagraph-capture-sizes
+    max-cudagraph-capture-size kernel-config ir-op-priority moe-backend linear-backend gdn-prefill-backend
+    enable-flashinfer-autotune enable-bf16x3-router-gemm disable-cascade-attn mm-encoder-attn-backend
+    mm-encoder-fp8-scale-save-path mm-encoder-fp8-scale-save-margin enable-mamba-cache-stochastic-rounding
+    mamba-cache-philox-rounds""",
+)
+
+HARMFUL_KEYS = {
+    "additional-config": _list_names(
+        """enable_kv_nz enable_sparse_c8 enable_sparse_sfa_c8 enable_sparse_li_c8 c8_enable_reshape_optim
+        enable_hamming_sparse hamming_sparse sparse_kv_offload_config enable_dsa_cp xlite_graph_config
+        draft_window_size"""
+    ),
+    "speculative-config": _list_names(
+        """method model revision code_revision quantization kv_cache_dtype attention_backend num_speculative_tokens
+        num_speculative_tokens_per_batch_size tensor_parallel_size draft_tensor_parallel_size parallel_drafting
+        use_heterogeneous_vocab draft_load_config draft_model_config draft_parallel_config target_model_config
+        target_parallel_config"""
+    ),
+    "ascend_store": _list_names(
+        """backend use_layerwise discard_partial_chunks layerwise_num_shared_buffers layerwise_independent_layers
+        prefill_tp_size decode_tp_size prefill_pp_size prefill_pp_layer_partition"""
+    ),
+}
+"""By flag whose value is JSON. `ascend_store` is the store's `kv_connector_extra_config`."""
+
+HARMLESS_KEYS = {
+    "additional-config": _list_names(
+        # The scheduler, logs and processes.
+        """scheduler_config recompute_scheduler_enable enable_balance_scheduling batch_job_sched_config
+        short_request_first_config profiling_chunk_config SLO_limits_for_dynamic_batch ascend_log_path dump_config
+        dump_config_path msmonitor_use_daemon enable_cpu_binding enable_sleep_mode_extra_cleanup refresh""",
+        # Graphs, kernels and sampling.
+        """ascend_compilation_config ascend_fusion_config enable_npugraph_ex fuse_muls_add fuse_qknorm_rope
+        pa_shape_list enable_mlapo weight_nz_mode weight_prefetch_config enable_transpose_kv_cache_by_block
+        multistream_overlap_gate multistream_overlap_shared_expert multistream_dsv4_dsa_overlap
+        enable_async_exponential enable_reduce_sample rejection_sampler_config""",
+        # Experts and communication.
+        """eplb_config mix_placement enable_shared_expert_dp finegrained_tp_config layer_sharding enable_flashcomm1
+        enable_flashcomm2_parallel_size enable_matmul_allreduce enable_fused_mc2 enable_prefill_mc2 mc2_comm_alg
+        enable_mc2_hierarchy_comm mega_moe_max_tokens dp_allreduce_on_npu""",
+    ),
+    "speculative-config": _list_names(
+        """enforce_eager max_model_len moe_backend disable_padded_drafter_batch use_local_argmax_reduction
+        prompt_lookup_max prompt_lookup_min suffix_decoding_max_tree_depth suffix_decoding_max_cached_requests
+        suffix_decoding_max_spec_factor suffix_decoding_min_token_prob rejection_sample_method draft_sample_method
+        synthetic_acceptance_rates synthetic_acceptance_length"""
+    ),
+    "ascend_store": _list_names(
+        """lookup_rpc_port mooncake_rpc_port load_async consumer_is_to_load consumer_is_to_put save_decode_cache
+        h2d_stagger_us layerwise_max_transfer_blocks layerwise_max_transfer_bytes layerwise_prefetch_layers"""
+    ),
+}
+
+ASCEND_PREFIX = "VLLM_ASCEND_"
+HARMLESS_ASCEND_VARIABLES = _list_names(
+    """BALANCE_SCHEDULING ENABLE_BATCH_MEMCPY ENABLE_CONTEXT_PARALLEL ENABLE_FLASHCOMM1 ENABLE_FUSED_MC2
+    ENABLE_MATMUL_ALLREDUCE ENABLE_MLAPO ENABLE_NZ FLASHCOMM2_PARALLEL_SIZE FUSION_OP_TRANSPOSE_KV_CACHE_BY_BLOCK
+    MLA_FIA_SPLIT""",
+    prefix=ASCEND_PREFIX,
+)
+HARMFUL_VARIABLES = _list_names(
+    """PYTHONHASHSEED Q_SCALE_CONSTANT K_SCALE_CONSTANT V_SCALE_CONSTANT VLLM_PP_LAYER_PARTITION VLLM_KV_CACHE_LAYOUT
+    VLLM_SSM_CONV_STATE_LAYOUT VLLM_MLA_DISABLE VLLM_ATTENTION_BACKEND VLLM_USE_V2_MODEL_RUNNER VLLM_PLUGINS
+    VLLM_ALLOW_CHUNKED_LOCAL_ATTN_WITH_HYBRID_KV_CACHE VLLM_MODEL_REDIRECT_PATH VLLM_USE_MODELSCOPE
+    VLLM_MM_HASHER_ALGORITHM VLLM_VIDEO_LOADER_BACKEND"""
+)
+"""Most variables of a rank are for other programs, so an unknown one is harmful only with vllm-ascend's prefix."""
+
+DEFAULTS = {
+    **dict.fromkeys(("dtype", "kv-cache-dtype", "load-format", "model-impl", "runner", "convert"), "auto"),
+    **dict.fromkeys(("pipeline-parallel-size", "decode-context-parallel-size", "prefill-context-parallel-size"), "1"),
+    "prefix-caching-hash-algo": "sha256",
+}
+"""Writing one of these values changes nothing. They are the same in all releases."""
