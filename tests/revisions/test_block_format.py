@@ -152,7 +152,9 @@ def test_the_first_user_of_the_cache_gets_an_empty_one():
     assert "its use of the cache" in find_reason(store, nowhere | {"groups.green.kv_connector": {}})
 
 
-@pytest.mark.parametrize(("key", "is_emptied"), [("load_async", 0), ("consumer_is_to_put", 1), ("consumer_is_to_load", 1)])
+@pytest.mark.parametrize(
+    ("key", "is_emptied"), [("load_async", 0), ("consumer_is_to_put", 1), ("consumer_is_to_load", 1)]
+)
 def test_a_decode_group_matters_only_if_it_reads_or_writes_blocks(key, is_emptied):
     both = PAIR | {f"groups.green.{EXTRA}.{key}": True}
     assert bool(find_reason({"groups.green.tensor_parallel": 2}, both, "green")) == is_emptied

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support import etcd_nodes, rank_client
+from tests.support import etcd_nodes, rank_client, vllm
 from tests.support.changing_cluster import ChangingCluster, changing_cluster, get_config
 from tests.support.cluster import address
 from tests.support.node import BIN
@@ -93,7 +93,7 @@ def test_cache_changes() -> None:
         c["n1"].start()
         c.wait_for_target(good=1)
         c.wait_for_target("cache", good=1)
-        c.run_steps(upgrade_datasystem, change_model)
+        c.run_steps(upgrade_datasystem, change_harmless_flag, change_weights)
         c.edit("  # n2\n", line)
         c.run_steps(replace_node_with_worker)
 
@@ -106,11 +106,37 @@ def upgrade_datasystem(c: ChangingCluster) -> None:
     assert c.pids("rank") == ranks
 
 
-def change_model(c: ChangingCluster) -> None:
+def count_cached_tokens(c: ChangingCluster) -> int:
+    """Send a long prompt, which is always the same. Return how many of its tokens the rank has read from a worker."""
+    url = f"http://{address(0)}:{c.port}"
+
+    def read_hits() -> int:
+        series = vllm.series(vllm.page(url))
+        return next(int(float(value)) for name, value in series.items() if "external_prefix_cache_hits" in name)
+
+    before = read_hits()
+    rank_client.ask(url, 60, prompt="the same words " * 300)
+    return read_hits() - before
+
+
+def change_harmless_flag(c: ChangingCluster) -> None:
+    workers, rank = c.pids("worker"), c.pids("rank")
+    assert count_cached_tokens(c) == 0
+    c.edit("max-num-seqs: 8", "max-num-seqs: 16")
+    assert "cache" not in c.apply("--rollout")
+    assert c.pids("worker") == workers
+    assert c.pids("rank") != rank
+    assert count_cached_tokens(c) > 0
+
+
+def change_weights(c: ChangingCluster) -> None:
     pids = c.pids()
-    c.edit("model: demo", "model: other")
-    assert "also cache, because the cached blocks are not valid" in c.apply("--rollout")
+    c.edit("max-num-seqs: 16", "max-num-seqs: 16, revision: v2")
+    output = c.apply("--rollout")
+    assert "the change of revision empties the cache" in output
+    assert "also cache, because the cached blocks are not valid after serve changes revision" in output
     assert [name for name, pid in c.pids().items() if pids[name] == pid] == ["n0 etcd"]
+    assert count_cached_tokens(c) == 0
 
 
 def replace_node_with_worker(c: ChangingCluster) -> None:

@@ -10,7 +10,12 @@ from yrnode.model.revision import RolloutRequest, name_revision
 from yrnode.model.snapshot import Snapshot
 from yrnode.policy.operator_requests import is_stopped
 from yrnode.policy.revisions.group_revision import get_last_attempt
-from yrnode.policy.revisions.joined_groups import describe_block_change, get_group_rollout, list_active_groups, list_block_changes
+from yrnode.policy.revisions.joined_groups import (
+    describe_block_change,
+    get_group_rollout,
+    list_active_groups,
+    list_block_changes,
+)
 from yrnode.policy.revisions.report import RolloutProgress, collect_revision_reports, list_target_statuses
 
 
@@ -41,7 +46,9 @@ def _was_emptied(old: GroupLayout | None, new: GroupLayout, active: Collection[G
     Other settings may differ, as the sizes of a prefill and a decode group do.
     """
     names = ("model", *list_block_changes(old, new))
-    return any(all(theirs.block_format.get(name) == new.block_format.get(name) for name in names) for theirs in active)
+    return any(
+        all(theirs.block_format.get(name) == new.block_format.get(name) for name in names) for theirs in active
+    )
 
 
 def list_revision_notes(verb: str, targets: Collection[str], snapshot: Snapshot) -> list[str]:
