@@ -74,6 +74,9 @@ SERVE_AGAIN = {
         ("serve-again-compile", "compilations of the second start, in a new container", "count", 0, "worst"),
         ("serve-again-retry", "exception on all ranks until they answer, in the same processes", "s", 2, "worst"),
         ("serve-again-scale-down", "rank lost until the others answer, without the engine's time", "s", 2, "worst"),
+        ("serve-again-ascend-killed", "engine of vllm-ascend killed until it answers", "x bare start", 1.0, "p50"),
+        ("serve-again-ascend-standby", "the same with a standby", "x bare start", 0.3, "p50"),
+        ("serve-again-ascend-fork", "the same with a standby and forked workers", "x bare start", 0.1, "p50"),
         ("serve-again-shm", "files left in /dev/shm after each of these", "count", 0, "worst"),
     )
 }

@@ -1,7 +1,7 @@
-"""`make bench ONLY=serve-again`: how soon a real vLLM on CPU answers again after a fault.
+"""`make bench ONLY=serve-again`: how soon a real vLLM answers again after a fault.
 
-The rows and their targets are `SERVE_AGAIN` in bench/contract.py. `ONLY=serve-again-hang` measures one row, and
-`ARGS="--pairs 1"` shortens the comparisons.
+The rows and their targets are `SERVE_AGAIN` in bench/contract.py. `ONLY=serve-again-hang` measures one row,
+`ONLY=serve-again-ascend` those of vllm-ascend, and `ARGS="--pairs 1"` shortens the comparisons.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from pathlib import Path
 from bench.__main__ import report_rows, run_measurements
 from bench.contract import SERVE_AGAIN
 from bench.result import Row
-from bench.serve_again import compilation, restarts, weights
+from bench.serve_again import ascend, compilation, restarts, weights
 from bench.serve_again.engine_recovery import RETRY, SCALE_DOWN, measure_retry, measure_scale_down
 from bench.serve_again.lab import Lab
 from tests.support import vllm
@@ -29,6 +29,7 @@ MEASURES: tuple[tuple[Measure, tuple[str, ...]], ...] = (
     (compilation.measure_compilation, (compilation.NAME,)),
     (measure_retry, (RETRY,)),
     (measure_scale_down, (SCALE_DOWN,)),
+    (ascend.measure, ascend.NAMES),
 )
 """The measurements in their order, with the names of their rows."""
 
@@ -36,15 +37,18 @@ MEASURES: tuple[tuple[Measure, tuple[str, ...]], ...] = (
 def main(argv: Sequence[str] | None = None) -> int:
     """Return 0 if all rows were measured and no shared memory was left, otherwise 1."""
     names = [name for name in SERVE_AGAIN if name != LEFTOVERS]
+    sets = {ALL: set(names), ascend.ALL: set(ascend.NAMES)}
     parser = argparse.ArgumentParser(prog=f"make bench ONLY={ALL}")
-    parser.add_argument("--only", default=ALL, choices=(ALL, *names))
+    parser.add_argument("--only", default=ALL, choices=(*sets, *names))
     parser.add_argument("--pairs", type=int, default=5, metavar="N", help="repetitions of a comparison (default: 5)")
     parser.add_argument("--out", type=Path, default=Path("bench-serve-again.json"))
     args = parser.parse_args(argv)
-    if not vllm.LAB:
+    selected = sets.get(args.only, {args.only})
+    needs_cpu_vllm = not selected <= sets[ascend.ALL]
+    if needs_cpu_vllm and not vllm.LAB:
         parser.error("YRNODE_VLLM_LAB is not set; use make")
-    lab = Lab(vllm.lab_env(), args.pairs)
-    code = report_rows(_measure_rows(lab, set(names) if args.only == ALL else {args.only}), args.out)
+    lab = Lab(vllm.lab_env() if needs_cpu_vllm else {}, args.pairs)
+    code = report_rows(_measure_rows(lab, selected), args.out)
     return 1 if any(lab.leftovers) else code
 
 

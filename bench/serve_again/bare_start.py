@@ -75,7 +75,8 @@ def measure_bare_start(pids: Sequence[int]) -> Times:
 def _run_copy(pid: int, ports: dict[str, int], log: Path) -> Iterator[subprocess.Popen[bytes]]:
     argv, variables = (Path(f"/proc/{pid}/{name}").read_text().split("\0")[:-1] for name in ("cmdline", "environ"))
     for flag, port in ports.items():
-        argv[argv.index(flag) + 1] = str(port)
+        if flag in argv:
+            argv[argv.index(flag) + 1] = str(port)
     env = dict(variable.split("=", 1) for variable in variables if not variable.startswith("YRNODE_"))
     env["VLLM_RPC_BASE_PATH"] = str(log.parent)
     with log.open("ab") as out:

@@ -12,7 +12,7 @@ from tests.support import vllm
 
 @dataclass(frozen=True)
 class Lab:
-    """`env`: of the real vLLM. `pairs`: repetitions of a comparison. `leftovers`: the files in /dev/shm that each
+    """`env`: of the vLLM on CPU. `pairs`: repetitions of a comparison. `leftovers`: the files in /dev/shm that each
     check has found."""
 
     env: dict[str, str]

@@ -1,6 +1,6 @@
 """Restarts of two data-parallel ranks: after a killed engine, with and without standby, and after a hang.
 
-Each round has one bare start between the two restarts, whose order alternates. The nodes are idle meanwhile. Their
+Each round has one bare start among the restarts, whose order alternates. The nodes are idle meanwhile. Their
 first start has filled the caches, which the bare start uses too.
 """
 
@@ -20,48 +20,57 @@ from bench.serve_again.bare_start import Times, measure_bare_start, wait_for_ans
 from bench.serve_again.lab import Lab
 from tests.support import vllm
 from tests.support.keys import reset_failures
+from yrnode.checks.engine_processes import TITLE
 from yrnode.cli.table import format_table
 from yrnode.model.rank_start import StartPhase
 from yrnode.process.process_table import ProcessInfo, is_running
 
 NAMES = KILLED, STANDBY, HANG = "serve-again-killed", "serve-again-standby", "serve-again-hang"
 BARE = "bare start"
-RANKS = ("rank/serve/0", "rank/serve/1")
 PHASES = ("detect", "stop", "clean", *(phase.value for phase in StartPhase), "total")
 
 
 def measure(lab: Lab, names: Set[str]) -> Iterator[Row]:
     with lab.run_node(vllm.real(lab.env, model="tiny-moe", ranks=2)) as node:
         if names & {KILLED, STANDBY}:
-            yield from _compare_starts(lab, node, names)
+            text = vllm.real(lab.env, model="tiny-moe", ranks=2, more="    standby: true\n")
+            yield from compare_starts(lab, names, (KILLED, node), {STANDBY: text})
         if HANG in names:
             yield _measure_hang(node)
 
 
-def _compare_starts(lab: Lab, plain: vllm.RealNode, names: Set[str]) -> Iterator[Row]:
-    times: dict[str, list[Times]] = {name: [] for name in (KILLED, BARE, STANDBY) if name in (BARE, *names)}
-    nodes = {KILLED: plain}
+def compare_starts(
+    lab: Lab, names: Set[str], plain: tuple[str, vllm.RealNode], standbys: Mapping[str, str]
+) -> Iterator[Row]:
+    """`plain`: the row and the node whose ranks the bare start copies. `standbys`: cluster files by row."""
+    nodes = dict([plain])
+    times: dict[str, list[Times]] = {name: [] for name in (plain[0], BARE, *standbys) if name in (BARE, *names)}
     with contextlib.ExitStack() as stack:
-        if STANDBY in names:
-            text = vllm.real(lab.env, model="tiny-moe", ranks=2, more="    standby: true\n")
-            nodes[STANDBY] = stack.enter_context(lab.run_node(text))
+        for name in sorted(names & standbys.keys()):
+            nodes[name] = stack.enter_context(lab.run_node(standbys[name]))
         for pair in range(lab.pairs):
             for name in reversed(times) if pair % 2 else times:
-                if STANDBY in nodes:
-                    _wait_for_standbys(nodes[STANDBY])
+                for other in nodes.keys() & standbys.keys():
+                    _wait_for_standbys(nodes[other])
                 if name == BARE:
-                    times[name].append(measure_bare_start([plain.pids()[rank] for rank in RANKS]))
+                    times[name].append(measure_bare_start(list(_list_ranks(plain[1]).values())))
                 else:
                     times[name].append(_measure_kill(nodes[name]))
                     lab.leftovers.append(nodes[name].shm.left())
             yield from _build_rows(times)
 
 
+def _list_ranks(node: vllm.RealNode) -> dict[str, int]:
+    """Return the PIDs by name, in rank order."""
+    return {name: pid for name, pid in sorted(node.pids().items()) if name.startswith("rank/")}
+
+
 def _wait_for_standbys(node: vllm.RealNode) -> None:
     """Also before the other measurements, which their imports would slow."""
 
     def are_waiting() -> bool:
-        return all((node.component(rank).get("standby") or {}).get("state") == "waiting" for rank in RANKS)
+        standbys = (node.component(rank).get("standby") or {} for rank in _list_ranks(node))
+        return all(standby.get("state") == "waiting" for standby in standbys)
 
     node.wait("standbys", are_waiting, vllm.READY_S)
 
@@ -73,7 +82,7 @@ def _build_rows(times: Mapping[str, Sequence[Times]]) -> list[Row]:
         for phase in PHASES
     ]
     table = format_table(("phase", *times), medians)
-    note = "\n  ".join(("median seconds from the fault to the answers of both ranks; phases of rank 0", *table))
+    note = "\n  ".join(("median seconds from the fault to the answers of all ranks; phases of rank 0", *table))
     ratios = {
         name: tuple(run["total"] / bare["total"] for run, bare in zip(runs, times[BARE], strict=True))
         for name, runs in times.items()
@@ -85,12 +94,18 @@ def _build_rows(times: Mapping[str, Sequence[Times]]) -> list[Row]:
 def _prepare_fault(node: vllm.RealNode) -> tuple[list[str], list[ProcessInfo], int]:
     """Return the URLs of the ranks, their processes, and the PID of one engine. The fault will have no backoff."""
     node.wait("the end of the incident", lambda: node.status().get("incidents") == [])
-    node.wait("all processes", lambda: all("Worker" in vllm.check(node, rank, "processes")[1] for rank in RANKS))
+    ranks = _list_ranks(node)
+    node.wait("all processes", lambda: all(_has_found_engines(node, rank) for rank in ranks))
     reset_failures(node)
-    leaders = {node.pids()[rank] for rank in RANKS}
+    leaders = set(ranks.values())
     node.shm.leaders |= leaders
     processes = [process for leader in leaders for process in vllm.session(leader)]
-    return [vllm.url(node, rank) for rank in RANKS], processes, vllm.member(node, RANKS[1], "EngineCor").pid
+    return [vllm.url(node, rank) for rank in ranks], processes, vllm.member(node, max(ranks), "EngineCor").pid
+
+
+def _has_found_engines(node: vllm.RealNode, rank: str) -> bool:
+    engines = [process for process in vllm.session(node.pids()[rank]) if process.comm.startswith(TITLE)]
+    return all(f"(pid {process.pid})" in vllm.check(node, rank, "processes")[1] for process in engines)
 
 
 def _wait_until_gone(node: vllm.RealNode, processes: Sequence[ProcessInfo]) -> float:
@@ -118,7 +133,7 @@ def _measure_kill(node: vllm.RealNode) -> Times:
     detected_at, launched_at = _wait_for_restart(node, killed_at)
     gone_at = min(gone_at, launched_at)
     times = {"detect": detected_at - killed_at, "stop": gone_at - detected_at, "clean": launched_at - gone_at}
-    times |= json.loads(node.get("/starts")[1])[RANKS[0]]["starts"][0]["phases"]
+    times |= json.loads(node.get("/starts")[1])["rank/serve/0"]["starts"][0]["phases"]
     # As in the bare start, it ends with the answer to this client instead of the one to yrnode.
     times.pop("first-answer", None)
     return {**times, "first-answer": max(0.0, total_s - sum(times.values())), "total": total_s}
