@@ -11,8 +11,14 @@ PEERS := .bench-peers
 # Number of nodes in tests/node/test_many_nodes.py.
 NODES := 5
 PARTS := $(CURDIR)/$(VENV)/parts/usr/bin
+# Number of test files that run at once. Tests wait much of their time, so it may exceed the number of cores.
+JOBS ?= 4
 ARGS ?=
 ONLY ?=
+# Without cached bytecode every worker would compile all tests again.
+PYTEST = PYTHONDONTWRITEBYTECODE= MAKEFLAGS= YRNODE_TEST_PARTS=$(PARTS) $(PY) -m pytest -rsfE
+# The tests of a file share their servers. tests/conftest.py puts the longest files first.
+PARALLEL = -n $(JOBS) --dist loadfile --no-loadscope-reorder
 
 # The output goes to stderr, so that stdout has only the output of the command itself.
 # Python files are compiled even if PYTHONDONTWRITEBYTECODE is set. Otherwise every start would compile them again.
@@ -25,11 +31,12 @@ define install
 	@touch $@
 endef
 
-.PHONY: demo test lint unit test-long test-slow test-vllm test-ascend packages docs examples bench soak growth lock clean
+.PHONY: demo test lint unit test-long test-slow test-seeds test-vllm test-ascend packages docs examples bench soak growth lock clean
 demo: $(VENV)/.demo
 	@$(VENV)/bin/yrnode demo $(ARGS)
 
-test: lint unit
+test: $(VENV)/.dev
+	@$(MAKE) --no-print-directory -j2 lint unit
 
 $(VENV)/.demo: packaging/requirements/local.txt pyproject.toml
 	$(call install,local)
@@ -63,14 +70,18 @@ lint: $(VENV)/.dev
 
 unit: $(VENV)/.dev
 	@tests/tools/debian_parts.sh $(VENV)/parts
-	YRNODE_TEST_PARTS=$(PARTS) $(PY) -m pytest -rs -n 3 --dist loadfile -m "not vllm and not ascend and not slow and not alone and not long" --ignore=tests/simulation $(ARGS)
-	$(PY) -m pytest -rs -n 2 -m "not slow and not long" tests/simulation $(ARGS)
-	YRNODE_TEST_PARTS=$(PARTS) $(PY) -m pytest -rs -m alone
+	$(PYTEST) $(PARALLEL) -m "not long and not slow and not vllm and not ascend" $(ARGS)
 
-# Tests of faults whose detection and recovery take half a minute or more.
+# Faults on real stacks, and more seeds of the simulations.
 test-long: $(VENV)/.dev
 	@tests/tools/debian_parts.sh $(VENV)/parts
-	YRNODE_TEST_PARTS=$(PARTS) $(PY) -m pytest -rs -n 2 --dist loadfile -m "long and not ascend and not slow and not alone" $(ARGS)
+	$(PYTEST) $(PARALLEL) -m "long and not slow and not vllm and not ascend" $(ARGS)
+
+# The simulation of groups and the property tests with new seeds. A failure prints how to repeat it.
+test-seeds: $(VENV)/.dev
+	@tests/tools/debian_parts.sh $(VENV)/parts
+	YRNODE_SIM_FIRST_SEED=$$(date +%s) $(PYTEST) -n auto -m "" -k "eight_nodes or on_the_culprit" tests/simulation $(ARGS)
+	$(PYTEST) $(PARALLEL) -m hypothesis --hypothesis-profile random $(ARGS)
 
 # The published router of vLLM.
 $(ROUTER)/bin/vllm-router:
@@ -79,8 +90,8 @@ $(ROUTER)/bin/vllm-router:
 
 test-slow: $(VENV)/.dev $(VENV)/.packages $(ROUTER)/bin/vllm-router
 	@tests/tools/debian_parts.sh $(VENV)/parts
-	YRNODE_VLLM_ROUTER=$(CURDIR)/$(ROUTER)/bin/vllm-router YRNODE_TEST_PARTS=$(PARTS) $(PY) -m pytest -rs -m slow --deselect tests/node/test_many_nodes.py $(ARGS)
-	YRNODE_TEST_NODES=$(NODES) YRNODE_TEST_PARTS=$(PARTS) $(PY) -m pytest -rs -m slow tests/node/test_many_nodes.py $(ARGS)
+	YRNODE_VLLM_ROUTER=$(CURDIR)/$(ROUTER)/bin/vllm-router $(PYTEST) -m slow --deselect tests/node/test_many_nodes.py $(ARGS)
+	YRNODE_TEST_NODES=$(NODES) $(PYTEST) -m slow tests/node/test_many_nodes.py $(ARGS)
 
 # A real vLLM on CPU: 3.5 GB, one minute to install, several minutes to run.
 $(VLLM)/env.sh:

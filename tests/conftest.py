@@ -1,4 +1,4 @@
-"""In CI a skipped test is a failure: it would hide a part that was not set up."""
+"""Settings of all tests. In CI a skipped test is a failure: it would hide a part that was not set up."""
 
 from __future__ import annotations
 
@@ -11,6 +11,17 @@ from hypothesis import HealthCheck, settings
 settings.register_profile("yrnode", deadline=None, suppress_health_check=[HealthCheck.too_slow], derandomize=True)
 settings.register_profile("random", settings.get_profile("yrnode"), derandomize=False, print_blob=True)
 settings.load_profile("yrnode")
+
+# Otherwise one of these would still run after all other workers have finished.
+LONGEST_FIRST = ("incidents/", "simulation/", "revisions/", "node/", "store/", "fake_vllm/", "systemd/", "init/")
+
+
+def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+    def get_position(item: pytest.Item) -> int:
+        path = item.nodeid.removeprefix("tests/")
+        return next((n for n, start in enumerate(LONGEST_FIRST) if path.startswith(start)), len(LONGEST_FIRST))
+
+    items.sort(key=get_position)
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:

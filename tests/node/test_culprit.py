@@ -10,7 +10,7 @@ import pytest
 
 from tests.support.cluster import cluster, cluster_of
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(300)]
+pytestmark = pytest.mark.timeout(300)
 
 
 def test_both_nodes_name_the_killed_rank() -> None:
