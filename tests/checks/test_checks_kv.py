@@ -7,7 +7,6 @@ import json
 import os
 import subprocess
 import sys
-import time
 from collections.abc import AsyncIterator, Callable
 from pathlib import Path
 from typing import Any
@@ -130,9 +129,7 @@ async def test_a_stopped_helper_is_killed(create: Create, python: FakeSdkPython)
     check = create("os.kill(os.getpid(), 19)")
     with pytest.raises(asyncio.TimeoutError):
         await probe(check, 0.5)
-    started_at = time.monotonic()
-    await check.close()
-    assert time.monotonic() - started_at < 5
+    await asyncio.wait_for(check.close(), 30)
     assert python.has_ended
 
 

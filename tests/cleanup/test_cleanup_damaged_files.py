@@ -12,6 +12,7 @@ import pytest
 
 from tests.support.node import RunningNode
 
+pytestmark = pytest.mark.long
 RECORDS = ("run/etcd.json", "run/worker.json", "run/rank-serve-0.json")
 MEMORY = (
     "state/groups/serve.json",

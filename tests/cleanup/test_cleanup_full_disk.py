@@ -95,6 +95,7 @@ def reported(node: RunningNode, check: str) -> str:
     return str(result["detail"]) if result.get("status") == "fail" else ""
 
 
+@pytest.mark.long
 def test_full_directories_and_a_removed_log_are_reported_without_a_restart(node: RunningNode) -> None:
     before, names = node.pids(), ("state", "run", "log")
     log = node.dir / "log/etcd.log"
@@ -116,6 +117,7 @@ def test_full_directories_and_a_removed_log_are_reported_without_a_restart(node:
     assert events >= {(what, f"{n}_dir") for what in ("check-failed", "check-passed") for n in names}
 
 
+@pytest.mark.long
 def test_a_component_waits_for_room_for_its_record(node: RunningNode) -> None:
     filler = fill(node.dir / "run")
     try:
@@ -135,6 +137,7 @@ def test_a_component_waits_for_room_for_its_record(node: RunningNode) -> None:
     assert node.left()
 
 
+@pytest.mark.long
 def test_a_daemon_that_starts_on_a_full_disk_adopts_running_components(node: RunningNode) -> None:
     before = node.pids()
     fillers = [fill(node.dir / name) for name in ("state", "run", "log")]
@@ -150,6 +153,7 @@ def test_a_daemon_that_starts_on_a_full_disk_adopts_running_components(node: Run
     node.wait("recovery", lambda: not reported(node, "run_dir"), 30)
 
 
+@pytest.mark.long
 def test_a_first_start_on_a_full_disk_is_rejected() -> None:
     with yrnode(cluster_text(ranks=1), start=False) as node, tmpfs("65m") as folder:
         node.config.write_text(node.config.read_text().replace("./run", str(folder)))

@@ -87,6 +87,7 @@ def test_a_program_that_hangs_does_not_delay_the_check(node: RunningNode) -> Non
     assert checks["yr.datasystem"]["severity"] == "good"
 
 
+@pytest.mark.long
 def test_resources_of_the_running_daemon_are_not_blockers(node: RunningNode) -> None:
     node.start()
     node.wait("the lock", lambda: is_node_locked(node.home))

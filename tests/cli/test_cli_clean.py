@@ -20,6 +20,8 @@ from tests.support.node import RunningNode, cluster_text, yrnode
 from yrnode.process import process_table
 from yrnode.telemetry.event_file import EVENTS_FILE, read_events
 
+pytestmark = pytest.mark.long
+
 
 def cli(node: RunningNode, *words: str) -> tuple[int, str, str]:
     done = node.cli("clean", *words, timeout=60)

@@ -38,6 +38,7 @@ def run_once(*args: str, seconds: float = 110) -> dict[str, Any]:
     return found
 
 
+@pytest.mark.long
 def test_once_verifies_the_stack_and_removes_it() -> None:
     before = list_demo_directories()
     result = run_once()
@@ -59,6 +60,7 @@ def test_two_demos_run_at_the_same_time() -> None:
     assert all(demo.result()["ready"] for demo in demos)
 
 
+@pytest.mark.long
 def test_once_with_two_nodes() -> None:
     before = list_demo_directories()
     result = run_once("--nodes", "2", seconds=150)
@@ -84,6 +86,7 @@ def test_a_wrong_number_of_nodes_is_rejected(args: tuple[str, ...], message: str
     assert list_demo_directories() == before
 
 
+@pytest.mark.long
 def test_the_demo_runs_until_ctrl_c() -> None:
     before = list_demo_directories()
     ours, theirs = pty.openpty()
@@ -122,6 +125,7 @@ def test_the_demo_runs_until_ctrl_c() -> None:
     assert list_demo_directories() == before
 
 
+@pytest.mark.long
 def test_the_demo_ends_with_all_processes_if_its_daemon_dies() -> None:
     before = list_demo_directories()
     child = subprocess.Popen([str(BIN / "yrnode"), "demo"], stdout=subprocess.DEVNULL, stderr=subprocess.PIPE)

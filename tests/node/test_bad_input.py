@@ -173,6 +173,7 @@ def test_a_full_disk_is_reported(node: RunningNode, full: Path) -> None:
     assert str(full) in line
 
 
+@pytest.mark.long
 def test_a_program_that_is_removed_later_fails_the_start(node: RunningNode) -> None:
     link = node.dir / "etcd-link"
     link.symlink_to(BIN / "etcd")

@@ -14,6 +14,7 @@ from prometheus_client.parser import text_string_to_metric_families
 from tests.support.node import RunningNode, cluster_text, yrnode
 from yrnode.policy.status.recovery import COMPONENT_PHASES, GROUP_PHASES
 
+pytestmark = pytest.mark.long
 RANKS = ["rank/serve/0", "rank/serve/1"]
 
 
@@ -122,7 +123,6 @@ def test_a_killed_daemon_that_is_not_restarted_is_reported(node: RunningNode) ->
     assert message.endswith(": a test")
 
 
-@pytest.mark.long
 def test_yrnode_can_stop_during_an_etcd_drill_and_starts_completely_again(node: RunningNode) -> None:
     node.wait_ready()
     with ThreadPoolExecutor(1) as pool:
@@ -139,7 +139,6 @@ def test_yrnode_can_stop_during_an_etcd_drill_and_starts_completely_again(node: 
     node.wait_ready()
 
 
-@pytest.mark.long
 def test_an_operators_stop_during_an_etcd_drill_wins(node: RunningNode) -> None:
     node.wait_ready()
     with ThreadPoolExecutor(1) as pool:

@@ -17,6 +17,7 @@ import pytest
 from tests.support.node import RunningNode, cluster_text, yrnode
 from tests.support.rank_client import RANK, Watched, ask, check, core, generation, hang_and_recover, url
 
+pytestmark = pytest.mark.long
 STALL_S = 4.0
 CHECKS = f"""
 checks:

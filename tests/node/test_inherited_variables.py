@@ -41,6 +41,7 @@ def check(node: RunningNode, env: dict[str, str]) -> subprocess.CompletedProcess
     return subprocess.run(argv, env={**own, **env}, capture_output=True, text=True, timeout=30, check=False)
 
 
+@pytest.mark.long
 def test_components_inherit_no_variables_and_ranks_get_those_of_env_from() -> None:
     with yrnode(cluster_text(more="env_from: [./set.sh]"), start=False) as node:
         (node.dir / "set.sh").write_text(SCRIPT)
@@ -117,6 +118,7 @@ def test_an_invalid_variable_of_a_script_is_rejected_with_its_line(node: Running
     assert node.left() == []
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("binary", [ETCD_35, ETCD_34], ids=["3.5", "3.4"])
 def test_etcd_with_a_conflicting_variable_fails_without_retries(binary: Path) -> None:
     if not binary.exists():

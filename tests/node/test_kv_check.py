@@ -24,6 +24,7 @@ from yrnode.checks.worker_kv import HELPER
 from yrnode.config.layout import get_worker_address
 from yrnode.config.load import load_cluster
 
+pytestmark = pytest.mark.long
 EXIST = """
 import sys
 from yr.datasystem import KVClient

@@ -146,6 +146,7 @@ def test_a_frozen_mount_delays_neither_another_model_nor_the_exit(
         asyncio.run(run_until(state, lambda: all(read_share(file) == 1 for file in files)))
 
 
+@pytest.mark.long
 @pytest.mark.timeout(300)
 def test_a_node_reads_ahead_for_each_start_and_keeps_compiled_files(tmp_path: Path) -> None:
     files, gate = create_model(tmp_path / "model"), tmp_path / "gate"

@@ -14,6 +14,7 @@ from tests.support.etcd import free_ports
 from tests.support.node import RunningNode, yrnode
 from tests.support.rank_client import check
 
+pytestmark = pytest.mark.long
 KEY = "sk-do-not-show-0123456789"
 HIDDEN = "sk-nobody-was-told-9876543"
 # A key and a name that are not in the cluster file.

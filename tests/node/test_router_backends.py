@@ -18,6 +18,7 @@ import pytest
 from tests.support.rank_client import ask
 from tests.support.routed_node import FAKE_PROXY, PROXY, D, Node, P, running, split
 
+pytestmark = pytest.mark.long
 _OPEN = urllib.request.build_opener(urllib.request.ProxyHandler({})).open
 
 

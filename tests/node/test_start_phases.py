@@ -31,6 +31,7 @@ def wait_for_percentage(node: RunningNode) -> None:
     node.wait("the percentage", lambda: (node.component(RANK).get("progress") or {}).get("percent") == 40)
 
 
+@pytest.mark.long
 def test_starts_are_shown_live_and_survive_the_daemon(tmp_path: Path) -> None:
     hold, program = tmp_path / "hold", tmp_path / "vllm"
     program.write_text(

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import os
 import subprocess
+import tempfile
+from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
 
@@ -57,15 +59,15 @@ def test_the_advice_depends_on_the_obstacle() -> None:
 
 
 @pytest.fixture
-def place(tmp_path: Path) -> Path:
-    """Like /root: only its owner can enter it. All above it are open."""
-    for path in (tmp_path, *tmp_path.parents[:-2]):
-        path.chmod(0o755)
-    closed = tmp_path / "closed"
-    closed.mkdir(mode=0o700)
-    (closed / "python").write_text("")
-    (closed / "python").chmod(0o755)
-    return tmp_path
+def place() -> Iterator[Path]:
+    """`closed` is like /root: only its owner can enter it. Not in tmp_path, which each run of pytest closes again."""
+    with tempfile.TemporaryDirectory(dir="/tmp") as name:
+        Path(name).chmod(0o755)
+        closed = Path(name) / "closed"
+        closed.mkdir(mode=0o700)
+        (closed / "python").write_text("")
+        (closed / "python").chmod(0o755)
+        yield Path(name)
 
 
 @AS_ROOT

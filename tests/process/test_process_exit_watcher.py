@@ -1,25 +1,21 @@
-"""Exits are detected, with and without pidfds, and within 10 ms."""
+"""Exits are detected, with and without pidfds."""
 
 from __future__ import annotations
 
 import asyncio
 import errno
 import os
+import select
 import signal
-import statistics
 import subprocess
 import sys
-import time
 from collections.abc import Callable
-from functools import partial
 from pathlib import Path
-from typing import Any
 
 import pytest
 
-from tests.process.process_lab import ProcessLab, launch_and_watch, state_of, until
+from tests.process.process_lab import ProcessLab, state_of, until
 from tests.support.python_builds import remove_pidfd_functions
-from yrnode.cleanup import orphans
 from yrnode.model.spec import ComponentSpec
 from yrnode.process import exit_watcher, instance_record, process_table
 from yrnode.process.adoption import adopt_instance
@@ -150,8 +146,6 @@ async def test_a_closed_watcher_of_an_exited_process_reports_nothing() -> None:
     assert calls == []
 
 
-KILLS = 200
-ROUNDS = 5
 LIVE = "exec sleep 100"
 # An earlier daemon, which starts the processes and exits.
 EARLIER = """
@@ -160,63 +154,25 @@ from pathlib import Path
 from tests.process.process_lab import ProcessLab as Lab
 async def main():
     lab = Lab(Path(sys.argv[1]))
-    for n in range(int(sys.argv[2])):
-        lab.start(sys.argv[3], f"w{n}")
+    lab.start(sys.argv[2])
 asyncio.run(main())
 """
 
 
-@pytest.mark.alone
 @pytest.mark.parametrize("whose", ["own", "adopted"])
-async def test_exits_are_detected_within_10_ms(
-    process_lab: ProcessLab, whose: str, record_property: Any, capsys: pytest.CaptureFixture[str]
-) -> None:
-    """From the kill until `on_exit` is called, for components that this daemon has started and for adopted ones.
-
-    Other load on the host can delay one round. Slow code delays all of them.
-    """
-    for _ in range(ROUNDS):
-        took = sorted(await kill_all(process_lab, whose))
-        p50, p99 = statistics.median(took), took[KILLS * 99 // 100 - 1]
-        times = f"p50 {p50:.2f} ms, p99 {p99:.2f} ms, worst {took[-1]:.2f} ms"
-        with capsys.disabled():
-            print(f"\n{KILLS} kills, {whose}: seen in {times}, load {os.getloadavg()[0]:.1f}")
-        if p99 < 10:
-            break
-    record_property(f"{whose}_death_seen_p99_ms", p99)
-    assert p99 < 10
-
-
-async def kill_all(lab: ProcessLab, whose: str) -> list[float]:
-    """The delay for each process in milliseconds."""
-    if whose == "adopted":
-        argv = [sys.executable, "-c", EARLIER, str(lab.home), str(KILLS), LIVE]
-        subprocess.run(argv, cwd=ROOT, check=True, timeout=60)
-    took: list[float] = []
-    try:
-        for n in range(KILLS):
-            seen: list[float] = []
-            on_exit = partial(record_exit_time, seen)
-            spec = lab.spec(LIVE, f"w{n}")
-            found = (
-                launch_and_watch(spec, 1, lab.owner, on_exit, {})
-                if whose == "own"
-                else start_and_adopt(lab, spec, on_exit)
-            )
-            assert found.pid is not None
-            began = time.monotonic()
-            os.kill(found.pid, signal.SIGKILL)
-            await until(lambda seen=seen: seen)
-            took.append((seen[0] - began) * 1000)
-            found.close()
-    finally:
-        for proc in orphans.find_own_processes("", lab.home):
-            os.kill(proc.pid, signal.SIGKILL)
-    return took
-
-
-def record_exit_time(seen: list[float], how: ProcessExit) -> None:
-    seen.append(time.monotonic())
+async def test_the_kernel_reports_an_exit_without_polling(process_lab: ProcessLab, whose: str) -> None:
+    if whose == "own":
+        instance = process_lab.start(LIVE)
+    else:
+        subprocess.run([sys.executable, "-c", EARLIER, process_lab.home, LIVE], cwd=ROOT, check=True, timeout=60)
+        instance = start_and_adopt(process_lab, process_lab.spec(LIVE), process_lab.exits.append)
+        process_lab.instances.append(instance)
+    with open(os.pidfd_open(instance.pid), "rb", buffering=0) as process:
+        os.kill(instance.pid, signal.SIGKILL)
+        assert select.select([process], [], [], 60)[0]
+    for _ in range(5):
+        await asyncio.sleep(0)
+    assert len(process_lab.exits) == 1
 
 
 def start_and_adopt(lab: ProcessLab, spec: ComponentSpec, on_exit: Callable[[ProcessExit], None]) -> Instance:

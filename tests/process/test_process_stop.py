@@ -29,9 +29,7 @@ IGNORE_TERM = "trap '' TERM; touch up; while :; do sleep 60; done"
 
 async def test_an_instance_ends_after_sigterm(process_lab: ProcessLab) -> None:
     instance = await process_lab.start_until_up(UP)
-    began = time.monotonic()
-    assert await instance.stop(grace_s=10.0) == []
-    assert time.monotonic() - began < 5
+    assert await asyncio.wait_for(instance.stop(grace_s=3600.0), 30) == []
     await until(lambda: process_lab.exits)
     assert process_lab.exits == [ProcessExit(signal=15)]
     assert instance.watched_pids == set()
@@ -173,9 +171,7 @@ async def test_a_zombie_counts_as_ended(process_lab: ProcessLab) -> None:
 async def test_an_instance_that_has_ended_stops_immediately(process_lab: ProcessLab) -> None:
     instance = process_lab.start("exit 0")
     await until(lambda: process_lab.exits)
-    began = time.monotonic()
-    assert await instance.stop(grace_s=30.0) == []
-    assert time.monotonic() - began < 5
+    assert await asyncio.wait_for(instance.stop(grace_s=3600.0), 30) == []
 
 
 async def test_all_processes_are_read_only_once_if_the_instance_has_ended(

@@ -33,6 +33,7 @@ def run_promtool(*args):
 
 
 @needs_promtool
+@pytest.mark.long
 @pytest.mark.timeout(320)
 def test_the_rule_tests_pass():
     done = run_promtool("test", "rules", str(ALERTS_TEST))

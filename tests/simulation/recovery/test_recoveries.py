@@ -41,7 +41,14 @@ def expect_one_recovery(seed: int, kind: str, instruction: str) -> None:
         cluster.fail(f"B: {kind} has led to generation {cluster.record.generation}, after {cluster.completed}")
 
 
-@pytest.mark.parametrize("first", [0, 100, *(pytest.param(n, marks=pytest.mark.slow) for n in range(200, 2000, 100))])
+@pytest.mark.parametrize(
+    "first",
+    [
+        0,
+        pytest.param(100, marks=pytest.mark.long),
+        *(pytest.param(n, marks=pytest.mark.slow) for n in range(200, 2000, 100)),
+    ],
+)
 def test_random_faults(first: int) -> None:
     completed: Counter[str] = Counter()
     for seed in range(first, first + SEEDS_PER_TEST):
