@@ -12,7 +12,7 @@ import traceback
 from collections.abc import Callable, Iterable, Iterator, Sequence, Set
 from pathlib import Path
 
-from bench import alarms, apply, deaths, groups, stack
+from bench import alarms, apply, deaths, footprint, groups, stack
 from bench.about import describe_environment, describe_load
 from bench.contract import LINES, select_rows
 from bench.result import Row
@@ -30,6 +30,7 @@ MEASURES: tuple[tuple[Measure, tuple[str, ...]], ...] = (
     (stack.cold, stack.NAMES_COLD),
     (stack.measure, stack.NAMES),
     (stack.metrics, stack.NAMES_METRICS),
+    (footprint.measure, footprint.NAMES),
     (alarms.measure, alarms.NAMES),
 )
 """The measurements in their order, with the names of their rows."""

@@ -52,8 +52,13 @@ VARIANTS = (
     Line("group-stop-64", "restart of a group until the last of 64 nodes stops its ranks", "ms", None, "p99"),
     Line("apply-256", "yrnode apply until all of 256 nodes have accepted the revision", "s", 10),
     Line("engine-freeze-seen-spinning", "spinning engine detected, after its stall_timeout", "s", None),
+    Line("help", "yrnode --help", "ms", 150, "p50"),
+    Line("probe", "yrnode probe live", "ms", 300, "p50"),
+    Line("init-rss", "resident memory of the init of yrnode run --init", "MiB", 20),
+    Line("flood-status", "yrnode status while the API is flooded", "ms", 2000),
+    Line("flood-rss", "growth of the daemon's resident memory by that flood", "MiB", 40),
 )
-"""The same with more children or nodes, and rows without a target."""
+"""The same with more children or nodes, and secondary rows."""
 
 LINES = {line.name: line for line in (*CONTRACT, *VARIANTS)}
 
