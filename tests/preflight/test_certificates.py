@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from pathlib import Path
 
 import pytest
@@ -82,3 +83,14 @@ def test_missing_files_and_a_cluster_without_certificates(tmp_path: Path) -> Non
     assert list_severities(found) == ["warning", "warning"]
     assert "ca.crt cannot be read" in found[0].message
     assert list_severities(certificates.check_certificates(create_context(tmp_path))) == ["not here"]
+
+
+@pytest.mark.parametrize(("behind_s", "blocked"), [(300, False), (14 * 3600, False), (2 * DAY, True)])
+def test_a_node_whose_clock_is_behind(tmp_path, monkeypatch, behind_s, blocked):
+    issued_at = time.time() + behind_s
+    with monkeypatch.context() as patch:
+        patch.setattr(time, "time", lambda: issued_at)
+        issue_certificates(tmp_path / "ca", {"n0": "10.0.0.1"})
+    found = certificates.check_certificates(create_context(tmp_path, OPEN + f"etcd: {{tls: {tmp_path}/ca/n0}}\n"))
+    blockers = [finding for finding in found if finding.severity.value == "blocker"]
+    assert ["clock" in blocker.message and "clock" in blocker.advice for blocker in blockers] == [True] * blocked

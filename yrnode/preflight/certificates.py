@@ -15,6 +15,7 @@ from yrnode.preflight.finding import Finding, PreflightContext
 NAME = "certificates"
 DAY_S = 86400.0
 MIN_DAYS = 30
+X509_V_ERR_CERT_NOT_YET_VALID = 9
 X509_V_ERR_CERT_HAS_EXPIRED = 10
 RENEW_OWN = (
     "run `yrnode certs` on the machine that has `ca/ca.key` beside its cluster file, and copy the files as it prints"
@@ -44,7 +45,12 @@ def find_foreign_certificates(cluster: Cluster, node: str) -> Iterator[Finding]:
     try:
         addresses = read_verified_addresses(tls.ca, tls.cert, tls.key)
     except ssl.SSLCertVerificationError as e:
-        if e.verify_code != X509_V_ERR_CERT_HAS_EXPIRED:
+        if e.verify_code == X509_V_ERR_CERT_NOT_YET_VALID:
+            now = time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime())
+            message = f"{tls.cert} or {tls.ca.name} is not valid yet: this node's clock shows {now}"
+            advice = "correct the clock; if it is right, correct that of the machine that ran `yrnode certs`"
+            yield Finding.blocker(NAME, message, "", f"{advice}, and run that again")
+        elif e.verify_code != X509_V_ERR_CERT_HAS_EXPIRED:
             message = f"{tls.cert} was not signed by {tls.ca.name}: {e.verify_message}"
             yield Finding.blocker(NAME, message, "", f"copy all three files of {node} again")
         return

@@ -6,6 +6,7 @@ import os
 import secrets
 import subprocess
 import tempfile
+import time
 from collections.abc import Mapping
 from pathlib import Path
 
@@ -16,6 +17,8 @@ CA_KEY = "ca.key"
 DAYS = 3650
 """Any key of this CA gives full access to etcd until the CA is replaced, so a shorter validity would protect
 little."""
+BACKDATING_S = 86400
+"""Certificates are valid from this long before their creation, because the clock of a node may be behind."""
 TIMEOUT_S = 30.0
 # No CN: etcd's gateway rejects a client certificate that has one while users are enabled. clientAuth: the gateway
 # connects to etcd with the certificate of the server.
@@ -23,7 +26,16 @@ _CONFIG = f"""\
 [req]
 distinguished_name = subject
 [subject]
-[ca]
+[signing]
+database = index
+serial = serial
+new_certs_dir = .
+default_md = sha256
+policy = policy
+[policy]
+commonName = optional
+organizationName = optional
+[authority]
 basicConstraints = critical, CA:true
 keyUsage = critical, keyCertSign, cRLSign
 subjectKeyIdentifier = hash
@@ -42,21 +54,32 @@ def issue_certificates(ca_dir: Path, nodes: Mapping[str, str]) -> None:
     `nodes`: addresses, by the node's directory relative to `ca_dir`. Existing keys are kept, so that renewed
     certificates work together with the old ones. Raises UsageError if openssl is missing or fails.
     """
+    ca_dir = ca_dir.absolute()
     ca_dir.mkdir(mode=0o700, parents=True, exist_ok=True)
     ca, ca_key = ca_dir / CA, _get_key(ca_dir / CA_KEY)
-    request = ("req", "-new", "-x509", "-key", ca_key, "-subj", "/CN=yrnode CA", "-days", DAYS, "-extensions", "ca")
-    _write_atomically(ca, _run_openssl(*request, config=_CONFIG + "127.0.0.1"), 0o644)
+    authority = _create_certificate(ca_key, "/CN=yrnode CA", "authority", "127.0.0.1", ca_key, "-selfsign")
+    _write_atomically(ca, authority, 0o644)
     for name, address in nodes.items():
-        directory, config = ca_dir / name, _CONFIG + address
+        directory = ca_dir / name
         directory.mkdir(parents=True, exist_ok=True)
         # etcd may run as another user, which must reach its files. Only the key is secret.
         directory.chmod(0o711)
         key = _get_key(directory / KEY)
-        csr = _run_openssl("req", "-new", "-key", key, "-subj", "/O=yrnode", config=config)
-        signing = ("-CA", ca, "-CAkey", ca_key, "-set_serial", f"0x{secrets.token_hex(8)}", "-days", DAYS)
-        certificate = _run_openssl("x509", "-req", *signing, "-extensions", "node", config=config, data=csr)
+        certificate = _create_certificate(key, "/O=yrnode", "node", address, ca_key, "-cert", ca)
         _write_atomically(directory / CERT, certificate, 0o644)
         _write_atomically(directory / CA, ca.read_bytes(), 0o644)
+
+
+def _create_certificate(key: Path, subject: str, section: str, address: str, ca_key: Path, *issuer: object) -> bytes:
+    """With `openssl ca`, the only command that can set the beginning of the validity before OpenSSL 3.4."""
+    start = time.strftime("%Y%m%d%H%M%SZ", time.gmtime(time.time() - BACKDATING_S))
+    with tempfile.TemporaryDirectory() as directory:
+        for name, text in {"config": _CONFIG + address, "index": "", "serial": f"01{secrets.token_hex(8)}"}.items():
+            Path(directory, name).write_text(text)
+        _run_openssl("req", "-new", "-config", "config", "-key", key, "-subj", subject, "-out", "csr", cwd=directory)
+        signing = ("-config", "config", "-name", "signing", "-keyfile", ca_key, *issuer, "-extensions", section)
+        validity = ("-startdate", start, "-days", DAYS)
+        return _run_openssl("ca", "-batch", "-notext", "-in", "csr", *signing, *validity, cwd=directory)
 
 
 def _get_key(path: Path) -> Path:
@@ -75,19 +98,16 @@ def _write_atomically(path: Path, content: bytes, mode: int) -> None:
     os.replace(temporary, path)
 
 
-def _run_openssl(command: str, *args: object, config: str = "", data: bytes = b"") -> bytes:
-    with tempfile.NamedTemporaryFile("w", suffix=".cnf") as file:
-        file.write(config)
-        file.flush()
-        option = {"req": ("-config", file.name), "x509": ("-extfile", file.name)}.get(command, ())
-        argv = ["openssl", command, *map(str, args), *option]
-        try:
-            result = subprocess.run(argv, input=data, capture_output=True, timeout=TIMEOUT_S, check=False)
-        except FileNotFoundError:
-            raise UsageError("openssl is not in PATH; install the package openssl, and run this again") from None
-        except subprocess.TimeoutExpired:
-            raise UsageError(f"openssl {command} did not end within {TIMEOUT_S:.0f} s; run this again") from None
+def _run_openssl(command: str, *args: object, cwd: str | None = None) -> bytes:
+    argv = ["openssl", command, *map(str, args)]
+    try:
+        result = subprocess.run(argv, input=b"", capture_output=True, timeout=TIMEOUT_S, check=False, cwd=cwd)
+    except FileNotFoundError:
+        raise UsageError("openssl is not in PATH; install the package openssl, and run this again") from None
+    except subprocess.TimeoutExpired:
+        raise UsageError(f"openssl {command} did not end within {TIMEOUT_S:.0f} s; run this again") from None
     if result.returncode:
-        reason = result.stderr.decode(errors="replace").strip().partition("\n")[0]
+        errors = result.stderr.decode(errors="replace").removeprefix("Using configuration from config")
+        reason = errors.strip().partition("\n")[0]
         raise UsageError(f"openssl {command} failed: {reason}; correct or remove the file that it names")
     return result.stdout
