@@ -29,7 +29,7 @@ from yrnode.store.interface import (
     Put,
     absent,
     mod_is,
-    unchanged,
+    not_put_since,
     value_is,
 )
 
@@ -168,22 +168,22 @@ async def test_both_branches_of_a_transaction_return_their_results(
     assert (await store.list(prefix)).items == ()
 
 
-async def test_unchanged_detects_puts_new_keys_and_deletions(connect: StoreFactory, etcd: Etcd, prefix: str) -> None:
-    store = connect(etcd.url)
-    assert (await store.txn(unchanged(await store.list(prefix)))).succeeded
-    await store.put(prefix + "a", b"1")
-    await store.put(prefix + "b", b"1")
-    for change in (
-        lambda: store.put(prefix + "a", b"1"),
-        lambda: store.put(prefix + "c", b"1"),
-        lambda: delete(store, prefix + "b"),
-        lambda: delete(store, prefix, prefix=True),
-        lambda: store.put(prefix + "a", b"1"),
+async def test_a_put_is_detected_among_many_keys(connect: StoreFactory, etcd: Etcd, prefix: str) -> None:
+    store = connect(etcd.url, timeout_s=10)
+    assert (await store.txn([not_put_since(await store.list(prefix))])).succeeded
+    for part in range(3):
+        await store.txn([], [Put(f"{prefix}{part}-{number}", b"1") for number in range(100)])
+    for change, is_put in (
+        (lambda: store.put(prefix + "1-1", b"1"), True),
+        (lambda: store.put(prefix + "new", b"1"), True),
+        (lambda: delete(store, prefix + "1-2"), False),
+        (lambda: delete(store, prefix, prefix=True), False),
+        (lambda: store.put(prefix + "1-1", b"1"), True),
     ):
-        listing = await store.list(prefix)
-        assert (await store.txn(unchanged(listing))).succeeded
+        comparison = not_put_since(await store.list(prefix))
+        assert (await store.txn([comparison])).succeeded
         await change()
-        assert not (await store.txn(unchanged(listing))).succeeded
+        assert (await store.txn([comparison])).succeeded is not is_put
 
 
 async def test_only_one_of_many_concurrent_writes_succeeds(connect: StoreFactory, etcd: Etcd, prefix: str) -> None:

@@ -70,16 +70,12 @@ def absent(key: str) -> Compare:
     return mod_is(key, 0)
 
 
-def unchanged(listing: Listing) -> tuple[Compare, ...]:
-    """No key under the listing's prefix was put or deleted since the listing.
+def not_put_since(listing: Listing) -> Compare:
+    """No key under the listing's prefix was put since the listing. Keys may have been deleted.
 
-    A comparison over a prefix does not detect a deletion, so each key is compared too. By default etcd accepts 128
-    comparisons in a transaction.
+    It is one comparison for any number of keys, because etcd accepts only 128 in a transaction.
     """
-    if not listing.items:
-        return (Compare(listing.prefix, "CREATE", "EQUAL", 0, prefix=True),)
-    newest = Compare(listing.prefix, "MOD", "LESS", listing.revision + 1, prefix=True)
-    return (newest, *(mod_is(kv.key, kv.mod_revision) for kv in listing.items))
+    return Compare(listing.prefix, "MOD", "LESS", listing.revision + 1, prefix=True)
 
 
 @dataclass(frozen=True, slots=True)

@@ -28,9 +28,9 @@ from yrnode.policy import cache, cluster_sync
 from yrnode.policy.group import prerequisites
 from yrnode.store import cluster, codec
 from yrnode.store.datasystem import DatasystemKeys
-from yrnode.store.errors import StoreError
+from yrnode.store.errors import StoreError, StoreRejected
 from yrnode.store.etcd import Store
-from yrnode.store.interface import Compare, Delete, Get, KeyEvent, Op, Put, absent, mod_is, unchanged, value_is
+from yrnode.store.interface import Compare, Delete, Get, KeyEvent, Op, Put, absent, mod_is, not_put_since, value_is
 from yrnode.store.keys import ClusterKeys
 from yrnode.store.watch import Watch
 from yrnode.telemetry.events import EventLog
@@ -106,6 +106,7 @@ class ClusterSync:
         self._list_worker_addresses, self._names = list_worker_addresses, node_state.names
         data_id, restoring = persisted_state.load_etcd_data()
         self._known_data = cluster_sync.KnownEtcdData(data_id, restoring and self._has_peers)
+        self._last_rejection = ""
         self._unsynced: list[UnsyncedWrite] = []
         self._clock_offsets, self._clock_changes = ClockOffsets(), 0
         self._watch = self._start_watch()
@@ -231,6 +232,11 @@ class ClusterSync:
         except WriteConflict as e:
             log.debug("%s of %s was not written: %s", action.operation.value, action.target, e)
             delay_s = e.retry_delay_s
+        except StoreRejected as e:
+            # The write is repeated several times a second, with the same result.
+            if str(e) != self._last_rejection:
+                log.warning("%s of %s was rejected: %s; retrying", action.operation.value, action.target, e)
+            self._last_rejection = str(e)
         except StoreError as e:
             # It may have been written nevertheless. Then the watch delivers it, and the next write compares with it.
             log.debug("%s of %s may not have been written: %s", action.operation.value, action.target, e)
@@ -290,7 +296,7 @@ class ClusterSync:
             compares += [mod_is(self._keys.fence(node), revision) for node, revision in fences.items()]
             if group.kind is GroupKind.CACHE:
                 compares.append(value_is(self._keys.etcd_data_id, record.etcd_data_id.encode()))
-                compares += await self._compare_workers(group, seen)
+                compares.append(await self._compare_workers(group, seen))
                 operations += [Delete(prefix, prefix=True) for prefix in self._datasystem_keys.prefixes]
         result = await self._store.txn([*compares, self._registrar.compare_key()], operations, [Get(key)])
         if result.succeeded:
@@ -306,7 +312,7 @@ class ClusterSync:
                     raise WriteConflict("another node has written the record", retry_delay_s=0.0)
         raise WriteConflict("a record, a request or a fence has changed")
 
-    async def _compare_workers(self, group: GroupView, seen: ClusterState) -> Sequence[Compare]:
+    async def _compare_workers(self, group: GroupView, seen: ClusterState) -> Compare:
         """Before the datasystem's keys are deleted: make sure that no worker uses them, which would kill it."""
         workers = await self._store.list(self._datasystem_keys.workers)
         reports, generation = seen.phase_reports(group.name), group.record.generation
@@ -316,7 +322,7 @@ class ClusterSync:
         leased = {kv.key.removeprefix(self._datasystem_keys.workers) for kv in workers.items if kv.lease}
         if running := sorted(leased & may_run):
             raise WriteConflict(f"the worker {', '.join(running)} may still be running")
-        return unchanged(workers)
+        return not_put_since(workers)
 
     def _apply_record(self, group: str, record: GroupRecord, revision: int) -> None:
         known = self._node_state.cluster.records.get(group)
