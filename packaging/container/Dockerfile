@@ -4,7 +4,7 @@
 
 # The full name of the vllm-ascend image for your NPUs. There is no default, because A2 and A3 need different ones.
 ARG BASE
-# An etcd image with /usr/local/bin/etcd. Use 3.5.3 or later: 3.5.0 to 3.5.2 can lose data.
+# An etcd image with etcd, etcdctl and etcdutl in /usr/local/bin. Use 3.5.3 or later: 3.5.0 to 3.5.2 can lose data.
 ARG ETCD
 
 FROM ${ETCD} AS etcd
@@ -13,7 +13,7 @@ FROM ${BASE}
 # Installed beside vLLM, because the KV connector and the worker must have the same version.
 ARG DATASYSTEM=openyuanrong-datasystem==0.8.1
 RUN python3 -m pip install --no-cache-dir "${DATASYSTEM}"
-COPY --from=etcd /usr/local/bin/etcd /usr/local/bin/etcdctl /usr/local/bin/
+COPY --from=etcd /usr/local/bin/etcd /usr/local/bin/etcdctl /usr/local/bin/etcdutl /usr/local/bin/
 # A separate virtual environment, so that vLLM's packages do not change.
 COPY pyproject.toml README.md LICENSE /opt/yrnode-source/
 COPY config /opt/yrnode-source/config

@@ -63,7 +63,7 @@ spec:
               valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
           securityContext:
             # numactl and the driver bind memory to NUMA nodes, and pin it.
-            capabilities: {add: [SYS_NICE, IPC_LOCK]}
+            capabilities: {add: [SYS_NICE, IPC_LOCK, SYS_PTRACE]}
           resources:
             limits:
               huawei.com/Ascend910: 16      # the name in `kubectl describe node`

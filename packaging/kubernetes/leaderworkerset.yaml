@@ -73,7 +73,7 @@ spec:
               - name: YRNODE_NODE
                 valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
             securityContext:
-              capabilities: {add: [SYS_NICE, IPC_LOCK]}
+              capabilities: {add: [SYS_NICE, IPC_LOCK, SYS_PTRACE]}
             resources:
               limits:
                 huawei.com/Ascend910: 8

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from pathlib import Path
 
 import pytest
@@ -10,15 +11,17 @@ from tests.preflight.contexts import CLUSTER, create_context, list_severities
 from yrnode.checks import arp
 from yrnode.config import local_node
 from yrnode.preflight import memory, network
+from yrnode.process import stalled_connections
 
 TWO_NODES = CLUSTER.replace("{address: 127.0.0.1}", "{address: 192.0.2.1}, n1: {address: 192.0.2.2}")
 
 
 @pytest.mark.parametrize(
     ("text", "timeout", "warnings"),
-    [(TWO_NODES, "45s", 0), (TWO_NODES, "60s", 1), (TWO_NODES, "3m", 2), (CLUSTER, "3m", 0)],
+    [(TWO_NODES, "45s", 0), (TWO_NODES, "90s", 1), (TWO_NODES, "3m", 2), (CLUSTER, "3m", 0)],
 )
 def test_the_network_timeout_must_be_the_shortest(tmp_path: Path, text: str, timeout: str, warnings: int) -> None:
+    text = text.replace("datasystem: {", "datasystem: {node_dead_timeout: 90s, ")
     context = create_context(tmp_path, f"{text}network: {{timeout: {timeout}}}")
     assert list_severities(network.check_network_timeout(context)) == ["warning"] * warnings
 
@@ -63,3 +66,27 @@ def test_a_name_that_was_saved_in_the_own_directory_counts_before_the_address(
     cluster.state_dir.mkdir()
     local_node.save_node_name(cluster.state_dir, "n0")
     assert local_node.identify_node(cluster, prefer_saved=True) == node
+
+
+DOCKER_CAPABILITIES = 0xA80425FB
+WITH_PTRACE = DOCKER_CAPABILITIES | 1 << 19
+
+
+@pytest.mark.parametrize(
+    ("text", "capabilities", "is_new_kernel", "warns"),
+    [
+        (TWO_NODES, WITH_PTRACE, True, False),
+        (TWO_NODES, DOCKER_CAPABILITIES, True, True),
+        (TWO_NODES, WITH_PTRACE, False, True),
+        (TWO_NODES.replace("datasystem: {", "datasystem: {node_dead_timeout: 90s, "), 0, False, False),
+        (TWO_NODES + "network: {timeout: 20s}", 0, False, False),
+        (CLUSTER, 0, False, False),
+    ],
+)
+def test_a_host_that_cannot_end_stalled_connections(tmp_path, monkeypatch, text, capabilities, is_new_kernel, warns):
+    (tmp_path / "proc/self").mkdir(parents=True)
+    (tmp_path / "proc/self/status").write_text(f"CapEff:\t0\nCapBnd:\t{capabilities:016x}\n")
+    monkeypatch.setattr(stalled_connections, "open_pidfd", lambda _: os.open(tmp_path, os.O_RDONLY))
+    monkeypatch.setattr(stalled_connections, "copy_descriptor", lambda fd, _: os.dup(fd if is_new_kernel else -1))
+    found = network.check_network_timeout(create_context(tmp_path, text, root=tmp_path))
+    assert ["SYS_PTRACE" in finding.advice and "90s" in finding.advice for finding in found] == [True] * warns

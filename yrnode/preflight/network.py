@@ -12,10 +12,13 @@ from yrnode.config.local_node import Interfaces, find_interface, list_interfaces
 from yrnode.model.check_result import CheckStatus
 from yrnode.model.spec import NIC_PLACEHOLDER
 from yrnode.preflight.finding import Finding, PreflightContext, Severity
+from yrnode.process.stalled_connections import can_end_connections
 
 NAME = "network interface"
 INTERFACE_VARIABLES = ("HCCL_SOCKET_IFNAME", "GLOO_SOCKET_IFNAME", "TP_SOCKET_IFNAME")
 ADDRESS_VARIABLES = ("HCCL_IF_IP", "VLLM_HOST_IP")
+SLOW_RESUME_CUT_S = 25.0
+SAFE_DEAD_TIMEOUT_S = 90.0
 
 
 def check_network(context: PreflightContext) -> list[Finding]:
@@ -87,10 +90,28 @@ def check_network_timeout(context: PreflightContext) -> list[Finding]:
     if any(spec.kind == "worker" for spec in context.specs):
         limits["datasystem.node_dead_timeout"] = cluster.datasystem.node_dead_timeout
     message, advice = f"network.timeout is {cluster.network.timeout:g} s", "lower the first or raise the second"
-    return [
+    found = [
         Finding.warning(
             "network timeout", message, f"less than {key}, which causes restarts after {limit_s:g} s", advice
         )
         for key, limit_s in limits.items()
         if len(cluster.nodes) > 1 and limit_s <= cluster.network.timeout
     ]
+    return found or _check_worker_reconnect(context)
+
+
+def _check_worker_reconnect(context: PreflightContext) -> list[Finding]:
+    """After a long cut, TCP resumes the worker's connection to etcd too late, unless yrnode can end it."""
+    cluster = context.host.cluster
+    is_affected = (
+        len(cluster.nodes) > 1
+        and any(spec.kind == "worker" for spec in context.specs)
+        and cluster.network.timeout > SLOW_RESUME_CUT_S
+        and cluster.datasystem.node_dead_timeout < SAFE_DEAD_TIMEOUT_S
+    )
+    if not is_affected or can_end_connections(context.read_host_file("/proc/self/status")):
+        return []
+    message = f"a cut of the network of more than {SLOW_RESUME_CUT_S:g} s can empty this node's cache"
+    needed = "Linux 5.6 and the capability SYS_PTRACE, to end the worker's stalled connections"
+    advice = f"in a container add --cap-add=SYS_PTRACE, or set datasystem.node_dead_timeout: {SAFE_DEAD_TIMEOUT_S:g}s"
+    return [Finding.warning("network timeout", message, needed, advice)]

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import re
 import socket
 
 from yrnode.process import process_table
@@ -16,6 +17,24 @@ from yrnode.process.process_table import ProcessInfo
 
 MIN_RETRANSMISSIONS = 5
 """A connection with so many has not delivered anything for at least 6 s."""
+_CAP_SYS_PTRACE = 1 << 19
+
+
+def can_end_connections(status: str) -> bool:
+    """Whether a daemon that runs as root in this container or on this host can. `status`: /proc/self/status."""
+    allowed = re.search(r"^CapBnd:\s*([0-9a-f]+)$", status, re.MULTILINE)
+    if allowed and not int(allowed[1], 16) & _CAP_SYS_PTRACE:
+        return False
+    pidfd = open_pidfd(os.getpid())
+    if pidfd is None:
+        return False
+    try:
+        os.close(copy_descriptor(pidfd, pidfd))
+    except OSError:
+        return False
+    finally:
+        os.close(pidfd)
+    return True
 
 
 def end_stalled_connections(process: ProcessInfo) -> int:
