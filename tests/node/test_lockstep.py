@@ -35,12 +35,12 @@ PARALLEL = ("--data-parallel-size", "2")
 )
 def test_which_ranks_work_in_lockstep(config: str, flags: tuple[str, ...], expected: bool, tmp_path: Path) -> None:
     (tmp_path / "config.json").write_text(config)
-    assert works_in_lockstep(("vllm", "serve", str(tmp_path), *flags)) is expected
+    assert works_in_lockstep(("serve", str(tmp_path), *flags)) is expected
 
 
 def test_an_endless_file_is_not_read(tmp_path: Path) -> None:
     os.mkfifo(tmp_path / "config.json")
-    assert not works_in_lockstep(("vllm", "serve", str(tmp_path), *PARALLEL))
+    assert not works_in_lockstep(("serve", str(tmp_path), *PARALLEL))
 
 
 def test_ranks_that_still_answer_some_requests_finish_them() -> None:

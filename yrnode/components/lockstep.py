@@ -15,11 +15,11 @@ _MAX_CONFIG_BYTES = 16 * 1024**2
 _EXPERT_KEYS = ("num_experts", "moe_num_experts", "n_routed_experts", "num_local_experts")
 
 
-def works_in_lockstep(argv: Sequence[str]) -> bool:
-    """`argv`: of a rank. May read the model's config.json. False if the kind of the model is not known."""
-    if "--data-parallel-size" not in argv:
+def works_in_lockstep(arguments: Sequence[str]) -> bool:
+    """`arguments`: of a rank, from `serve` on. May read the model's config.json. False if its kind is not known."""
+    if "--data-parallel-size" not in arguments:
         return False
-    return not _EXPERT_FLAGS.isdisjoint(argv) or _has_experts(Path(argv[argv.index("serve") + 1]))
+    return not _EXPERT_FLAGS.isdisjoint(arguments) or _has_experts(Path(arguments[1]))
 
 
 def _has_experts(model: Path) -> bool:

@@ -82,6 +82,7 @@ def _build_spec(host: Host, server: Server, group: Group) -> ComponentSpec:
         rank=server.first_rank,
         unset_env=group.unset,
         uses_external_cache=uses_external_cache(argv),
+        program_length=len(program),
         standby=group.standby,
         start_timeout_s=group.start_timeout,
         stop_grace_s=_get_number(args, "shutdown-timeout", SHUTDOWN_TIMEOUT_S) + 10.0,

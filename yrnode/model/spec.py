@@ -131,6 +131,8 @@ class ComponentSpec:
     account: Account | None = None
     clients: tuple[int, ...] = ()
     private_key: Path | None = None
+    program_length: int = 1
+    """For a rank and etcd: how many words of `argv` are those of `bin`."""
     stack_dir: Path | None = None
     """For the stack dumps of a rank. None if the cluster file has its own setting for them."""
 
@@ -141,8 +143,12 @@ class ComponentSpec:
 
     @property
     def program(self) -> tuple[str, ...]:
-        """For a rank: the words of `bin.vllm`."""
-        return self.argv[: self.argv.index("serve")]
+        return self.argv[: self.program_length]
+
+    @property
+    def arguments(self) -> tuple[str, ...]:
+        """For a rank: `serve`, the model and the flags."""
+        return self.argv[self.program_length :]
 
     @property
     def gates(self) -> tuple[CheckSpec, ...]:

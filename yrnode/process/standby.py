@@ -141,6 +141,7 @@ class Standby:
         if status.state is StandbyState.IMPORTING:
             raise _Unusable("it was still importing vLLM")
         request = {"argv": rank.argv, "marks": record.marks.to_environment(), "directory": str(rank.working_dir)}
+        request["arguments"] = rank.arguments
         with socket.socket(socket.AF_UNIX) as connection:
             self._connect(connection)
             socket.send_fds(connection, [b" "], [log_fd])

@@ -132,7 +132,7 @@ def become_rank(request: dict[str, Any], log_fd: int, name: str) -> None:
     os.chdir(request["directory"])
     replace_marks(request["marks"])
     show_command(name, request["argv"])
-    sys.argv[1:] = request["argv"][request["argv"].index("serve") :]
+    sys.argv[1:] = request["arguments"]
     sys.stdout.flush()
     sys.stderr.flush()
     os.dup2(log_fd, 1)

@@ -185,7 +185,7 @@ class ComponentRunner:
 
     def _supervise(self, instance: Instance) -> None:
         instance.on_error = partial(self._fail_instance, "watch")
-        self._lockstep = threads.POOL.submit(works_in_lockstep, instance.spec.argv)
+        self._lockstep = threads.POOL.submit(works_in_lockstep, instance.spec.arguments)
         threads.call_when_done(self._lockstep, self._lockstep.result)
         self._prober = Prober(
             instance, self._context, self._record_result, lambda: self.view.checks, self._turns, self._check_offset_s
