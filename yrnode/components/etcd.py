@@ -43,7 +43,7 @@ _ACCESS_ERRORS = re.compile("permission denied|read-only file system|no space le
 """Together with one of the above, the data itself is not damaged."""
 _MEMBERSHIP_ERRORS = re.compile(
     "the member has been permanently removed from the cluster|has already been bootstrapped|cluster ID mismatch|"
-    "member count is unequal|unmatched member while checking PeerURLs"
+    "member count is unequal|no match found for existing member"
 )
 
 
@@ -102,6 +102,7 @@ def build_spec(host: Host) -> ComponentSpec:
         data_dir=host.directories.etcd_data_dir,
         replicas=len(peer_urls),
         url=client_url,
+        program_length=len(argv),
         account=account,
         private_key=etcd.tls.key if etcd.tls and account else None,
     )

@@ -18,7 +18,7 @@ import aiohttp
 from yrnode.model.etcd_member import ActiveEtcdCluster, EtcdMemberEntry, MembershipNotice, SavedMembership
 from yrnode.store import wire
 from yrnode.store.credentials import NO_CREDENTIALS, Credentials, ReloadingContext
-from yrnode.store.errors import StoreError
+from yrnode.store.errors import StoreError, StoreRejected
 from yrnode.store.http_responses import open_session, parse_json, read_at_most
 from yrnode.store.http_transport import HttpTransport, run_with_timeout
 from yrnode.store.wire import Json, Request
@@ -77,15 +77,18 @@ class EtcdMemberClient:
 
     async def get_membership(self, url: str, key: str) -> SavedMembership | None:
         """Read the IDs of the member at this client URL. Return None without a quorum."""
-        found = await self._read_after_data_id(url, key, _GET_IDS)
+        # From the header of a read, because some versions of etcd give their status only to the role root.
+        found = await self._read_after_data_id(url, key, Request("kv/range", wire.get(key).body, _parse_ids))
         return SavedMembership(*found[1], found[0]) if found else None
 
     async def is_responding(self, url: str) -> bool:
         """Return whether the member at this client URL answers, with or without a quorum."""
-        with contextlib.suppress(StoreError):
+        try:
             await self._transport_without_user.call_endpoint(url, _GET_IDS)
-            return True
-        return False
+        except StoreError as e:
+            # With users, etcd 3.5.28 and later reject this request, which is an answer too.
+            return isinstance(e, StoreRejected)
+        return True
 
     async def add_member(self, url: str, peer_url: str) -> int:
         """Add a member through the member at `url`. Return the new member's ID."""

@@ -126,8 +126,8 @@ def parse_error(body: Json) -> tuple[int, str]:
     """Return gRPC's code (2, unknown, if there is none) and the text of an error. The text is "" if etcd sent
     none."""
     error = body.get("error")
-    if isinstance(error, Mapping):  # in a stream
-        code, text = error.get("grpc_code"), error.get("message")
+    if isinstance(error, Mapping):  # in a stream; etcd 3.6 has renamed the code
+        code, text = error.get("grpc_code", error.get("code")), error.get("message")
     else:
         code, text = body.get("code"), body.get("message") or error
     return code if isinstance(code, int) else 2, text if isinstance(text, str) else ""
