@@ -16,6 +16,7 @@ import aiohttp
 from yrnode import threads
 from yrnode.checks.address import needs_address_check
 from yrnode.checks.check_context import CheckContext
+from yrnode.checks.completion import ModelServer
 from yrnode.config import layout
 from yrnode.config.certificates import list_certificate_files
 from yrnode.config.cluster import Cluster
@@ -33,6 +34,7 @@ from yrnode.node.coordination.group_coordinator import (
     choose_rpc_port,
 )
 from yrnode.node.coordination.node_registrar import NodeFacts, NodeRegistrar, collect_facts, compute_owner_id
+from yrnode.node.coordination.prefill_servers import list_ready_prefill_servers
 from yrnode.node.etcd.availability import ALARM_PERIOD_S, EtcdMonitor
 from yrnode.node.etcd.etcd_member import EtcdMembership
 from yrnode.node.incidents.incident_tracker import IncidentTracker
@@ -158,9 +160,13 @@ def build_node(
         cluster_state, is_synced = node_state.cluster, node_state.cluster_synced
         return phase.describe_other_unready_nodes(node_state.groups[group], cluster_state, is_synced, node)
 
+    def list_prefill_servers(group: str) -> list[ModelServer]:
+        return list_ready_prefill_servers(node_state, get_cluster(), group)
+
     context = CheckContext(http, store, etcd_monitor.get_available_s, cache_history=metrics.cache_history)
     context = replace(context, describe_other_unready_nodes=describe_unready_nodes, redact=redact)
     context = replace(context, get_longest_stall_s=lambda group: node_state.groups[group].record.longest_stall_s)
+    context = replace(context, list_prefill_servers=list_prefill_servers)
     owner = InstanceOwner(f"{cluster.cluster}/{node}", directories.state_dir, directories.run_dir)
     turns, devices, offsets = asyncio.Lock(), DeviceMonitor(), iter(spread_offsets())
     standbys = Standbys(node_state, owner)
