@@ -1,5 +1,8 @@
 # CONTRIBUTING.md lists the targets. Each one first creates the environment that it needs, in .venv or beside it.
-PYTHON ?= python3.11
+# Without PYTHON, one is searched, and only when an environment has to be created.
+PYTHON ?=
+require_path = $(if $(filter /%,$(firstword $(1))),"$(1)",$(error $(1)))
+USABLE_PYTHON = $(call require_path,$(shell packaging/tools/find_python.sh "$(PYTHON)"))
 VENV := .venv
 PY := $(VENV)/bin/python
 VLLM := .vllm
@@ -8,6 +11,7 @@ ASCEND := .ascend
 RELEASES ?= 0.18.0 0.23.0.post1 0.26.0rc1
 ROUTER := .vllm-router
 PEERS := .bench-peers
+VERSIONS := .versions
 # Number of nodes in tests/node/test_many_nodes.py.
 NODES := 5
 PARTS := $(CURDIR)/$(VENV)/parts/usr/bin
@@ -24,14 +28,14 @@ PARALLEL = -n $(JOBS) --dist loadfile --no-loadscope-reorder
 # Python files are compiled even if PYTHONDONTWRITEBYTECODE is set. Otherwise every start would compile them again.
 define install
 	@echo "installing the dependencies into $(VENV); this takes about a minute" 1>&2
-	@test -x $(PY) || $(PYTHON) -m venv $(VENV) 1>&2
+	@$(if $(wildcard $(VENV)/bin/pip),,$(USABLE_PYTHON) -m venv $(VENV) 1>&2)
 	@$(PY) -m pip install -q --disable-pip-version-check --require-hashes -r packaging/requirements/$(1).txt 1>&2
 	@$(PY) -m pip install -q --disable-pip-version-check --no-deps --no-build-isolation -e . 1>&2
 	@env -u PYTHONDONTWRITEBYTECODE $(PY) -m compileall -q yrnode 1>&2
 	@touch $@
 endef
 
-.PHONY: demo test lint unit test-long test-slow test-seeds test-vllm test-ascend packages docs examples bench soak growth lock clean
+.PHONY: demo test lint unit test-long test-slow test-seeds test-vllm test-ascend test-versions packages docs examples bench soak growth lock clean
 demo: $(VENV)/.demo
 	@$(VENV)/bin/yrnode demo $(ARGS)
 
@@ -72,8 +76,13 @@ unit: $(VENV)/.dev
 	@tests/tools/debian_parts.sh $(VENV)/parts
 	$(PYTEST) $(PARALLEL) -m "not long and not slow and not vllm and not ascend" $(ARGS)
 
+# What the commands of the README and the quick start install. Their tests have no network.
+$(VENV)/wheels/.done: packaging/requirements/local.txt | $(VENV)/.dev
+	$(PY) -m pip download -q --disable-pip-version-check --require-hashes -r $< -d $(@D)
+	@touch $@
+
 # Faults on real stacks, and more seeds of the simulations.
-test-long: $(VENV)/.dev
+test-long: $(VENV)/.dev $(VENV)/wheels/.done
 	@tests/tools/debian_parts.sh $(VENV)/parts
 	$(PYTEST) $(PARALLEL) -m "long and not slow and not vllm and not ascend" $(ARGS)
 
@@ -85,17 +94,17 @@ test-seeds: $(VENV)/.dev
 
 # The published router of vLLM.
 $(ROUTER)/bin/vllm-router:
-	$(PYTHON) -m venv $(ROUTER)
+	$(USABLE_PYTHON) -m venv $(ROUTER)
 	$(ROUTER)/bin/python -m pip install -q --disable-pip-version-check --only-binary :all: vllm-router==0.1.17
 
 test-slow: $(VENV)/.dev $(VENV)/.packages $(ROUTER)/bin/vllm-router
 	@tests/tools/debian_parts.sh $(VENV)/parts
-	YRNODE_VLLM_ROUTER=$(CURDIR)/$(ROUTER)/bin/vllm-router $(PYTEST) -m slow --deselect tests/node/test_many_nodes.py $(ARGS)
+	YRNODE_VLLM_ROUTER=$(CURDIR)/$(ROUTER)/bin/vllm-router $(PYTEST) -m slow --ignore tests/versions --deselect tests/node/test_many_nodes.py $(ARGS)
 	YRNODE_TEST_NODES=$(NODES) $(PYTEST) -m slow tests/node/test_many_nodes.py $(ARGS)
 
 # A real vLLM on CPU: 3.5 GB, one minute to install, several minutes to run.
 $(VLLM)/env.sh:
-	tests/tools/install_vllm_cpu.sh $(VLLM) $(PYTHON)
+	tests/tools/install_vllm_cpu.sh $(VLLM) $(USABLE_PYTHON)
 
 test-vllm: $(VENV)/.dev $(VLLM)/env.sh $(ROUTER)/bin/vllm-router
 	YRNODE_VLLM_ROUTER=$(CURDIR)/$(ROUTER)/bin/vllm-router YRNODE_VLLM_LAB=$(CURDIR)/$(VLLM) $(PY) -m pytest -rs -m vllm $(ARGS)
@@ -103,7 +112,7 @@ test-vllm: $(VENV)/.dev $(VLLM)/env.sh $(ROUTER)/bin/vllm-router
 
 # A real vllm-ascend without an NPU: 2 GB and two minutes to install for each release.
 $(ASCEND)/%/.installed:
-	tests/tools/ascend_lab/install.sh $* $(ASCEND)/$* $(PYTHON)
+	tests/tools/ascend_lab/install.sh $* $(ASCEND)/$* $(USABLE_PYTHON)
 
 # The environment of the quick start. The tests install this checkout into it.
 $(VENV)/quickstart/.installed: packaging/requirements/base.txt | $(VENV)/.dev
@@ -114,9 +123,28 @@ $(VENV)/quickstart/.installed: packaging/requirements/base.txt | $(VENV)/.dev
 test-ascend: $(VENV)/.dev $(VENV)/quickstart/.installed $(RELEASES:%=$(ASCEND)/%/.installed)
 	YRNODE_ASCEND_RELEASES="$(RELEASES)" $(PY) -m pytest -rs -m ascend $(ARGS)
 
+# Other versions of the datasystem, of Python and of etcd. Needs micromamba and Debian.
+$(VERSIONS)/datasystem-%/.done: | $(VENV)/.dev
+	$(PY) -m venv --clear $(@D)
+	$(@D)/bin/python -m pip install -q --disable-pip-version-check openyuanrong-datasystem==$*
+	@touch $@
+
+$(VERSIONS)/conda-%/.done:
+	rm -rf $(@D)
+	micromamba create -q -y -p $(CURDIR)/$(@D) -c conda-forge python=$*
+	@touch $@
+
+$(VERSIONS)/etcd/.done:
+	tests/tools/debian_etcd.sh $(@D)
+	@touch $@
+
+OTHER_VERSIONS := datasystem-0.6.3 datasystem-0.8.0 datasystem-0.8.1 conda-3.10 conda-3.12 conda-3.13 etcd
+test-versions: $(VENV)/.dev $(OTHER_VERSIONS:%=$(VERSIONS)/%/.done)
+	$(PYTEST) -m slow tests/versions $(ARGS)
+
 # Other supervisors, which the benchmarks compare with yrnode.
 $(PEERS)/.done:
-	$(PYTHON) -m venv $(PEERS)
+	$(USABLE_PYTHON) -m venv $(PEERS)
 	$(PEERS)/bin/python -m pip install -q --disable-pip-version-check supervisor==4.3.0 circus==0.19.0
 	@touch $@
 
@@ -144,4 +172,4 @@ lock:
 	packaging/requirements/lock.sh
 
 clean:
-	rm -rf $(VENV) $(VLLM) $(ASCEND) $(ROUTER) $(PEERS) build dist .mypy_cache .ruff_cache .pytest_cache .hypothesis
+	rm -rf $(VENV) $(VLLM) $(ASCEND) $(ROUTER) $(PEERS) $(VERSIONS) build dist .mypy_cache .ruff_cache .pytest_cache .hypothesis

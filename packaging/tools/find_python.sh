@@ -1,0 +1,63 @@
+#!/bin/sh
+# Print the path of a Python that can run the demo and the tests, or one line that says what is missing.
+# usage: find_python.sh [PYTHON]      (with PYTHON, only that one is tried)
+
+# Prints the path or the problem. Any Python must be able to parse this, also 2.7.
+PROBE='
+import sys
+version = "Python %d.%d" % sys.version_info[:2]
+if sys.version_info >= (3, 13):
+    sys.exit("is " + version + ", for which the openYuanrong datasystem has no package")
+if sys.version_info < (3, 10):
+    sys.exit("is " + version)
+for module in ("venv", "ensurepip", "ssl", "ctypes", "zlib"):
+    try:
+        __import__(module)
+    except ImportError:
+        package = " (on Debian: apt install python3.%d-venv)" % sys.version_info[1]
+        sys.exit("lacks the module " + module + (package if module in ("venv", "ensurepip") else ""))
+print(sys.executable)
+'
+problem=
+
+# Exits if the program is usable. The first problem is kept.
+try() {
+    [ -f "$1" ] && [ -x "$1" ] || return 0
+    answer=$("$1" -E -s -c "$PROBE" 2>&1 </dev/null | tail -n 1)
+    case $answer in
+    /*) if [ -x "$answer" ]; then printf '%s\n' "$answer" && exit 0; fi ;;
+    "is Python "* | "lacks the module "*) problem=${problem:-"$1 $answer"} ;;
+    esac
+}
+
+try_prefixes() {
+    for name in python3.11 python3.12 python3.10; do
+        for prefix in "$@"; do try "$prefix/bin/$name"; done
+    done
+}
+
+if [ -n "${1:-}" ]; then
+    try "$(command -v -- "$1")"
+    printf '%s\n' "Python 3.10 to 3.12 is needed, but PYTHON=${problem:-"$1 does not run"}"
+    exit 2
+fi
+
+# Every directory is tried, because a shim of pyenv that does not work may hide a Python that does.
+IFS=:
+set -f
+for name in python3.11 python3.12 python3.10 python3 python; do
+    for directory in $PATH; do try "$directory/$name"; done
+done
+set +f
+unset IFS
+
+# Installations that are not activated.
+conda=${CONDA_EXE:-}
+for root in "${CONDA_PREFIX:-}" "${conda%/*/*}" "${MAMBA_ROOT_PREFIX:-}" "$HOME"/*conda* "$HOME"/.conda \
+    "$HOME"/miniforge* "$HOME"/*mamba* /opt/conda; do
+    [ -z "$root" ] || try_prefixes "$root" "$root"/envs/*
+done
+try_prefixes "${PYENV_ROOT:-$HOME/.pyenv}"/versions/* "$HOME"/.local/share/uv/python/* /usr/local/python3*
+
+printf '%s\n' "Python 3.10 to 3.12 is needed, but ${problem:-none was found}; install one, or name it: make PYTHON=PATH"
+exit 2

@@ -1,0 +1,84 @@
+"""`make demo` and `make test` find a usable Python, or say in one line what is missing."""
+
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+ROOT = Path(__file__).resolve().parents[2]
+# This interpreter with another version, and without some modules.
+PYTHON = """#!{executable} -I
+import sys
+sys.version_info = {version}
+sys.executable = sys.argv[0]
+sys.modules.update(dict.fromkeys({missing}))
+exec(sys.argv[-1])
+"""
+BROKEN_SHIM = "#!/bin/sh\necho 'pyenv: python3.11: command not found' >&2\nexit 127\n"
+
+
+def python(minor, *missing):
+    return PYTHON.format(executable=sys.executable, version=(3, minor, 0), missing=missing)
+
+
+def run_make(host, programs, *arguments):
+    """Print the commands of a target in a new checkout, on a host with only these programs."""
+    for path, text in programs.items():
+        (host / path).parent.mkdir(parents=True, exist_ok=True)
+        (host / path).write_text(text)
+        (host / path).chmod(0o755)
+    for name in ("Makefile", "pyproject.toml"):
+        shutil.copy(ROOT / name, host)
+    shutil.copytree(ROOT / "packaging", host / "packaging")
+    script = host / "packaging/tools/find_python.sh"
+    script.write_text(script.read_text().replace(" /opt/", f" {host}/opt/").replace(" /usr/", f" {host}/usr/"))
+    (host / "tools").mkdir()
+    (host / "tools/tail").symlink_to(shutil.which("tail"))
+    env = {"PATH": f"{host}/shims:{host}/my bin:{host}/tools", "HOME": str(host)}
+    argv = [shutil.which("make"), "--dry-run", "MAKE=:", *arguments]
+    return subprocess.run(argv, cwd=host, env=env, capture_output=True, text=True, timeout=60, check=False)
+
+
+@pytest.mark.parametrize(
+    ("usable", "minor", "others"),
+    [
+        ("my bin/python3", 10, {}),
+        ("my bin/python", 12, {"my bin/python3": python(9)}),
+        ("my bin/python3.12", 12, {"my bin/python3": python(13)}),
+        ("my bin/python3.11", 11, {"shims/python3.11": BROKEN_SHIM}),
+        ("my bin/python3.10", 10, {"my bin/python3.11": python(11, "ensurepip")}),
+        ("miniconda3/envs/a/bin/python3.10", 10, {"miniconda3/bin/python3": python(13)}),
+        ("opt/conda/bin/python3.12", 12, {"my bin/python3": python(13)}),
+        (".pyenv/versions/3.11.7/bin/python3.11", 11, {"shims/python3": BROKEN_SHIM}),
+    ],
+)
+def test_a_usable_python_is_found(tmp_path, usable, minor, others):
+    done = run_make(tmp_path, {usable: python(minor), **others}, "demo")
+    assert f'"{tmp_path / usable}" -m venv .venv' in done.stdout, done
+
+
+def test_the_variable_overrides_the_search(tmp_path):
+    programs = {"my bin/python3.11": python(11), "my bin/other": python(10)}
+    assert f'"{tmp_path}/my bin/other" -m venv' in run_make(tmp_path, programs, "test", "PYTHON=other").stdout
+
+
+@pytest.mark.parametrize(
+    ("programs", "arguments", "words"),
+    [
+        ({"my bin/python3": python(13)}, ["demo"], "is Python 3.13, for which the openYuanrong datasystem has no"),
+        ({"my bin/python3": python(13)}, ["test"], "is Python 3.13"),
+        ({"my bin/python3": python(9)}, ["demo"], "is Python 3.9"),
+        ({"my bin/python3": python(11, "ensurepip")}, ["demo"], "apt install python3.11-venv"),
+        ({"shims/python3": BROKEN_SHIM}, ["demo"], "none was found"),
+        ({"my bin/python3": python(11)}, ["demo", "PYTHON=missing"], "PYTHON=missing does not run"),
+        ({"my bin/python3": python(11), "my bin/new": python(13)}, ["demo", "PYTHON=new"], "is Python 3.13"),
+    ],
+)
+def test_one_line_says_what_is_missing(tmp_path, programs, arguments, words):
+    done = run_make(tmp_path, programs, *arguments)
+    (line,) = (done.stdout + done.stderr).splitlines()
+    assert done.returncode == 2
+    assert "Python 3.10 to 3.12 is needed" in line
+    assert words in line

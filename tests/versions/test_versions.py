@@ -1,0 +1,123 @@
+"""yrnode with other versions of the datasystem, of Python and of etcd, which `make test-versions` installs."""
+
+import asyncio
+import json
+import os
+import re
+import subprocess
+import sysconfig
+from pathlib import Path
+
+import psutil
+import pytest
+
+from tests.store.conftest import NODE_USER
+from tests.support.checkout import copy_checkout
+from tests.support.etcd import ETCD_35, start_etcds
+from tests.support.node import cluster_text, yrnode
+from tests.support.pages import ROOT
+from tests.support.users import enable_auth
+from yrnode.preflight.versions import is_at_least
+from yrnode.store.etcd_member import EtcdMemberClient
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
+
+VERSIONS = ROOT / ".versions"
+NEW_ETCD = VERSIONS / "etcd/usr/bin/etcd"
+
+
+@pytest.mark.parametrize("version", ["0.6.3", "0.8.0", "0.8.1"])
+def test_the_datasystem_becomes_ready_and_stores_blocks(version):
+    venv = VERSIONS / f"datasystem-{version}"
+    # The fake vLLM gets the SDK of this environment, and everything else from that of the tests.
+    (site_packages,) = venv.glob("lib/*/site-packages")
+    (site_packages / "tests.pth").write_text(f"{sysconfig.get_path('purelib')}\n{ROOT}\n")
+    text = cluster_text(bin_=f", dscli: {venv}/bin/dscli").replace("vllm: [python,", f"vllm: [{venv}/bin/python,")
+    with yrnode(text) as node:
+        node.wait_ready(180)
+        for name in ("worker", "rank/serve/0"):
+            process = psutil.Process(node.pids()[name])
+            files = [m.path for p in (process, *process.children(recursive=True)) for m in p.memory_maps()]
+            sdk = [Path(file) for file in files if "/yr/datasystem/" in file]
+            assert {file.is_relative_to(site_packages.resolve()) for file in sdk} == {True}
+        for command in ("verify", "kv-check"):
+            done = node.cli(command, timeout=120)
+            assert done.returncode == 0, done
+        assert node.stop() == 0
+        assert not node.left()
+
+
+def make_demo(checkout, version):
+    """On a host that has only this Python, beside a system's one that is too new."""
+    programs = checkout / "host"
+    programs.mkdir()
+    for program in Path("/usr/bin").iterdir():
+        if not program.name.startswith("python"):
+            (programs / program.name).symlink_to(program)
+    (programs / "python3").symlink_to(VERSIONS / "conda-3.13/bin/python3.13")
+    env = {name: value for name, value in os.environ.items() if not re.match("MAKE|PYTHON$|CONDA|MAMBA|ARGS", name)}
+    env |= {"PATH": str(programs), "PYENV_ROOT": str(programs), "HOME": str(programs)}
+    env["CONDA_PREFIX"] = str(VERSIONS / f"conda-{version}")
+    argv = ["make", "demo", "ARGS=--once -o json"]
+    return subprocess.run(argv, cwd=checkout, env=env, capture_output=True, text=True, timeout=800, check=False)
+
+
+@pytest.mark.parametrize("version", ["3.10", "3.12"])
+def test_the_demo_runs_on_the_python_of_conda_and_leaves_nothing(tmp_path, version):
+    done = make_demo(copy_checkout(tmp_path), version)
+    assert done.returncode == 0, done
+    assert f"conda-{version}" in (tmp_path / ".venv/pyvenv.cfg").read_text()
+    report = json.loads(done.stdout)
+    assert report["verify"]["external_cache_hits"] > 0
+    assert report["left_over"] == []
+    commands = (" ".join(process.info["cmdline"] or ()) for process in psutil.process_iter(["cmdline"]))
+    assert [command for command in commands if str(tmp_path) in command] == []
+
+
+def test_one_line_says_what_python_3_13_lacks(tmp_path):
+    done = make_demo(copy_checkout(tmp_path), "3.13")
+    (line,) = done.stderr.splitlines()
+    assert done.returncode == 2
+    assert "is Python 3.13" in line
+    assert not (tmp_path / ".venv").exists()
+
+
+async def test_a_member_with_users_responds_without_a_quorum(tmp_path):
+    assert is_at_least(subprocess.check_output([NEW_ETCD, "--version"], text=True).split()[2], "3.5.28")
+    client = EtcdMemberClient(NODE_USER)
+    with start_etcds(tmp_path, NEW_ETCD) as (own, *others):
+        enable_auth(own.call, "/yrnode/")
+        for _ in range(100):
+            if membership := await client.get_membership(own.url, "/yrnode/id"):
+                break
+            await asyncio.sleep(0.1)
+        assert membership is not None, "a user without the role root reads the IDs"
+        with pytest.raises(OSError, match="user name is empty"):
+            own.call("maintenance/status", {})
+        for other in others:
+            other.freeze()
+        assert await client.is_responding(own.url)
+        own.freeze()
+        assert not await client.is_responding(own.url)
+    await client.close()
+
+
+def test_apply_accepts_a_patch_of_etcd_and_rejects_an_unsupported_step():
+    text = re.sub("(kv_connector|checks): .*", "", re.sub("datasystem: .*", "datasystem: false", cluster_text()))
+    with yrnode(text.replace("bin: {", f"bin: {{etcd: {ETCD_35}, ")) as node:
+        node.wait_ready()
+        node.wait_for_etcd()
+        next_minor = node.dir / "etcd-3.6"
+        next_minor.write_text("#!/bin/sh\necho etcd Version: 3.6.14\n")
+        next_minor.chmod(0o755)
+        pids = node.pids()
+        node.config.write_text(text.replace("bin: {", f"bin: {{etcd: {next_minor}, "))
+        for command in (["check"], ["apply", "--yes", "--rollout"]):
+            done = node.cli(*command, timeout=120)
+            assert done.returncode != 0, done
+            assert "3.5.26 or later" in " ".join((done.stdout + done.stderr).split()), done
+        assert node.pids() == pids
+        node.config.write_text(text.replace("bin: {", f"bin: {{etcd: {NEW_ETCD}, "))
+        done = node.cli("apply", "--yes", "--rollout", timeout=180)
+        assert done.returncode == 0, done
+        assert psutil.Process(node.pids()["etcd"]).exe() == str(NEW_ETCD.resolve())
