@@ -148,10 +148,15 @@ $(PEERS)/.done:
 	$(PEERS)/bin/python -m pip install -q --disable-pip-version-check supervisor==4.3.0 circus==0.19.0
 	@touch $@
 
-ifneq ($(filter serve-again%,$(ONLY)),)
+NEWEST_LAB := $(ASCEND)/$(lastword $(RELEASES))/.installed
+ifneq ($(filter serve-again-ascend%,$(ONLY)),)
+# Recovery with the newest vllm-ascend alone.
+bench: $(VENV)/.dev $(NEWEST_LAB)
+	@YRNODE_ASCEND_RELEASES="$(RELEASES)" $(PY) -m bench.serve_again --only "$(ONLY)" $(ARGS)
+else ifneq ($(filter serve-again%,$(ONLY)),)
 # Recovery with a real vLLM. `ONLY=serve-again-hang` measures one row, `ARGS="--pairs 1"` shortens the comparisons.
-bench: $(VENV)/.dev $(VLLM)/env.sh $(ROUTER)/bin/vllm-router
-	@YRNODE_VLLM_ROUTER=$(CURDIR)/$(ROUTER)/bin/vllm-router YRNODE_VLLM_LAB=$(CURDIR)/$(VLLM) $(PY) -m bench.serve_again --only "$(ONLY)" $(ARGS)
+bench: $(VENV)/.dev $(VLLM)/env.sh $(ROUTER)/bin/vllm-router $(if $(filter serve-again,$(ONLY)),$(NEWEST_LAB))
+	@YRNODE_ASCEND_RELEASES="$(RELEASES)" YRNODE_VLLM_ROUTER=$(CURDIR)/$(ROUTER)/bin/vllm-router YRNODE_VLLM_LAB=$(CURDIR)/$(VLLM) $(PY) -m bench.serve_again --only "$(ONLY)" $(ARGS)
 else
 # Takes 10 minutes on two idle cores, and writes bench.json after each row. `make bench ONLY=respawn` measures one.
 bench: $(VENV)/.dev

@@ -108,7 +108,7 @@ HARMFUL_KEYS = {
         """method model revision code_revision quantization kv_cache_dtype attention_backend num_speculative_tokens
         num_speculative_tokens_per_batch_size tensor_parallel_size draft_tensor_parallel_size parallel_drafting
         use_heterogeneous_vocab draft_load_config draft_model_config draft_parallel_config target_model_config
-        target_parallel_config"""
+        target_parallel_config speculative_token_tree"""
     ),
     "ascend_store": _list_names(
         """backend use_layerwise discard_partial_chunks layerwise_num_shared_buffers layerwise_independent_layers
