@@ -10,6 +10,7 @@ import pytest
 from tests.preflight.contexts import CLUSTER, create_context, list_severities
 from yrnode.preflight import ascend_versions, npus
 from yrnode.preflight.command import CommandResult
+from yrnode.preflight.npu_smi import parse_npu_info
 
 HEAD = """+------------------------------------------------------------------------------------------------+
 | npu-smi 25.2.3                   Version: 25.2.3                                               |
@@ -65,7 +66,7 @@ A3 = (
 
 
 def test_a_card_with_one_chip_is_a_device() -> None:
-    found = npus.parse_npu_info(A2)
+    found = parse_npu_info(A2)
     assert [(d.number, d.name, d.health, d.used_mb, d.total_mb) for d in found.values()] == [
         (0, "910B3", "OK", 3162, 65536),
         (1, "910B3", "Alarm", 61201, 65536),
@@ -74,7 +75,7 @@ def test_a_card_with_one_chip_is_a_device() -> None:
 
 
 def test_a_card_with_two_chips_is_two_devices() -> None:
-    found = npus.parse_npu_info(A3)
+    found = parse_npu_info(A3)
     assert [(n, d.card, d.chip, d.health) for n, d in found.items()] == [
         (0, 0, 0, "OK"),
         (1, 0, 1, "OK"),
@@ -84,11 +85,47 @@ def test_a_card_with_two_chips_is_two_devices() -> None:
     assert [d.processes for d in found.values()] == [(), (), (), ("python (pid 845053)",)]
 
 
+A5 = """
+| NPU ID | Name        | Health       | Power(W)    Temp(C)          Hugepages-Usage(page) |
+|        |             | Bus-Id       | NPU Util(%) Memory-Usage(MB) HBM-Usage(MB)         |
++========+=============+==============+====================================================+
+| 0      | Ascend950PR | OK           | 200.0       50               0     / 0             |
+|        |             | 0000:01:00.0 | 0           0    / 0         5000  / 131072        |
++========+=============+==============+====================================================+
+| 5      | Ascend950PR | Alarm        | 400.0       70               0     / 0             |
+|        |             | NA           | 90          0    / 0         120000/ 131072        |
++======================+==============+====================================================+
+| NPU ID               | Process id   | Process name | Process memory(MB)                  |
+| No running processes found in NPU 0                                                      |
+| 5                    | 77           | VLLMWorker   | 115000                              |
+"""
+
+
+def test_a_table_without_chip_numbers() -> None:
+    found = [(n, d.name, d.health, d.used_mb, d.total_mb, d.processes) for n, d in parse_npu_info(A5).items()]
+    assert found == [
+        (0, "Ascend950PR", "OK", 5000, 131072, ()),
+        (5, "Ascend950PR", "Alarm", 120000, 131072, ("VLLMWorker (pid 77)",)),
+    ]
+
+
+@pytest.mark.parametrize(
+    "table",
+    [
+        "| NPU Chip | Process id | Process name | Memory | Process id in container |\n| 1 1 | 8 | a b | 5 | 9 |",
+        "| NPU Chip |Process id in container|Process name|Process id|\n| 1 1 | NA | a b | 8 |",
+    ],
+)
+def test_the_columns_of_processes_are_found_by_their_titles(table: str) -> None:
+    found = parse_npu_info(A3.partition(USERS)[0] + table)
+    assert [d.processes for d in found.values()] == [(), (), (), ("a b (pid 8)",)]
+
+
 @pytest.mark.parametrize(
     "text", ["", "dcmi module initialize failed. ret is -8005", HEAD, A3.replace("|", "!"), "\n|||\n"]
 )
 def test_other_output_has_no_devices(text: str) -> None:
-    assert npus.parse_npu_info(text) == {}
+    assert parse_npu_info(text) == {}
 
 
 def evaluate(text: str, devices: dict[int, float], *, node_running: bool = False) -> list[tuple[str, str]]:
@@ -108,8 +145,9 @@ def test_missing_unhealthy_and_busy_devices() -> None:
     assert evaluate(A2, {0: 0.9, 7: 0.9}) == [("warning", "npu-smi shows devices 0, 1, not 7")]
     assert evaluate(A2, {0: 0.9, 6: 0.9, 7: 0.9}) == [("blocker", "npu-smi shows devices 0, 1, not 6, 7")]
     assert evaluate(A2, {1: 0.0}) == [("blocker", "device 1 is Alarm")]
-    # More than the driver leaves free.
-    assert evaluate(A2, {0: 0.97})[0][0] == "warning"
+    # The driver's own memory is no obstacle, but that of a small process is.
+    assert evaluate(A2, {0: 0.95})[0][0] == evaluate(A2, {0: 1.0})[0][0] == "good"
+    assert evaluate(A2.replace("3162 /", "12000/"), {0: 0.95})[0][0] == "warning"
     (found,) = npus.evaluate_npus(CommandResult("", "exit code 255: no device"), {0: 0.9}, False)
     assert (found.severity, found.message) == ("warning", "npu-smi info: exit code 255: no device")
 

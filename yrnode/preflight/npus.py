@@ -1,14 +1,7 @@
 """Check the NPUs that the cluster file assigns to this node's ranks: they exist, are healthy, have free memory
 and a network link to the NPUs of other nodes.
 
-Unverified on hardware: the output of `hccn_tool` is parsed as in its public reference, `link status: UP`, and that of
-`npu-smi info` as in its public examples, with two rows per chip:
-
-    | 0     Ascend910           | OK            | 166.9       38                0    / 0             |
-    | 1     3                   | 0000:9B:00.0  | 0           0    / 0          62498/ 65536         |
-
-The first row has the number of the card, the second one those of the chip and of the device. Cards with one chip have
-no device number there, because it is that of the card.
+Unverified on hardware: the output of `hccn_tool` is parsed as in its public reference, `link status: UP`.
 """
 
 from __future__ import annotations
@@ -16,33 +9,15 @@ from __future__ import annotations
 import re
 import shutil
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass, replace
 
 from yrnode.preflight.command import CommandResult, run_command, run_commands
 from yrnode.preflight.finding import UNVERIFIED_ON_HARDWARE, Finding, PreflightContext
+from yrnode.preflight.npu_smi import NpuDevice, parse_npu_info
 
 NAME, TOOL = "NPUs", "npu-smi"
 LINKS, LINK_TOOL = "NPU links", "hccn_tool"
 TOOL_PATH = "/usr/local/sbin:/usr/local/bin:/usr/local/Ascend/driver/tools"
-_CARD = re.compile(r"^\|\s*(\d+)\s+(\S+)\s*\|\s*(\S+)\s*\|\s*\S+\s+\S+\s+(?:\d+\s*/\s*\d+|-|NA|N/A)\s*\|\s*$")
-_CHIP = re.compile(r"^\|\s*(\d+)(?:\s+(\d+))?\s*\|\s*([0-9A-Fa-f:.]+|NA|N/A)\s*\|\s*(.*?)\s*\|\s*$")
-_PROCESS = re.compile(r"^\|\s*(\d+)\s+(\d+)\s*\|\s*(\d+)\s*\|\s*(.*?)\s*\|\s*(\d+)\s*\|\s*$")
 _LINK_STATUS = re.compile(r"link status\s*:\s*(\w+)", re.IGNORECASE)
-_MEMORY = re.compile(r"(\d+)\s*/\s*(\d+)")
-
-
-@dataclass(frozen=True)
-class NpuDevice:
-    """`processes`: those that use the device, as `name (pid N)`."""
-
-    number: int
-    card: int
-    chip: int
-    name: str
-    health: str
-    used_mb: int
-    total_mb: int
-    processes: tuple[str, ...] = ()
 
 
 def find_driver_tool(env: Mapping[str, str], name: str) -> str | None:
@@ -88,31 +63,6 @@ def evaluate_npus(result: CommandResult, required: Mapping[int, float], node_run
     return found or [Finding.ok(NAME, f"{len(required)} devices ({names}), healthy{memory}", UNVERIFIED_ON_HARDWARE)]
 
 
-def parse_npu_info(text: str) -> dict[int, NpuDevice]:
-    """Parse the output of `npu-smi info` to its devices by number. Unknown lines are ignored."""
-    devices: dict[int, NpuDevice] = {}
-    card: tuple[int, str, str] | None = None
-    numbers: dict[tuple[int, int], int] = {}
-    for line in text.splitlines():
-        if match := _PROCESS.match(line):
-            number = numbers.get((int(match[1]), int(match[2])))
-            if number is not None:
-                device = devices[number]
-                processes = (*device.processes, f"{match[4]} (pid {match[3]})")
-                devices[number] = replace(device, processes=processes)
-        elif match := _CARD.match(line):
-            card = int(match[1]), match[2], match[3]
-        elif card is not None and (match := _CHIP.match(line)):
-            if memory := _MEMORY.findall(match[4]):
-                # The last value is the device's own memory, which models use. The others are the board's.
-                used, total = memory[-1]
-                chip, number = int(match[1]), int(match[2]) if match[2] else card[0]
-                numbers[card[0], chip] = number
-                devices[number] = NpuDevice(number, card[0], chip, card[1], card[2], int(used), int(total))
-            card = None
-    return devices
-
-
 def _find_missing_devices(devices: Mapping[int, NpuDevice], required: Mapping[int, float]) -> list[Finding]:
     missing = required.keys() - devices.keys()
     if not missing:
@@ -132,10 +82,10 @@ def _evaluate_device(device: NpuDevice, share: float) -> list[Finding]:
         advice = f"see {TOOL} info -t health -i {device.card}, or do not use the device"
         message, needed = f"device {device.number} is {device.health}", f"health OK ({UNVERIFIED_ON_HARDWARE})"
         found.append(create(NAME, message, needed, advice))
-    if device.total_mb - device.used_mb < share * device.total_mb:
+    if device.lacks_memory(share):
         users = ", ".join(device.processes) or "an unknown process"
         message = f"device {device.number}: {device.used_mb} of {device.total_mb} MB used by {users}"
-        needed = f"{share * device.total_mb:.0f} MB free ({UNVERIFIED_ON_HARDWARE})"
+        needed = f"{share:.0%} of its memory free ({UNVERIFIED_ON_HARDWARE})"
         advice = "end the process; yrnode clean shows leftovers of earlier starts"
         found.append(Finding.warning(NAME, message, needed, advice))
     return found

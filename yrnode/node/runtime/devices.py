@@ -10,10 +10,9 @@ from yrnode.model.cause import Cause, Reason
 from yrnode.model.snapshot import ComponentView
 from yrnode.preflight import npus
 from yrnode.preflight.command import run_command
+from yrnode.preflight.npu_smi import NpuDevice, parse_npu_info
 
 READ_PERIOD_S, ERROR_PERIOD_S = 2.0, 60.0
-DRIVER_SHARE = 0.1
-"""The driver itself uses up to this share of an idle device's memory."""
 MAX_WAIT_S = 120.0
 """Then the start is tried anyway: a container may number its devices differently from npu-smi."""
 
@@ -23,7 +22,7 @@ class DeviceMonitor:
 
     def __init__(self) -> None:
         self._lock = asyncio.Lock()
-        self._devices: Mapping[int, npus.NpuDevice] = {}
+        self._devices: Mapping[int, NpuDevice] = {}
         self._valid_until = 0.0
 
     async def find_busy_device(self, rank: ComponentView) -> Cause | None:
@@ -35,13 +34,13 @@ class DeviceMonitor:
                 self._valid_until = time.monotonic() + (READ_PERIOD_S if self._devices else ERROR_PERIOD_S)
         for number, share in rank.spec.device_shares.items():
             device = self._devices.get(number)
-            if device is not None and device.used_mb > (1 - share + DRIVER_SHARE) * device.total_mb:
+            if device is not None and device.lacks_memory(share):
                 users = ", ".join(device.processes) or "an unknown process"
                 message = f"cannot start: the memory of NPU {number} is still in use by {users}"
                 return Cause(Reason.DEVICE_BUSY, message, f"{device.used_mb} of {device.total_mb} MB", rank.name)
         return None
 
 
-def _read_devices(env: Mapping[str, str]) -> dict[int, npus.NpuDevice]:
+def _read_devices(env: Mapping[str, str]) -> dict[int, NpuDevice]:
     tool = npus.find_driver_tool(env, npus.TOOL)
-    return npus.parse_npu_info(run_command([tool, "info"], env).output) if tool else {}
+    return parse_npu_info(run_command([tool, "info"], env).output) if tool else {}
