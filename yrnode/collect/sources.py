@@ -28,6 +28,8 @@ from yrnode.telemetry import event_file
 ETCD_TIMEOUT_S = 5.0
 MAX_OWN_LOGS = 12
 """The newest files of a component's own log directory."""
+MAX_CANN_LOGS = 64
+MAX_CANN_LOG_BYTES = 1024**2
 MAX_EVENTS_BYTES, MAX_STATE_BYTES = 32 * 1024**2, 1024**2
 
 _PROC_FILES = (
@@ -75,6 +77,7 @@ def list_sources(node: CollectedNode, max_log_bytes: int) -> dict[str, Source]:
         "host/os-release": Path("/etc/os-release").read_bytes,
         "host/processes": lambda: _join_lines(_list_processes(node.state_dir)),
         "host/limits": lambda: _join_lines(_list_limits(node.state_dir)),
+        "host/kernel.log": _read_kernel_log,
         "versions/python": f"{sys.version}\n{sys.executable}\n".encode,
         "versions/packages": lambda: _join_lines(f"{p.metadata['Name']} {p.version}" for p in distributions()),
         **{name: partial(read_command, argv) for name, argv in commands.items()},
@@ -84,6 +87,7 @@ def list_sources(node: CollectedNode, max_log_bytes: int) -> dict[str, Source]:
         **{f"revisions/{revision.id}.yaml": revision.text.encode for revision in node.revisions},
         **{name: partial(read_tail, [path], MAX_STATE_BYTES) for name, path in state_files.items()},
         **{f"log/{name}": source for name, source in _list_logs(node, max_log_bytes)},
+        **{f"log/{name}": source for name, source in _list_cann_logs(node.specs, max_log_bytes)},
     }
 
 
@@ -107,6 +111,34 @@ def _list_logs(node: CollectedNode, max_bytes: int) -> Iterator[tuple[str, Sourc
         for path in _list_files(node.log_dir):
             if path.name.startswith(("etcd.log", "worker.log", "router.log", "rank-")):
                 yield path.name, partial(read_tail, [path], max_bytes)
+
+
+def _list_cann_logs(specs: Sequence[ComponentSpec], max_bytes: int) -> Iterator[tuple[str, Source]]:
+    """The newest logs that CANN has written for the ranks' processes and devices. Ranks may share a directory."""
+    directories = {_get_cann_log_dir(spec): spec for spec in reversed(specs) if spec.kind == "rank"}
+    max_bytes = min(max_bytes, MAX_CANN_LOG_BYTES)
+    for directory, spec in directories.items():
+        paths = []
+        with contextlib.suppress(OSError), use_rights_of(spec.account):
+            paths = sorted(directory.rglob("*.log"), key=_get_modified_at)[-MAX_CANN_LOGS:]
+        for path in paths:
+            name = f"{spec.log_file.stem}/cann/{path.relative_to(directory)}"
+            yield name, partial(_read_log_as, spec.account, path, max_bytes)
+
+
+def _get_cann_log_dir(rank: ComponentSpec) -> Path:
+    if path := rank.env.get("ASCEND_PROCESS_LOG_PATH"):
+        return rank.working_dir / path
+    home = rank.env.get("HOME") or os.path.expanduser("~")
+    return rank.working_dir / (rank.env.get("ASCEND_WORK_PATH") or f"{home}/ascend") / "log"
+
+
+def _read_kernel_log() -> bytes:
+    """A container usually has no journal."""
+    try:
+        return read_command(("journalctl", "-k", "--quiet", "-n", "20000", "--no-pager", "-o", "short-iso-precise"))
+    except SourceUnavailable:
+        return read_command(("dmesg",))
 
 
 def _read_log_as(account: Account | None, path: Path, max_bytes: int) -> bytes:
