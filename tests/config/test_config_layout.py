@@ -58,7 +58,7 @@ def test_a_node_without_ranks_has_no_server() -> None:
 
 def test_devices_are_configured_or_numbered_from_zero() -> None:
     two = group(ranks={"n0": 2, "n1": 1}, tensor_parallel=2, devices={"n0": [7, 6, 5, 4]})
-    assert [server.devices for server in layout.list_group_servers("g", two)] == [(7, 6), (5, 4), (0, 1)]
+    assert [server.devices for server in layout.list_group_servers("g", two)] == [(6, 7), (4, 5), (0, 1)]
 
 
 def test_pipeline_and_context_parallel_multiply_the_devices_of_a_rank() -> None:

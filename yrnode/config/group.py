@@ -14,7 +14,8 @@ class Mooncake(Model):
     """Mooncake transfers KV blocks from prefill to decode ranks."""
 
     kv_port: Port = 30000
-    """First port of the transfer. Each NPU uses this port plus its number in the group."""
+    """First port of the transfer. Each NPU uses this port plus its number in the group. Mooncake itself takes random
+    ports from 20000 to 27999 on a machine with 8 NPUs, and to 35999 with 16: there, write 36000 or more."""
     engine_id: Text | None = None
     """`engine_id` of the connector. It is not needed: vllm-ascend appends a new random part at each start of a
     rank."""
@@ -63,7 +64,7 @@ class Group(Model):
     tensor_parallel: int = Field(default=1, ge=1)
     """Number of NPUs of one rank."""
     devices: dict[str, Devices] = Field(default={})
-    """NPU IDs on each node, in rank order. 0, 1, … when left out."""
+    """NPU IDs on each node, in rank order. 0, 1, … when left out. Each server gets its own in ascending order."""
     mode: Literal["external", "headless"] = "external"
     """external: one server for each rank. headless: one server for each node, and the first one distributes the
     requests."""

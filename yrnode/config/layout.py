@@ -1,6 +1,7 @@
 """Derive ranks, ports, devices, addresses and directories from the cluster file."""
 
 import shlex
+from collections.abc import Mapping
 from dataclasses import dataclass
 from ipaddress import IPv4Address
 from math import prod
@@ -14,7 +15,7 @@ from yrnode.model.layout import RouterLayout
 from yrnode.model.routing import Backend, Role
 
 LOOPBACK = "127.0.0.1"
-_PARALLEL_FLAGS = ("pipeline-parallel-size", "prefill-context-parallel-size")
+PARALLEL_FLAGS = ("pipeline-parallel-size", "prefill-context-parallel-size")
 """Flags of `vllm serve` that multiply the devices of a rank, like tensor_parallel."""
 
 
@@ -83,7 +84,12 @@ def get_head_address(cluster: Cluster, group: Group) -> str:
 
 def get_devices_per_rank(group: Group) -> int:
     """Return the number of NPUs of one rank."""
-    sizes = (str(group.args.get(flag, "1")) for flag in _PARALLEL_FLAGS)
+    return count_devices(group, group.args)
+
+
+def count_devices(group: Group, args: Mapping[str, object]) -> int:
+    """Return the number of NPUs that a rank of the group uses with these flags."""
+    sizes = (str(args.get(flag, "1")) for flag in PARALLEL_FLAGS)
     return group.tensor_parallel * prod(int(size) or 1 for size in sizes if size.isdecimal())
 
 
@@ -106,12 +112,13 @@ def list_group_servers(name: str, group: Group, node: str | None = None) -> tupl
         if not count or node not in (None, place):
             continue
         devices = list_node_devices(group, place)
+        # CANN finds no NPU unless the numbers that a server gets are ascending.
         if group.mode == "headless":
             port = group.port if place == get_head_node(group) else None
-            servers.append(Server(name, place, first, count, 0, port, devices))
+            servers.append(Server(name, place, first, count, 0, port, tuple(sorted(devices))))
             continue
         for index in range(count):
-            own = devices[index * width : (index + 1) * width]
+            own = tuple(sorted(devices[index * width : (index + 1) * width]))
             servers.append(Server(name, place, first + index, 1, index, group.port + index, own))
     return tuple(servers)
 

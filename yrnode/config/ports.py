@@ -9,6 +9,7 @@ from yrnode.config.cluster import Cluster
 from yrnode.config.yaml import KeyPath, KeyProblem, format_key_path
 
 LAST_PORT = 65535
+FIRST_MOONCAKE_PORT = 20000
 
 
 @dataclass(frozen=True)
@@ -68,6 +69,12 @@ def list_group_port_usages(cluster: Cluster, name: str, node: str) -> Iterator[P
         first = group.kv_connector.mooncake.kv_port + layout.get_first_rank(group, node) * width
         path = ("groups", name, "kv_connector", "mooncake", "kv_port")
         yield PortUsage(first, first + group.ranks[node] * width - 1, f"Mooncake of {name}", path)
+
+
+def get_random_mooncake_ports(highest_device: int) -> range:
+    """Return the ports from which Mooncake chooses its own: 1000 for each NPU of a machine, which has 8 or 16."""
+    devices = (highest_device // 8 + 1) * 8
+    return range(FIRST_MOONCAKE_PORT, FIRST_MOONCAKE_PORT + 1000 * devices)
 
 
 def find_port_overlaps(cluster: Cluster) -> Iterator[KeyProblem]:
