@@ -142,3 +142,7 @@ def test_the_sample_proxy_keeps_a_python_that_has_its_packages(
     assert router(create_host, f"{text}, env: {{PYTHONPATH: {tmp_path}/site}}").argv[0] == own
     monkeypatch.setattr(site, "getsitepackages", lambda: [str(tmp_path / "site")])
     assert router(create_host, text).argv[0] == own
+    script = write_program(tmp_path / "proxy.py", "import json\nfrom fastapi import FastAPI\n")
+    assert router(create_host, text.replace("/p.py", str(script))).argv[0] == own
+    script.write_text("from vllm_ascend.patch import helper\n")
+    assert router(create_host, text.replace("/p.py", str(script))).argv[0] == f"{tmp_path}/python3.11"

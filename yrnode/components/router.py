@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import re
 import site
+import sys
 from collections.abc import Iterable
 from importlib.machinery import PathFinder
+from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
 
@@ -30,6 +33,7 @@ from yrnode.model.lifecycle import Tier
 from yrnode.model.routing import Role
 from yrnode.model.spec import CheckSpec, ComponentSpec, RequiredPort
 from yrnode.process.exit import ProcessExit
+from yrnode.process.paths import read_text
 
 NAME = ROUTER
 DEFAULT_USER = "yrnode-router"
@@ -37,6 +41,7 @@ DEFAULT_USER = "yrnode-router"
 BACKEND_POLL_PERIOD_S = 1
 """How often the sample proxy applies changes of its backends. Its default of 10 s delays a restart."""
 PROXY_PACKAGES = ("fastapi", "httpx", "uvicorn")
+_IMPORT = re.compile(r"^(?:import|from(?= [\w.]+ import )) (\w+)", re.MULTILINE)
 PROMETHEUS_PORT = 29000
 """The default of vllm-router, which does not start if the port is in use."""
 
@@ -54,11 +59,14 @@ def find_program(host: Host, router: Router) -> tuple[str, tuple[str, ...]]:
 def _choose_python(host: Host, router: Router) -> str:
     """vLLM depends on the sample proxy's packages, and yrnode does not.
 
-    If they were added to yrnode's environment, its Python is kept: the router's user may be unable to run vLLM's.
+    If yrnode's environment has all that the script imports, its Python is kept: the router's user may be unable to
+    run vLLM's.
     """
     added = environment.expand_variables(router.env, host.engine_env).get("PYTHONPATH", "")
-    paths = [*filter(None, added.split(":")), *site.getsitepackages()]
-    if all(PathFinder.find_spec(package, paths) for package in PROXY_PACKAGES):
+    script = router.script or Path()
+    paths = [str(script.parent), *filter(None, added.split(":")), *site.getsitepackages()]
+    packages = {*PROXY_PACKAGES, *_IMPORT.findall(read_text(script))} - sys.stdlib_module_names
+    if all(PathFinder.find_spec(package, paths) for package in packages):
         return "python3"
     program = environment.find_program(host.cluster.bin.vllm, host.engine_env)
     return vllm_python.find_interpreter(program, host.engine_env) or "python3"
