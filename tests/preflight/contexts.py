@@ -33,3 +33,15 @@ def create_context(
 
 def list_severities(found: Iterable[Finding]) -> list[str]:
     return [f.severity.value for f in found]
+
+
+def write_files(directory: Path, files: dict[str, str]) -> None:
+    for name, text in files.items():
+        (directory / name).parent.mkdir(parents=True, exist_ok=True)
+        (directory / name).write_text(text)
+
+
+def install_distribution(site: Path, name: str, version: str) -> None:
+    """Only the record of a package."""
+    metadata = f"Name: {name}\nVersion: {version}\n"
+    write_files(site, {f"{name.replace('-', '_')}-{version}.dist-info/METADATA": metadata})

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import json
 import threading
-import time
 from pathlib import Path
 
 import pytest
@@ -15,8 +14,7 @@ from tests.preflight.contexts import create_context, list_severities
 from tests.support.etcd import ETCD_35, free_port, start_etcd
 from yrnode.model.cluster import PROTOCOL_VERSION, NodeRegistration
 from yrnode.policy.status.node_differences import compare_nodes
-from yrnode.preflight import node_differences, node_facts, python_packages, runner
-from yrnode.preflight.command import CommandResult
+from yrnode.preflight import node_differences, node_facts, runner
 from yrnode.preflight.finding import Finding, PreflightContext
 from yrnode.preflight.node_differences import OtherNode
 from yrnode.store import codec
@@ -181,20 +179,3 @@ def test_a_line_has_the_message_and_the_advice() -> None:
     found = Finding.blocker("memory", "8 MB free", "64 MB", "make room; or use another path")
     assert found.line == "memory: 8 MB free (needed: 64 MB); make room; or use another path"
     assert Finding.blocker("memory", "disk full", "", "make room").line == "disk full; make room"
-
-
-def test_the_packages_are_read_once_for_all_checks(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    context, runs = create_context(tmp_path), []
-
-    def run_command(*_: object) -> CommandResult:
-        runs.append(1)
-        time.sleep(0.05)
-        return CommandResult('{"versions": {"vllm": "1"}, "backend": null}')
-
-    monkeypatch.setattr(python_packages, "run_command", run_command)
-    threads = [threading.Thread(target=python_packages.get_packages, args=(context, "python")) for _ in range(4)]
-    for thread in threads:
-        thread.start()
-    for thread in threads:
-        thread.join()
-    assert (python_packages.get_packages(context, "python")[0].versions, len(runs)) == ({"vllm": "1"}, 1)

@@ -15,13 +15,13 @@ import pytest
 
 from tests.support.guides import DEPLOYMENTS
 from tests.support.vllm import LAB, lab_env
+from yrnode.components.vllm_python import VLLM_MODULE
 from yrnode.fake_vllm.options import parse_options
 from yrnode.model.flag_check import FlagCheck, FlagResult
 from yrnode.model.lifecycle import Tier
 from yrnode.model.spec import RPC_PORT_PLACEHOLDER, Account, ComponentSpec
-from yrnode.preflight import vllm_flags
+from yrnode.preflight import probe, vllm_flags
 from yrnode.preflight.vllm_flags import check_flags
-from yrnode.preflight.vllm_python import VLLM_MODULE
 
 FAKE = (sys.executable, "-m", "yrnode.fake_vllm")
 ACCEPTED = FlagCheck(FlagResult.ACCEPTED)
@@ -85,7 +85,7 @@ def test_the_fake_accepts_the_flags_of_the_guides(deployment: str) -> None:
 
 
 def test_a_parser_that_rejects_the_running_flags_does_not_count() -> None:
-    detail = "vLLM's parser rejects the running command line: unrecognized arguments: --plug-in"
+    detail = "vLLM rejects the running command line: unrecognized arguments: --plug-in"
     assert check_flags(build_rank("--typo"), build_rank("--plug-in")) == FlagCheck(FlagResult.NOT_CHECKED, detail)
 
 
@@ -144,7 +144,7 @@ def test_unusable_programs_are_not_checked(rank: ComponentSpec, reason: str) -> 
 @pytest.mark.parametrize(
     "condition",
     [
-        "os.nice(0) >= min(19, os.getpriority(os.PRIO_PROCESS, os.getppid()) + 10)",
+        f"os.nice(0) >= {min(19, os.nice(0) + 10)}",
         r"'CapPrm:\t0000000000000000' in open('/proc/self/status').read()",
         "args.api_key not in open('/proc/self/cmdline').read()",
     ],
@@ -185,9 +185,9 @@ def test_without_landlock_the_user_is_excluded_from_npus(
     npu.chmod(mode)
     os.chown(npu, owner, owner)
     # A system call that does not exist, as in an old kernel.
-    sandbox.write_text(vllm_flags.SANDBOX.read_text().replace("= 444,", "= 9999,"))
-    monkeypatch.setattr(vllm_flags, "SANDBOX", sandbox)
-    monkeypatch.setattr(vllm_flags, "DEVICES", tmp_path)
+    sandbox.write_text(probe.SANDBOX.read_text().replace("= 444,", "= 9999,"))
+    monkeypatch.setattr(probe, "SANDBOX", sandbox)
+    monkeypatch.setattr(probe, "DEVICES", tmp_path)
     program = ("/usr/bin/env", "sh", "-c", "echo user $(id -u), groups $(id -G). >&2", *FAKE)
     assert expected in check_flags(replace(build_rank(program=program), account=account), None).detail
 
@@ -197,7 +197,7 @@ def test_no_process_or_file_is_left(tmp_path: Path) -> None:
         "open('file', 'w'); raise ValueError(f\"{subprocess.Popen(['/bin/sleep', '100']).pid} {os.getenv('HOME')}\")"
     )
     pid, home = check_flags(install_package(tmp_path, code), None).detail.split()
-    assert "yrnode-flags-" in home
+    assert "yrnode-probe-" in home
     assert not Path(home).exists()
     assert not list(tmp_path.rglob("*.pyc"))
     assert int(pid) not in list_processes_with("/bin/sleep")
@@ -208,10 +208,10 @@ def list_processes_with(word: str) -> list[int]:
 
 
 def test_a_parser_that_hangs_is_killed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(vllm_flags, "TIMEOUT_S", 1.0)
+    monkeypatch.setattr(vllm_flags, "PROBE", replace(vllm_flags.PROBE, timeout_s=1.0))
     rank = install_package(tmp_path, "import signal; signal.alarm(0); time.sleep(100)")
     rank = replace(rank, argv=(sys.executable, f"-X{tmp_path}", *rank.argv))
-    assert check_flags(rank, None) == FlagCheck(FlagResult.NOT_CHECKED, "vLLM's parser did not finish within 1 s")
+    assert check_flags(rank, None) == FlagCheck(FlagResult.NOT_CHECKED, "no result within 1 s")
     deadline = time.monotonic() + 60
     while list_processes_with(rank.argv[1]):
         assert time.monotonic() < deadline
@@ -231,7 +231,7 @@ def test_real_vllm_accepts_the_running_flags_and_rejects_the_new(
     monkeypatch: pytest.MonkeyPatch, flags: tuple[str, ...], detail: str
 ) -> None:
     # At low priority, the import takes minutes on a busy host.
-    monkeypatch.setattr(vllm_flags, "TIMEOUT_S", 800.0)
+    monkeypatch.setattr(vllm_flags, "PROBE", replace(vllm_flags.PROBE, timeout_s=800.0))
     env, program = lab_env(), (f"{LAB}/venv/bin/vllm",)
     running = build_rank(
         *env["COMMON"].split(), "--data-parallel-rpc-port", RPC_PORT_PLACEHOLDER, program=program, **env

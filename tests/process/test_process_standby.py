@@ -16,10 +16,10 @@ from typing import Any
 import pytest
 
 from tests.support.agent import until
+from yrnode.components.vllm_python import VLLM_MODULE, UnknownProgram, find_standby_python
 from yrnode.model.lifecycle import Tier
 from yrnode.model.spec import ComponentSpec
 from yrnode.model.standby import StandbyState
-from yrnode.preflight.vllm_python import VLLM_MODULE, UnknownProgram, find_standby_python
 from yrnode.process import process_table
 from yrnode.process.exit import ProcessExit
 from yrnode.process.instance_output import read_instance_output

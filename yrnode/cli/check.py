@@ -4,6 +4,7 @@ import argparse
 import json
 import os
 import sys
+from functools import partial
 
 from yrnode.checks.address import check_address
 from yrnode.cli.client import CONTROL_SOCKET, DaemonClient, locate_daemon
@@ -18,7 +19,7 @@ from yrnode.config.load import load_cluster_to_run
 from yrnode.config.local_node import find_interface, identify_node, list_local_nodes, list_saved_nodes
 from yrnode.config.paths import find_file
 from yrnode.model.errors import CommandFailed, UsageError
-from yrnode.preflight import etcd_access, node_differences, secret_files
+from yrnode.preflight import etcd_access, node_differences, rank_devices, secret_files, vllm_config
 from yrnode.preflight import runner as preflight
 from yrnode.preflight.directories import is_node_running
 from yrnode.preflight.finding import Finding, PreflightContext
@@ -33,6 +34,7 @@ _WIDTH = max(map(len, _SEVERITIES))
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--schema", action="store_true", help="only print the JSON schema of the cluster file")
+    parser.add_argument("--quick", action="store_true", help="do not let vLLM check the groups, which takes 30 s")
 
 
 def run(args: argparse.Namespace) -> int:
@@ -53,8 +55,7 @@ def run(args: argparse.Namespace) -> int:
     notes += describe_file_difference(args)
     blockers = [finding.line for finding in findings if finding.severity == "blocker"]
     content = {"cluster": cluster.cluster, "nodes": list(cluster.nodes), "groups": list(cluster.groups)}
-    keys = ("name", "severity", "message", "needed", "advice")
-    checks = [{key: getattr(finding, key) for key in keys} for finding in findings]
+    checks = [_describe_finding(finding) for finding in findings]
     outcome = {"ok": not blockers, "file": file, "errors": [], "host": blockers, "notes": notes}
     result = {**outcome, **content, "checks": checks}
     nodes, groups = ", ".join(cluster.nodes), ", ".join(cluster.groups)
@@ -64,6 +65,11 @@ def run(args: argparse.Namespace) -> int:
     for line in blockers:
         print(sanitize_text(line), file=sys.stderr)
     return 1 if blockers else 0
+
+
+def _describe_finding(finding: Finding) -> dict[str, object]:
+    described = {key: getattr(finding, key) for key in ("name", "severity", "message", "needed", "advice")}
+    return {**described, "command": finding.command} if finding.command else described
 
 
 def format_findings(findings: list[Finding]) -> list[str]:
@@ -97,16 +103,22 @@ def _check_host(cluster: Cluster, args: argparse.Namespace) -> tuple[list[Findin
         problem = check_address(cluster, node).detail
         return _report_unchecked_host(cluster, problem, is_node=node in list_saved_nodes(cluster)), notes
     check_client_settings(cluster)
-    if not _is_daemon_running(host):
-        return preflight.run_all_checks(PreflightContext(host, specs, is_node_running(host))), notes
-    context = PreflightContext(host, specs, True)
-    return preflight.run_all_checks(context, lambda _: _check_other_nodes(cluster, args)), notes
+    has_daemon = _is_daemon_running(host)
+    context = PreflightContext(host, specs, has_daemon or is_node_running(host))
+    findings = preflight.run_all_checks(
+        context, (lambda _: _check_other_nodes(cluster, args)) if has_daemon else None
+    )
+    if not args.quick:
+        # In this thread, so that Ctrl-C also ends vLLM's process.
+        findings += vllm_config.check_vllm_config(context, partial(print, file=sys.stderr, flush=True))
+    return findings, notes
 
 
 def _report_unchecked_host(cluster: Cluster, problem: str, *, is_node: bool) -> list[Finding]:
     """`is_node`: yrnode is meant to run here. On other hosts it is usual to check only the file."""
     create = Finding.blocker if is_node else Finding.warning
-    return [etcd_access.evaluate_etcd_settings(cluster), create("this host", f"only the file was checked: {problem}")]
+    found = [etcd_access.evaluate_etcd_settings(cluster), *rank_devices.evaluate_rank_devices(cluster)]
+    return [*found, create("this host", f"only the file was checked: {problem}")]
 
 
 def _is_daemon_running(host: Host) -> bool:

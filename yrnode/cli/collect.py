@@ -133,7 +133,9 @@ def _list_yrnode_sources(node: CollectedNode, location: DaemonLocation) -> dict[
         "rendered.json": render,
         "leftovers.json": find_leftovers,
         # In another process, which can be killed: it runs programs that may hang.
-        "check.json": partial(read_command, build_yrnode_command("check", "-o", "json", *options), CHECK_TIMEOUT_S),
+        "check.json": partial(
+            read_command, build_yrnode_command("check", "--quick", "-o", "json", *options), CHECK_TIMEOUT_S
+        ),
     }
 
 

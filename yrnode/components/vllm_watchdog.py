@@ -9,9 +9,9 @@ from __future__ import annotations
 import contextlib
 import math
 import re
-from pathlib import Path
 
 from yrnode.checks.stack_dumps import list_dumps
+from yrnode.components.vllm_python import list_installed_versions
 from yrnode.config.fields import to_json
 from yrnode.model.spec import ComponentSpec
 from yrnode.process.user_rights import use_rights_of
@@ -19,7 +19,7 @@ from yrnode.process.user_rights import use_rights_of
 FIRST_VERSION = (0, 33)
 KEPT_DUMPS = 100
 """Files of one rank. Each of its processes also writes one when it is stopped."""
-_RELEASE = re.compile(r"vllm-(\d+)\.(\d+)[.\d]*(\.post\d+)?(\+.*)?\.dist-info")
+_RELEASE = re.compile(r"(\d+)\.(\d+)[.\d]*(\.post\d+)?(\+.*)?")
 
 
 def prepare_stack_dumps(spec: ComponentSpec) -> tuple[str, ...]:
@@ -44,16 +44,5 @@ def choose_watchdog_arguments(spec: ComponentSpec) -> tuple[str, ...]:
 
 def _has_watchdog(spec: ComponentSpec) -> bool:
     """False if in doubt, as for a wrapper script, a development version, or another vLLM in PYTHONPATH."""
-    paths = (Path(path) for path in spec.env.get("PYTHONPATH", "").split(":") if path)
-    try:
-        program = Path(spec.argv[0]).resolve()
-        if program.name != "vllm" or any((path / "vllm").exists() for path in paths):
-            return False
-        with open(program, "rb") as script:
-            if b"vllm.entrypoints" not in script.read(4096):
-                return False
-        installed = program.parent.parent.glob("lib*/python*/*-packages/vllm-*.dist-info")
-        releases = [_RELEASE.fullmatch(path.name) for path in installed]
-    except OSError:
-        return False
+    releases = [_RELEASE.fullmatch(version) for version in list_installed_versions(spec)]
     return bool(releases) and all(r and (int(r[1]), int(r[2])) >= FIRST_VERSION for r in releases)

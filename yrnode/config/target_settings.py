@@ -63,7 +63,7 @@ def _select_group(cluster: Cluster, name: str) -> Settings:
 
 def _select_router(cluster: Cluster, router: Router) -> Settings:
     groups = {name: cluster.groups[name] for name in layout.list_router_groups(cluster)}
-    programs = {
+    programs: dict[str, Settings] = {
         "ascend-proxy": {"bin.python": cluster.bin.python},
         "vllm-router": {"bin.vllm_router": cluster.bin.vllm_router},
     }

@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-import threading
 from collections.abc import Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from enum import Enum
 from pathlib import Path
-from typing import Any
 
 from yrnode.components.host import Host
 from yrnode.model.spec import ComponentSpec
@@ -32,7 +30,8 @@ class Finding:
     helps, unless the message already ends with it.
 
     `blocks_start`: `yrnode run` refuses to start, because the start would certainly fail. Other blockers may be
-    wrong, or only reduce cache hits, so only `yrnode check` fails.
+    wrong, or only reduce cache hits, so only `yrnode check` fails. `command`: for a shell, the command with which
+    the advice ends, if it is complete and safe to repeat.
     """
 
     name: str
@@ -41,6 +40,7 @@ class Finding:
     needed: str = ""
     advice: str = ""
     blocks_start: bool = False
+    command: str = ""
 
     @classmethod
     def ok(cls, name: str, message: str, needed: str = "") -> Finding:
@@ -71,14 +71,12 @@ class Finding:
 @dataclass(frozen=True)
 class PreflightContext:
     """The node that is checked. `node_running`: some of its components run, and may use its ports and memory. `root`:
-    where /proc and /usr are found. `results`: what several checks need, computed by the first one under `lock`."""
+    where /proc and /usr are found."""
 
     host: Host
     specs: Sequence[ComponentSpec]
     node_running: bool = False
     root: Path = Path("/")
-    results: dict[str, Any] = field(default_factory=dict)
-    lock: threading.Lock = field(default_factory=threading.Lock)
 
     def read_host_file(self, path: str) -> str:
         """The text of a small file, or an empty string if it cannot be read."""

@@ -14,10 +14,11 @@ from yrnode.config.layout import list_node_groups
 from yrnode.preflight import ascend_versions, model_files, python_packages
 from yrnode.preflight.finding import PreflightContext
 from yrnode.preflight.hash_seed import HASH_SEED_VARIABLE
+from yrnode.preflight.probe import NoResult
 
 
 def collect_node_facts(context: PreflightContext) -> dict[str, str]:
-    """The known facts, by the name that is shown to people. This runs the ranks' Python and takes up to 6 s."""
+    """The known facts, by the name that is shown to people. This runs the ranks' Python."""
     host, ranks = context.host, [spec for spec in context.specs if spec.kind == "rank"]
     facts = {
         "page size": str(os.sysconf("SC_PAGE_SIZE")),
@@ -25,10 +26,9 @@ def collect_node_facts(context: PreflightContext) -> dict[str, str]:
         **{f"{HASH_SEED_VARIABLE} of {rank.group}": rank.env.get(HASH_SEED_VARIABLE, "unset") for rank in ranks},
         **compute_model_digests(host.cluster, host.node),
     }
-    python = python_packages.find_vllm_python(host.cluster, host.engine_env.get("PATH"))
-    if python and ranks:
-        packages, _ = python_packages.get_packages(context, python)
-        facts |= {name: version for name, version in packages.versions.items() if version}
+    with contextlib.suppress(NoResult):
+        if ranks and (packages := python_packages.read_packages(ranks[0])):
+            facts |= {name: version for name, version in packages.versions.items() if version}
     return facts
 
 

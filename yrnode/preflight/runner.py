@@ -27,12 +27,14 @@ from yrnode.preflight import (
     npu_copy,
     ports,
     programs,
+    rank_devices,
 )
 from yrnode.preflight.finding import Finding, PreflightContext, Severity
 
 Check = Callable[[PreflightContext], list[Finding]]
 QUICK_TIMEOUT_S, FULL_TIMEOUT_S = 2.0, 8.0
 """For all checks together. One that a dead mount or a driver blocks is reported and left behind."""
+PROBES_TIMEOUT_S = 20.0
 START_CHECKS: Sequence[Check] = (
     programs.check_programs,
     accounts.check_account_setup,
@@ -48,6 +50,8 @@ QUICK_CHECKS: Mapping[str, Check] = {
     "OOM killer": memory.check_group_kill,
     "port range": ports.check_port_range,
     "HCCL's ports": ports.check_hccl_ports,
+    ports.MOONCAKE: ports.check_mooncake_ports,
+    rank_devices.NAME: rank_devices.check_rank_devices,
     "network": network.check_network,
     "network timeout": network.check_network_timeout,
     etcd_access.NAME: etcd_access.check_etcd_access,
@@ -81,6 +85,8 @@ def evaluate_start(host: Host, specs: Sequence[ComponentSpec]) -> tuple[list[str
     if not context.node_running and (reasons := [finding.line for finding in found if finding.blocks_start]):
         return reasons, []
     found += run_concurrently(QUICK_CHECKS, context, QUICK_TIMEOUT_S)
+    if not context.node_running:
+        found += run_concurrently({"vllm-ascend": _check_backend}, context, FULL_TIMEOUT_S)
     problems = [f for severity in (Severity.BLOCKER, Severity.WARNING) for f in found if f.severity is severity]
     reasons = [finding.line for finding in problems if finding.blocks_start and not context.node_running]
     return reasons, [finding.line for finding in problems if finding.line not in reasons]
@@ -109,14 +115,21 @@ def find_revision_problem(
 def _find_blockers(context: PreflightContext) -> list[Finding]:
     from yrnode.preflight import npus
 
-    checks = {"start": run_start_checks, **QUICK_CHECKS, "NPUs": npus.check_npus}
+    checks = {"start": run_start_checks, **QUICK_CHECKS, "NPUs": npus.check_npus, "vllm-ascend": _check_backend}
     return [f for f in run_concurrently(checks, context, FULL_TIMEOUT_S) if f.severity is Severity.BLOCKER]
+
+
+def _check_backend(context: PreflightContext) -> list[Finding]:
+    # Imported here, because a daemon that adopts its components does not need it.
+    from yrnode.preflight import yuanrong_backend
+
+    return yuanrong_backend.check_backend_before_start(context)
 
 
 def run_all_checks(context: PreflightContext, compare_nodes: Check | None = None) -> list[Finding]:
     """Run all checks. `compare_nodes` reads the other nodes from a running daemon; by default, etcd is read."""
     # These run programs or contact other nodes. A starting daemon needs none of them.
-    from yrnode.preflight import node_differences, npus, program_versions, python_packages
+    from yrnode.preflight import node_differences, npus, program_versions
 
     checks: dict[str, Check] = {
         # A running daemon uses the ports and directories itself.
@@ -125,7 +138,6 @@ def run_all_checks(context: PreflightContext, compare_nodes: Check | None = None
         compiled_files.NAME: compiled_files.check_compiled_files,
         fault_tolerance.NAME: fault_tolerance.check_fault_tolerance,
         "versions": program_versions.check_program_versions,
-        "packages": python_packages.check_python_packages,
         "NPUs": npus.check_npus,
         "NPU links": npus.check_npu_links,
         node_differences.NAME: compare_nodes or node_differences.check_node_differences,
@@ -134,7 +146,20 @@ def run_all_checks(context: PreflightContext, compare_nodes: Check | None = None
     if any(finding.severity is Severity.BLOCKER for finding in address):
         # A connection from a duplicate address would divert the traffic of the real node.
         del checks[node_differences.NAME]
-    return address + run_concurrently(checks, context, FULL_TIMEOUT_S)
+    return address + run_concurrently(checks, context, FULL_TIMEOUT_S) + _run_probes(context)
+
+
+def _run_probes(context: PreflightContext) -> list[Finding]:
+    """These start the Python of a component, which takes long on a busy host."""
+    from yrnode.preflight import datasystem_client, python_packages, router_imports, yuanrong_backend
+
+    checks: dict[str, Check] = {
+        "packages": python_packages.check_python_packages,
+        yuanrong_backend.ASCEND: yuanrong_backend.check_yuanrong_backend,
+        datasystem_client.NAME: datasystem_client.check_datasystem_client,
+        router_imports.NAME: router_imports.check_router_imports,
+    }
+    return run_concurrently(checks, context, PROBES_TIMEOUT_S)
 
 
 def run_concurrently(checks: Mapping[str, Check], context: PreflightContext, timeout_s: float) -> list[Finding]:

@@ -1,8 +1,9 @@
-"""Runs a program at low priority, without capabilities and NPUs. This script must not import yrnode.
+"""Runs a program without capabilities and NPUs. This script must not import yrnode.
 
 Usage: `sandbox.py SETTINGS`, the descriptor of a JSON file with `argv`, `env`, `uid`, `groups` (the primary one
-first), `npus` and `timeout_s`. If the kernel has Landlock, the program can open only harmless devices, and can write
-only in the current directory. Otherwise the permissions of the NPUs must exclude it, or it is not started.
+first), `npus`, `low_priority` and `timeout_s`. If the kernel has Landlock, the program can open only harmless
+devices, and can write only in the current directory. Otherwise the permissions of `npus` must exclude it, or it is
+not started.
 """
 
 from __future__ import annotations
@@ -68,7 +69,7 @@ def switch_user(uid: int, groups: list[int], npus: list[Path]) -> None:
 
 
 def run_program(settings: dict[str, Any]) -> None:
-    os.nice(NICENESS)
+    os.nice(NICENESS if settings["low_priority"] else 0)
     # Ends the program even if yrnode is killed meanwhile.
     signal.setitimer(signal.ITIMER_REAL, settings["timeout_s"])
     # Otherwise exec would return the capabilities to root.

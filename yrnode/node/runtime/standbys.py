@@ -13,6 +13,7 @@ from dataclasses import replace
 from yrnode import threads
 from yrnode.components.compiled_files import prepare_compile_dir
 from yrnode.components.datasystem import WORKER_COMPONENT
+from yrnode.components.vllm_python import UnknownProgram, find_standby_python
 from yrnode.model.snapshot import Snapshot
 from yrnode.model.spec import ComponentSpec
 from yrnode.model.standby import STANDBY_BYTES, StandbyState, StandbyStatus
@@ -20,7 +21,6 @@ from yrnode.node import background
 from yrnode.node.runtime.read_ahead import read_budget
 from yrnode.node.state import SHUTDOWN_CAUSE, NodeState
 from yrnode.policy.standby import find_end_reason, may_start_standby
-from yrnode.preflight.vllm_python import UnknownProgram, find_standby_python
 from yrnode.process.launch import HandOver, InstanceOwner, LaunchError
 from yrnode.process.standby import Standby
 
