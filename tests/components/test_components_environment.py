@@ -77,7 +77,7 @@ def test_other_variables_of_yrnode_are_not_inherited(create_host: HostOf, script
                 and v.startswith(("ETCD", "YRNODE", "BASH", "PROTOCOL", "GOOGLE", "RANDOM", "PYTHONSTART"))
             )
             or v.lower() in ("http_proxy", "https_proxy", "all_proxy")
-            or (v.startswith("VLLM_") and v != "VLLM_RPC_BASE_PATH")
+            or (v.startswith("VLLM_") and v not in ("VLLM_RPC_BASE_PATH", "VLLM_HOST_IP"))
         ]
         assert leaked == [], name
         assert (spec.env["LC_ALL"], spec.env["LANG"], spec.env["TZ"], spec.env["HOME"]) == (

@@ -44,11 +44,13 @@ def test_decode_is_tested_through_prefill_and_starts_without_it(mode: str) -> No
         freeze_engine(decode.pids()[RANK])
         nodes.wait("a restart", lambda: nodes.get_generations("decode") == {(2, "running")}, 120)
         assert "frozen" in decode.get_restart_cause("decode")
+        nodes.wait_ready()
 
         assert decode.cli("stop", "prefill", "--yes").returncode == 0
         assert decode.cli("restart", "decode", "--yes", timeout=120).returncode == 0
-        decode.wait("a start", lambda: "no prefill rank is ready" in check(decode, "canary", RANK)[1])
-        assert decode.component(RANK)["state"] == "ready"
+        nodes.wait("a restart", lambda: nodes.get_generations("decode") == {(3, "running")}, 120)
+        decode.wait("a start", lambda: decode.component(RANK)["state"] == "ready", 120)
+        decode.wait("its report", lambda: "no prefill rank is ready" in check(decode, "canary", RANK)[1])
 
         assert decode.cli("start", "prefill", "--yes", timeout=120).returncode == 0
         decode.wait("a test again", lambda: check(decode, "canary", RANK)[0] == "ok", 120)
