@@ -103,7 +103,7 @@ def lab(
 @pytest.mark.parametrize("as_module", [False, True])
 async def test_the_rank_and_its_spawned_child_see_no_difference(lab: Lab, as_module: bool) -> None:
     if as_module:
-        lab.spec = replace(lab.spec, argv=(sys.executable, "-m", VLLM_MODULE, *lab.spec.argv[1:]))
+        lab.spec = replace(lab.spec, argv=(sys.executable, "-m", VLLM_MODULE, *lab.spec.argv[1:]), program_length=3)
     _, ordinary = await lab.run_rank()
     pid = lab.start_standby()
     await lab.wait_for_imports()
@@ -136,7 +136,7 @@ async def test_an_unusable_standby_ends_and_the_start_is_ordinary(
         case "environment":
             lab.spec = replace(lab.spec, env={**lab.spec.env, "NEW": "1"})
         case "program":
-            lab.spec = replace(lab.spec, argv=(sys.executable, *lab.spec.argv))
+            lab.spec = replace(lab.spec, argv=(sys.executable, *lab.spec.argv), program_length=2)
         case "module":
             lab.module.write_text(f"{MAIN}\n")
         case "package":

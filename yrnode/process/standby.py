@@ -5,6 +5,7 @@
 2. After the imports it listens on `run_dir/rank-serve-0.standby.sock`, to which only yrnode's user can connect.
 3. At the rank's start, yrnode sends it the command line, the marks, the directory and the open log of the instance.
 4. It replaces its own by these, also in /proc, and runs vLLM. Now only its age differs from an ordinary instance.
+5. The processes that vLLM spawns do not import it either: see `standby_template.py`.
 
 If a step fails, the standby is killed, and the rank starts without it. All calls block.
 """
@@ -22,7 +23,7 @@ from pathlib import Path
 
 from yrnode.model.spec import ComponentSpec
 from yrnode.model.standby import StandbyState, StandbyStatus, get_standby_name
-from yrnode.process import json_file, process_table, standby_program, termination
+from yrnode.process import json_file, process_table, standby_program, standby_template, termination
 from yrnode.process.adoption import find_marked_record
 from yrnode.process.instance_output import read_instance_output
 from yrnode.process.instance_record import InstanceRecord, get_record_path, load_record
@@ -70,7 +71,8 @@ class Standby:
         """`python`: the command that starts the rank's interpreter. Raises LaunchError or OSError."""
         # Passed as text: the rank's user may be unable to read yrnode's files. The blanks reserve room in /proc.
         source = Path(standby_program.__file__).read_text()
-        argv = (*python, "-c", source, self._spec.name, module, script, " " * len(" ".join(rank.argv)))
+        template = Path(standby_template.__file__).read_text()
+        argv = (*python, "-c", source, self._spec.name, module, script, template, " " * len(" ".join(rank.argv)))
         reserve = " " * (_MARK_BYTES + len(bytes(self._owner.state_dir)))
         spec = replace(_derive_spec(rank), argv=argv, env={**rank.env, standby_program.RESERVE_VARIABLE: reserve})
         self._remove_files()

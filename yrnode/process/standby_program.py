@@ -1,12 +1,14 @@
 """Imports vLLM, waits, and becomes a rank: see `standby.py`. The rank's Python runs it, so it must not import yrnode.
 
-Arguments: its name, vLLM's module, and vLLM's script (empty for `python -m`). Standard input is a bound socket.
+Arguments: its name, vLLM's module, vLLM's script (empty for `python -m`), and the source of `standby_template.py`.
+Standard input is a bound socket.
 """
 
 from __future__ import annotations
 
 import contextlib
 import ctypes
+import gc
 import importlib
 import json
 import os
@@ -19,6 +21,9 @@ from typing import Any
 
 LATE_MODULES = (
     "vllm.v1.engine.async_llm",
+    "vllm.entrypoints.serve.instrumentator.metrics",
+    "vllm.entrypoints.serve.instrumentator.offline_docs",
+    "vllm.entrypoints.serve.elastic_ep.api_router",
     "vllm.entrypoints.serve.profile.api_router",
     "vllm.entrypoints.serve.tokenize.api_router",
     "vllm.entrypoints.openai.chat_completion.api_router",
@@ -28,7 +33,9 @@ LATE_MODULES = (
     "vllm.entrypoints.generate.structured_decisions.api_router",
     "vllm.entrypoints.scale_out.render.api_router",
     "model_hosting_container_standards.sagemaker",
+    "uvicorn.protocols.http.auto",
     "uvicorn.protocols.websockets.auto",
+    "anyio._backends._asyncio",
 )
 """The API server imports them after it has read its command line. Not every version has all of them."""
 RESERVE_VARIABLE = "YRNODE_RESERVE"
@@ -49,6 +56,9 @@ def import_vllm(module: str) -> None:
     for name in LATE_MODULES:
         with contextlib.suppress(ImportError):
             importlib.import_module(name)
+    with contextlib.suppress(ImportError):
+        # Any name imports all methods, as the server does to find that of its model.
+        importlib.import_module("vllm.model_executor.layers.quantization").get_quantization_config("fp8")
 
 
 def reject_side_effects() -> None:
@@ -148,6 +158,9 @@ def wait_for_start(listener: socket.socket, module: str, script: str) -> None:
     import_vllm(module)
     reject_side_effects()
     versions = {file: read_file_version(file) for file in (script, *list_module_files(directories))}
+    # Otherwise server and engines search all imported objects for garbage several times while they start.
+    gc.collect()
+    gc.freeze()
     connection, log_fd, request = receive_request(listener)
     with connection:
         changed = [file for file, version in versions.items() if read_file_version(file) != version]
@@ -159,8 +172,18 @@ def wait_for_start(listener: socket.socket, module: str, script: str) -> None:
         connection.sendall(ACCEPTED)
 
 
+def start_templates(source: str) -> str | None:
+    """See the function of this name in `standby_template.py`."""
+    names: dict[str, Any] = {"__name__": "standby_template"}
+    exec(source, names)  # noqa: S102  yrnode's own source
+    code: str | None = names["start_templates"]()
+    return code
+
+
 def main() -> None:
-    name, module, script = sys.argv[1:4]
+    name, module, script, template_source = sys.argv[1:5]
+    # Read before the imports, which set it.
+    has_chosen_method = "VLLM_WORKER_MULTIPROC_METHOD" in os.environ
     if not os.environ.get("SPT_NOENV"):
         sys.exit("without SPT_NOENV, process titles would overwrite the marks")
     if not sys.path[0]:
@@ -173,11 +196,14 @@ def main() -> None:
     with socket.socket(fileno=os.dup(0)) as listener, open(os.devnull) as null:
         os.dup2(null.fileno(), 0)
         wait_for_start(listener, module, script)
+    if not script:
+        sys.modules.pop(module)
+    if not has_chosen_method and (code := start_templates(template_source)):
+        exec(code, {})  # noqa: S102  what multiprocessing passes to `python -c`
     # Both replace the module `__main__`, which multiprocessing imports in each process that it spawns.
-    if script:
+    elif script:
         runpy.run_path(script, run_name="__main__")
     else:
-        sys.modules.pop(module)
         runpy.run_module(module, run_name="__main__", alter_sys=True)
 
 
