@@ -113,9 +113,10 @@ def find_revision_problem(
 
 
 def _find_blockers(context: PreflightContext) -> list[Finding]:
-    from yrnode.preflight import npus
+    from yrnode.preflight import etcd_upgrade, npus
 
     checks = {"start": run_start_checks, **QUICK_CHECKS, "NPUs": npus.check_npus, "vllm-ascend": _check_backend}
+    checks[etcd_upgrade.NAME] = etcd_upgrade.check_etcd_upgrade
     return [f for f in run_concurrently(checks, context, FULL_TIMEOUT_S) if f.severity is Severity.BLOCKER]
 
 
@@ -129,7 +130,7 @@ def _check_backend(context: PreflightContext) -> list[Finding]:
 def run_all_checks(context: PreflightContext, compare_nodes: Check | None = None) -> list[Finding]:
     """Run all checks. `compare_nodes` reads the other nodes from a running daemon; by default, etcd is read."""
     # These run programs or contact other nodes. A starting daemon needs none of them.
-    from yrnode.preflight import node_differences, npus, program_versions
+    from yrnode.preflight import etcd_upgrade, node_differences, npus, program_versions
 
     checks: dict[str, Check] = {
         # A running daemon uses the ports and directories itself.
@@ -138,6 +139,7 @@ def run_all_checks(context: PreflightContext, compare_nodes: Check | None = None
         compiled_files.NAME: compiled_files.check_compiled_files,
         fault_tolerance.NAME: fault_tolerance.check_fault_tolerance,
         "versions": program_versions.check_program_versions,
+        etcd_upgrade.NAME: etcd_upgrade.check_etcd_upgrade,
         "NPUs": npus.check_npus,
         "NPU links": npus.check_npu_links,
         node_differences.NAME: compare_nodes or node_differences.check_node_differences,

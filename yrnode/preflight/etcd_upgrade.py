@@ -1,0 +1,79 @@
+"""Check that the etcd of `bin.etcd` can take the place of this node's running member."""
+
+from __future__ import annotations
+
+import http.client
+import json
+import re
+from urllib.parse import urlsplit
+
+from yrnode.cleanup import orphans
+from yrnode.model.errors import UsageError
+from yrnode.model.layout import ETCD_COMPONENT
+from yrnode.preflight.command import run_command
+from yrnode.preflight.directories import get_owner
+from yrnode.preflight.finding import Finding, PreflightContext
+from yrnode.preflight.versions import parse_version
+from yrnode.store.connect import load_credentials
+
+NAME = "etcd upgrade"
+DOWNGRADE = "etcd downgrade"
+TIMEOUT_S = 2.0
+REQUIRED_PATCH = {(3, 5): 26}
+"""By minor version: the earliest patch from which etcd supports the upgrade to the next one."""
+_VERSION = re.compile(r"etcd Version:\s*(\S+)")
+_MAX_ANSWER_BYTES = 4096
+
+
+def check_etcd_upgrade(context: PreflightContext) -> list[Finding]:
+    """Without a running member there is nothing to compare. Another check reports a program without a version."""
+    spec = next((spec for spec in context.specs if spec.name == ETCD_COMPONENT), None)
+    owner = get_owner(context.host)
+    prefix = orphans.build_mark_prefix(owner.name, ETCD_COMPONENT)
+    if spec is None or not orphans.find_own_processes(prefix, owner.state_dir):
+        return []
+    try:
+        running, cluster = _read_running_versions(context, spec.url)
+    except (OSError, http.client.HTTPException, UsageError, ValueError, LookupError, TypeError):
+        return []
+    found = _VERSION.search(run_command([*spec.program, "--version"], spec.env).output)
+    return evaluate_etcd_upgrade(running, cluster, found[1]) if found else []
+
+
+def evaluate_etcd_upgrade(running: str, cluster: str, new: str) -> list[Finding]:
+    """`cluster`: the version of the data, which rises when all members have been upgraded."""
+    running_key, new_key = parse_version(running), parse_version(new)
+    if running_key is None or new_key is None:
+        return []
+    # Before its first quorum, a member reports no version of the cluster.
+    major, minor = (parse_version(cluster) or running_key)[0][:2]
+    own_minor, new_minor = running_key[0][:2], new_key[0][:2]
+    message = f"bin.etcd is {new}, and this node's member runs {running} in a cluster of version {major}.{minor}"
+    if new_minor == own_minor:
+        return []
+    if new_minor < (major, minor):
+        advice = f"keep {major}.{minor}, or prepare the cluster first as etcd's guide to downgrades describes"
+        return [Finding.blocker(DOWNGRADE, message, "an etcd that accepts the data", advice)]
+    if new_minor > (major, minor + 1):
+        advice = f"roll out {major}.{minor + 1} on all members first"
+        return [Finding.blocker(NAME, message, "one minor version at a time", advice)]
+    patch = REQUIRED_PATCH.get((major, minor), 0)
+    if new_minor > own_minor and running_key[0][2] < patch:
+        required = f"{major}.{minor}.{patch} or later"
+        return [Finding.blocker(NAME, message, f"{required} before this step", f"roll out {required} first")]
+    return []
+
+
+def _read_running_versions(context: PreflightContext, url: str) -> tuple[str, str]:
+    """The versions of the member and of its cluster. This request needs no user and no quorum."""
+    address = urlsplit(url).netloc
+    connection = http.client.HTTPConnection(address, timeout=TIMEOUT_S)
+    if url.startswith("https"):
+        tls = load_credentials(context.host.cluster).load_context()
+        connection = http.client.HTTPSConnection(address, timeout=TIMEOUT_S, context=tls)
+    try:
+        connection.request("GET", "/version")
+        answer = json.loads(connection.getresponse().read(_MAX_ANSWER_BYTES))
+    finally:
+        connection.close()
+    return str(answer["etcdserver"]), str(answer["etcdcluster"])
