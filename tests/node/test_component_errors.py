@@ -205,6 +205,13 @@ async def test_an_exit_is_noticed_despite_an_error(component, function):
     await component.stop()
 
 
+async def test_an_error_while_the_record_is_saved_does_not_prevent_readiness(component):
+    await component.run()
+    component.inject("yrnode.process.instance_record:InstanceRecord.save")
+    await until(lambda: component.runner.save_ready_at(1.0))
+    await component.wait_for_report()
+
+
 async def test_polling_continues_after_errors_which_are_reported_once(component, monkeypatch):
     monkeypatch.setattr(exit_watcher, "open_pidfd", lambda _: None)
     await component.run()

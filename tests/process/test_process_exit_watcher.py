@@ -22,6 +22,7 @@ from yrnode.process.adoption import adopt_instance
 from yrnode.process.exit import ProcessExit
 from yrnode.process.exit_watcher import ExitWatcher
 from yrnode.process.instance import Instance
+from yrnode.process.pidfd import open_pidfd
 from yrnode.process.termination import signal_processes
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -167,7 +168,7 @@ async def test_the_kernel_reports_an_exit_without_polling(process_lab: ProcessLa
         subprocess.run([sys.executable, "-c", EARLIER, process_lab.home, LIVE], cwd=ROOT, check=True, timeout=60)
         instance = start_and_adopt(process_lab, process_lab.spec(LIVE), process_lab.exits.append)
         process_lab.instances.append(instance)
-    with open(os.pidfd_open(instance.pid), "rb", buffering=0) as process:
+    with open(open_pidfd(instance.pid), "rb", buffering=0) as process:
         os.kill(instance.pid, signal.SIGKILL)
         assert select.select([process], [], [], 60)[0]
     for _ in range(5):

@@ -19,6 +19,7 @@ An error of yrnode itself is an event at once. A clean-up or stop is then repeat
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import time
 from collections.abc import Awaitable, Callable, Mapping
 from concurrent.futures import Future
@@ -91,7 +92,7 @@ class ComponentRunner:
         """After an error, processes may run that no instance knows."""
         self._prober: Prober | None = None
         self._operation: asyncio.Task[None] | None = None
-        self._saving_ready: asyncio.Task[bool] | None = None
+        self._saving_ready: asyncio.Task[None] | None = None
         self._lockstep: Future[bool] = Future()
         self.is_launching = False
         self.explaining_exit: asyncio.Task[None] | None = None
@@ -239,8 +240,7 @@ class ComponentRunner:
     def save_ready_at(self, now: float) -> bool:
         """Return False while it is being saved. If that fails, a later yrnode adopts the instance as starting."""
         if self._saving_ready is None and self.instance is not None:
-            saving = self.instance.save_record(replace(self.instance.record, ready_at=now))
-            self._saving_ready = asyncio.create_task(threads.wait_until_done(saving, SAVE_TIMEOUT_S))
+            self._saving_ready = background.start_once(f"{self.name} record", _save_ready_at(self.instance, now))
             self._saving_ready.add_done_callback(lambda _: self._node_state.wake.set())
         return self._saving_ready is None or self._saving_ready.done()
 
@@ -315,6 +315,14 @@ class ComponentRunner:
             self.instance.close()
         if self._member is not None:
             await self._member.close()
+
+
+async def _save_ready_at(instance: Instance, now: float) -> None:
+    saving = instance.save_record(replace(instance.record, ready_at=now))
+    # A check of the node reports a disk that is full.
+    with contextlib.suppress(OSError):
+        if await threads.wait_until_done(saving, SAVE_TIMEOUT_S):
+            saving.result()
 
 
 Runners = Mapping[str, ComponentRunner]
