@@ -10,6 +10,7 @@ import pytest
 
 from tests.support.etcd import free_port
 from tests.support.node import cluster_text, yrnode
+from tests.support.revisions import remove_datasystem
 
 pytestmark = pytest.mark.long
 
@@ -87,7 +88,7 @@ def test_an_unknown_vllm_flag_fails_the_group_at_once_and_is_named() -> None:
 
 
 def test_a_rank_that_never_starts_reaches_the_restart_limit_which_a_restart_resets() -> None:
-    with yrnode(cluster_text(ranks=1, more="restarts: {limit: 2}"), start=False) as node:
+    with yrnode(remove_datasystem(cluster_text(ranks=1, more="restarts: {limit: 2}")), start=False) as node:
         broken = node.dir / "engine.sh"
         broken.write_text("#!/bin/sh\necho 'ERROR (Worker pid=1) no device' >&2\nexit 1\n")
         broken.chmod(0o755)
@@ -117,7 +118,7 @@ def test_a_router_starts_last_and_restarts_alone() -> None:
     port = free_port()
     argv = f"[python, -m, http.server, '{port}', --bind, 127.0.0.1]"
     router = f"router: {{node: n0, port: {port}, kind: command, health: /, argv: {argv}}}"
-    with yrnode(cluster_text(ranks=1, more=router)) as node:
+    with yrnode(remove_datasystem(cluster_text(ranks=1, more=router))) as node:
         node.wait_ready()
         events = [(e["target"], e["type"]) for e in node.events()]
         assert events.index(("rank/serve/0", "ready")) < events.index(("router", "starting"))

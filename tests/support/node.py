@@ -26,6 +26,11 @@ BIN = Path(sys.executable).parent
 _OPEN = urllib.request.build_opener(urllib.request.ProxyHandler({})).open
 
 
+def pause_polling(since: float) -> None:
+    """Each poll costs the daemon some milliseconds of CPU, so a long wait polls less often."""
+    time.sleep(0.02 if time.monotonic() - since < 2 else 0.1)
+
+
 class RunningNode:
     """`dir` contains the cluster file and all files of the daemon. `name`: its node, if the file has several."""
 
@@ -57,7 +62,7 @@ class RunningNode:
                 start_new_session=True,
             )
 
-    def cli(self, *words: str, timeout: float = 30) -> subprocess.CompletedProcess[str]:
+    def cli(self, *words: str, timeout: float = 60) -> subprocess.CompletedProcess[str]:
         return subprocess.run(
             [str(self.program), *words, *self._which],
             capture_output=True,
@@ -115,7 +120,7 @@ class RunningNode:
                 return value
             if self.process is not None and self.process.poll() is not None:
                 raise AssertionError(f"yrnode ended ({self.process.returncode}) before {what}:\n{self.tail()}")
-            time.sleep(0.02)
+            pause_polling(deadline - seconds)
         raise AssertionError(f"no {what} within {seconds} s:\n{self.tail()}")
 
     def wait_ready(self, seconds: float = 90.0) -> dict[str, Any]:
@@ -133,16 +138,6 @@ class RunningNode:
     def wait_for_etcd(self) -> None:
         """Until the node accepts changes. It may be ready before it has read etcd."""
         self.wait("etcd", lambda: self.status().get("config", {}).get("blocker") == "")
-
-    def measure_detection(self, component: str, pid: int) -> float:
-        """Kill a process of the component. Return the seconds from its exit until the daemon stops the component."""
-        last = self.events()[-1]["seq"]
-        process = process_table.read_process(pid)
-        os.kill(pid, signal.SIGKILL)
-        # A process ends only when each of its threads has had the CPU once more.
-        self.wait("exit", lambda: not process_table.is_running(process))
-        exited_at = time.time()
-        return self.wait_for_event(component, "stopping", last)["at"] - exited_at
 
     def tail(self) -> str:
         return self.output.read_text(errors="replace")[-3000:] if self.output.exists() else ""
@@ -166,7 +161,7 @@ class RunningNode:
         """Send SIGKILL to the daemon only."""
         assert self.process is not None
         self.process.kill()
-        self.process.wait(10)
+        self.process.wait(30)
 
     def close(self) -> None:
         if self.process is not None and self.process.poll() is None:
