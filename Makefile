@@ -15,14 +15,14 @@ VERSIONS := .versions
 # Number of nodes in tests/node/test_many_nodes.py.
 NODES := 5
 PARTS := $(CURDIR)/$(VENV)/parts/usr/bin
-# Number of test files that run at once. Tests wait much of their time, so it may exceed the number of cores.
+# Number of files that make test runs at once. Tests wait much of their time, so it may exceed the number of cores.
 JOBS ?= 4
 ARGS ?=
 ONLY ?=
 # Without cached bytecode every worker would compile all tests again.
 PYTEST = PYTHONDONTWRITEBYTECODE= MAKEFLAGS= YRNODE_TEST_PARTS=$(PARTS) $(PY) -m pytest -rsfE
 # The tests of a file share their servers. tests/conftest.py puts the longest files first.
-PARALLEL = -n $(JOBS) --dist loadfile --no-loadscope-reorder
+BY_FILE = --dist loadfile --no-loadscope-reorder
 
 # The output goes to stderr, so that stdout has only the output of the command itself.
 # Python files are compiled even if PYTHONDONTWRITEBYTECODE is set. Otherwise every start would compile them again.
@@ -35,7 +35,7 @@ define install
 	@touch $@
 endef
 
-.PHONY: demo test lint unit test-long test-slow test-seeds test-vllm test-ascend test-versions packages docs examples bench soak growth lock clean
+.PHONY: demo test lint unit test-long test-incidents test-slow test-seeds test-vllm test-ascend test-versions packages docs examples bench soak growth lock clean
 demo: $(VENV)/.demo
 	@$(VENV)/bin/yrnode demo $(ARGS)
 
@@ -74,23 +74,28 @@ lint: $(VENV)/.dev
 
 unit: $(VENV)/.dev
 	@tests/tools/debian_parts.sh $(VENV)/parts
-	$(PYTEST) $(PARALLEL) -m "not long and not slow and not vllm and not ascend" $(ARGS)
+	$(PYTEST) -n $(JOBS) $(BY_FILE) -m "not long and not slow and not vllm and not ascend" $(ARGS)
 
 # What the commands of the README and the quick start install. Their tests have no network.
 $(VENV)/wheels/.done: packaging/requirements/local.txt | $(VENV)/.dev
 	$(PY) -m pip download -q --disable-pip-version-check --require-hashes -r $< -d $(@D)
 	@touch $@
 
-# Faults on real stacks, and more seeds of the simulations.
+# Faults on real stacks, and more seeds of the simulations. A stack uses about half a core.
 test-long: $(VENV)/.dev $(VENV)/wheels/.done
 	@tests/tools/debian_parts.sh $(VENV)/parts
-	$(PYTEST) $(PARALLEL) -m "long and not slow and not vllm and not ascend" $(ARGS)
+	$(PYTEST) -n 3 $(BY_FILE) -m "long and not slow and not vllm and not ascend" --ignore tests/incidents $(ARGS)
+
+# Each row of docs/failures.md on three nodes. One such cluster keeps a core busy.
+test-incidents: $(VENV)/.dev
+	@tests/tools/debian_parts.sh $(VENV)/parts
+	$(PYTEST) -n 2 $(BY_FILE) -m "long and not slow" tests/incidents $(ARGS)
 
 # The simulation of groups and the property tests with new seeds. A failure prints how to repeat it.
 test-seeds: $(VENV)/.dev
 	@tests/tools/debian_parts.sh $(VENV)/parts
 	YRNODE_SIM_FIRST_SEED=$$(date +%s) $(PYTEST) -n auto -m "" -k "eight_nodes or on_the_culprit" tests/simulation $(ARGS)
-	$(PYTEST) $(PARALLEL) -m hypothesis --hypothesis-profile random $(ARGS)
+	$(PYTEST) -n $(JOBS) $(BY_FILE) -m hypothesis --hypothesis-profile random $(ARGS)
 
 # The published router of vLLM.
 $(ROUTER)/bin/vllm-router:

@@ -13,7 +13,7 @@ settings.register_profile("random", settings.get_profile("yrnode"), derandomize=
 settings.load_profile("yrnode")
 
 # Otherwise one of these would still run after all other workers have finished.
-LONGEST_FIRST = ("incidents/", "simulation/", "revisions/", "node/", "store/", "fake_vllm/", "systemd/", "init/")
+LONGEST_FIRST = ("simulation/", "revisions/", "node/", "store/", "fake_vllm/", "systemd/", "demo/", "init/")
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
