@@ -250,6 +250,10 @@ CORE = "(EngineCore pid=812) ERROR 11-29 10:00:00 [core.py:842] ValueError: No a
 API = "(APIServer pid=801) RuntimeError: Engine core initialization failed. See root cause above."
 DEAD = "(APIServer pid=801) ERROR 11-29 10:00:00 [async_llm.py:1] EngineDeadError: EngineCore encountered an issue."
 ULIMIT = "(APIServer pid=801) WARNING 11-29 10:00:00 [system_utils.py:255] ulimit: errors like `OSError: [Errno 24]`."
+SURVIVED = "(APIServer pid=801) ERROR 11-29 10:00:00 [mxfp4.py:56] Failed to import a kernel. Error: no module"
+STARTED = "(APIServer pid=801) INFO:     Application startup complete."
+UNCAUGHT = "(APIServer pid=801) ValueError: a setting is wrong"
+HEADLINE = "(EngineCore pid=812) ERROR 11-29 10:00:00 [core.py:842] EngineCore encountered a fatal error."
 IN_USE_ERROR = "OSError: [Errno 98] Address already in use"
 BYE = "(APIServer pid=801) INFO:     Application shutdown complete."
 
@@ -277,6 +281,12 @@ BYE = "(APIServer pid=801) INFO:     Application shutdown complete."
         # vLLM logs this warning at every start if the limit of open files is low.
         (ProcessExit(signal=signal.SIGKILL), True, [ULIMIT, BYE], R.KILLED, ""),
         (ProcessExit(signal=signal.SIGTERM), False, ["INFO x"], R.START_FAILED, ""),
+        # An error that the server has survived is not the cause.
+        (ProcessExit(signal=signal.SIGKILL), True, [STARTED, SURVIVED], R.KILLED, ""),
+        (ProcessExit(signal=signal.SIGKILL), True, [SURVIVED, HEADLINE, CORE], R.KILLED, CORE),
+        (ProcessExit(signal=signal.SIGSEGV), True, [SURVIVED, STARTED], R.EXITED, ""),
+        (ProcessExit(code=0), True, [SURVIVED, STARTED, BYE], R.EXITED, BYE),
+        (ProcessExit(code=1), False, [SURVIVED, UNCAUGHT], R.START_FAILED, UNCAUGHT),
         # A crash is no kill.
         (ProcessExit(signal=signal.SIGSEGV), True, [], R.EXITED, ""),
         # It ended while no daemon was running.
