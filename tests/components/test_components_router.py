@@ -44,6 +44,11 @@ def test_the_sample_proxy_starts_with_all_backends(create_host: HostOf) -> None:
     assert " ".join(again.argv).endswith("--waiting-retry-interval 1")
 
 
+def test_the_sample_proxy_has_time_to_import_vllm(create_host):
+    assert router(create_host, SPLIT + "script: /opt/proxy.py").start_timeout_s == 300
+    assert router(create_host, SPLIT + "kind: vllm-router").start_timeout_s == 60
+
+
 def test_the_sample_proxy_gets_the_key_of_its_backends(create_host: HostOf) -> None:
     keyed = SPLIT.replace("PMORE", "args: {api-key: sk}").replace("DMORE", "env: {VLLM_API_KEY: sk}")
     assert router(create_host, keyed + "script: /p.py").env["OPENAI_API_KEY"] == "sk"

@@ -40,6 +40,8 @@ DEFAULT_USER = "yrnode-router"
 """The user that the packages create for it."""
 BACKEND_POLL_PERIOD_S = 1
 """How often the sample proxy applies changes of its backends. Its default of 10 s delays a restart."""
+PROXY_START_TIMEOUT_S = 300.0
+"""Some releases of the sample proxy import vLLM, which can take minutes from a cold disk."""
 PROXY_PACKAGES = ("fastapi", "httpx", "uvicorn")
 _IMPORT = re.compile(r"^(?:import|from(?= [\w.]+ import )) (\w+)", re.MULTILINE)
 PROMETHEUS_PORT = 29000
@@ -93,6 +95,7 @@ def build_spec(host: Host) -> ComponentSpec:
         proxy_variables.bypass_proxies(cluster, environment.expand_variables(router.env, env)),
         host.get_working_dir(NAME),
         host.get_log_file(NAME),
+        start_timeout_s=PROXY_START_TIMEOUT_S if router.kind == "ascend-proxy" else ComponentSpec.start_timeout_s,
         checks=_build_checks(host, router, url),
         required_ports=tuple(_list_required_ports(host, router)),
         url=url,
