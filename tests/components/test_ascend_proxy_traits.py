@@ -1,12 +1,9 @@
-"""How vLLM Ascend's sample proxy adds and removes backends. Tested with the fake one, and with the real one if given.
-
-YRNODE_ASCEND_PROXY: the real script, as it is after v0.18; YRNODE_ASCEND_PYTHON: an interpreter with what it imports.
-"""
+"""How vLLM Ascend's sample proxy adds and removes backends: the fake one, and the real one of each release."""
 
 from __future__ import annotations
 
 import asyncio
-import os
+import contextlib
 import subprocess
 import sys
 import time
@@ -18,21 +15,33 @@ import aiohttp
 import pytest
 from aiohttp import web
 
+from tests.support.ascend import PROXY, RELEASES, build_env, find_installation
 from tests.support.etcd import free_ports
 from yrnode.components.routers.ascend_proxy import AscendProxy, ReplicaAscendProxy
 from yrnode.components.routers.base import RouterError
 from yrnode.model.routing import Backend, Role
 
-PROXY = os.environ.get("YRNODE_ASCEND_PROXY") or Path(__file__).parents[1] / "support" / "ascend_proxy.py"
-PYTHON = os.environ.get("YRNODE_ASCEND_PYTHON", sys.executable)
+FAKE = [sys.executable, Path(__file__).parents[1] / "support" / "ascend_proxy.py"]
+REAL = [
+    pytest.param(release, marks=[pytest.mark.ascend, pytest.mark.ci, pytest.mark.timeout(300)])
+    for release in RELEASES
+]
 HOST = "127.0.0.2"
 DONE = {"choices": [{"text": "x", "finish_reason": "length"}], "usage": {"completion_tokens": 1}}
+
+
+def build_command(kind):
+    if kind.startswith("fake"):
+        return FAKE if kind == "fake" else [*FAKE, "--fake-v018"]
+    installation = find_installation(kind)
+    return [installation / "bin" / "python", installation / PROXY]
 
 
 class Lab:
     """The proxy with two prefill servers and two decode servers. Only the first of each is running."""
 
-    def __init__(self, http: aiohttp.ClientSession) -> None:
+    def __init__(self, http: aiohttp.ClientSession, kind: str) -> None:
+        self.is_old = kind.endswith("0.18.0")
         port, *ports = free_ports(5)
         self.http, self.url = http, f"http://{HOST}:{port}"
         self.client = AscendProxy(http, self.url)
@@ -42,6 +51,7 @@ class Lab:
         ]
         self.p, self.dead_p, self.d, self.dead_d = self.routes
         self.polls, self.models_status = 0, 200
+        self.has_request = asyncio.Event()
         self.release = asyncio.Event()
         self.release.set()
         self.runners: list[web.AppRunner] = []
@@ -49,16 +59,21 @@ class Lab:
         words = ["--host", HOST, "--port", port, "--prefiller-hosts", *hosts, "--prefiller-ports", *ports[:2]]
         words += ["--decoder-hosts", *hosts, "--decoder-ports", *ports[2:], "--waiting-retry-interval", "0.3"]
         self.process = subprocess.Popen(
-            [PYTHON, str(PROXY), *map(str, words)], stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL
+            [*build_command(kind), *map(str, words)],
+            env=build_env(),
+            stdout=subprocess.DEVNULL,
+            stderr=subprocess.DEVNULL,
         )
 
     async def start(self) -> None:
         for route in (self.p, self.d):
             await self.serve(route)
-        await self.until(self.lists, {r.url for r in self.routes})
+        # The real one may import vLLM.
+        await self.until(self.lists, {r.url for r in self.routes}, 100.0)
 
     async def serve(self, route: Backend) -> None:
         async def complete(_: web.Request) -> web.Response:
+            self.has_request.set()
             await self.release.wait()
             return web.json_response(DONE)
 
@@ -100,10 +115,10 @@ class Lab:
             await runner.cleanup()
 
 
-@pytest.fixture
-async def lab() -> AsyncIterator[Lab]:
+@pytest.fixture(params=["fake", pytest.param("fake-0.18.0", marks=pytest.mark.ascend), *REAL])
+async def lab(request) -> AsyncIterator[Lab]:
     async with aiohttp.ClientSession(connector=aiohttp.TCPConnector(force_close=True)) as http:
-        found = Lab(http)
+        found = Lab(http, request.param)
         try:
             await found.start()
             yield found
@@ -147,7 +162,7 @@ async def test_a_busy_proxy_removes_a_backend_later_even_if_it_is_added_again(la
     backends = await lab.lists()
     lab.release.clear()
     busy = asyncio.create_task(lab.ask())
-    await asyncio.sleep(0.5)
+    await lab.has_request.wait()
     await lab.client.remove_backend(lab.dead_d, 2.0)
     await lab.client.add_backend(lab.dead_d, 2.0)
     await asyncio.sleep(1.0)
@@ -173,11 +188,7 @@ async def test_an_unknown_role_is_rejected(lab: Lab) -> None:
         await lab.client.add_backend(route, 2.0)
 
 
-async def test_a_replica_gets_both_roles_but_does_not_return_to_a_busy_proxy(lab: Lab) -> None:
-    async def count_requests() -> set[str]:
-        async with lab.http.get(f"{lab.url}/healthcheck") as answer:
-            return {str((await answer.json())["request_num"])}
-
+async def test_a_replica_gets_both_roles_and_returns_only_to_an_old_proxy_that_is_busy(lab: Lab) -> None:
     client = ReplicaAscendProxy(lab.http, lab.url)
     assert not await client.list_backends(20.0)
     for backend in lab.routes:
@@ -186,12 +197,12 @@ async def test_a_replica_gets_both_roles_but_does_not_return_to_a_busy_proxy(lab
     assert await client.list_backends(20.0) == {lab.p.url}
     lab.release.clear()
     busy = asyncio.create_task(lab.ask())
-    await lab.until(count_requests, {"1"})
+    await lab.has_request.wait()
     await client.remove_backend(lab.p, 20.0)
-    with pytest.raises(RouterError, match="must be idle first"):
+    with contextlib.nullcontext() if lab.is_old else pytest.raises(RouterError, match="must be idle first"):
         await client.add_backend(lab.p, 20.0)
     lab.release.set()
     assert b"choices" in (await busy)[1]
-    await lab.until(lab.lists, set())
+    await lab.until(lab.lists, {lab.p.url} if lab.is_old else set())
     with pytest.raises(RouterError, match="not listed as a prefill server"):
         await client.add_backend(lab.dead_p, 2.0)

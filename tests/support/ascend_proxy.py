@@ -61,7 +61,7 @@ class Proxy:
         if kind not in self.pools:
             return web.json_response({"error": f"Instance type {kind!r} is not supported."})
         if request.path.endswith("add"):
-            self._add(kind, servers)
+            await self._add(kind, servers)
         else:
             while self.options.fake_remove_waits and self.requests:
                 await asyncio.sleep(0.05)
@@ -69,9 +69,9 @@ class Proxy:
         listed = {f"current_{k}_instances": list(pool.servers.values()) for k, pool in self.pools.items()}
         return web.json_response({"message": "done", **listed})
 
-    def _add(self, kind: str, servers: list[str]) -> None:
+    async def _add(self, kind: str, servers: list[str]) -> None:
         for server in servers:
-            if self.options.fake_v018:
+            if self.options.fake_v018 and await self._answers(server):
                 self.pools[kind].add(server)
                 self.pools[kind].aside.discard(key_of(server))
             elif key_of(server) not in self.pools[kind].servers and key_of(server) not in self.waiting:
@@ -88,26 +88,26 @@ class Proxy:
         pool.aside -= keys
 
     async def listen(self) -> None:
-        async with aiohttp.ClientSession() as http:
-            while True:
-                for key, (kind, server, tries) in list(self.waiting.items()):
-                    if await self._answers(http, server):
-                        self.pools[kind].add(server)
-                        self.waiting.pop(key, None)
-                    elif tries + 1 >= self.options.max_waiting_retries:
-                        self.waiting.pop(key, None)
-                    else:
-                        self.waiting[key] = (kind, server, tries + 1)
-                if not self.requests:
-                    for pool in self.pools.values():
-                        for key in pool.aside:
-                            pool.servers.pop(key, None)
-                        pool.aside.clear()
-                await asyncio.sleep(self.options.waiting_retry_interval)
+        while True:
+            for key, (kind, server, tries) in list(self.waiting.items()):
+                if await self._answers(server):
+                    self.pools[kind].add(server)
+                    self.waiting.pop(key, None)
+                elif tries + 1 >= self.options.max_waiting_retries:
+                    self.waiting.pop(key, None)
+                else:
+                    self.waiting[key] = (kind, server, tries + 1)
+            if not self.requests:
+                for pool in self.pools.values():
+                    for key in pool.aside:
+                        pool.servers.pop(key, None)
+                    pool.aside.clear()
+            await asyncio.sleep(self.options.waiting_retry_interval)
 
-    async def _answers(self, http: aiohttp.ClientSession, server: str) -> bool:
+    async def _answers(self, server: str) -> bool:
         with contextlib.suppress(aiohttp.ClientError):
-            async with http.get(f"http://{server}/v1/models", timeout=aiohttp.ClientTimeout(5)) as answer:
+            url = f"http://{server}/v1/models"
+            async with aiohttp.request("GET", url, timeout=aiohttp.ClientTimeout(5)) as answer:
                 return answer.status == 200
         return False
 
@@ -159,7 +159,7 @@ def main() -> None:
     parser.add_argument("--max-waiting-retries", type=int, default=3)
     parser.add_argument("--waiting-retry-interval", type=float, default=10)
     parser.add_argument("--fake-remove-waits", action="store_true", help="answer a removal when all are idle")
-    parser.add_argument("--fake-v018", action="store_true", help="add at once, and cancel a pending removal")
+    parser.add_argument("--fake-v018", action="store_true", help="poll at once, and cancel a pending removal")
     options = parser.parse_args()
     proxy = Proxy(options)
 
