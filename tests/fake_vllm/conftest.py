@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+import atexit
 import contextlib
 import ctypes
+import functools
 import http.client
 import json
 import os
 import random
 import re
 import shlex
+import shutil
 import signal
 import socket
 import subprocess
@@ -21,6 +24,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.support import ascend
 from tests.support.etcd import free_port
 
 PR_SET_CHILD_SUBREAPER = 36
@@ -231,12 +235,28 @@ class Background:
         return self._value
 
 
+@functools.cache
+def get_ascend_lab(release):
+    """All tests use the same one."""
+    directory = tempfile.mkdtemp(prefix="yra")
+    atexit.register(shutil.rmtree, directory)
+    return ascend.create_lab(release, Path(directory))
+
+
 class VllmLab:
-    """Starts the engines of one test, and removes everything at its end."""
+    """Starts the engines of one test, and removes everything at its end.
+
+    `kind`: "fake", "vllm" for the one on a CPU, or a release of vllm-ascend.
+    """
 
     def __init__(self, kind, directory):
         self.kind, self.dir = kind, directory
-        self.real = kind == "vllm"
+        self.real = kind != "fake"
+        self.ascend = get_ascend_lab(kind) if kind in ascend.RELEASES else None
+        self.version = kind.partition(".post")[0].partition("rc")[0] if self.ascend else "0.32.0"
+        self.faults = directory / "faults"
+        """The directory for the faults of vllm-ascend's worker."""
+        self.faults.mkdir()
         self.patience = 300 if self.real else 15  # Seconds until ready.
         self.grace = 30 if self.real else 5  # Seconds for a stop.
         self.long = 1800 if self.real else 300  # Tokens of a long request.
@@ -248,12 +268,24 @@ class VllmLab:
         if not self.real:
             source = {"PYTHONPATH": str(Path(__file__).parents[2])}
             return [sys.executable, "-m", "yrnode.fake_vllm", "serve", model, *COMMON], plain | source
+        if self.ascend:
+            return self._build_ascend_command(model, plain)
         script = f". {shlex.quote(LAB)}/env.sh && env -0"
         dump = subprocess.run(["bash", "-c", script], env=plain, capture_output=True, check=True).stdout
         env = dict(item.split("=", 1) for item in dump.decode().split("\0") if "=" in item)
         env["TMPDIR"] = str(self.dir)  # A killed vLLM leaves files there.
         dense = f"{env['MODELS']}/tiny-{'moe' if model == 'moe' else 'dense'}" if model in ("dense", "moe") else model
         return [f"{LAB}/venv/bin/vllm", "serve", dense, *env["COMMON"].split(), *COMMON], env
+
+    def _build_ascend_command(self, model, env):
+        env = (
+            env | ascend.RANK_ENV | {"VLLM_HOST_IP": "127.0.0.1", "GLOO_SOCKET_IFNAME": "lo", "TMPDIR": str(self.dir)}
+        )
+        env |= self.ascend.quick_env
+        env |= {"ASCEND_LAB_FAULTS": str(self.faults), "ASCEND_LAB_STEP_SECONDS": "0.002"}
+        model = self.ascend.get_model(model) if model in ("dense", "moe") else model
+        # With several NPUs, a rank has worker processes anyway.
+        return [self.ascend.vllm, "serve", model, *COMMON, "--distributed-executor-backend", "mp"], env
 
     def start(self, *flags, env=None, unset=(), model="dense", cwd=None, port=None, host="127.0.0.1", fake_flags=()):
         """Start an engine; `fake_flags` are not given to a real vLLM."""
@@ -290,7 +322,7 @@ class VllmLab:
 
 def unique(tokens=8):
     """Return a prompt that is in no cache."""
-    return [random.randint(3, 500) for _ in range(tokens)]
+    return [random.randint(3, 250) for _ in range(tokens)]
 
 
 @pytest.fixture(scope="module", autouse=True)
@@ -325,8 +357,9 @@ def vllm_lab(request):
 def shared_engine(request, _subreaper):
     """One ready engine with load tracking, for tests that do not harm it."""
     with engines(getattr(request, "param", "fake")) as lab:
-        flags = ["--enable-server-load-tracking", "--block-size", 32, "--enable-prefix-caching"]
-        yield lab.start(*flags, env={"MARK": "of-this-rank"}).ready()
+        flags = ["--enable-server-load-tracking", "--block-size", 128, "--enable-prefix-caching"]
+        env = {"MARK": "of-this-rank", "VLLM_WORKER_MULTIPROC_METHOD": "spawn"}
+        yield lab.start(*flags, env=env).ready()
 
 
 @pytest.fixture(scope="session")

@@ -1,6 +1,6 @@
-"""What a supervisor can observe: the same tests run with the fake vLLM and with a real one on a CPU.
+"""What a supervisor can observe: the same tests run with the fake vLLM and with real ones.
 
-The real one runs with `pytest -m vllm` and needs YRNODE_VLLM_LAB (see tests/tools/install_vllm_cpu.sh).
+`make test-vllm` runs them with a vLLM on a CPU, and `make test-ascend` with each release of vllm-ascend.
 """
 
 import contextlib
@@ -14,13 +14,39 @@ from pathlib import Path
 
 import pytest
 
-ENGINES = ["fake", pytest.param("vllm", marks=[pytest.mark.vllm, pytest.mark.timeout(900)])]
+from tests.support.ascend import RELEASES
+from yrnode.checks.cache_counters import parse_cache_counters
+from yrnode.checks.engine_errors import find_fatal_exception
+from yrnode.checks.engine_progress import parse_engine_metrics
+from yrnode.components.vllm import explain_exit
+from yrnode.components.vllm_start_log import find_start_markers
+from yrnode.model.cause import Reason
+from yrnode.model.rank_start import StartPhase
+from yrnode.process.exit import ProcessExit
+
+ON_CPU = pytest.param("vllm", marks=[pytest.mark.vllm, pytest.mark.timeout(900)])
+ASCEND = [pytest.param(release, marks=[pytest.mark.ascend, pytest.mark.timeout(900)]) for release in RELEASES]
 
 
 def pytest_generate_tests(metafunc):
     for name, scope in (("vllm_lab", None), ("shared_engine", "module")):
         if name in metafunc.fixturenames:
-            metafunc.parametrize(name, ENGINES, indirect=True, scope=scope)
+            # Only the fake one and the Ascend lab have faults on demand, and Mooncake.
+            engines = ["fake", *ASCEND] if "needs_faults" in metafunc.fixturenames else ["fake", ON_CPU, *ASCEND]
+            if name == "shared_engine":
+                engines = [*engines[:2], *(pytest.param(*e.values, marks=[*e.marks, pytest.mark.ci]) for e in ASCEND)]
+            metafunc.parametrize(name, engines, indirect=True, scope=scope)
+
+
+@pytest.fixture
+def needs_faults():
+    """Marks a test that the vLLM on a CPU cannot run."""
+
+
+def explain(server, ready=False):
+    """Wait for the end of a server. Return the cause that yrnode reports."""
+    code = server.gone(server.lab.patience)
+    return explain_exit(ProcessExit(code=code), ready, server.text().splitlines(), "rank")
 
 
 @contextlib.contextmanager
@@ -61,15 +87,38 @@ def test_it_maps_shared_memory_and_has_sockets_in_its_rpc_directory(shared_engin
 
 
 def test_endpoints_without_completions(shared_engine):
-    assert "\nINFO:     Application startup complete.\n" in shared_engine.text()
+    assert "INFO:     Application startup complete.\n" in shared_engine.text()
     assert shared_engine.get("/health")[0] == 200
     assert shared_engine.get("/ping")[0] == 200
-    assert json.loads(shared_engine.get("/version")[1])["version"].startswith("0.32.0")
+    assert json.loads(shared_engine.get("/version")[1])["version"].startswith(shared_engine.lab.version)
     (model,) = json.loads(shared_engine.get("/v1/models")[1])["data"]
     assert (model["id"], model["max_model_len"], model["object"]) == ("tiny", 2048, "model")
     assert json.loads(shared_engine.get("/load")[1]) == {"server_load": 0}
     assert shared_engine.get("/pause")[0] in (404, 405)
+    assert shared_engine.get("/health_generate")[0] == 404
     assert shared_engine.get("/nothing")[0] == 404
+
+
+def test_the_log_shows_the_last_phases_of_the_start(shared_engine):
+    phases = [marker.phase for marker in find_start_markers(shared_engine.text())]
+    assert phases[-2:] == [StartPhase.WARM_UP, StartPhase.FIRST_ANSWER]
+
+
+def test_yrnode_reads_progress_and_cache_counters_from_the_metrics(shared_engine, vllm_helpers):
+    def read_page():
+        return shared_engine.get("/metrics")[1].encode()
+
+    before = read_page()
+    assert parse_engine_metrics(read_page()) == parse_engine_metrics(before)
+    shared_engine.complete(vllm_helpers.unique(10), max_tokens=3, ignore_eos=True)
+    after = read_page()
+    old, new = parse_engine_metrics(before), parse_engine_metrics(after)
+    assert new.fingerprint.generated_tokens == old.fingerprint.generated_tokens + 3
+    assert new.answered_wait_s > old.answered_wait_s
+    ((old_start, old_counts),), ((new_start, new_counts),) = parse_cache_counters(before), parse_cache_counters(after)
+    assert len(new_start) == 3
+    assert new_start == old_start
+    assert new_counts.local_queries == old_counts.local_queries + 10
 
 
 def test_a_completion(shared_engine, vllm_helpers):
@@ -144,12 +193,12 @@ def test_gauges_during_a_request(shared_engine, vllm_helpers):
 
 def test_the_prefix_cache_counts_tokens_by_whole_blocks(shared_engine, vllm_helpers):
     names = ("vllm:prefix_cache_queries_total", "vllm:prefix_cache_hits_total")
-    prompt, seen = vllm_helpers.unique(70), []
+    prompt, seen = vllm_helpers.unique(270), []
     for _ in range(2):
         before = [shared_engine.metric(name) for name in names]
         shared_engine.complete(prompt)
         seen.append([shared_engine.metric(name) - b for name, b in zip(names, before, strict=True)])
-    assert seen == [[70, 0], [70, 64]]
+    assert seen == [[270, 0], [270, 256]]
     assert shared_engine.metric("vllm:external_prefix_cache_queries_total") == 0
 
 
@@ -164,7 +213,9 @@ def test_the_request_of_a_disconnected_client_is_aborted(shared_engine, vllm_hel
         shared_engine.complete(vllm_helpers.unique(), timeout=0.3, max_tokens=2000, ignore_eos=True)
     vllm_helpers.wait_for(lambda: shared_engine.load() == 0, 30)
     vllm_helpers.wait_for(lambda: shared_engine.metric("vllm:num_requests_running") == 0, 30)
-    assert shared_engine.metric("vllm:request_success_total", finished_reason="abort") >= done
+    counted = shared_engine.metric("vllm:request_success_total", finished_reason="abort") - done
+    # vllm-ascend does not count it, but the later vLLM on a CPU may.
+    assert counted in ((0, 1) if shared_engine.lab.kind == "vllm" else (0,))
 
 
 @pytest.mark.parametrize("title", ["VLLM::EngineCor", "VLLM::Worker"])
@@ -187,19 +238,60 @@ def test_a_frozen_engine_looks_healthy_but_completes_nothing(shared_engine, vllm
     assert [call.result(30)[0] for call in calls] == [200] * 3
 
 
+def test_without_statistics_and_load_tracking_it_shows_no_requests(vllm_lab):
+    server = vllm_lab.start("--disable-log-stats").ready()
+    with stopped(server.engine()):
+        assert server.hangs()
+        assert server.load() == 0
+    assert server.serves()
+    assert parse_engine_metrics(server.get("/metrics")[1].encode()).fingerprint is None
+
+
 # starts that fail
 
 
+@pytest.mark.ci
 def test_an_unknown_flag_is_a_usage_error(vllm_lab):
     server = vllm_lab.start("--no-such-flag")
     assert server.gone(vllm_lab.patience) == 2
-    assert "vllm: error: unrecognized arguments: --no-such-flag" in server.text()
+    assert explain(server).reason is Reason.CONFIGURATION
+    assert explain(server).detail == "vllm: error: unrecognized arguments: --no-such-flag"
 
 
 def test_a_model_path_that_does_not_exist(vllm_lab):
     server = vllm_lab.start(model="/nonexistent/model")
     assert server.gone(vllm_lab.patience) == 1
-    assert "'/nonexistent/model'" in server.text()
+    assert "'/nonexistent/model'" in explain(server).detail
+
+
+@pytest.mark.ci
+def test_a_dense_model_cannot_have_external_data_parallelism(vllm_lab, vllm_helpers):
+    flags = [
+        "--data-parallel-size",
+        2,
+        "--data-parallel-rank",
+        1,
+        "--data-parallel-rpc-port",
+        vllm_helpers.free_port(),
+    ]
+    server = vllm_lab.start(*flags, fake_flags=["--fake-dense"])
+    if vllm_lab.version == "0.18.0":
+        # This release still accepts it.
+        vllm_helpers.wait_for(lambda: "VLLM::EngineCor" in server.members().values(), vllm_lab.patience)
+        return
+    assert server.gone(vllm_lab.patience) == 1
+    assert "Non-MoE models do not support external data parallel mode" in explain(server).detail
+
+
+@pytest.mark.ci
+@pytest.mark.usefixtures("needs_faults")
+def test_the_exception_of_a_loading_worker_is_the_cause(vllm_lab):
+    fault = vllm_lab.faults / "load"
+    fault.write_text("raise")
+    server = vllm_lab.start(fake_flags=["--fake-busy-file", fault])
+    assert server.gone(vllm_lab.patience) == 1
+    assert "WorkerProc failed to start." in server.text()
+    assert ("injected fault at load" if vllm_lab.real else "Free memory on device") in explain(server).detail
 
 
 def test_a_port_in_use(vllm_lab, vllm_helpers):
@@ -208,13 +300,15 @@ def test_a_port_in_use(vllm_lab, vllm_helpers):
         server = vllm_lab.start(port=port)
         assert server.gone(vllm_lab.patience) == 1
     assert "OSError: [Errno 98] Address already in use" in server.text()
+    assert explain(server).reason is Reason.PORT_IN_USE
 
 
 def test_a_cache_that_is_too_small_fails_the_start(vllm_lab):
-    server = vllm_lab.start("--num-gpu-blocks-override", 2, "--block-size", 32)
+    server = vllm_lab.start("--num-gpu-blocks-override", 2, "--block-size", 128)
     assert server.gone(vllm_lab.patience) == 1
     assert "Engine core initialization failed. See root cause above. Failed core proc(s): {" in server.text()
     assert "(EngineCore pid=" in server.text()
+    assert "ValueError: To serve at least one request" in explain(server).detail
     assert not server.mapped()
 
 
@@ -293,6 +387,18 @@ def test_after_the_death_of_an_engine_it_exits_with_0(vllm_lab, vllm_helpers, ti
     assert server.gone(vllm_lab.grace) == 0
     assert "Application shutdown complete." in server.text()
     assert not server.leftovers()
+
+
+@pytest.mark.ci
+@pytest.mark.usefixtures("needs_faults")
+def test_the_exception_of_a_serving_engine_is_the_cause(vllm_lab):
+    server = vllm_lab.start().ready()
+    (vllm_lab.faults / "step").write_text("bad")
+    assert server.complete("[fake:crash]")[0] == 500
+    assert server.gone(vllm_lab.grace) == 0
+    exception = "KeyError" if vllm_lab.real else "RuntimeError: the device has failed"
+    assert exception in explain(server, ready=True).detail
+    assert find_fatal_exception(server.text().splitlines()).startswith(exception)
 
 
 def test_after_the_death_of_a_loading_engine_it_exits_with_1(vllm_lab, vllm_helpers):
@@ -396,6 +502,34 @@ def test_an_orphan_can_keep_its_group_alive(vllm_lab):
     os.kill(ranks[0].engine(), signal.SIGKILL)
     assert ranks[1].fails()
     assert ranks[1].gone(vllm_lab.grace) == 0
+
+
+# prefill and decode
+
+
+def start_with_mooncake(lab, role, kv_port):
+    sizes = {"dp_size": 1, "tp_size": 1}
+    connector = {"kv_connector": "MooncakeConnectorV1", "kv_role": role, "kv_port": kv_port}
+    connector["kv_connector_extra_config"] = {"prefill": sizes, "decode": sizes}
+    return lab.start("--kv-transfer-config", json.dumps(connector), fake_flags=["--fake-decode-only"])
+
+
+@pytest.mark.usefixtures("needs_faults")
+@pytest.mark.parametrize("fatal", [None, {"do_remote_prefill": True}], ids=["prompt", "incomplete"])
+def test_a_decode_rank_answers_after_the_handshake_and_dies_without_it(vllm_lab, vllm_helpers, fatal):
+    (vllm_lab.faults / "prompt").write_text("" if fatal else "raise")
+    prefill = start_with_mooncake(vllm_lab, "kv_producer", vllm_helpers.free_port())
+    decode = start_with_mooncake(vllm_lab, "kv_consumer", vllm_helpers.free_port())
+    prompt = vllm_helpers.unique(20)
+    assert prefill.ready().complete(prompt)[1]["kv_transfer_params"] is None
+    request = {"do_remote_decode": True, "do_remote_prefill": False}
+    blocks = prefill.complete(prompt, min_tokens=1, kv_transfer_params=request)[1]["kv_transfer_params"]
+    assert (blocks["do_remote_prefill"], blocks["remote_host"]) == (True, "127.0.0.1")
+    assert blocks["remote_block_ids"]
+    status, answer = decode.ready().complete(prompt, max_tokens=2, kv_transfer_params=blocks)
+    assert (status, answer["usage"]["completion_tokens"]) == (200, 2)
+    assert decode.complete(vllm_helpers.unique(20), kv_transfer_params=fatal)[0] == 500
+    assert decode.gone(vllm_lab.grace) == 0
 
 
 # a head and a headless server

@@ -71,7 +71,8 @@ def count_graceful_stops(node: RunningNode) -> int:
 @pytest.mark.parametrize(("flag", "graceful"), [("enable-expert-parallel", 0), ("fake-dense", 1)])
 def test_the_peer_of_a_killed_rank(flag: str, graceful: int) -> None:
     text = re.sub("datasystem: .*", "datasystem: false", cluster_text(extra_args=f", {flag}: true"))
-    with yrnode(re.sub("kv_connector: .*", "", text)) as node:
+    # Later versions reject separate ranks of a dense model.
+    with yrnode(re.sub("kv_connector: .*", "env: {FAKE_VLLM_VERSION: 0.18.0}", text)) as node:
         node.wait_ready()
         pids = node.pids()
         segments = {segment for rank in RANKS for segment in list_mapped_memory(pids[rank])}

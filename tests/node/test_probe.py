@@ -25,7 +25,7 @@ def text() -> str:
     first = free_everywhere(1, 10)
     # Without experts, ranks do not wait for each other, so that one frozen rank does not affect the others.
     args = "{served-model-name: demo, reasoning-parser: glm45, fake-dense: true}"
-    rank = f"kv_connector: {{ascend_store: {{}}}}, model: demo, args: {args}"
+    rank = f"kv_connector: {{ascend_store: {{}}}}, model: demo, args: {args}, env: {{FAKE_VLLM_VERSION: 0.18.0}}"
     groups = f"\n  p: {{{rank}, ranks: {{n0: 1}}, port: {first + 5}}}"
     groups += f"\n  d: {{{rank}, ranks: {{n0: 2}}, port: {first + 6}, devices: {{n0: [1, 2]}}}}"
     router = f"router: {{node: n0, script: {FAKE_PROXY}, port: {first + 8}, prefill: p, decode: d}}"

@@ -10,6 +10,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
+from tests.support.node import cluster_text, yrnode
+
 ROOT = Path(__file__).resolve().parents[2]
 SOURCE = ROOT / "tests" / "tools" / "ascend_lab" / "ascend_lab"
 RELEASES = os.environ.get("YRNODE_ASCEND_RELEASES", "0.18.0 0.23.0.post1 0.26.0rc1").split()
@@ -42,6 +44,11 @@ class Lab:
         return self.dir / PROXY
 
     @property
+    def quick_env(self):
+        """Makes a rank start much sooner: it forks, and finds the results of earlier inspections of its model."""
+        return {"VLLM_WORKER_MULTIPROC_METHOD": "fork", "VLLM_CACHE_ROOT": str(self.dir / "cache")}
+
+    @property
     def site_packages(self):
         return next(self.dir.glob("lib/*/site-packages"))
 
@@ -50,10 +57,13 @@ class Lab:
         return self.dir / "models" / kind
 
     def cure(self):
-        """Let the yuanrong backend accept the argument that the release passes to it."""
-        backend = next(self.site_packages.glob("vllm_ascend/**/yuanrong_backend.py"))
-        script = "s/parallel_config: ParallelConfig):/parallel_config: ParallelConfig, lazy_init: bool = False):/"
-        subprocess.run(["sed", "-i", script, backend], check=True)
+        """Run the command that `yrnode check` prints for the yuanrong backend."""
+        text = cluster_text(ranks=1).replace("vllm: [python, -m, yrnode.fake_vllm]", f"vllm: {self.vllm}")
+        with yrnode(text, start=False) as node:
+            findings = json.loads(node.cli("check", "--quick", "-o", "json", timeout=300).stdout)["checks"]
+        (command,) = [finding["command"] for finding in findings if finding["name"] == "vllm-ascend"]
+        assert str(self.dir) in command, "it would change the shared installation"
+        subprocess.run(["sh", "-c", command], check=True, timeout=60)
 
     def probe(self, renders: Sequence[Path], *, level=1, model="glm5", ranks: Sequence[str] = ()):
         """Give ranks to the real programs. `renders`: files with the output of `yrnode render --all -o json`.
@@ -99,6 +109,8 @@ def create_lab(release, directory: Path) -> Lab:
         _copy_program(program, directory / "bin" / program.name)
     for name in ("pyvenv.cfg", PROXY):
         shutil.copy(installation / name, directory)
+    (installation / "cache").mkdir(exist_ok=True)
+    (directory / "cache").symlink_to(installation / "cache")
     lab = Lab(release, directory)
     subprocess.run([lab.python, "-m", "ascend_lab.models"], check=True, timeout=120)
     return lab

@@ -10,8 +10,9 @@ It does not import the rest of yrnode. It can also fail on request:
 - A request with `[fake:crash]` in its prompt raises an exception in the EngineCore. With
   `--enable-fault-tolerance` all ranks of its group get the exception, and wait for an instruction.
 
-FAKE_VLLM_VERSION selects a later version: 0.33.0 adds `--watchdog-config`, 0.34.0 adds `scale_down` and
-moves fault tolerance below /v1, 0.35.0 adds /health_generate.
+FAKE_VLLM_VERSION selects another version: 0.33.0 adds `--watchdog-config`, 0.34.0 adds `scale_down` and
+moves fault tolerance below /v1, 0.35.0 adds /health_generate. 0.18.0 still accepts `--data-parallel-rank` for a
+model without experts.
 
 Its own options, with times in seconds:
 

@@ -113,7 +113,7 @@ class VllmApiServer:
 
     async def _get_metrics(self, _: web.Request) -> web.Response:
         engines = [engine.metrics for engine in self._frontend.engines]
-        text = MetricsPage(self._options.served_model_name[0], engines).render()
+        text = MetricsPage(self._options.served_model_name[0], engines).render(not self._options.disable_log_stats)
         return web.Response(text=text, content_type="text/plain", charset="utf-8")
 
     async def _get_models(self, _: web.Request) -> web.Response:

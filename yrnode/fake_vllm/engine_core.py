@@ -58,6 +58,7 @@ class EngineCore:
             self._frontend = self._frontend or connect_to_head(options, head, self._rank, "frontend")
             self._group = join_group(options, head, self._rank)
         self._start_workers()
+        write_log_record("INFO", f"GPU KV cache size: {options.num_blocks * options.block_size:,} tokens")
         if self._group:
             self._group.start()
             if options.fake_dense:

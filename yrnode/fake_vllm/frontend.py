@@ -154,7 +154,6 @@ class Frontend:
     def abort_request(self, request_id: str, pending: PendingRequest) -> None:
         """Cancel a request whose client is gone, unless it has finished."""
         if pending.engine.pending_requests.pop(request_id, None):
-            pending.engine.metrics.finished["abort"] += 1
             pending.engine.send({"op": "abort", "id": request_id})
 
     def end_requests(self, output: tuple[str, str | None] | Exception = ("", "abort")) -> None:

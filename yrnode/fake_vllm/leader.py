@@ -13,7 +13,7 @@ from yrnode.fake_vllm.child_processes import fork_child, terminate_children
 from yrnode.fake_vllm.engine_core import START_FAILED, run_engine_core
 from yrnode.fake_vllm.engine_leftovers import EngineLeftovers
 from yrnode.fake_vllm.link import Link
-from yrnode.fake_vllm.options import VERSION, VllmOptions, parse_options
+from yrnode.fake_vllm.options import RELEASE, VERSION, VllmOptions, parse_options
 from yrnode.fake_vllm.process_titles import set_comm, set_prefix, set_title, write_line, write_log_record
 
 
@@ -125,6 +125,9 @@ def main(argv: list[str]) -> int:
         if options.model.startswith("/") and not os.path.exists(options.model):
             raise ValueError(f"Repo id must be in the form 'repo_name' or 'namespace/repo_name': '{options.model}'. "
                              "Use `repo_type` argument if needed.")  # fmt: skip
+        is_external = options.data_parallel_size > 1 and options.data_parallel_rank is not None
+        if options.fake_dense and is_external and RELEASE >= (0, 23):
+            raise ValueError("Non-MoE models do not support external data parallel mode.")
         leader.start_engines()
         if http_socket is None:
             wait_for_headless_engine(leader)

@@ -59,10 +59,11 @@ class MetricsPage(Collector):
     def __init__(self, model_name: str, engines: list[EngineMetrics]) -> None:
         self._model_name, self._engines = model_name, engines
 
-    def render(self) -> str:
+    def render(self, with_engines: bool) -> str:
         registry = CollectorRegistry()
         ProcessCollector(registry=registry)
-        registry.register(self)
+        if with_engines:
+            registry.register(self)
         return generate_latest(registry).decode()
 
     def collect(self) -> Iterator[Metric]:

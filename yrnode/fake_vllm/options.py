@@ -33,7 +33,7 @@ IGNORED_CHOICES = {"dtype": ("auto", "bfloat16", "float", "float16", "float32", 
 IGNORED_SWITCHES = (
     "async-scheduling", "calculate-kv-scales", "data-parallel-external-lb", "disable-cascade-attn",
     "disable-custom-all-reduce", "disable-frontend-multiprocessing", "disable-hybrid-kv-cache-manager",
-    "disable-log-requests", "disable-log-stats", "enable-auto-tool-choice", "enable-chunked-prefill",
+    "disable-log-requests", "enable-auto-tool-choice", "enable-chunked-prefill",
     "enable-dbo", "enable-elastic-ep", "enable-eplb",
     "enable-force-include-usage", "enable-log-requests", "enable-lora", "enable-mfu-metrics",
     "enable-prompt-tokens-details", "enable-request-id-headers", "enable-sleep-mode",
@@ -81,6 +81,7 @@ class VllmOptions(argparse.Namespace):
     max_num_batched_tokens: int = 2048
     enable_prefix_caching: bool = True
     enable_server_load_tracking: bool = False
+    disable_log_stats: bool = False
     disable_uvicorn_access_log: bool = False
     shutdown_timeout: float = 0.0
     cpu_distributed_timeout_seconds: float | None = None

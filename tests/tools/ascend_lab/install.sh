@@ -55,5 +55,8 @@ rm vllm_ascend-*.tar.gz
 
 install --no-deps --no-build-isolation -e "$here"
 bin/python -m ascend_lab.models
+# Compile only what a start imports, and what each test run copies.
+env -u PYTHONDONTWRITEBYTECODE bin/python -c 'import vllm.entrypoints.cli.serve, vllm.v1.engine.core' > /dev/null
+bin/python -m compileall -q lib/*/site-packages/vllm_ascend
 touch .installed
 echo "ready: $PWD/bin/ascend-probe and $PWD/bin/vllm"
