@@ -1,0 +1,153 @@
+"""The guides' scripts, reduced and imported, serve with the real programs, and again after a rank was killed.
+
+yrnode runs from an environment of its own, as the quick start installs it.
+"""
+
+import json
+import os
+import re
+import signal
+import subprocess
+import time
+
+import pytest
+from ruamel.yaml import YAML
+
+from tests.support import netns
+from tests.support.ascend import RANK_ENV, ROOT
+from tests.support.ascend_cluster import READY_S, LabNode, running
+from tests.support.node import BIN
+
+pytestmark = [pytest.mark.ascend, pytest.mark.timeout(2400)]
+SCRIPTS = ROOT / "tests" / "script_importer" / "scripts"
+INSTALLATION = ROOT / ".venv" / "quickstart"
+FIRST, SECOND = netns.address(0), netns.address(1)
+
+# Each pattern with its replacement.
+SMALL_MACHINES = {
+    r'nic_name="\w+"': 'nic_name="eth0"',
+    r"SHM_SIZE=\d+": "SHM_SIZE=256",
+    r" \\\n +--(remote_h2d_device_ids|enable_huge_tlb) \S+": "",
+    r"(--tp-size|--tensor-parallel-size|tp_size\\?\":) \d+": r"\1 1",
+}
+ONE_PREFILL_AND_ONE_DECODE_NODE = {
+    r".*--dp-rank-start [1-9].*": "",
+    r'(--dp-size|dp_size\\?":) 4': r"\1 1",
+    r'(--dp-size|dp_size\\?":) 8': r"\1 2",
+    r"(?s)--prefiller-hosts.*": (
+        f"--prefiller-hosts {FIRST} --prefiller-ports 6600 "
+        f"--decoder-hosts {SECOND} {SECOND} --decoder-ports 6600 6601\n"
+    ),
+    r"10\.0\.0\.1": FIRST,
+    r"10\.0\.0\.5": SECOND,
+    # vllm-ascend rejects this option with one NPU.
+    r"export VLLM_ASCEND_ENABLE_FLASHCOMM1=1": "",
+}
+
+
+class InstalledNode(LabNode):
+    program = INSTALLATION / "bin" / "yrnode"
+
+
+@pytest.fixture(scope="module", autouse=True)
+def _install_this_checkout(tmp_path_factory):
+    assert (INSTALLATION / ".installed").exists(), f"run: make {INSTALLATION.relative_to(ROOT)}/.installed"
+    python = INSTALLATION / "bin" / "python"
+    install = [python, "-m", "pip", "install", "-q", "--no-deps", "--no-index", "--no-build-isolation", ROOT]
+    subprocess.run(install, check=True, timeout=300)
+    assert subprocess.run([python, "-c", "import httpx"], capture_output=True, check=False).returncode == 1
+
+
+def import_guide(lab, paths, replacements, directory, rank_env):
+    """Reduce and import the scripts. Return the cluster file, with directories of its own for each node."""
+    replacements = replacements | {
+        r"/home/models/[\w-]+": str(lab.get_model()),
+        "/tmp/etcd-data": f"{directory}/etcd",
+    }
+    copies = [directory / path.relative_to(SCRIPTS) for path in paths]
+    for path, copy in zip(paths, copies, strict=True):
+        text = path.read_text()
+        for pattern, replacement in replacements.items():
+            text = re.sub(pattern, replacement, text)
+        copy.parent.mkdir(parents=True, exist_ok=True)
+        copy.write_text(text)
+    done = subprocess.run([InstalledNode.program, "import", *copies], capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stderr
+    cluster = YAML(typ="safe").load(done.stdout)
+    # It takes the place of CANN's scripts.
+    script = directory / "set_env.sh"
+    script.write_text("".join(f"export {name}={value}\n" for name, value in (RANK_ENV | rank_env).items()))
+    cluster["env_from"] = [str(script)]
+    for name, node in cluster["nodes"].items():
+        node |= {f"{kind}_dir": f"./{name}/{kind}" for kind in ("state", "run", "log")}
+    return cluster
+
+
+@pytest.fixture
+def programs(cured_lab, tmp_path, monkeypatch):
+    """Put etcd and the lab, which has vllm and dscli, into PATH."""
+    (tmp_path / "bin").mkdir()
+    (tmp_path / "bin" / "etcd").symlink_to(BIN / "etcd")
+    monkeypatch.setenv("PATH", f"{tmp_path}/bin:{cured_lab.dir}/bin:/usr/sbin:/usr/bin:/sbin:/bin")
+    return cured_lab
+
+
+def start(cluster):
+    began = time.monotonic()
+    cluster.start()
+    cluster.wait_ready(READY_S)
+    print(f"\nready after {time.monotonic() - began:.0f} s")
+
+
+def kill_and_wait(cluster, node, rank, is_answering):
+    """Kill the rank. Its group must restart once, and answer again."""
+    group = rank.split("/")[1]
+    generation = cluster[node].status()["groups"][group]["generation"]
+    began = time.monotonic()
+    os.kill(cluster[node].pids()[rank], signal.SIGKILL)
+    cluster.wait("restart", lambda: cluster[node].status()["groups"][group]["generation"] > generation)
+    cluster.wait_ready(READY_S)
+    cluster.wait("answer", is_answering)
+    print(f"{rank} killed: answered again after {time.monotonic() - began:.0f} s")
+    assert cluster[node].status()["groups"][group]["generation"] == generation + 1
+
+
+@pytest.mark.ci
+def test_prefill_and_decode_serve_through_the_sample_proxy(programs, tmp_path):
+    (tmp_path / "faults").mkdir()
+    (tmp_path / "faults" / "prompt").write_text("raise")
+    paths = sorted((SCRIPTS / "pd").rglob("*.sh"))
+    replacements = SMALL_MACHINES | ONE_PREFILL_AND_ONE_DECODE_NODE
+    env = programs.quick_env | {"ASCEND_LAB_FAULTS": tmp_path / "faults"}
+    file = import_guide(programs, paths, replacements, tmp_path, env)
+    with running(json.dumps(file), ["p0", "d0"], start=False, kind=InstalledNode) as cluster:
+        (cluster.dir / programs.proxy.name).symlink_to(programs.proxy)
+        start(cluster)
+
+        def is_answering():
+            return cluster["d0"].chat(f"http://{FIRST}:8000", "glm5") == "aaaa"
+
+        assert is_answering()
+        decode = cluster["d0"].pids()
+        kill_and_wait(cluster, "p0", "rank/prefill/0", is_answering)
+        assert cluster["d0"].pids() == decode
+        prefill = cluster["p0"].pids()
+        kill_and_wait(cluster, "d0", "rank/decode/1", is_answering)
+        assert cluster["p0"].pids() == prefill
+        assert [len(cluster.list_restarts(group)) for group in ("prefill", "decode")] == [1, 1]
+
+
+def test_two_nodes_serve_in_headless_mode(programs, tmp_path):
+    # This guide starts etcd and the workers with the same scripts as the other.
+    paths = [*sorted((SCRIPTS / "a2").glob("*.sh")), *sorted((SCRIPTS / "pd").glob("run_*.sh"))]
+    replacements = SMALL_MACHINES | {r"10\.0\.0\.1": FIRST, r"10\.0\.0\.2": SECOND}
+    file = import_guide(programs, paths, replacements, tmp_path, {"VLLM_CACHE_ROOT": programs.dir / "cache"})
+    with running(json.dumps(file), ["n0", "n1"], start=False, kind=InstalledNode) as cluster:
+        start(cluster)
+
+        def is_answering():
+            return cluster["n1"].chat(f"http://{FIRST}:1025", "glm-5") == "aaaa"
+
+        assert is_answering()
+        kill_and_wait(cluster, "n0", "rank/serve/0", is_answering)
+        kill_and_wait(cluster, "n1", "rank/serve/1", is_answering)
