@@ -26,7 +26,7 @@ PARALLEL = ("--data-parallel-size", "2")
     [
         ('{"n_routed_experts": 256}', PARALLEL, True),
         ('{"text_config": {"num_experts": 8}}', PARALLEL, True),
-        ('{"n_routed_experts": 256}', (), False),
+        ('{"num_experts": 0}', (), True),
         ('{"num_experts": 0}', PARALLEL, False),
         ("[]", PARALLEL, False),
         ("", PARALLEL, False),

@@ -1,4 +1,7 @@
-"""Find out whether the ranks of a group work in lockstep. Data-parallel ranks of a model with experts do."""
+"""Find out whether the ranks of a group work in lockstep. Data-parallel ranks of a model with experts do.
+
+A single rank counts as well: after a failure in its group, it cannot finish a request either.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +21,7 @@ _EXPERT_KEYS = ("num_experts", "moe_num_experts", "n_routed_experts", "num_local
 def works_in_lockstep(arguments: Sequence[str]) -> bool:
     """`arguments`: of a rank, from `serve` on. May read the model's config.json. False if its kind is not known."""
     if "--data-parallel-size" not in arguments:
-        return False
+        return True
     return not _EXPERT_FLAGS.isdisjoint(arguments) or _has_experts(Path(arguments[1]))
 
 
