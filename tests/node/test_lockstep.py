@@ -67,6 +67,7 @@ def count_graceful_stops(node: RunningNode) -> int:
     return (node.dir / "log" / "rank-serve-0.log").read_text().count("Application shutdown complete.")
 
 
+@pytest.mark.long
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize(("flag", "graceful"), [("enable-expert-parallel", 0), ("fake-dense", 1)])
 def test_the_peer_of_a_killed_rank(flag: str, graceful: int) -> None:

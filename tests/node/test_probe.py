@@ -17,6 +17,7 @@ from tests.support.node import RunningNode
 from tests.support.rank_client import check, core
 from tests.support.routed_node import FAKE_PROXY, Node
 
+pytestmark = pytest.mark.long
 LAST = "rank/d/1"
 _OPEN = urllib.request.build_opener(urllib.request.ProxyHandler({})).open
 
