@@ -7,8 +7,9 @@ from dataclasses import replace
 
 import pytest
 
+from tests.support import netns
 from tests.support.ascend import ROOT, WITHOUT_BACKEND, create_lab
-from tests.support.ascend_cluster import build_cluster_file, build_group, running
+from tests.support.ascend_cluster import RANK_PORT, build_cluster_file, build_group, running
 from tests.support.node import BIN
 from yrnode.components import specs
 from yrnode.config.load import load_cluster
@@ -127,15 +128,30 @@ def list_nodes(lab, example):
         yield PreflightContext(host, [replace(rank, argv=argv, env=env | {"PATH": "/usr/bin:/bin"})])
 
 
-def test_what_cannot_be_judged_is_no_blocker(lab, tmp_path):
+def test_only_certain_errors_are_blockers(lab, tmp_path):
     draft = {"method": "draft_model", "model": "someone/draft", "num_speculative_tokens": 1}
     groups = {
         "named": {},
         "draft": {"args": {"speculative-config": draft}},
         "parser": {"args": {"enable-auto-tool-choice": True, "tool-call-parser": "none"}},
         "backend": {"kv_connector": {"ascend_store": {"backend": "other"}}},
+        # vllm-ascend rejects this variable with one NPU. It must not reach the other groups of the import.
+        "variable": {"env": {"VLLM_ASCEND_ENABLE_FLASHCOMM1": "1"}},
+        "plain": {},
     }
     text = build_file(lab, groups).replace(str(lab.get_model("dense")), "someone/model", 1)
     _, found, _ = run_check(text)
     severities = {name: found[f"vLLM for {name}"]["severity"] for name in groups}
-    assert severities == {"named": "not here", "draft": "warning", "parser": "blocker", "backend": "blocker"}, found
+    expected = dict.fromkeys(groups, "blocker") | {"named": "not here", "draft": "warning", "plain": "good"}
+    assert severities == expected, found
+
+
+def test_the_advice_for_a_dense_model_serves_and_a_check_does_not_disturb_it(lab):
+    text = build_file(lab, {"serve": {"ranks": {"n0": 2}, "mode": "headless"}})
+    with running(text, 1) as cluster:
+        node = cluster.nodes["n0"]
+        done = node.cli("check", timeout=600)
+        assert done.returncode == 0, done.stdout
+        assert "vLLM for serve: vLLM accepts its flags, configuration and connectors" in done.stdout
+        assert node.chat(f"http://{netns.address(0)}:{RANK_PORT}") == "aaaa"
+        assert "restarting" not in node.cli("events").stdout
