@@ -46,7 +46,6 @@ if __name__ == "__main__":
     exec(os.environ.pop("AT_IMPORT"))
     if os.environ.pop("HAS_TEMPLATE") and (code := start_templates()):
         exec(code, {})
-    os.environ["PYTORCH_NPU_ALLOC_CONF"] = "set by the server"
     os.chdir("/")
     os.sched_setaffinity(0, [min(os.sched_getaffinity(0))])
     resource.setrlimit(resource.RLIMIT_NOFILE, (500, 600))
@@ -100,6 +99,7 @@ def test_a_copy_differs_only_in_its_imports(tmp_path):
         ("at_import", "threading.Thread(target=threading.Event().wait, daemon=True).start()", "has started a thread"),
         ("at_import", "device = open('/dev/zero')", "has opened /dev/zero"),
         ("at_start", "os.environ['ASCEND_RT_VISIBLE_DEVICES'] = '3'", "ASCEND_RT_VISIBLE_DEVICES changed"),
+        ("at_start", "os.environ['PYTORCH_NPU_ALLOC_CONF'] = 'a:b'", "PYTORCH_NPU_ALLOC_CONF changed"),
         ("at_start", KILL_TEMPLATE, "its template does not answer"),
     ],
 )

@@ -27,8 +27,7 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
-LATE_VARIABLES = frozenset({"PYTORCH_NPU_ALLOC_CONF"})
-"""vllm-ascend sets them after its imports, also for its own process. Any other one may be read by an import."""
+ANSWER_TIMEOUT_S = 30.0
 LEVELS = 2
 """Of processes that spawn others: the server and its engines."""
 MAX_DESCRIPTORS = 250
@@ -78,6 +77,7 @@ class Template:
 
     def __init__(self, connection: socket.socket, variables: dict[str, str]) -> None:
         self._connection = connection
+        connection.settimeout(ANSWER_TIMEOUT_S)
         self._variables = variables
         self._owner = os.getpid()
         self._lock = threading.Lock()
@@ -85,11 +85,15 @@ class Template:
     def spawn_process(self, path: Any, args: Any, passfds: Sequence[int]) -> int:
         """Takes the place of the function with which multiprocessing starts an interpreter."""
         if os.getpid() == self._owner and args[-1] == _SPAWN_FLAG and os.fsdecode(path) == sys.executable:
-            changed = {name for name, _ in os.environ.items() ^ self._variables.items()} - LATE_VARIABLES
+            # An import may have read any of them, such as PYTORCH_NPU_ALLOC_CONF.
+            changed = {name for name, _ in os.environ.items() ^ self._variables.items()}
             try:
                 if not changed:
                     return self._request_copy(args[-2], [*{1, 2, *map(int, passfds)}])
                 problem = f"{', '.join(sorted(changed))} changed after the imports"
+            except TimeoutError:
+                # The template may still create the copy, so a second process for the same work must not start.
+                raise RuntimeError(f"yrnode: the template did not answer within {ANSWER_TIMEOUT_S:g} s") from None
             except (OSError, ValueError) as e:
                 problem = f"its template does not answer ({e})"
             print(f"yrnode: a new process imports vLLM itself: {problem}", flush=True)
