@@ -1,6 +1,7 @@
 """Checks that ask the installed packages: the yuanrong backend, the datasystem's client and the router's imports."""
 
 import json
+import os
 import subprocess
 import sys
 
@@ -177,3 +178,19 @@ router: {{node: n0, groups: [a, b], user: root, {keys}}}
     (found,) = check_router_imports(create_context(tmp_path, text))
     assert found.severity == ("blocker" if words else "good")
     assert words in found.message
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
+def test_packages_in_the_directory_of_another_user_are_no_blocker(tmp_path):
+    write_files(tmp_path, {"proxy.py": "import hidden", "home/hidden.py": ""})
+    os.chown(tmp_path / "home", 65534, 65534)
+    (tmp_path / "home").chmod(0o700)
+    text = f"""
+cluster: c
+nodes: {{n0: {{address: 127.0.0.1}}}}
+groups: {{a: {{ranks: {{n0: 1}}, model: m}}, b: {{ranks: {{n0: 1}}, model: m, port: 6700, devices: {{n0: [1]}}}}}}
+router: {{node: n0, groups: [a, b], user: root, script: {tmp_path}/proxy.py, env: {{PYTHONPATH: {tmp_path}/home}}}}
+"""
+    (found,) = check_router_imports(create_context(tmp_path, text))
+    assert found.severity == "warning"
+    assert f"cannot enter {tmp_path}/home" in found.message

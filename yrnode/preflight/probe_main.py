@@ -34,8 +34,22 @@ def isolate_environment() -> None:
     os.environ.pop("VLLM_PORT", None)
 
 
+def reject_hidden_directories() -> None:
+    """Root has no capabilities here, so a package that the component finds could seem to be missing."""
+    directories = [*sys.path, *os.environ.get("LD_LIBRARY_PATH", "").split(":")]
+    for directory in filter(None, directories):
+        try:
+            os.stat(f"{directory}/.")
+        except PermissionError:
+            sys.exit(f"the check runs without the capabilities of root, and cannot enter {directory}")
+        except OSError:
+            continue
+
+
 def main() -> None:
     request = json.load(sys.stdin)
+    if os.geteuid() == 0:
+        reject_hidden_directories()
     isolate_environment()
     sys.addaudithook(forbid_network)
     with open(os.dup(1), "w") as output:
