@@ -156,6 +156,15 @@ async def test_a_full_prefill_rank_does_not_hide_a_stall(pair: Pair, in_flight: 
     assert (await pair.probe()).measurements.get("missed") == missed
 
 
+async def test_a_slow_prefill_rank_does_not_add_misses_to_an_idle_decode_rank(pair: Pair) -> None:
+    await pair.probe()
+    pair.decode.statuses = [None]
+    assert (await pair.probe()).measurements["missed"] == 1
+    for server in pair.prefill:
+        server.statuses = [None]
+    assert ((await pair.probe()).status, pair.activity.missed_canaries) == (UNKNOWN, 0)
+
+
 async def test_no_caller_can_send_an_ordinary_prompt(pair: Pair, http) -> None:
     with pytest.raises(ValueError, match="decode rank"):
         await completion.request_token(http, pair.create_target().server, completion.create_short_prompt())

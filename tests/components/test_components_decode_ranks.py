@@ -54,8 +54,9 @@ AS_TEXT = f"args: {{kv-transfer-config: '{json.dumps({'kv_connector': V1, 'kv_ro
         (write(V1, "consumer"), write(V1, "consumer"), SWITCHED_OFF),
         (PRODUCER + STORE, CONSUMER + STORE, SWITCHED_OFF),
         (PRODUCER, CONSUMER + ", args: {config: /vllm.yaml}", SWITCHED_OFF),
-        # vLLM does not know the role without a connector.
-        (PRODUCER, CONSUMER, "canary"),
+        # A wrapper may add the connector.
+        (PRODUCER, CONSUMER, SWITCHED_OFF),
+        (write(V1, "producer"), write(V1, "consumer", "kv-transfer"), "decode-canary"),
         (write(V1, "both"), write(V1, "both"), "canary"),
     ],
 )

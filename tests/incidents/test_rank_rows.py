@@ -22,7 +22,11 @@ SETTINGS = Settings("""checks:
   rank.cache: {period: 4s, timeout: 4s}
 """)
 RANK, CULPRIT = "rank/decode/1", "rank/decode/1 on n2"
-ROLES = (("prefill: {", "prefill: {role: producer, "), ("decode: {", "decode: {role: consumer, peer: prefill, "))
+ROLES = (
+    ("ascend_store: {}", "mooncake: {}, ascend_store: {}"),
+    ("prefill: {", "prefill: {role: producer, peer: decode, "),
+    ("decode: {", "decode: {role: consumer, peer: prefill, "),
+)
 
 
 @row("a rank exits")

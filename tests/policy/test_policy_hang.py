@@ -362,3 +362,12 @@ def test_one_check_alone_never_proves_a_hang(data: st.DataObject) -> None:
 def test_a_rank_that_answers_test_requests_never_hangs(results: dict[str, Any]) -> None:
     results["canary"] = ok("completion: 1 token")
     assert find(create(RANKS[0], **results)) is None
+
+
+@pytest.mark.parametrize(
+    ("stopped_s", "hangs"), [(REJECTED_CANARY_STALL_S - 1, False), (REJECTED_CANARY_STALL_S, True)]
+)
+def test_a_headless_rank_without_canaries_hangs_if_it_stays_stopped(stopped_s: float, hangs: bool) -> None:
+    rank = create(RANKS[0], engine=fail("frozen", stopped_s=stopped_s), canary=ok("not used", refused=1))
+    checks = tuple(check for check in rank.spec.checks if check.name != "progress")
+    assert (find(replace(rank, spec=replace(rank.spec, checks=checks))) is not None) is hangs

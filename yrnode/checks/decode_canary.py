@@ -46,7 +46,7 @@ class DecodeCanaryCheck(CanaryCheck):
 
     def _evaluate_untested(self, error: NotTested, activity: EngineActivity) -> CheckResult:
         is_stalled = activity.get_stalled_s(self.get_time()) >= activity.stall_threshold_s
-        if isinstance(error, PrefillTimeout) and is_stalled:
+        if isinstance(error, PrefillTimeout) and activity.in_flight and is_stalled:
             # A decode rank that hangs fills the cache of prefill, which must not hide the hang.
             activity.missed_canaries += 1
             return fail(f"canary: no progress here, and {error}", missed=activity.missed_canaries)

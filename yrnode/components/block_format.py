@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import re
 from collections.abc import Iterator, Mapping
 from typing import Any
 
@@ -11,8 +10,9 @@ from yrnode.components import block_settings
 from yrnode.components.environment import expand_variables
 from yrnode.components.kv_connectors import build_transfer_config
 from yrnode.components.vllm import HASH_SEED
+from yrnode.components.vllm_arguments import parse_flags
 from yrnode.config import layout
-from yrnode.config.arguments import format_arguments, merge_node_args, merge_node_env
+from yrnode.config.arguments import merge_node_args, merge_node_env
 from yrnode.config.cluster import Cluster
 from yrnode.config.group import Group
 from yrnode.config.kv_connectors import KV_TRANSFER_KEY
@@ -20,7 +20,6 @@ from yrnode.model.layout import BlockFormat
 
 _STORE = "ascend_store"
 _STORE_CONNECTORS = ("AscendStoreConnector", "MooncakeConnectorStoreV1")
-_FLAG = re.compile(r"--?(?P<name>[A-Za-z][^.=\s]*)(?P<keys>(?:\.[^.=\s]+)*)(?:=(?P<value>.*))?", re.DOTALL)
 _FAKE_VLLM_PREFIX = "fake-"
 
 
@@ -32,7 +31,7 @@ def compute_block_format(cluster: Cluster, group: Group) -> BlockFormat:
 
 
 def _select_settings(cluster: Cluster, group: Group, node: str) -> dict[str, str]:
-    flags = _parse_flags(format_arguments(merge_node_args(group, node)))
+    flags = parse_flags(merge_node_args(group, node))
     transfer = flags.pop(KV_TRANSFER_KEY, None) or build_transfer_config(cluster, group, 0)
     stores = list(_list_store_settings(transfer))
     may_have_store_in_file = "config" in flags and not transfer and cluster.datasystem.enabled
@@ -44,42 +43,6 @@ def _select_settings(cluster: Cluster, group: Group, node: str) -> dict[str, str
     for name, value in (*flags.items(), *((_STORE, store) for store in stores)):
         settings.update(_list_harmful_values(name, value))
     return settings | _select_variables(cluster, group, node)
-
-
-def _parse_flags(words: list[str]) -> dict[str, Any]:
-    """Read the words as vLLM does, because a list in `args` can contain further flags."""
-    found: list[tuple[str, list[str], list[str]]] = []
-    for word in words:
-        if flag := _FLAG.fullmatch(word):
-            name = flag["name"].replace("_", "-")
-            # vLLM accepts abbreviations. Any other one is an unknown flag, which errs on the safe side.
-            name = KV_TRANSFER_KEY if name.startswith("kv-t") and KV_TRANSFER_KEY.startswith(name) else name
-            found.append((name, flag["keys"].split(".")[1:], [flag["value"]] if flag["value"] else []))
-        elif found:
-            found[-1][2].append(word)
-    whole: dict[str, Any] = {}
-    dotted: dict[str, Any] = {}
-    for name, keys, values in found:
-        _set_value(dotted if keys else whole, [name, *keys], _parse_value(values))
-    # Dotted keys replace the whole value of their flag.
-    return whole | dotted
-
-
-def _parse_value(words: list[str]) -> Any:
-    if len(words) != 1:
-        return words or True
-    try:
-        return json.loads(words[0])
-    except (ValueError, RecursionError):
-        return words[0]
-
-
-def _set_value(table: dict[str, Any], path: list[str], value: Any) -> None:
-    for key in path[:-1]:
-        if not isinstance(table.get(key), dict):
-            table[key] = {}
-        table = table[key]
-    table[path[-1]] = value
 
 
 def _list_store_settings(connector: Any) -> Iterator[Mapping[str, Any]]:

@@ -61,6 +61,9 @@ def _find_engine_hang(component: ComponentView, snapshot: Snapshot) -> Cause | N
     if _waits_for_recovery(component, snapshot) and not _is_frozen_during_recovery(component, snapshot):
         return None
     if _has_reached_threshold(component, "engine"):
+        if not _has_check(component, "progress"):
+            # Only the head sees the requests of a headless rank, and only this node its stopped process.
+            stalled_s = engine.measurements.get("stopped_s", 0.0)
         if not missed and not (is_refused and stalled_s >= REJECTED_CANARY_STALL_S):
             return None
         second = test.detail if missed else f"no progress for {stalled_s:.0f} s"

@@ -1,0 +1,49 @@
+"""Read `args` of the cluster file as vLLM reads the command line, which has several spellings for one flag."""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Mapping
+from typing import Any
+
+from yrnode.config.arguments import format_arguments
+from yrnode.config.kv_connectors import KV_TRANSFER_KEY
+
+_FLAG = re.compile(r"--?(?P<name>[A-Za-z][^.=\s]*)(?P<keys>(?:\.[^.=\s]+)*)(?:=(?P<value>.*))?", re.DOTALL)
+
+
+def parse_flags(args: Mapping[str, Any]) -> dict[str, Any]:
+    """By flag, with JSON decoded. The words are read, because a list in `args` can contain further flags."""
+    found: list[tuple[str, list[str], list[str]]] = []
+    for word in format_arguments(args):
+        if flag := _FLAG.fullmatch(word):
+            name = flag["name"].replace("_", "-")
+            # vLLM accepts abbreviations. Any other one is an unknown flag, which errs on the safe side.
+            name = KV_TRANSFER_KEY if name.startswith("kv-t") and KV_TRANSFER_KEY.startswith(name) else name
+            found.append((name, flag["keys"].split(".")[1:], [flag["value"]] if flag["value"] else []))
+        elif found:
+            found[-1][2].append(word)
+    whole: dict[str, Any] = {}
+    dotted: dict[str, Any] = {}
+    for name, keys, values in found:
+        _set_value(dotted if keys else whole, [name, *keys], _parse_value(values))
+    # Dotted keys replace the whole value of their flag.
+    return whole | dotted
+
+
+def _parse_value(words: list[str]) -> Any:
+    if len(words) != 1:
+        return words or True
+    try:
+        return json.loads(words[0])
+    except (ValueError, RecursionError):
+        return words[0]
+
+
+def _set_value(table: dict[str, Any], path: list[str], value: Any) -> None:
+    for key in path[:-1]:
+        if not isinstance(table.get(key), dict):
+            table[key] = {}
+        table = table[key]
+    table[path[-1]] = value
