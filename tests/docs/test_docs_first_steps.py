@@ -1,0 +1,251 @@
+"""Every command of the READMEs, the quick starts and containers.md is parsed, and those that can run here are run."""
+
+import contextlib
+import os
+import pty
+import re
+import shlex
+import signal
+import subprocess
+import sys
+import time
+from pathlib import Path
+
+import psutil
+import pytest
+
+from tests.packaging.test_containers import words as read_dockerfile
+from tests.support.checkout import copy_checkout
+from tests.support.node import BIN
+from tests.support.pages import ROOT
+from yrnode.cli.main import create_parser
+from yrnode.components.environment import filter_environment
+
+HOST_PAGES = ("docs/quickstart.md", "docs/quickstart.zh.md", "README.md", "README.zh-CN.md")
+CONTAINERS = "docs/containers.md"
+_CODE = re.compile(r"```(\w*)\n(.*?)```|`([^`\n]+)`", re.DOTALL)
+
+
+def list_commands(page, *, blocks_only=False):
+    """The lines of shell blocks with the alternatives in their comments, and the commands in the text."""
+    commands = []
+    for language, block, inline in _CODE.findall((ROOT / page).read_text("utf-8")):
+        if language == "bash":
+            for line in block.replace("\\\n", " ").strip().splitlines():
+                command, _, comment = line.partition(" # ")
+                commands += [command.strip(), *re.findall(r"^(?:or: |或\W)(.*)", comment)]
+        elif not blocks_only and re.match("(yrnode|make|docker|systemctl) ", inline):
+            commands.append(inline)
+    return commands
+
+
+def split_docker_command(words):
+    """The options, which have the form `--name=value`, the image or container, and the words after it."""
+    position = next(n for n, word in enumerate(words) if n > 1 and not word.startswith(("-", "$")))
+    return dict(word.partition("=")[::2] for word in words[2:position]), words[position], words[position + 1 :]
+
+
+def check_command(words):
+    match words:
+        case ["docker", "run", _, _, *_]:
+            options, _, arguments = split_docker_command(words)
+            entry_point = [options["--entrypoint"]] if "--entrypoint" in options else read_dockerfile("ENTRYPOINT")
+            started = [Path(entry_point[0]).name, *entry_point[1:], *(arguments or read_dockerfile("CMD"))]
+            assert started[:2] == ["yrnode", "run"]
+            assert create_parser("run").parse_args(started[2:]).init
+        case ["docker", "exec", *_]:
+            check_command(split_docker_command(words)[2])
+        case ["docker", "build", *_]:
+            dockerfile = (ROOT / split_docker_command(words)[0]["--file"]).read_text()
+            given = {word.split("=")[1] for word in words if word.startswith("--build-arg=")}
+            assert given == set(re.findall(r"^ARG (\w+)$", dockerfile, re.MULTILINE))
+        case ["make", target, *_]:
+            assert re.search(rf"^{target}:", (ROOT / "Makefile").read_text(), re.MULTILINE)
+        case ["systemctl", *_, unit]:
+            assert [*ROOT.glob(f"systemd/{unit}.service"), *ROOT.glob(f"packaging/*/{unit}.service")]
+        # Without arguments, the text may only name the command.
+        case ["yrnode", name, first, *others]:
+            create_parser(name).parse_args([first, *others])
+
+
+@pytest.mark.parametrize("page", [*HOST_PAGES, CONTAINERS])
+def test_the_real_parser_accepts_every_command(page):
+    commands = list_commands(page)
+    assert commands
+    for command in commands:
+        assert "…" not in command
+        for part in command.partition(" > ")[0].split("&&"):
+            check_command(shlex.split(part))
+
+
+def test_a_command_that_repeats_the_entry_point_is_detected():
+    with pytest.raises((SystemExit, Exception), match=r"2|unrecognized"):
+        check_command(["docker", "run", "--net=host", "yrnode:1", "yrnode", "run", "--init"])
+
+
+@pytest.mark.parametrize("page", ["README.md", "README.zh-CN.md"])
+def test_the_first_screen_has_both_commands_and_the_limit(page):
+    first_screen = "\n".join((ROOT / page).read_text("utf-8").splitlines()[:24])
+    assert [part for part in ("make demo", "make test", "not-verified.md") if part not in first_screen] == []
+
+
+def test_ranks_inherit_the_variables_of_an_image_that_the_page_names():
+    inherited, others = re.search(
+        r"ranks inherit (.*?)but(.*?):", (ROOT / CONTAINERS).read_text(), re.DOTALL
+    ).groups()
+    names = [re.findall(r"`(\w+)\*?`", part) for part in (inherited, others)]
+    assert list(filter_environment(dict.fromkeys(names[0] + names[1], ""), engine=True)) == names[0]
+
+
+SET_UP = """
+set -e
+mount -t tmpfs layers layers
+for top in /etc /opt /usr/bin /var/lib /var/log /tmp; do
+    mkdir -p layers$top/upper layers$top/work
+    mount -t overlay -o lowerdir=$top,upperdir=$PWD/layers$top/upper,workdir=$PWD/layers$top/work overlay $top
+done
+mount -t tmpfs run /run
+mount -t tmpfs shm /dev/shm
+rm -rf /etc/yrnode /opt/yrnode /usr/bin/yrnode /var/lib/yrnode /var/log/yrnode
+ip link set lo up
+ip link add eth0 type veth peer name switch
+ip address add 10.0.0.1/24 dev eth0
+ip link set eth0 up
+ip link set switch up
+echo ready
+# As the first process of the namespace, the shell reaps orphans, and ends everything when it ends.
+cat
+"""
+
+
+class Machine:
+    """Private mounts, network and processes, with etcd, the datasystem and the fake vLLM, and without yrnode."""
+
+    def __init__(self, directory):
+        self.directory = directory
+        self.checkout = copy_checkout(directory / "source")
+        programs = directory / "programs"
+        for name in ("layers", "programs", "model"):
+            (directory / name).mkdir()
+        for name in ("config.json", "tokenizer.json", "model.safetensors"):
+            (directory / "model" / name).write_text('{"model_type": "glm"}')
+        for name, target in {"etcd": BIN / "etcd", "dscli": BIN / "dscli", "python3": sys.executable}.items():
+            (programs / name).symlink_to(Path(target).resolve())
+        (programs / "vllm").write_text(f'#!/bin/sh\nexec {sys.executable} -m yrnode.fake_vllm "$@"\n')
+        (programs / "vllm").chmod(0o755)
+        self._env = {"PATH": f"{programs}:/usr/sbin:/usr/bin:/sbin:/bin", "HOME": str(directory), "LANG": "C.UTF-8"}
+        self._env |= {"PIP_NO_INDEX": "1", "PIP_FIND_LINKS": str(BIN.parent / "wheels")}
+        argv = ["unshare", "--mount", "--net", "--pid", "--fork", "--kill-child", "--mount-proc", "sh", "-c", SET_UP]
+        self._holder = subprocess.Popen(argv, cwd=directory, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
+        assert self._holder.stdout.readline() == b"ready\n"
+        (self._first,) = psutil.Process(self._holder.pid).children()
+        self._started = []
+        self.failures = {}
+
+    def start(self, command):
+        """In a terminal at which the operator confirms. Returns the process and its output file."""
+        output = self.directory / f"output-{len(self._started)}"
+        keyboard, terminal = pty.openpty()
+        os.write(keyboard, b"y\n" * 5)
+        # Tests that run in the background of a shell inherit that Ctrl-C is ignored.
+        inside = [
+            "env",
+            "--default-signal=INT",
+            "nsenter",
+            f"--target={self._first.pid}",
+            "--mount",
+            "--net",
+            "--pid",
+        ]
+        script = f"cd {shlex.quote(str(self.checkout))} && {command}"
+        with open(output, "wb") as file:
+            options = {"stdin": terminal, "stdout": file, "stderr": file}
+            process = subprocess.Popen(
+                [*inside, "sh", "-c", script], env=self._env, start_new_session=True, **options
+            )
+        os.close(terminal)
+        self._started.append((process, keyboard))
+        return process, output
+
+    def run(self, command):
+        process, output = self.start(command)
+        if process.wait(300) != 0:
+            self.failures[command] = output.read_text()[-1500:]
+
+    def run_until_interrupted(self, command, shown):
+        process, output = self.start(command)
+        wait_until(lambda: re.search(shown, output.read_text()) or process.poll() is not None, output)
+        assert process.poll() is None, f"{command}:\n{output.read_text()}"
+        self.interrupt(process)
+
+    def interrupt(self, process):
+        """Press Ctrl-C, and wait until nothing of the command is left."""
+        processes = psutil.Process(process.pid).children(recursive=True)
+        os.killpg(process.pid, signal.SIGINT)
+        process.wait(120)
+        assert not psutil.wait_procs(processes, 120)[1]
+
+    def wait_until_ready(self, output):
+        wait_until(lambda: self.start("yrnode probe ready")[0].wait(60) == 0, output)
+
+    def close(self):
+        self._holder.communicate(timeout=60)
+        for process, keyboard in self._started:
+            process.wait(60)
+            os.close(keyboard)
+
+
+def wait_until(condition, output):
+    deadline = time.monotonic() + 300
+    while not condition():
+        assert time.monotonic() < deadline, output.read_text()[-3000:]
+        time.sleep(1)
+
+
+def edit_cluster_file(machine):
+    """What the comments of the example mark, and one NPU instead of 16, each of which would be a process."""
+    changes = {
+        "env_from": "[]",
+        "shared_memory": "256MB",
+        "model": machine.directory / "model",
+        "tensor_parallel": 1,
+    }
+    for key, value in changes.items():
+        machine.run(f"sed -i -E 's|^( *{key}:).*|\\1 {value}|' /etc/yrnode/cluster.yaml")
+
+
+@pytest.fixture
+def machine(tmp_path):
+    if os.geteuid() != 0 or not (BIN.parent / "wheels").exists():
+        pytest.skip("needs root, and the wheels that make test-long downloads")
+    with contextlib.closing(Machine(tmp_path)) as created:
+        yield created
+
+
+@pytest.mark.long
+@pytest.mark.timeout(900)
+def test_the_commands_work_on_a_new_machine(machine):
+    blocks = [command for page in HOST_PAGES for command in list_commands(page, blocks_only=True)]
+    in_text = [command for page in HOST_PAGES for command in list_commands(page)]
+    daemon = None
+    for command in dict.fromkeys(blocks + in_text):
+        if command.startswith(("make", "yrnode import", "yrnode run --init")):
+            continue
+        if command == "yrnode run":
+            daemon, log = machine.start(command)
+            machine.wait_until_ready(log)
+        elif command == "yrnode status --watch":
+            machine.run_until_interrupted(command, "SERVING")
+        else:
+            # systemd does not run here. tests/systemd/ starts the unit.
+            machine.run(command.replace("enable --now", "enable"))
+        if command.endswith("/etc/yrnode/cluster.yaml"):
+            edit_cluster_file(machine)
+    machine.interrupt(daemon)
+    assert not machine.failures, "\n".join(f"{command}:\n{output}" for command, output in machine.failures.items())
+
+
+@pytest.mark.long
+@pytest.mark.timeout(900)
+def test_the_demo_runs_on_a_new_machine(machine):
+    machine.run_until_interrupted("make demo", "yrnode ready")
