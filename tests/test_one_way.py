@@ -9,8 +9,13 @@ import pytest
 
 from tests.test_layers import FILES, module_of
 
-NAME_THE_INTERPRETER = {"yrnode.process.python_command", "yrnode.config.programs", "yrnode.collect.sources"}
-"""Only the first module starts the interpreter. The others use its path to find programs, or record it."""
+NAME_THE_INTERPRETER = {
+    "yrnode.process.python_command",
+    "yrnode.config.programs",
+    "yrnode.collect.sources",
+    "yrnode.process.standby_template",
+}
+"""Only the first module starts the interpreter. The others use its path to find programs, record it or compare it."""
 
 
 def own_interpreter(source: str) -> Iterator[int]:

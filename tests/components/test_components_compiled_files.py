@@ -49,7 +49,8 @@ def test_the_directories_are_named_by_user_and_versions(tmp_path: Path) -> None:
 
 def test_the_version_is_found_behind_a_wrapper(tmp_path: Path) -> None:
     rank = create_rank(tmp_path)
-    assert prepare_compile_dir(replace(rank, argv=("/usr/bin/nice", *rank.argv))) == prepare_compile_dir(rank)
+    wrapped = replace(rank, argv=("/usr/bin/nice", *rank.argv), program_length=2)
+    assert prepare_compile_dir(wrapped) == prepare_compile_dir(rank)
 
 
 def test_only_a_new_version_needs_much_space(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

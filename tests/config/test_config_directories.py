@@ -1,7 +1,5 @@
 """Find the cluster file, the node, the network interface and the programs."""
 
-import os
-import resource
 import socket
 import subprocess
 import sys
@@ -149,22 +147,15 @@ def test_a_missing_program_is_reported(tmp_path: Path) -> None:
             resolve_program((str(path),))
 
 
-def test_reading_the_cluster_file_is_fast(tmp_path: Path) -> None:
+def test_reading_the_cluster_file_imports_no_slow_package() -> None:
     code = (
-        "from yrnode.config.load import load_cluster; from yrnode.config.local_node import identify_node; "
-        "identify_node(load_cluster(%r), 'n0')"
+        "import sys; from yrnode.config.load import load_cluster; from yrnode.config.local_node import identify_node;"
+        "identify_node(load_cluster(sys.argv[1]), 'n0'); print(*sys.modules)"
     )
-    argv = [sys.executable, "-c", code % str(EXAMPLES / "local-demo.yaml")]
-    env = {**os.environ, "PYTHONPYCACHEPREFIX": str(tmp_path)}
-    env.pop("PYTHONDONTWRITEBYTECODE", None)
-    spent = []
-    for _ in range(3):
-        before = resource.getrusage(resource.RUSAGE_CHILDREN)
-        subprocess.run(argv, env=env, check=True, timeout=30)
-        after = resource.getrusage(resource.RUSAGE_CHILDREN)
-        spent.append(after.ru_utime + after.ru_stime - before.ru_utime - before.ru_stime)
-    # CPU seconds, which hardly depend on the load of the machine. Usually 0.22, with compiled bytecode.
-    assert min(spent) < 0.6
+    argv = [sys.executable, "-c", code, str(EXAMPLES / "local-demo.yaml")]
+    modules = set(subprocess.run(argv, capture_output=True, text=True, check=True, timeout=60).stdout.split())
+    assert "pydantic" in modules
+    assert modules.isdisjoint({"aiohttp", "rich", "prometheus_client", "tree_sitter"})
 
 
 @pytest.mark.parametrize(

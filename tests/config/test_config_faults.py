@@ -110,7 +110,7 @@ WRONG_VALUES = {
     FILE + "checks: {canary: {}}\n": '4: checks.canary: "canary" does not fit; write a kind of component '
     "(etcd, worker, rank, router, node) and a check, such as rank.canary",
     FILE + "checks: {rank.canary: {mode: look}}\n": '4: checks.rank.canary.mode: "look" is not known; '
-    "write one of act, observe",
+    "write one of act, observe, off",
     FILE + "checks: {rank.canary: {failures: 0}}\n": "4: checks.rank.canary.failures: 0 is out of range; "
     "write 1 or more",
     group("ranks: {n0: -1}"): "6: groups.serve.ranks.n0: -1 is out of range; write 0 or more",

@@ -46,7 +46,9 @@ class ServeSubcommand:
 
 def build_rank(*flags: str, program: tuple[str, ...] = FAKE, **env: str) -> ComponentSpec:
     argv, env = (*program, "serve", "demo", *flags), {"PYTHONPATH": str(Path(__file__).parents[2]), **env}
-    return ComponentSpec("rank/serve/0", "rank", Tier.ENGINE, argv, env, Path("/none"), Path("/none"))
+    return ComponentSpec(
+        "rank/serve/0", "rank", Tier.ENGINE, argv, env, Path("/none"), Path("/none"), program_length=len(program)
+    )
 
 
 def install_package(directory: Path, code: str = "pass") -> ComponentSpec:
@@ -210,7 +212,7 @@ def list_processes_with(word: str) -> list[int]:
 def test_a_parser_that_hangs_is_killed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(vllm_flags, "PROBE", replace(vllm_flags.PROBE, timeout_s=1.0))
     rank = install_package(tmp_path, "import signal; signal.alarm(0); time.sleep(100)")
-    rank = replace(rank, argv=(sys.executable, f"-X{tmp_path}", *rank.argv))
+    rank = replace(rank, argv=(sys.executable, f"-X{tmp_path}", *rank.argv), program_length=3)
     assert check_flags(rank, None) == FlagCheck(FlagResult.NOT_CHECKED, "no result within 1 s")
     deadline = time.monotonic() + 60
     while list_processes_with(rank.argv[1]):

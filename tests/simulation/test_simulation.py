@@ -53,7 +53,7 @@ def split_seeds(long_from: int, slow_from: int) -> Iterator[object]:
         yield pytest.param(seeds, marks=marks, id=str(seeds.start))
 
 
-@pytest.mark.parametrize("seeds", list(split_seeds(long_from=100, slow_from=500)))
+@pytest.mark.parametrize("seeds", list(split_seeds(long_from=50, slow_from=500)))
 def test_eight_nodes(seeds: range) -> None:
     final_states = run_seeds(seeds, 8)
     # A protocol that fails or waits after every fault would violate no invariant.

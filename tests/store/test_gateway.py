@@ -13,6 +13,7 @@ import pytest
 from aiohttp import web
 
 from tests.store.conftest import (
+    DEADLINE_S,
     FAST,
     TEMPORARY_ERRORS,
     delete,
@@ -157,9 +158,9 @@ async def test_reads_and_renewals_are_repeated_at_the_next_endpoint(etcd: Etcd, 
 
 async def test_a_write_is_repeated_only_if_it_was_not_sent(etcd: Etcd, prefix: str) -> None:
     dead = f"http://127.0.0.1:{free_port()}"
-    async with gateway(dead, etcd.url) as store:
+    async with gateway(dead, etcd.url, timeout_s=DEADLINE_S) as store:
         assert (await store.txn([absent(prefix)], [Put(prefix, b"1")])).succeeded
-    async with stranger(503, "text/html", "busy") as busy, gateway(busy.url, etcd.url) as store:
+    async with stranger(503, "text/html", "busy") as busy, gateway(busy.url, etcd.url, timeout_s=DEADLINE_S) as store:
         with pytest.raises(StoreUnavailable, match="busy"):
             await store.put(prefix, b"2")
         kv = await store.get(prefix)

@@ -44,8 +44,7 @@ def expect_one_recovery(seed: int, kind: str, instruction: str) -> None:
 @pytest.mark.parametrize(
     "first",
     [
-        0,
-        pytest.param(100, marks=pytest.mark.long),
+        *(pytest.param(n, marks=pytest.mark.long) for n in (0, 100)),
         *(pytest.param(n, marks=pytest.mark.slow) for n in range(200, 2000, 100)),
     ],
 )

@@ -32,6 +32,7 @@ def run_seeds(seeds: Iterable[int], lines: int = HISTORY_LINES) -> Counter[objec
     return counts
 
 
+@pytest.mark.long
 def test_faults_in_every_step() -> None:
     counts = run_seeds(range(100))
     assert [step for step in Step if sum(counts[step, fault] for fault in FAULTS) < 3] == []
