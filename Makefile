@@ -81,10 +81,11 @@ $(VENV)/wheels/.done: packaging/requirements/local.txt | $(VENV)/.dev
 	$(PY) -m pip download -q --disable-pip-version-check --require-hashes -r $< -d $(@D)
 	@touch $@
 
-# Faults on real stacks, and more seeds of the simulations. A stack uses about half a core.
+# More seeds of the simulations, then faults on real stacks. A stack uses about half a core, and would starve them.
 test-long: $(VENV)/.dev $(VENV)/wheels/.done
 	@tests/tools/debian_parts.sh $(VENV)/parts
-	$(PYTEST) -n 3 $(BY_FILE) -m "long and not slow and not vllm and not ascend" --ignore tests/incidents $(ARGS)
+	$(PYTEST) -n auto -m "long and not slow" tests/simulation $(ARGS) || [ $$? = 5 ]
+	$(PYTEST) -n 3 $(BY_FILE) -m "long and not slow and not vllm and not ascend" --ignore tests/incidents --ignore tests/simulation $(ARGS)
 
 # Each row of docs/failures.md on three nodes. One such cluster keeps a core busy.
 test-incidents: $(VENV)/.dev

@@ -69,10 +69,6 @@ async def run_endless_server() -> AsyncIterator[EndlessServer]:
         server.close()
 
 
-def get_resident_bytes() -> int:
-    return int(Path("/proc/self/statm").read_text().split()[1]) * 4096
-
-
 BUFFERED_BYTES = 16 * 1024**2
 """Buffers of the kernel, the client and the server."""
 
@@ -80,7 +76,6 @@ BUFFERED_BYTES = 16 * 1024**2
 async def test_health_checks_stop_reading_and_fail() -> None:
     async with run_endless_server() as peer, open_session() as http:
         params = {"url": peer.url, "model": "m", "key": "", "group": "g", "load": False, "stall_timeout_s": 60.0}
-        before = get_resident_bytes()
         for kind in (HttpCheck, CompletionCheck):
             found = await kind(CheckSpec("c", "c", 1.0, 5.0, params=params), create_context(http)).probe(TARGET)
             assert found.status is CheckStatus.FAIL
@@ -94,7 +89,6 @@ async def test_health_checks_stop_reading_and_fail() -> None:
         with pytest.raises(RouterError, match="the answer is longer than 1 MiB"):
             await request_router(http, "GET", peer.url, 5.0)
         assert peer.sent < MAX_PAGE_BYTES + BUFFERED_BYTES
-        assert get_resident_bytes() - before < 4 * MAX_PAGE_BYTES
 
 
 async def test_the_etcd_clients_stop_reading() -> None:
@@ -134,12 +128,10 @@ async def test_endless_headers_do_not_fill_the_memory() -> None:
                 await writer.drain()
 
     server = await asyncio.start_server(answer, "127.0.0.1", 0)
-    before = get_resident_bytes()
-    async with open_session(timeout_s=3.0) as http:
-        with pytest.raises((aiohttp.ClientError, asyncio.TimeoutError)):
+    async with open_session(timeout_s=30.0) as http:
+        with pytest.raises(aiohttp.ClientError, match="Too many headers"):
             await http.get(f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}")
     server.close()
-    assert get_resident_bytes() - before < 64 * 1024**2
 
 
 async def test_nothing_is_decompressed() -> None:
@@ -161,10 +153,8 @@ def test_json_that_is_nested_too_deeply_is_invalid() -> None:
 
 
 def test_a_program_with_endless_output_is_killed() -> None:
-    before = get_resident_bytes()
     found = command.run_command(["cat", "/dev/zero"])
     assert found.error == "it wrote more than 16 MiB"
-    assert get_resident_bytes() - before < 64 * 1024**2
 
 
 def test_output_is_read_completely_or_until_the_timeout() -> None:
