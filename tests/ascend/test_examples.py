@@ -2,6 +2,7 @@
 
 import json
 import subprocess
+from fnmatch import fnmatch
 
 import pytest
 
@@ -26,11 +27,17 @@ def list_ranks(path):
     return [component["name"] for component in components if component["name"].startswith("rank/")]
 
 
-def probe_examples(lab, directory, level):
+def probe_examples(lab, directory, level, ranks=("*",)):
     renders = [render(example, directory) for example in EXAMPLES]
-    results = lab.probe(renders, level=level)
+    results = lab.probe(renders, level=level, ranks=ranks)
     found = {(result["render"], result["rank"]): (result["passed"], result["error"]) for result in results}
-    assert found == {(path.stem, rank): (level, None) for path in renders for rank in list_ranks(path)}
+    expected = [
+        (path.stem, rank)
+        for path in renders
+        for rank in list_ranks(path)
+        if any(fnmatch(rank, pattern) for pattern in ranks)
+    ]
+    assert found == dict.fromkeys(expected, (level, None))
     return results
 
 
@@ -38,9 +45,12 @@ def test_the_configuration_of_every_rank_is_accepted(lab, tmp_path):
     probe_examples(lab, tmp_path, level=1)
 
 
-@pytest.mark.ci
-def test_the_connectors_of_every_rank_start_after_the_cure(cured_lab, tmp_path):
-    for result in probe_examples(cured_lab, tmp_path, level=2):
+@pytest.mark.parametrize(
+    "ranks",
+    [pytest.param(["*/0", "*/1"], marks=pytest.mark.ci, id="first"), pytest.param(["*/[2-9]", "*/??"], id="others")],
+)
+def test_the_connectors_of_every_rank_start_after_the_cure(cured_lab, tmp_path, ranks):
+    for result in probe_examples(cured_lab, tmp_path, level=2, ranks=ranks):
         assert "YuanrongBackend finds a stored key" in result["notes"]
         if "-pd-" in result["render"]:
             assert any(note.startswith("Mooncake announces 10.0.0.") for note in result["notes"])
