@@ -49,7 +49,8 @@ class DecodeCanaryCheck(CanaryCheck):
         if isinstance(error, PrefillTimeout) and activity.in_flight and is_stalled:
             # A decode rank that hangs fills the cache of prefill, which must not hide the hang.
             activity.missed_canaries += 1
-            return fail(f"canary: no progress here, and {error}", missed=activity.missed_canaries)
+            detail = f"canary: this rank's requests do not move, which may have filled the cache of {error}"
+            return fail(detail, missed=activity.missed_canaries)
         # The earlier canaries may have waited for a prefill rank that has failed.
         activity.missed_canaries = 0
         return error.result

@@ -13,4 +13,4 @@ class SwitchedOffCheck(Check):
     """
 
     async def probe(self, target: CheckTarget) -> CheckResult:
-        return ok(f"not used: {self.params['reason']}", refused=1)
+        return ok(f"not tested: {self.params['reason']}", refused=1)

@@ -29,7 +29,7 @@ def describe_inherited_variables(host: Host, specs: Collection[ComponentSpec]) -
         effect = "ranks and the router get it, etcd does not: its settings are in etcd of the cluster file"
         lines.append(f"env_from sets {', '.join(for_etcd)}: {effect}")
     if any(map(_has_only_nixl_timeout, specs)):
-        lines.append(f"Mooncake ignores {_NIXL_TIMEOUT} since vllm-ascend 0.18.0; set {_MOONCAKE_TIMEOUT} too")
+        lines.append(f"{_NIXL_TIMEOUT} has no effect on Mooncake; set {_MOONCAKE_TIMEOUT} to the same value")
     return lines
 
 
