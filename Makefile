@@ -35,7 +35,7 @@ define install
 	@touch $@
 endef
 
-.PHONY: demo test lint unit test-long test-incidents test-slow test-seeds test-vllm test-ascend test-versions packages docs examples bench soak growth lock clean
+.PHONY: demo test lint unit test-simulation test-long test-incidents test-slow test-seeds test-vllm test-ascend test-versions packages docs examples bench soak growth lock clean
 demo: $(VENV)/.demo
 	@$(VENV)/bin/yrnode demo $(ARGS)
 
@@ -81,10 +81,13 @@ $(VENV)/wheels/.done: packaging/requirements/local.txt | $(VENV)/.dev
 	$(PY) -m pip download -q --disable-pip-version-check --require-hashes -r $< -d $(@D)
 	@touch $@
 
-# More seeds of the simulations, then faults on real stacks. A stack uses about half a core, and would starve them.
+# More seeds of the simulations. They run alone, because stacks would leave them little of a core.
+test-simulation: $(VENV)/.dev
+	$(PYTEST) -n auto -m "long and not slow" tests/simulation $(ARGS)
+
+# Faults on real stacks. A stack uses about half a core.
 test-long: $(VENV)/.dev $(VENV)/wheels/.done
 	@tests/tools/debian_parts.sh $(VENV)/parts
-	$(PYTEST) -n auto -m "long and not slow" tests/simulation $(ARGS) || [ $$? = 5 ]
 	$(PYTEST) -n 3 $(BY_FILE) -m "long and not slow and not vllm and not ascend" --ignore tests/incidents --ignore tests/simulation $(ARGS)
 
 # Each row of docs/failures.md on three nodes. One such cluster keeps a core busy.
