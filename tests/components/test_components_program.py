@@ -1,4 +1,4 @@
-"""The words of `bin.vllm` are told from vLLM's arguments, whatever they are."""
+"""`bin.vllm` is separated from the arguments of vLLM, whatever it contains."""
 
 import json
 

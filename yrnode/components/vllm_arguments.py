@@ -14,7 +14,7 @@ _FLAG = re.compile(r"--?(?P<name>[A-Za-z][^.=\s]*)(?P<keys>(?:\.[^.=\s]+)*)(?:=(
 
 
 def parse_flags(args: Mapping[str, Any]) -> dict[str, Any]:
-    """By flag, with JSON decoded. The words are read, because a list in `args` can contain further flags."""
+    """By flag, with JSON decoded. It parses the command line, because a list in `args` can contain further flags."""
     found: list[tuple[str, list[str], list[str]]] = []
     for word in format_arguments(args):
         if flag := _FLAG.fullmatch(word):
