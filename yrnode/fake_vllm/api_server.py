@@ -83,6 +83,8 @@ class VllmApiServer:
 
     def _count_requests(self, handler: Handler) -> Handler:
         async def count(request: web.Request) -> web.StreamResponse:
+            # As in vLLM, a request counts once its body has arrived.
+            await request.read()
             self._active_requests += 1
             self._idle.clear()
             try:
