@@ -1,0 +1,50 @@
+"""Earlier releases of yrnode, built from the history of this repository."""
+
+import fcntl
+import shutil
+import subprocess
+import sys
+import sysconfig
+from pathlib import Path
+
+from tests.support.pages import ROOT
+
+FORMAT_1 = "1140e47"
+FORMAT_2 = "750b868"
+_PROGRAMS = ("etcd", "etcdctl", "dscli")
+_SCRIPT = "#!{python}\nimport sys\nfrom yrnode.cli.main import main\nsys.exit(main())\n"
+
+
+def build_release(commit):
+    """Return the bin directory of an environment with this commit. Its source is in `source` beside that directory.
+
+    It is built once and without a network, because it uses the packages of the running environment.
+    """
+    home = Path(sys.prefix) / "releases" / commit
+    home.parent.mkdir(exist_ok=True)
+    with (home.parent / "lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        if not (home / ".done").exists():
+            shutil.rmtree(home, ignore_errors=True)
+            _install(commit, home)
+            (home / ".done").touch()
+    return home / "bin"
+
+
+def _install(commit, home):
+    source = home / "source"
+    python = home / "bin" / "python"
+    subprocess.run([sys.executable, "-m", "venv", "--without-pip", home], check=True)
+    source.mkdir()
+    archive = subprocess.run(["git", "archive", commit], cwd=ROOT, capture_output=True, check=False)
+    assert archive.returncode == 0, f"commit {commit} is missing; run: git fetch --unshallow"
+    subprocess.run(["tar", "-x", "-C", source], input=archive.stdout, check=True)
+    # Python reads no .pth files in a directory that is added this way, so it does not find this checkout.
+    packages = Path(sysconfig.get_path("purelib"))
+    (home / packages.relative_to(sys.prefix) / "release.pth").write_text(f"{source}\n{packages}\n")
+    script = home / "bin" / "yrnode"
+    script.write_text(_SCRIPT.format(python=python))
+    script.chmod(0o755)
+    for name in _PROGRAMS:
+        (home / "bin" / name).symlink_to(Path(sys.prefix) / "bin" / name)
+    subprocess.run([python, "-m", "compileall", "-q", source / "yrnode"], check=True)
