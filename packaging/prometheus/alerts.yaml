@@ -197,10 +197,10 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: etcd rejects writes because of an alarm
+          summary: etcd rejects writes because of an alarm or missing rights
           description: >-
             Reported by {{ $labels.node }}. No worker can start and no group can restart until etcd accepts writes
-            again. yrnode status shows the commands that clear the alarm.
+            again. yrnode status shows the commands that help.
           runbook: docs/runbook.md#yrnodeetcdrejectswrites
 
       - alert: YrnodeEtcdNearlyFull

@@ -300,3 +300,21 @@ def test_a_node_becomes_ready_when_the_error_has_ended(function):
         node.wait_ready()
         assert node.stop() == 0
         assert not node.left()
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    "function",
+    [
+        "yrnode.policy.incidents.group_incident:create_incident",
+        "yrnode.node.warning_events:WarningEvents.emit_changes",
+    ],
+)
+def test_a_group_restarts_although_its_explanation_fails(function):
+    with yrnode(create_text(), start=False) as node:
+        node.start(prefix=faulty_daemon.build_prefix(function))
+        node.wait_ready()
+        (node.dir / "fault").touch()
+        os.kill(node.pids()["rank/serve/0"], signal.SIGKILL)
+        node.wait("restart", lambda: (s := node.status())["ready"] and s["groups"]["serve"]["generation"] == 2)
+        assert faulty_daemon.MESSAGE in node.wait_for_event("yrnode", "reconcile-failed")["message"]

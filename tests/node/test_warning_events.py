@@ -6,11 +6,12 @@ from dataclasses import replace
 
 import pytest
 
-from tests.policy.snapshots import FAILING, PASSED, snapshot, view
+from tests.policy.snapshots import FAILING, PASSED, RANKS, record, serve, snapshot, view
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.check_result import CheckHistory, unknown
 from yrnode.model.cluster import PROTOCOL_VERSION, ClusterState, NodeRegistration
 from yrnode.model.event import Event, EventType
+from yrnode.model.group import GroupState
 from yrnode.model.lifecycle import ComponentState
 from yrnode.model.snapshot import ComponentView, Snapshot, StartTimes
 from yrnode.node.warning_events import WarningEvents
@@ -106,6 +107,17 @@ def test_the_node_becomes_ready_and_unready() -> None:
     first, second, _ = list_events(starting, ready, ready, unhealthy, unhealthy, ready, target="yrnode")
     assert (first.type, "10.0 s" in first.message) == (EventType.NODE_READY, True)
     assert (second.type, "worker" in second.message) == (EventType.NODE_NOT_READY, True)
+
+
+@pytest.mark.parametrize("reason", [Reason.OPERATOR, Reason.EXITED])
+def test_a_node_that_is_not_ready_because_of_a_rollout_has_not_failed(reason: Reason) -> None:
+    cause = Cause(reason, "")
+    group = serve(record(GroupState.STOPPING, 2, cause=cause))
+    rank = snapshot(view(RANKS[0], ComponentState.STOPPING), group=group)
+    router = snapshot(view("router", ComponentState.STOPPING, stop_cause=cause))
+    events = list_events(snapshot(), rank, snapshot(), router, target="yrnode")
+    reasons = [event.reason for event in events if event.type is EventType.NODE_NOT_READY]
+    assert reasons == ["operator" if reason is Reason.OPERATOR else "check-failed"] * 2
 
 
 def test_a_problem_that_lasts_is_one_event_until_its_message_changes() -> None:

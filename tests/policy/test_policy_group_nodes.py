@@ -14,6 +14,7 @@ from yrnode.model.cluster import ClusterOperation, ClusterState, Fence, Operator
 from yrnode.model.group import GroupOperation, GroupRecord, GroupState, Phase, PhaseReport
 from yrnode.model.lifecycle import ComponentOperation, ComponentState
 from yrnode.model.snapshot import ComponentView, Connection, GroupView, NodeAbsence, Snapshot
+from yrnode.node.state import NodeState
 from yrnode.policy import component, operator_requests, plan
 from yrnode.policy.group import decision, phase, prerequisites
 from yrnode.policy.group.decision import MAX_GENERATIONS_AHEAD, PROGRESS_DELAY_S
@@ -144,6 +145,31 @@ def test_a_node_that_does_not_become_ready_in_time_restarts_the_group(late: Phas
     assert (found.cause.reason, found.cause.node) == (Reason.START_TIMEOUT, "n1")
     # An absent node may be ready.
     assert decide(three(record_read_at=0.0), reports(4, P.READY, None, P.READY), *READY) is None
+
+
+@pytest.mark.parametrize(
+    ("phases", "restarts"),
+    [
+        ({0.0: P.STARTING, 10.0: P.READY, 99.0: P.STARTING}, False),
+        ({0.0: P.STARTING, 10.0: None, 99.0: P.STARTING}, False),
+        ({0.0: P.READY, 30.0: P.STARTING, 99.0: P.STARTING}, True),
+        ({0.0: P.CLEAN, 99.0: P.STARTING}, True),
+    ],
+)
+def test_the_start_timeout_of_a_node_begins_with_its_phase(phases: dict[float, Phase | None], restarts: bool) -> None:
+    """A new daemon may adopt ranks as starting, long after their generation has begun."""
+    node = NodeState({}, {"serve": three(record_read_at=0.0)})
+    for at, reported in phases.items():
+        published = reports(4, P.READY, reported, P.READY)
+        node.update_cluster(cluster_state(three(), published), at)
+    assert (decide(node.groups["serve"], published, *READY) is not None) is restarts
+
+
+@pytest.mark.parametrize("field", ["etcd_status_since", "writes_accepted_since"])
+def test_a_node_gets_time_to_publish_its_phase_after_a_fault_of_etcd(field: str) -> None:
+    published = reports(4, P.READY, P.STARTING, P.READY)
+    assert decide(three(record_read_at=0.0), published, *READY, **{field: 99.0}) is None
+    assert decide(three(record_read_at=0.0), published, *READY, **{field: 90.0}) is not None
 
 
 def test_a_stop_counts_no_failure_and_waits_for_the_end_of_a_pause() -> None:

@@ -61,3 +61,11 @@ def test_etcd_is_unavailable_since_the_start_of_yrnode_and_not_since_the_boot() 
     postponed = describe_postponed_work(s)
     assert postponed is not None
     assert postponed.since == 60_000.0
+
+
+def test_the_last_failure_is_counted() -> None:
+    node = create_node_state([spec("etcd")], 0.0)
+    node.adopt_component(replace(node.components["etcd"], state=S.STOPPING, failure_count=2))
+    node.apply_action(Action(Op.FAIL, "etcd", EXITED, failure_count=3), 1.0)
+    assert node.components["etcd"].failure_count == 3
+    assert perform(Op.FAIL, state=S.CLEANING, failure_count=2).failure_count == 2

@@ -91,7 +91,7 @@ def _copy_fields(source: object, *names: str) -> dict[str, Any]:
 
 
 def _build_etcd(snapshot: Snapshot, clock: WallClock) -> dict[str, Any]:
-    rejection, postponed = snapshot.write_rejection, postponed_work.describe_postponed_work(snapshot)
+    rejection, postponed = snapshot.shown_rejection, postponed_work.describe_postponed_work(snapshot)
     return {
         "available": snapshot.etcd_available,
         "since": clock.format(snapshot.etcd_status_since),

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
+from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
 
 from yrnode.model.cause import Cause
@@ -12,6 +13,8 @@ from yrnode.model.lifecycle import ComponentOperation
 from yrnode.model.revision import RolloutOperation, RolloutState
 
 Operation = ComponentOperation | GroupOperation | ClusterOperation | RolloutOperation
+Catch = Callable[[str], AbstractContextManager[object]]
+"""Returns a context for the named step, which may catch its error so that the following steps still run."""
 
 
 @dataclass(frozen=True)

@@ -119,6 +119,7 @@ class GroupView:
     `write_pending`: a transaction of this node is in progress. `ready_since`: all members on all nodes have been
     ready for the record's generation since then. `stop_duration_s`: from the fault of a rank to the start of this
     generation, if it had no backoff. `recovery_changed_at`: when a recovery inside the engines last began or ended.
+    `starting_since`: by node, since when its published phase has been `clean` or `starting`.
     """
 
     name: str
@@ -140,6 +141,7 @@ class GroupView:
     ended: tuple[FaultReport, ...] = ()
     stop_duration_s: float | None = None
     recovery_changed_at: float = 0.0
+    starting_since: Mapping[str, float] = field(default_factory=dict)
 
     @property
     def remaining_nodes(self) -> tuple[str, ...]:
@@ -289,7 +291,11 @@ class Snapshot:
     weights: Mapping[str, WeightStatus] = field(default_factory=dict)
     """By group. Only shown."""
     write_rejection: WriteRejection | None = None
-    """Set while etcd answers, but rejects writes."""
+    """Set while etcd answers, but rejects all writes because of an alarm."""
+    rejected_write: WriteRejection | None = None
+    """Set while etcd keeps rejecting a single write. Only shown, because only a retry can find its end."""
+    writes_accepted_since: float = 0.0
+    """The end of the last of these rejections."""
     router: RouterStatus | None = None
     """Only on the router's node."""
     standbys: Mapping[str, StandbyStatus] = field(default_factory=dict)
@@ -317,6 +323,12 @@ class Snapshot:
     """The wall clock minus the monotonic clock."""
     converted_times: Mapping[NodeTime, float] = field(default_factory=dict)
     """The beginnings of open incidents. They are converted once, so that setting a clock changes no duration."""
+    tracks_incidents: bool = True
+    """False to repeat a decision that has failed, without the code that only explains."""
+
+    @property
+    def shown_rejection(self) -> WriteRejection | None:
+        return self.write_rejection or self.rejected_write
 
     def to_node_time(self, monotonic: float) -> NodeTime:
         return NodeTime(self.node_name, min(max(0.0, round(monotonic + self.wall_offset_s, 3)), END - 1))

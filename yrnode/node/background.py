@@ -87,24 +87,26 @@ class BackgroundTasks:
     def _handle_failure(self, name: str, error: BaseException | None, critical: bool) -> float | None:
         """Return the seconds until the task is started again, or None if the daemon restarts."""
         now, previous = time.monotonic(), self._node_state.failed_tasks.get(name)
-        text = self._describe_error(error)
+        text = self.describe_error(error)
         count = previous.count + 1 if previous is not None else 1
         self._set_failure(name, TaskFailure(count, now, text))
         delay_s = min(MIN_DELAY_S * 2.0 ** min(count - 1, 10), MAX_DELAY_S)
         may_restart = critical and previous is None and now - self._started_at >= MIN_UPTIME_S
         restarts = may_restart and self._restart_daemon()
         next_step = "restarting yrnode; components keep running" if restarts else f"retrying in {delay_s:g} s"
-        self._emit_failure(name, error, next_step)
+        self._emit_failure(name, error, next_step, EventType.TASK_FAILED)
         return None if restarts else delay_s
 
-    def report_error(self, name: str, error: BaseException, next_step: str) -> None:
+    def report_error(
+        self, name: str, error: BaseException, next_step: str, event: EventType = EventType.TASK_FAILED
+    ) -> None:
         """For work that `run_forever` does not run."""
         now = time.monotonic()
         self._reported_at = {key: at for key, at in self._reported_at.items() if now - at < REPEAT_S}
-        key = name, self._describe_error(error)
+        key = name, self.describe_error(error)
         if key not in self._reported_at:
             self._reported_at[key] = now
-            self._emit_failure(name, error, next_step)
+            self._emit_failure(name, error, next_step, event)
 
     def handle_loop_error(self, loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
         """The event loop's handler. Without it, the error of a callback is only logged."""
@@ -113,15 +115,15 @@ class BackgroundTasks:
         else:
             loop.default_exception_handler(context)
 
-    def _describe_error(self, error: BaseException | None) -> str:
+    def describe_error(self, error: BaseException | None) -> str:
         text = "it has ended" if error is None else f"{type(error).__name__}: {error}"
         return truncate_text(self._node_state.redact(text))
 
-    def _emit_failure(self, name: str, error: BaseException | None, next_step: str) -> None:
+    def _emit_failure(self, name: str, error: BaseException | None, next_step: str, event: EventType) -> None:
         log.error("task %r failed", name, exc_info=error)
         if self._events is not None:
-            cause = Cause(Reason.INTERNAL_ERROR, f"task {name!r} failed: {self._describe_error(error)}; {next_step}")
-            self._events.emit("yrnode", EventType.TASK_FAILED, cause)
+            cause = Cause(Reason.INTERNAL_ERROR, f"task {name!r} failed: {self.describe_error(error)}; {next_step}")
+            self._events.emit("yrnode", event, cause)
 
 
 TASKS: ContextVar[BackgroundTasks] = ContextVar("tasks")
@@ -138,9 +140,14 @@ def _get_tasks() -> BackgroundTasks:
     return TASKS.get(None) or BackgroundTasks()
 
 
-def report_error(name: str, error: BaseException, next_step: str) -> None:
+def describe_error(error: BaseException) -> str:
+    """Return one line without secrets."""
+    return _get_tasks().describe_error(error)
+
+
+def report_error(name: str, error: BaseException, next_step: str, event: EventType = EventType.TASK_FAILED) -> None:
     """Emit the event of an internal error. `next_step`: what yrnode does about it."""
-    _get_tasks().report_error(name, error, next_step)
+    _get_tasks().report_error(name, error, next_step, event)
 
 
 @contextlib.contextmanager

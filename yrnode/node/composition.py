@@ -60,6 +60,7 @@ from yrnode.node.runtime.start_tracker import StartTracker
 from yrnode.node.runtime.worker_reconnect import reconnect_after_outages
 from yrnode.node.scheduling import spread_offsets
 from yrnode.node.state import NodeState
+from yrnode.node.step_errors import StepErrors
 from yrnode.node.supervisor import Supervisor
 from yrnode.node.warning_events import WarningEvents
 from yrnode.policy.group import phase
@@ -101,6 +102,8 @@ def build_node(
     persisted_state = PersistedState(directories.state_dir)
     events = EventLog(directories.state_dir / "events.jsonl", redact=redact)
     background.install_tasks(background.BackgroundTasks(events, node_state, restart_daemon))
+    step_errors = StepErrors(node_state)
+    node_state.catch = step_errors.catch
 
     # Connections
     store = connect(cluster, timeout_s=ETCD_TIMEOUT_S)
@@ -109,7 +112,11 @@ def build_node(
     stack.push_async_callback(http.close)
 
     # Coordination with the other nodes
-    etcd_monitor = EtcdMonitor(store, keys.etcd_data_id, layout.build_etcdctl_command(cluster), node_state, events)
+    datasystem_keys = DatasystemKeys(cluster.datasystem.cluster_name)
+    prefixes = [keys.root, keys.revisions, keys.acceptances]
+    prefixes += datasystem_keys.roots if cluster.datasystem.enabled else ()
+    etcdctl = layout.build_etcdctl_command(cluster)
+    etcd_monitor = EtcdMonitor(store, keys.etcd_data_id, etcdctl, node_state, events, prefixes)
     stack.push_async_callback(
         background.cancel_tasks,
         background.start_task("etcd availability", etcd_monitor.run),
@@ -128,7 +135,6 @@ def build_node(
     )
     registrar = NodeRegistrar(store, node_state, events, keys.node(node), registration)
     stack.push_async_callback(registrar.close)
-    datasystem_keys = DatasystemKeys(cluster.datasystem.cluster_name)
     workers = partial(_list_worker_addresses, library)
     cluster_sync = ClusterSync(store, node_state, persisted_state, events, registrar, keys, datasystem_keys, workers)
     stack.push_async_callback(cluster_sync.close)
@@ -223,6 +229,7 @@ def build_node(
         incidents,
         starts,
         engines,
+        step_errors,
     )
     identity = DaemonIdentity(node, cluster.cluster, version, time.time())
     return LocalNodeService(identity, events, metrics, supervisor, fault_injector)

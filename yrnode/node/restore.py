@@ -40,9 +40,9 @@ def restore_node(node_state: NodeState, persisted_state: PersistedState, runners
     _detect_killed_node(node_state, runners, events)
     for group in node_state.groups.values():
         saved = _restore_group(group, persisted_state, node_state)
-        node_state.restore_group(
-            fault_reports.add_missing_members(saved, node_state.create_snapshot(time.monotonic()))
-        )
+        with node_state.catch(f"fault reports of {group.name}"):
+            saved = fault_reports.add_missing_members(saved, node_state.create_snapshot(time.monotonic()))
+        node_state.restore_group(saved)
     stopped, requests = persisted_state.load_requests()
     # This node may no longer have a component.
     for name in stopped.keys() & node_state.components.keys():

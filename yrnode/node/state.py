@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections.abc import Callable, Mapping
+from contextlib import nullcontext
 from dataclasses import dataclass, field, fields, replace
 
-from yrnode.model.action import Action
+from yrnode.model.action import Action, Catch
 from yrnode.model.cause import MAX_DETAIL_LENGTH, Cause, Reason
 from yrnode.model.check_result import CheckHistory, CheckResult
 from yrnode.model.cluster import (
@@ -41,11 +41,10 @@ from yrnode.model.snapshot import (
 from yrnode.model.standby import StandbyStatus
 from yrnode.model.weights import WeightStatus
 from yrnode.node import transitions
+from yrnode.node.etcd.rejected_writes import RejectedWrites
 from yrnode.policy import health, operator_requests
 from yrnode.policy.group import phase
 from yrnode.policy.incidents import fault_reports
-
-log = logging.getLogger("yrnode.node")
 
 
 @dataclass
@@ -75,6 +74,9 @@ class NodeState:
     """Hides secrets in text that comes from outside. Applied before the text is stored."""
     explain_failure: Callable[[Cause], Cause] = lambda cause: cause
     """Adds what the system shows about a failure, such as a lack of memory. Only applied to reports."""
+    catch: Catch = nullcontext
+    """Around work whose error must not prevent the rest, such as the report of a fault."""
+    rejected_writes: RejectedWrites = field(default_factory=RejectedWrites)
     wake: asyncio.Event = field(default_factory=asyncio.Event)
     """Set to request a reconcile, after a change that a decision may depend on."""
 
@@ -82,6 +84,8 @@ class NodeState:
     etcd_available: bool = False
     etcd_status_since: float = 0.0
     write_rejection: WriteRejection | None = None
+    rejected_write: WriteRejection | None = None
+    writes_accepted_since: float = 0.0
     etcd_failure: Failure | None = None
     # AddressMonitor
     may_use_address: bool = True
@@ -204,17 +208,21 @@ class NodeState:
         waiting = view.state is ComponentState.STARTING and result.measurements.get("waits")
         deadline = now + view.spec.start_timeout_s if waiting and view.deadline is not None else view.deadline
         self._set(replace(view, checks={**view.checks, check: history}, deadline=deadline))
-        return _get_decision_inputs(history) != _get_decision_inputs(previous)
+        return transitions.get_decision_inputs(history) != transitions.get_decision_inputs(previous)
 
     def reset_checks(self, name: str) -> None:
         """Failures during the start do not count against the running instance."""
         view = self.components[name]
-        self._set(replace(view, checks={name: _reset_history(history) for name, history in view.checks.items()}))
+        self._set(
+            replace(view, checks={name: transitions.reset_history(history) for name, history in view.checks.items()})
+        )
 
     def discard_check_results(self, result: CheckResult, stalled_s: float) -> None:
         """Replace all results by `result`, and extend start deadlines by the time in which nothing was checked."""
         for view in self.components.values():
-            checks = {name: replace(_reset_history(h), last_result=result) for name, h in view.checks.items()}
+            checks = {
+                name: replace(transitions.reset_history(h), last_result=result) for name, h in view.checks.items()
+            }
             deadline = view.deadline
             if deadline is not None and view.state is ComponentState.STARTING:
                 deadline += stalled_s
@@ -304,8 +312,9 @@ class NodeState:
                 # No new reports: with hundreds of nodes, evaluating them again would take long.
                 continue
             since = phase.get_ready_since(group, cluster, now)
-            if since != group.ready_since:
-                self._set_group(replace(group, ready_since=since))
+            starting_since = phase.get_starting_since(group, cluster, now)
+            if since != group.ready_since or starting_since != group.starting_since:
+                self._set_group(replace(group, ready_since=since, starting_since=starting_since))
 
     def update_absent_nodes(self, now: float, unbroken_since: float | None) -> None:
         """Update which nodes are not registered in etcd. `unbroken_since`: since when the watch of etcd has missed
@@ -329,13 +338,17 @@ class NodeState:
         if connection is Connection.NO_ANSWER and absence.silent_s < self.settings.network_timeout_s:
             self.network_failed_at = at
         for group in [group for group in self.groups.values() if group.record.needs_reports]:
-            self._set_group(fault_reports.add_silent_nodes(group, [node], self.create_snapshot(at)))
+            with self.catch(f"fault reports of {group.name}"):
+                self._set_group(fault_reports.add_silent_nodes(group, [node], self.create_snapshot(at)))
 
     # actions
 
     def _set_group_record(self, group: GroupView, record: GroupRecord, now: float) -> None:
         changed = transitions.apply_record(group, record, self.cluster, now)
-        self._set_group(fault_reports.add_silent_nodes(changed, record.nodes, self.create_snapshot(now)))
+        with self.catch(f"fault reports of {group.name}"):
+            changed = replace(changed, ended=()) if fault_reports.are_reports_obsolete(group, record) else changed
+            changed = fault_reports.add_silent_nodes(changed, record.nodes, self.create_snapshot(now))
+        self._set_group(changed)
 
     def _apply_component_operation(self, operation: ComponentOperation, action: Action, now: float) -> None:
         before, action = self.components[action.target], replace(action, cause=self.redact_cause(action.cause))
@@ -352,11 +365,8 @@ class NodeState:
         if operation is ComponentOperation.STOP:
             if before.spec.group is not None and not (group := self.groups[before.spec.group]).should_run:
                 self._set_group(replace(group, stopped_on_purpose=action.cause.reason is Reason.OPERATOR))
-            try:
+            with self.catch(f"fault report of {before.name}"):
                 self._record_fault(before, action.cause, now)
-            except Exception:
-                # The report is only shown, and the stop must begin in any case.
-                log.exception("%s: cannot report its fault", before.name)
 
     def _record_fault(self, before: ComponentView, stop_cause: Cause, now: float) -> None:
         fault = fault_reports.find_fault(before, stop_cause, self.create_snapshot(now))
@@ -375,16 +385,6 @@ class NodeState:
 
 SHUTDOWN_CAUSE = Cause(Reason.SHUTDOWN, "yrnode is shutting down")
 _SNAPSHOT_FIELDS = {f.name for f in fields(Snapshot)} & {f.name for f in fields(NodeState)}
-
-
-def _reset_history(history: CheckHistory) -> CheckHistory:
-    return replace(history, consecutive_failures=0, consecutive_successes=0, failing=False)
-
-
-def _get_decision_inputs(history: CheckHistory) -> tuple[object, ...]:
-    """A repeated success needs no reconcile of its own."""
-    result = history.last_result
-    return result.status, result.measurements, history.consecutive_failures, history.failing, history.passed
 
 
 def is_fully_stopped(snapshot: Snapshot) -> bool:

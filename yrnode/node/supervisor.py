@@ -27,6 +27,7 @@ from yrnode.node.runtime.runner_set import RunnerSet
 from yrnode.node.runtime.start_tracker import StartTracker
 from yrnode.node.scheduling import compute_delay
 from yrnode.node.state import NodeState, is_fully_stopped
+from yrnode.node.step_errors import StepErrors
 from yrnode.node.warning_events import WarningEvents
 from yrnode.policy.incidents.node_health import build_health
 from yrnode.policy.plan import decide_actions, get_next_deadline
@@ -60,6 +61,7 @@ class Supervisor:
     incidents: IncidentTracker
     starts: StartTracker
     engines: EngineMonitors
+    errors: StepErrors
 
     detached: bool = field(default=False, init=False)
     reconcile_count: int = field(default=0, init=False)
@@ -115,9 +117,10 @@ class Supervisor:
     async def _wait_for_change(self) -> None:
         """Wait until a reconcile is requested, or the next deadline of a component or group is reached."""
         snapshot = self.create_snapshot()
-        deadline, pause_s = get_next_deadline(snapshot), compute_delay(snapshot.now, MAX_PAUSE_S)
-        if deadline is not None:
-            pause_s = min(pause_s, max(0.0, deadline - snapshot.now))
+        pause_s = compute_delay(snapshot.now, MAX_PAUSE_S)
+        with self.errors.catch("next deadline"):
+            if (deadline := get_next_deadline(snapshot)) is not None:
+                pause_s = min(pause_s, max(0.0, deadline - snapshot.now))
         try:
             await asyncio.wait_for(self.node_state.wake.wait(), pause_s)
         except (TimeoutError, asyncio.TimeoutError):
@@ -134,25 +137,26 @@ class Supervisor:
             follow_revisions(self.node_state, now)
         self.runners.follow_components()
         snapshot = self.node_state.create_snapshot(now, random.random())  # noqa: S311  spreads restarts, no secret
-        completed = [self._perform_action(action, now) for action in decide_actions(snapshot)]
-        self.groups.retry_save(now)
-        self.revisions.follow_cluster(snapshot)
-        self.warnings.emit_changes(snapshot)
-        self.routing.update_desired_state(snapshot)
-        self.engines.follow_groups(snapshot)
-        try:
-            self._record_incidents(snapshot)
-        except Exception as e:
-            # Incidents are only shown, so supervision continues without them.
-            self.warnings.report_problem("incidents", Cause(Reason.INTERNAL_ERROR, f"cannot be tracked: {e!r}"))
+        catch = self.errors.catch
+        completed = [self._perform_action(action, now) for action in decide_actions(snapshot, catch)]
+        with catch("saving of records"):
+            self.groups.retry_save(now)
+        with catch("synchronization of revisions"):
+            self.revisions.follow_cluster(snapshot)
+        with catch("warnings"):
+            self.warnings.emit_changes(snapshot)
+        with catch("routing"):
+            self.routing.update_desired_state(snapshot)
+        with catch("polls of engines"):
+            self.engines.follow_groups(snapshot)
+        with catch("start phases"):
+            self.starts.observe_ranks(self.node_state.create_snapshot(now))
+        with catch("incidents"):
+            self.metrics.observe_recoveries(self.incidents.update_incidents(snapshot), snapshot)
+        with catch("node health"):
+            self.groups.registrar.publish_health(build_health(self.node_state.create_snapshot(now)), now)
+        self.errors.update_failures(now)
         return any(completed)
-
-    def _record_incidents(self, snapshot: Snapshot) -> None:
-        self.starts.observe_ranks(self.node_state.create_snapshot(snapshot.now))
-        self.metrics.observe_recoveries(self.incidents.update_incidents(snapshot), snapshot)
-        self.groups.registrar.publish_health(
-            build_health(self.node_state.create_snapshot(snapshot.now)), snapshot.now
-        )
 
     def _perform_action(self, action: Action, now: float) -> bool:
         """Return whether the action was carried out. An error with one target does not affect the others."""

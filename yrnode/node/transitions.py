@@ -14,12 +14,21 @@ from yrnode.model.lifecycle import ComponentOperation, get_next_state
 from yrnode.model.snapshot import ComponentView, Failure, GroupView
 from yrnode.model.spec import ComponentSpec
 from yrnode.policy.group.phase import get_ready_since
-from yrnode.policy.incidents.fault_reports import are_reports_obsolete
 from yrnode.policy.restart import FAILURE_RESET_S
 
 
 def create_check_histories(spec: ComponentSpec) -> Mapping[str, CheckHistory]:
     return {check.name: CheckHistory() for check in spec.checks}
+
+
+def reset_history(history: CheckHistory) -> CheckHistory:
+    return replace(history, consecutive_failures=0, consecutive_successes=0, failing=False)
+
+
+def get_decision_inputs(history: CheckHistory) -> tuple[object, ...]:
+    """A repeated success needs no reconcile of its own."""
+    result = history.last_result
+    return result.status, result.measurements, history.consecutive_failures, history.failing, history.passed
 
 
 def apply_operation(
@@ -50,7 +59,9 @@ def apply_operation(
         case ComponentOperation.BACK_OFF:
             view = replace(view, deadline=now + action.delay_s, failure_count=action.failure_count)
             return replace(view, pid=None, instance="")
-        case ComponentOperation.FINISH_STOP | ComponentOperation.FAIL:
+        case ComponentOperation.FAIL:
+            return replace(view, pid=None, instance="", failure_count=max(view.failure_count, action.failure_count))
+        case ComponentOperation.FINISH_STOP:
             return replace(view, pid=None, instance="")
     return view
 
@@ -83,4 +94,4 @@ def apply_record(group: GroupView, record: GroupRecord, cluster: ClusterState, n
     if record.generation > old.generation and record.state is GroupState.STOPPING:
         # Whichever node began this generation, it is the restart that was requested.
         changed = replace(changed, restart_request=None)
-    return replace(changed, ended=()) if are_reports_obsolete(group, record) else changed
+    return changed

@@ -112,12 +112,7 @@ class WarningEvents:
             self._events.emit("yrnode", EventType.NODE_READY, cause)
         elif was_ready and not self._is_ready and not snapshot.shutting_down:
             self._unready_since = snapshot.now
-            unready = [
-                f"{c.name} {'has exited' if c.exit_cause else f'is {c.state.value}'}"
-                for c in readiness.list_unready_components(snapshot)
-            ]
-            stopped = readiness.explain_idle_node(snapshot)
-            cause = Cause(Reason.CHECK_FAILED, ", ".join(unready)) if unready else stopped
+            cause = readiness.explain_unready_node(snapshot)
             self._events.emit("yrnode", EventType.NODE_NOT_READY, cause)
 
     def _emit_event(self, component: ComponentView, event: EventType, cause: Cause) -> None:

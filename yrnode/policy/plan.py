@@ -2,35 +2,42 @@
 
 from __future__ import annotations
 
-from yrnode.model.action import Action
+from contextlib import nullcontext
+from dataclasses import replace
+
+from yrnode.model.action import Action, Catch
 from yrnode.model.cluster import ClusterOperation
 from yrnode.model.group import GroupOperation
 from yrnode.model.lifecycle import ComponentOperation
-from yrnode.model.snapshot import Snapshot
+from yrnode.model.snapshot import GroupView, Snapshot
 from yrnode.policy import component, operator_requests
 from yrnode.policy.group import decision, engine_recovery
 from yrnode.policy.revisions.component_revision import decide_rollout_actions
 from yrnode.policy.revisions.withdrawal import decide_withdrawals
 
 
-def decide_actions(snapshot: Snapshot) -> list[Action]:
+def decide_actions(snapshot: Snapshot, catch: Catch = nullcontext) -> list[Action]:
     """Return at most one action for each group and each component. Components follow their group, so groups are
-    first."""
-    actions = operator_requests.decide_request_actions(snapshot)
+    first. Each target is decided in a context of `catch`."""
+    actions: list[Action] = []
+    with catch("decision for requests"):
+        actions += operator_requests.decide_request_actions(snapshot)
     if any(action.operation is ClusterOperation.ACCEPT_REQUEST for action in actions):
         # The new request may change all other decisions.
         return actions
-    if rollouts := list(decide_rollout_actions(snapshot)):
+    if rollouts := list(decide_rollout_actions(snapshot, catch)):
         return actions + rollouts
-    actions += decide_withdrawals(snapshot)
-    group_actions = [decision.decide_action(group, snapshot) for group in snapshot.groups.values()]
+    actions += decide_withdrawals(snapshot, catch)
+    group_actions = [_decide_for_group(group, snapshot, catch) for group in snapshot.groups.values()]
     changed_groups: set[str | None] = set()
     for action in filter(None, group_actions):
         actions.append(action)
         if action.operation is not GroupOperation.PUBLISH_PHASE:
             changed_groups |= {action.target, *action.coupled_records}
     for view in snapshot.components.values():
-        component_action = component.decide_action(view, snapshot)
+        component_action = None
+        with catch(f"decision for {view.name}"):
+            component_action = component.decide_action(view, snapshot)
         if component_action is None:
             continue
         # A start was decided for the present group record, which is about to change.
@@ -38,6 +45,14 @@ def decide_actions(snapshot: Snapshot) -> list[Action]:
         if component_action.operation is not ComponentOperation.START or not is_outdated:
             actions.append(component_action)
     return actions
+
+
+def _decide_for_group(group: GroupView, snapshot: Snapshot, catch: Catch) -> Action | None:
+    with catch(f"decision for {group.name}"):
+        return decision.decide_action(group, snapshot)
+    with catch(f"decision for {group.name} without its incident"):
+        return decision.decide_action(group, replace(snapshot, tracks_incidents=False))
+    return None
 
 
 def get_next_deadline(snapshot: Snapshot) -> float | None:

@@ -30,6 +30,8 @@ class DatasystemKeys:
         # Without a name, the root also contains the topologies of other datasystems that have one.
         self.prefixes = (root, topology_root) if name else tuple(root + table for table in ETCD_TABLES)
         """Of all keys. A running worker ends itself if they are deleted."""
+        self.roots = (root, topology_root) if name else (root,)
+        """A role in etcd needs the right to read and write these prefixes."""
 
     def worker(self, address: str) -> str:
         """The registration of a worker, with a lease. `address`: host:port."""

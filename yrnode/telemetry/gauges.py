@@ -82,7 +82,7 @@ GAUGES = {
         "Number of versions, models and hash seeds in which the node differs from this one.",
     ),
     "etcd_available": ("", "1 while etcd responds to this node, otherwise 0."),
-    "etcd_rejects_writes": ("", "1 while etcd rejects writes because of an alarm, otherwise 0."),
+    "etcd_rejects_writes": ("", "1 while etcd rejects writes, because of an alarm or missing rights, otherwise 0."),
     "cache_hit_ratio": (
         "component tier cache window",
         "Fraction of the queried tokens that were found in the cache: local, external or effective (either of them).",
@@ -127,7 +127,7 @@ class Gauges:
         self._set_revisions(snapshot)
         self.set("node_ready", readiness.is_node_ready(snapshot))
         self.set("etcd_available", snapshot.etcd_available)
-        self.set("etcd_rejects_writes", snapshot.write_rejection is not None)
+        self.set("etcd_rejects_writes", snapshot.shown_rejection is not None)
         self.set("failed_tasks", len(snapshot.failed_tasks))
         for name, history in snapshot.node_checks.items():
             self.set("node_check_status", STATUS_VALUES[history.last_result.status], name)

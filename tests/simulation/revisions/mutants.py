@@ -61,8 +61,8 @@ def always_follow_current(patch: pytest.MonkeyPatch) -> None:
 def keep_withdrawn_attempt(patch: pytest.MonkeyPatch) -> None:
     original = plan.decide_withdrawals
 
-    def decide_withdrawals(snapshot: Snapshot) -> Iterator[Action]:
-        for action in original(snapshot):
+    def decide_withdrawals(snapshot: Snapshot, catch) -> Iterator[Action]:
+        for action in original(snapshot, catch):
             rollout = snapshot.operator_requests[action.target].rollout
             if not rollout.withdrawn:
                 yield replace(action, request=replace(action.request, rollout=replace(rollout, withdrawn="yes")))

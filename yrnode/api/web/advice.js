@@ -32,7 +32,7 @@ const ADVICE_ZH = {
   "daemon-absent": "需要处理：请在 {node} 上启动 yrnode，或修复其与 etcd 的连接。",
   "node-conflict": "需要处理：请确保有且只有一台机器使用 {node} 的名称和地址。",
   "nodes-differ": "需要处理：请在所有节点上安装相同的版本，然后重启 yrnode。",
-  "etcd-full": "需要处理：请释放 etcd 的存储空间，否则任何组件都无法重启。",
+  "etcd-full": "需要处理：请释放 etcd 的存储空间或授予缺少的权限，否则任何组件都无法重启。",
   "not-routed": "需要处理：请在 {node} 上查看路由的日志，然后重启路由。",
   "configuration": "需要处理：请修正集群文件，然后应用并上线。",
   "revision-blocked": "需要处理：请在 {node} 上排除该问题，或应用其他修订版本，之后启动将自动继续。",

@@ -28,7 +28,7 @@ from yrnode.policy import cache, cluster_sync
 from yrnode.policy.group import prerequisites
 from yrnode.store import cluster, codec
 from yrnode.store.datasystem import DatasystemKeys
-from yrnode.store.errors import StoreError, StoreRejected
+from yrnode.store.errors import StoreError
 from yrnode.store.etcd import Store
 from yrnode.store.interface import Compare, Delete, Get, KeyEvent, Op, Put, absent, mod_is, not_put_since, value_is
 from yrnode.store.keys import ClusterKeys
@@ -106,7 +106,6 @@ class ClusterSync:
         self._list_worker_addresses, self._names = list_worker_addresses, node_state.names
         data_id, restoring = persisted_state.load_etcd_data()
         self._known_data = cluster_sync.KnownEtcdData(data_id, restoring and self._has_peers)
-        self._last_rejection = ""
         self._unsynced: list[UnsyncedWrite] = []
         self._clock_offsets, self._clock_changes = ClockOffsets(), 0
         self._watch = self._start_watch()
@@ -214,29 +213,13 @@ class ClusterSync:
         """Write what the action asks for. `seen`: the cluster state that it was based on."""
         delay_s = RETRY_DELAY_S
         try:
-            match action.operation:
-                case GroupOperation.PUBLISH_PHASE if action.phase_report is not None:
-                    await self._write_phase(action.target, action.phase_report)
-                case GroupOperation() if action.record is not None:
-                    await self._write_record(action, action.record, seen)
-                case ClusterOperation.PUBLISH_REQUEST if action.request is not None:
-                    key = self._keys.operator_request(action.target)
-                    revision = _get_revision(key, seen.operator_requests.get(action.target), seen)
-                    await self._run_transaction([mod_is(key, revision)], [Put(key, codec.encode(action.request))])
-                case ClusterOperation.REMOVE_FENCE:
-                    await self._remove_fence(action.target, seen)
-                case _:
-                    raise ValueError(f"{action.operation.value} is not a write")
+            with self._node_state.rejected_writes.observe(f"{action.operation.value} of {action.target}"):
+                await self._write_keys(action, seen)
             delay_s = 0.0
             self._emit_event(action)
         except WriteConflict as e:
             log.debug("%s of %s was not written: %s", action.operation.value, action.target, e)
             delay_s = e.retry_delay_s
-        except StoreRejected as e:
-            # The write is repeated several times a second, with the same result.
-            if str(e) != self._last_rejection:
-                log.warning("%s of %s was rejected: %s; retrying", action.operation.value, action.target, e)
-            self._last_rejection = str(e)
         except StoreError as e:
             # It may have been written nevertheless. Then the watch delivers it, and the next write compares with it.
             log.debug("%s of %s may not have been written: %s", action.operation.value, action.target, e)
@@ -246,6 +229,21 @@ class ClusterSync:
             await asyncio.sleep(delay_s)
         self._node_state.set_write_pending(action, False)
         self._node_state.wake.set()
+
+    async def _write_keys(self, action: Action, seen: ClusterState) -> None:
+        match action.operation:
+            case GroupOperation.PUBLISH_PHASE if action.phase_report is not None:
+                await self._write_phase(action.target, action.phase_report)
+            case GroupOperation() if action.record is not None:
+                await self._write_record(action, action.record, seen)
+            case ClusterOperation.PUBLISH_REQUEST if action.request is not None:
+                key = self._keys.operator_request(action.target)
+                revision = _get_revision(key, seen.operator_requests.get(action.target), seen)
+                await self._run_transaction([mod_is(key, revision)], [Put(key, codec.encode(action.request))])
+            case ClusterOperation.REMOVE_FENCE:
+                await self._remove_fence(action.target, seen)
+            case _:
+                raise ValueError(f"{action.operation.value} is not a write")
 
     async def _run_transaction(self, compares: list[Compare], operations: list[Op]) -> int:
         """Return the revision of the write."""

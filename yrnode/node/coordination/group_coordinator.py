@@ -102,7 +102,8 @@ class GroupCoordinator:
         elif record.order > group.record.order:
             cause, incident = record.cause, record.incident
             if record.state is GroupState.RUNNING and incident is not None and incident.is_final:
-                cause = Cause(Reason.GROUP, f"incident {incident.name}: {describe_culprits(incident)}")
+                with self.node_state.catch(f"incident of {group.name}"):
+                    cause = Cause(Reason.GROUP, f"incident {incident.name}: {describe_culprits(incident)}")
             self.events.emit(group.name, RECORD_EVENTS[record.state], cause, generation=record.generation)
             self._report_revision(group.name, group.record.rollout, record.rollout)
         return True
@@ -110,8 +111,9 @@ class GroupCoordinator:
     def _report_revision(self, target: str, old: RolloutState, new: RolloutState) -> None:
         if old.revision not in ("", new.revision):
             event = EventType.REVISION_RETURNED if new.returned_from else EventType.REVISION_CHANGED
+            reason = Reason.CONFIGURATION if new.returned_from else Reason.OPERATOR
             message = f"{name_revision(new.revision)} replaces {name_revision(old.revision)}"
-            self.events.emit(target, event, Cause(Reason.CONFIGURATION, message, new.return_reason))
+            self.events.emit(target, event, Cause(reason, message, new.return_reason))
 
     def _save_clean_generation(self, name: str, generation: int) -> bool:
         """Save that this node is clean for a generation, before it publishes that."""

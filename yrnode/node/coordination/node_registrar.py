@@ -154,9 +154,10 @@ class NodeRegistrar:
         accepted = {target: request.seq for target, request in state.operator_requests.items()}
         value = codec.encode(replace(self._registration, published_at=time.time(), accepted_requests=accepted))
         self._create_revision = kv.create_revision if kv else -1
-        result = await self._store.txn(
-            [mod_is(self._key, kv.mod_revision if kv else 0)], [Put(self._key, value, lease)]
-        )
+        with state.rejected_writes.observe("the key of this node"):
+            result = await self._store.txn(
+                [mod_is(self._key, kv.mod_revision if kv else 0)], [Put(self._key, value, lease)]
+            )
         if not result.succeeded:
             return
         self._written = registration

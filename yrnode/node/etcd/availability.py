@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import time
 import uuid
+from collections.abc import Sequence
 from dataclasses import replace
 
 from yrnode.checks.etcd import build_alarm_commands, format_alarms
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.event import EventType
 from yrnode.model.snapshot import Failure, WriteRejection
+from yrnode.node.etcd.rejected_writes import build_grant_commands
 from yrnode.node.scheduling import compute_delay
 from yrnode.node.state import NodeState
 from yrnode.store import codec
@@ -30,10 +33,19 @@ class EtcdMonitor:
     """Updates the node state and emits an event when one of these answers changes.
 
     `key` holds a random ID that is written once. Another ID means that the data was lost or replaced. `etcdctl`: the
-    command with which advice begins.
+    command with which advice begins. `prefixes`: of all keys that this node writes.
     """
 
-    def __init__(self, store: Store, key: str, etcdctl: str, node_state: NodeState, events: EventLog) -> None:
+    def __init__(
+        self,
+        store: Store,
+        key: str,
+        etcdctl: str,
+        node_state: NodeState,
+        events: EventLog,
+        prefixes: Sequence[str] = (),
+    ) -> None:
+        self._grant_commands = build_grant_commands(etcdctl, prefixes)
         self._store, self._key, self._etcdctl = store, key, etcdctl
         self._node_state, self._events = node_state, events
         self._data_id, self._revision, self._available_since = "", 0, time.monotonic()
@@ -75,7 +87,8 @@ class EtcdMonitor:
         new_id = (self._data_id if kv is not None else "") or uuid.uuid4().hex
         compare = mod_is(self._key, kv.mod_revision if kv is not None else 0)
         try:
-            await self._store.txn([compare], [Put(self._key, new_id.encode())])
+            with self._node_state.rejected_writes.observe("the ID of its data"):
+                await self._store.txn([compare], [Put(self._key, new_id.encode())])
         except StoreRejected:
             return ""
         return _parse_id(await self._store.get(self._key))
@@ -107,26 +120,37 @@ class EtcdMonitor:
             self._node_state.etcd_failure = Failure(now, cause)
 
     async def check_alarms(self) -> None:
-        """An alarm of any member makes etcd reject writes, while reads and leases continue to work."""
-        try:
-            alarms = await self._store.alarms()
-            status = replace(await self._store.status(), alarms=alarms) if alarms else None
-        except StoreError:
-            # While etcd is unavailable, its alarms remain.
-            return
-        previous, since = self._node_state.write_rejection, time.monotonic()
-        if status is not None:
-            since = since if previous is None else previous.since
-            current = WriteRejection(since, format_alarms(alarms), build_alarm_commands(status, self._etcdctl))
-            self._node_state.write_rejection = current
+        """An alarm of any member makes etcd reject all writes, while reads and leases continue to work. Without an
+        alarm, it may reject single ones."""
+        state = self._node_state
+        previous = state.write_rejection or state.rejected_write
+        had_alarm = state.write_rejection is not None
+        # While etcd is unavailable, its alarms remain.
+        with contextlib.suppress(StoreError):
+            state.write_rejection = await self._read_alarms()
+        if had_alarm or state.write_rejection:
+            # The alarm explains all rejections until its end.
+            state.rejected_writes.clear()
+        now = time.monotonic()
+        state.rejected_write = state.rejected_writes.find_lasting(now, self._grant_commands)
+        if current := state.write_rejection or state.rejected_write:
             # The advice changes with the size of the database, the message does not.
             if previous is None or previous.message != current.message:
                 cause = Cause(Reason.CHECK_FAILED, current.message, "; ".join(current.advice))
                 self._emit_change(EventType.ETCD_WRITES_REJECTED, cause)
         elif previous is not None:
-            self._node_state.write_rejection = None
-            cause = Cause(Reason.RECOVERED, f"after {since - previous.since:.0f} s")
+            state.writes_accepted_since = now
+            cause = Cause(Reason.RECOVERED, f"after {now - previous.since:.0f} s")
             self._emit_change(EventType.ETCD_WRITES_ACCEPTED, cause)
+
+    async def _read_alarms(self) -> WriteRejection | None:
+        alarms = await self._store.alarms()
+        if not alarms:
+            return None
+        status = replace(await self._store.status(), alarms=alarms)
+        previous = self._node_state.write_rejection
+        since = time.monotonic() if previous is None else previous.since
+        return WriteRejection(since, format_alarms(alarms), build_alarm_commands(status, self._etcdctl))
 
     def _emit_change(self, event: EventType, cause: Cause) -> None:
         self._events.emit("etcd", event, cause)

@@ -13,7 +13,7 @@ from yrnode.model.layout import CACHE_GROUP, ETCD_COMPONENT, ROUTER
 from yrnode.model.lifecycle import RUNNING, ComponentState
 from yrnode.model.rendered import RenderedRevision
 from yrnode.model.revision import RolloutState
-from yrnode.model.snapshot import ComponentView, GroupView
+from yrnode.model.snapshot import ComponentView, GroupView, Snapshot
 from yrnode.node.state import NodeState
 from yrnode.policy.group.decision import create_first_record
 from yrnode.policy.operator_requests import ALL_TARGETS
@@ -45,14 +45,19 @@ def follow_revisions(state: NodeState, now: float) -> None:
         _remove_group(state, name)
     snapshot = state.create_snapshot(now)
     for target, revision in assigned.items():
-        members = [view for view in state.components.values() if view.spec.rollout_target == target]
-        if target not in (ETCD_COMPONENT, ROUTER):
-            if not members and not assignment.takes_part(target, snapshot):
-                _remove_group(state, target)
-                continue
-            add_group(state, target, now)
-        keeps = state.revisions.is_outdated(target) and not assignment.may_install(target, members, snapshot)
-        install_revision(state, target, state.revisions.installed.get(target, "") if keeps else revision, now)
+        with state.catch(f"revision of {target}"):
+            _follow_revision(state, target, revision, snapshot)
+
+
+def _follow_revision(state: NodeState, target: str, revision: str, snapshot: Snapshot) -> None:
+    members = [view for view in state.components.values() if view.spec.rollout_target == target]
+    if target not in (ETCD_COMPONENT, ROUTER):
+        if not members and not assignment.takes_part(target, snapshot):
+            _remove_group(state, target)
+            return
+        add_group(state, target, snapshot.now)
+    keeps = state.revisions.is_outdated(target) and not assignment.may_install(target, members, snapshot)
+    install_revision(state, target, state.revisions.installed.get(target, "") if keeps else revision, snapshot.now)
 
 
 def _update_layouts(state: NodeState) -> None:

@@ -96,10 +96,11 @@ class RevisionSync:
         try:
             async with self.lock:
                 snapshot = self._state.create_snapshot(0.0)
-                await self.load_revisions(
-                    policy.choose_current(snapshot), is_stored=snapshot.cluster.current_revision is not None
-                )
-                await self._write_back()
+                with self._state.rejected_writes.observe("the revisions"):
+                    await self.load_revisions(
+                        policy.choose_current(snapshot), is_stored=snapshot.cluster.current_revision is not None
+                    )
+                    await self._write_back()
         except (StoreError, OSError) as e:
             log.info("cannot synchronize the revisions: %s", e)
             return False
@@ -214,7 +215,7 @@ class RevisionSync:
             if not before.is_provisional and revision.number == get_number(before.current):
                 replaced = "another one with this number, which etcd has lost"
             message = f"revision {revision.number} replaces {replaced}; applied by {revision.applied_by or '?'}"
-            self.events.emit(CONFIG, EventType.REVISION_CURRENT, Cause(Reason.CONFIGURATION, message))
+            self.events.emit(CONFIG, EventType.REVISION_CURRENT, Cause(Reason.OPERATOR, message))
 
     async def _write_back(self) -> None:
         snapshot, connection, current = self._state.create_snapshot(0.0), self._get_connection(), self.library.current
@@ -227,7 +228,7 @@ class RevisionSync:
                 stored = snapshot.cluster.current_revision
                 found = name_revision(stored.id) if stored else "none"
                 message = f"revision {current.revision.number} is current; etcd had {found}"
-                self.events.emit(CONFIG, EventType.REVISION_RESTORED, Cause(Reason.CONFIGURATION, message))
+                self.events.emit(CONFIG, EventType.REVISION_RESTORED, Cause(Reason.RECOVERED, message))
         if not snapshot.cluster_synced or snapshot.revisions.is_provisional:
             return
         check = snapshot.revisions.check

@@ -61,7 +61,9 @@ def decide_action(group: GroupView, snapshot: Snapshot) -> Action | None:
         return _require_same_protocol(_restore_record(group, stored, snapshot), snapshot)
     if not snapshot.records_restored or operator_requests.find_unpublished(snapshot):
         return None
-    update = _update_record(group, snapshot) or group_incident.decide_close(group, snapshot)
+    update = _update_record(group, snapshot)
+    if update is None and snapshot.tracks_incidents:
+        update = group_incident.decide_close(group, snapshot)
     return _require_same_protocol(update, snapshot) or _publish_phase(group, snapshot)
 
 
@@ -165,7 +167,9 @@ def _check_running_group(group: GroupView, snapshot: Snapshot) -> Action | None:
 
 
 def _write_recovery(group: GroupView, recovery: EngineRecovery, snapshot: Snapshot) -> Action:
-    incident = group_incident.follow_recovery(group, recovery, snapshot)
+    incident = group.record.incident
+    if snapshot.tracks_incidents:
+        incident = group_incident.follow_recovery(group, recovery, snapshot)
     record = replace(group.record, recovery=replace(recovery, step=recovery.step + 1), incident=incident)
     return Action(GroupOperation.RECOVER, group.name, engine_recovery.describe_step(recovery), record=record)
 
@@ -224,7 +228,7 @@ def _start_group_when_clean(group: GroupView, snapshot: Snapshot) -> Action | No
         etcd_data_id=snapshot.cluster.etcd_data_id if group.kind is GroupKind.CACHE else "",
         nodes=group.nodes,
         rollout=replace(group.record.rollout, follows_current=False),
-        incident=culprit.finalize_incident(group, snapshot),
+        incident=culprit.finalize_incident(group, snapshot) if snapshot.tracks_incidents else None,
     )
     return Action(GroupOperation.START, group.name, group.record.cause, record=record)
 
@@ -265,11 +269,14 @@ def _create_next_record(
     if cause.component and not cause.node:
         # Other nodes read this record, and may have a component of the same name.
         cause = replace(cause, node=snapshot.node_name)
+    incident = group.record.incident
+    if snapshot.tracks_incidents:
+        incident = group_incident.inherit_incident(group) or group_incident.create_incident(group, cause, snapshot)
     record = GroupRecord(group.record.generation + 1, state, cause, failures, backoff_s, nodes=group.record.nodes)
     return replace(
         record,
         rollout=group.record.rollout,
         longest_stall_s=stall_limit.update_longest_stall(group.record, cause),
         began_at=snapshot.to_node_time(snapshot.now),
-        incident=group_incident.inherit_incident(group) or group_incident.create_incident(group, cause, snapshot),
+        incident=incident,
     )

@@ -13,11 +13,14 @@ from yrnode.model.snapshot import ComponentView, GroupView, Snapshot
 from yrnode.policy import component
 from yrnode.policy.incidents import fault_reports
 
+BEFORE_READY = (Phase.CLEAN, Phase.STARTING)
+
 
 def build_report(group: GroupView, snapshot: Snapshot) -> PhaseReport:
     """Return what this node should publish for its part of the group."""
     phase, detail = _determine_phase(group, snapshot)
-    ended = fault_reports.list_reports(group, snapshot) if group.record.needs_reports else ()
+    needs_reports = group.record.needs_reports and snapshot.tracks_incidents
+    ended = fault_reports.list_reports(group, snapshot) if needs_reports else ()
     return PhaseReport(group.record.generation, phase, group.record.rollout.revision, detail, ended=ended)
 
 
@@ -62,6 +65,12 @@ def get_ready_since(group: GroupView, cluster: ClusterState, now: float) -> floa
     if any((report.generation, report.phase) != (group.record.generation, Phase.READY) for report in present):
         return None
     return now if group.ready_since is None and len(present) == len(group.remaining_nodes) else group.ready_since
+
+
+def get_starting_since(group: GroupView, cluster: ClusterState, now: float) -> dict[str, float]:
+    """Return since when each node that is about to become ready has reported that without interruption."""
+    reports = cluster.phase_reports(group.name).items()
+    return {node: group.starting_since.get(node, now) for node, report in reports if report.phase in BEFORE_READY}
 
 
 def describe_other_unready_nodes(

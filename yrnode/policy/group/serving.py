@@ -12,11 +12,11 @@ from collections.abc import Mapping
 from dataclasses import replace
 
 from yrnode.model.cause import Cause, Reason
-from yrnode.model.group import Phase
 from yrnode.model.lifecycle import IN_SERVICE, RUNNING, ComponentState
 from yrnode.model.snapshot import ComponentView, Connection, GroupView, NodeAbsence, Snapshot
 from yrnode.policy import cluster_sync, component, memory, mounts
 from yrnode.policy.group.engine_recovery import get_tolerant_ranks
+from yrnode.policy.group.phase import BEFORE_READY
 
 NODE_LOST_AFTER_S = 2.0 * cluster_sync.LEASE_TTL_S
 """How long a node's registration must be missing, if its ports refuse connections."""
@@ -73,9 +73,15 @@ def _find_late_node(group: GroupView, snapshot: Snapshot) -> Cause | None:
     members = snapshot.list_members(group)
     if any(mounts.find_blocking_mount(m, snapshot) or snapshot.now < (m.deadline or 0.0) for m in members):
         return None
+    # A node may have become ready while it could not publish its phase.
+    writable_since = max(snapshot.etcd_status_since, snapshot.writes_accepted_since)
+    if snapshot.now < writable_since + START_TIMEOUT_MARGIN_S:
+        return None
     for node, report in snapshot.cluster.phase_reports(group.name).items():
         is_current = report.generation == group.record.generation and node in group.record.nodes
-        if is_current and report.phase in (Phase.CLEAN, Phase.STARTING):
+        # A new daemon may adopt ranks as starting that have served for a long time.
+        is_late = snapshot.now >= group.starting_since.get(node, group.record_read_at) + timeout_s
+        if is_current and is_late and report.phase in BEFORE_READY:
             message = f"did not become ready within {timeout_s:g} s"
             return Cause(Reason.START_TIMEOUT, message, report.detail or f"phase {report.phase.value}", node=node)
     return None

@@ -96,7 +96,9 @@ ADVICE = {
         "YrnodeConfigurationDiffers",
         "systemctl restart yrnode",
     ),
-    Reason.ETCD_FULL: _act("free space in etcd, or nothing can restart", "YrnodeEtcdRejectsWrites"),
+    Reason.ETCD_FULL: _act(
+        "free space in etcd or grant the missing rights, or nothing can restart", "YrnodeEtcdRejectsWrites"
+    ),
     Reason.NOT_ROUTED: _act("read the router's log on {node}, then restart it", "YrnodeNotServing", _LOGS, _RESTART),
     Reason.CONFIGURATION: _act(
         "correct the cluster file, apply it, and roll it out", _FAILED, "yrnode apply", "yrnode rollout"

@@ -97,8 +97,8 @@ def create_advice(cause: Cause, snapshot: Snapshot, target: str) -> Advice:
     }
     template = ADVICE[kind]
     commands = tuple(command.format(**values) for command in template.commands)
-    if kind is Reason.ETCD_FULL and snapshot.write_rejection is not None:
-        commands = snapshot.write_rejection.advice
+    if kind is Reason.ETCD_FULL and snapshot.shown_rejection is not None:
+        commands = snapshot.shown_rejection.advice
     return Advice(kind, template.action_needed, template.text.format(**values), commands, template.runbook, values)
 
 

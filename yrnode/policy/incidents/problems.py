@@ -78,7 +78,7 @@ def _find_removed_nodes(snapshot: Snapshot) -> Iterator[Problem]:
 
 def _find_etcd_problems(snapshot: Snapshot) -> Iterator[Problem]:
     blocks = tuple(name for name in (*snapshot.group_layouts, *snapshot.components, ROUTER) if name != ETCD_COMPONENT)
-    if rejection := snapshot.write_rejection:
+    if rejection := snapshot.shown_rejection:
         cause = Cause(Reason.ETCD_FULL, "etcd rejects writes", rejection.message)
         yield Problem(cause, snapshot.to_node_time(rejection.since), blocks)
     if postponed := describe_postponed_work(snapshot):

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import replace
 
-from yrnode.model.action import Action
+from yrnode.model.action import Action, Catch
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.lifecycle import ComponentState
 from yrnode.model.revision import RolloutOperation, RolloutState
@@ -17,10 +17,11 @@ from yrnode.policy.operator_requests import is_paused
 from yrnode.policy.revisions import trial
 
 
-def decide_rollout_actions(snapshot: Snapshot) -> Iterator[Action]:
+def decide_rollout_actions(snapshot: Snapshot, catch: Catch) -> Iterator[Action]:
     for name, state in snapshot.revisions.rollouts.items():
         if not is_paused(name, snapshot) and not snapshot.shutting_down:
-            yield from filter(None, [_roll_out(name, state, snapshot) or _finish_trial(name, state, snapshot)])
+            with catch(f"rollout of {name}"):
+                yield from filter(None, [_roll_out(name, state, snapshot) or _finish_trial(name, state, snapshot)])
 
 
 def _roll_out(name: str, state: RolloutState, snapshot: Snapshot) -> Action | None:

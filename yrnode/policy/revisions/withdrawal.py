@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator
 from dataclasses import replace
 
-from yrnode.model.action import Action
+from yrnode.model.action import Action, Catch
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.cluster import ClusterOperation
 from yrnode.model.group import GroupState, Phase
@@ -48,17 +48,21 @@ def must_withdraw(name: str, rollout: RolloutRequest, snapshot: Snapshot) -> boo
     return rollout.avoids_outage and not list_substitutes((name, *rollout.joined_groups), snapshot)
 
 
-def decide_withdrawals(snapshot: Snapshot) -> Iterator[Action]:
-    """The attempt is set back. Otherwise the next fault would roll out the revision."""
+def decide_withdrawals(snapshot: Snapshot, catch: Catch) -> Iterator[Action]:
     if not snapshot.cluster_synced or not snapshot.records_restored or find_incompatible_nodes(snapshot):
         return
     for name, rollout in operator_requests.find_requested_rollouts(snapshot).items():
-        request = snapshot.operator_requests[name]
-        is_stored = request == snapshot.cluster.operator_requests.get(name) and name not in snapshot.pending_writes
-        if name in snapshot.groups and is_stored and must_withdraw(name, rollout, snapshot):
-            withdrawn = replace(rollout, attempt=0, withdrawn="no other group serves any more")
-            cause = Cause(Reason.OPERATOR, f"rollout withdrawn: {withdrawn.withdrawn}")
-            request = replace(
-                request, seq=(request.seq + 1) % END, reason=cause.message, restart=None, rollout=withdrawn
-            )
-            yield Action(ClusterOperation.PUBLISH_REQUEST, name, cause, request=request)
+        with catch(f"rollout of {name}"):
+            yield from filter(None, [_decide_withdrawal(name, rollout, snapshot)])
+
+
+def _decide_withdrawal(name: str, rollout: RolloutRequest, snapshot: Snapshot) -> Action | None:
+    """The attempt is set back. Otherwise the next fault would roll out the revision."""
+    request = snapshot.operator_requests[name]
+    is_stored = request == snapshot.cluster.operator_requests.get(name) and name not in snapshot.pending_writes
+    if name not in snapshot.groups or not is_stored or not must_withdraw(name, rollout, snapshot):
+        return None
+    withdrawn = replace(rollout, attempt=0, withdrawn="no other group serves any more")
+    cause = Cause(Reason.OPERATOR, f"rollout withdrawn: {withdrawn.withdrawn}")
+    request = replace(request, seq=(request.seq + 1) % END, reason=cause.message, restart=None, rollout=withdrawn)
+    return Action(ClusterOperation.PUBLISH_REQUEST, name, cause, request=request)

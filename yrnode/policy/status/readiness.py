@@ -40,6 +40,26 @@ def explain_idle_node(snapshot: Snapshot) -> Cause:
     return Cause(Reason.OPERATOR, f"all {'groups' if snapshot.groups else 'components'} are stopped by an operator")
 
 
+def explain_unready_node(snapshot: Snapshot) -> Cause:
+    """Return why the node has ceased to be ready. A rollout or another requested restart is no failure."""
+    unready = list_unready_components(snapshot)
+    if not unready:
+        return explain_idle_node(snapshot)
+    states = (f"{c.name} {'has exited' if c.exit_cause else f'is {c.state.value}'}" for c in unready)
+    is_requested = all(_restarts_on_request(component, snapshot) for component in unready)
+    return Cause(Reason.OPERATOR if is_requested else Reason.CHECK_FAILED, ", ".join(states))
+
+
+def _restarts_on_request(component: ComponentView, snapshot: Snapshot) -> bool:
+    if component.exit_cause is not None or component.state is ComponentState.UNHEALTHY:
+        return False
+    group = snapshot.groups.get(component.spec.group or component.spec.cache_group or "")
+    if group is not None and (group.must_stop(component) or not component.generation):
+        return not group.record.cause.is_problem and group.record.incident is None
+    # A component that a rollout has added has never been stopped.
+    return component.stop_cause is None or component.stop_cause.reason is Reason.OPERATOR
+
+
 def is_node_ready(snapshot: Snapshot) -> bool:
     return not snapshot.shutting_down and should_serve(snapshot) and not list_unready_components(snapshot)
 

@@ -1,0 +1,77 @@
+"""A write that etcd keeps rejecting is in the status and the events, with the commands that help."""
+
+from __future__ import annotations
+
+import contextlib
+import re
+import shlex
+import subprocess
+from types import SimpleNamespace
+
+import pytest
+
+from tests.support.certs import make_certs
+from tests.support.etcd import start_etcd
+from tests.support.node import BIN, cluster_text, yrnode
+from tests.support.users import PASSWORD, enable_auth
+from yrnode.node.etcd import rejected_writes
+from yrnode.store.errors import LeaseExpired, StoreRejected, StoreUnavailable
+
+DENIED = StoreRejected("permission denied", code=7)
+TOO_LARGE = StoreRejected("request is too large", code=3)
+
+
+@pytest.mark.parametrize(
+    ("attempts", "now", "expected"),
+    [
+        ({0: DENIED}, 5, None),
+        ({0: DENIED, 3: DENIED}, 5, ("a key: permission denied", ("grant",))),
+        ({0: DENIED, 3: DENIED, 4: StoreUnavailable("timeout")}, 5, ("a key: permission denied", ("grant",))),
+        ({0: TOO_LARGE, 3: TOO_LARGE}, 5, ("a key: request is too large", ())),
+        ({0: DENIED, 3: DENIED, 4: None}, 5, None),
+        ({0: DENIED, 3: DENIED}, 40, None),
+        ({0: LeaseExpired("expired"), 3: LeaseExpired("expired")}, 5, None),
+    ],
+)
+def test_only_a_lasting_rejection_is_reported(monkeypatch, attempts, now, expected):
+    writes = rejected_writes.RejectedWrites()
+    for at, error in attempts.items():
+        monkeypatch.setattr(rejected_writes, "time", SimpleNamespace(monotonic=lambda at=at: at))
+        with pytest.raises(type(error)) if error else contextlib.nullcontext(), writes.observe("a key"):
+            if error:
+                raise error
+        with writes.observe("another key"):
+            pass
+    found = writes.find_lasting(now, ["grant"])
+    assert (found and (found.message, found.advice)) == expected
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("granted", "write"), [(("/yrnode/",), "start of cache"), (("/yrnode/roles/", "/datasystem/"), "the revisions")]
+)
+def test_a_role_without_rights_on_a_prefix(tmp_path, granted, write):
+    certs = make_certs(tmp_path)
+    (tmp_path / "password").write_text(PASSWORD)
+    with start_etcd(tmp_path, extra=["--client-cert-auth"], certs=certs) as etcd:
+        enable_auth(etcd.call, *granted)
+        access = f"tls: {{ca: {certs.ca}, cert: {certs.cert('client')}, key: {certs.key('client')}}}"
+        access += f", auth: {{user: node, password_file: {tmp_path}/password}}"
+        worker = f"args: {{etcd_cert: {certs.cert('cn')}, etcd_key: {certs.key('cn')}}}"
+        text = re.sub("etcd: .*", f'etcd: {{external: ["{etcd.url}"], {access}}}', cluster_text(ranks=1))
+        text = re.sub("cluster: .*", "cluster: roles", text).replace("datasystem: {", f"datasystem: {{{worker}, ")
+        with yrnode(text) as node:
+            event = node.wait_for_event("etcd", "etcd-writes-rejected")
+            rejection = node.status()["etcd"]["write_rejection"]
+            assert re.fullmatch(f"{write}: .*permission denied", rejection["detail"])
+            assert rejection["detail"] == event["message"]
+            assert re.search(r"^yrnode_etcd_rejects_writes\S* 1", node.get("/metrics")[1], re.MULTILINE)
+            shown = node.cli("status").stdout
+            print(shown)
+            assert "permission denied" in shown
+            assert "grant-permission" in shown
+            for command in rejection["advice"]:
+                words = shlex.split(command.replace("ROLE", "nodes").replace("=root", f"=root:{PASSWORD}"))
+                subprocess.run([BIN / words[0], *words[1:]], check=True, timeout=60)
+            node.wait_for_event("etcd", "etcd-writes-accepted")
+            assert node.wait_ready()["etcd"]["write_rejection"] is None

@@ -1,0 +1,25 @@
+"""A successful apply or rollout logs no warning, and its events have no reason of a failure."""
+
+import pytest
+
+from tests.support.revisions import apply_edit, run_command
+from tests.support.routed_node import PROXY, running, two_replicas
+from yrnode.model.cause import FAILURE_REASONS
+
+pytestmark = pytest.mark.long
+
+
+def test_a_rollout_of_groups_and_of_the_router():
+    with running(two_replicas(f"script: {PROXY}")) as node:
+        node.wait_for_etcd()
+        earlier_events = len(node.events())
+        earlier_output = len(node.output.read_text())
+        apply_edit(node, "fake-token-time: 0.05", "fake-token-time: 0.04", "--rollout")
+        apply_edit(node, "router: {", "router: {env: {A: b}, ")
+        run_command(node, "rollout", "router", "--allow-outage")
+        node.wait_ready()
+        events = node.events()[earlier_events:]
+        assert [e["target"] for e in events if e["type"] == "revision-changed"] == ["blue", "green", "router"]
+        assert {e["reason"] for e in events if e["type"].startswith("revision-")} == {"operator"}
+        assert [e for e in events if e["reason"] in FAILURE_REASONS] == []
+        assert "WARNING" not in node.output.read_text()[earlier_output:]
