@@ -75,7 +75,7 @@ def list_violations(module: str, source: str) -> list[str]:
         elif name.split(".")[0] == "yrnode":
             other = package_of(name)
             # The top-level package contains only the version.
-            if other in LEVEL or other == "fake_vllm":
+            if other in LEVEL or other in ("fake_vllm", "deprecated"):
                 found += [] if allowed(package, other) else [where]
         elif package in PURE and name != "urllib.parse" and does_io(module, name):
             found.append(where)
@@ -89,6 +89,9 @@ def does_io(module: str, name: str) -> bool:
 def allowed(package: str, other: str) -> bool:
     if package == other:
         return True
+    if "deprecated" in (package, other):
+        # It adapts the edges of all layers, but decisions and the fake vLLM know no old names.
+        return package not in (*PURE, "fake_vllm")
     if "fake_vllm" in (package, other):
         return package == "demo"
     return LEVEL[other] > LEVEL[package] or (package, other) in NEIGHBOURS
@@ -96,7 +99,7 @@ def allowed(package: str, other: str) -> bool:
 
 def test_every_package_belongs_to_a_layer() -> None:
     packages = {p.name for p in ROOT.iterdir() if p.is_dir() and any(p.glob("*.py"))}
-    assert packages - LEVEL.keys() == {"fake_vllm"}
+    assert packages - LEVEL.keys() == {"fake_vllm", "deprecated"}
 
 
 def test_imports_point_down() -> None:
@@ -109,6 +112,7 @@ def test_imports_point_down() -> None:
     [
         ("yrnode.policy.plan", "from yrnode.node.state import NodeState as World"),
         ("yrnode.policy.plan", "import time"),
+        ("yrnode.policy.plan", "from yrnode.deprecated import names"),
         ("yrnode.policy.plan", "def f():\n    from os import path"),
         ("yrnode.policy.plan", "from pathlib import Path"),
         ("yrnode.policy.plan", "from urllib.request import urlopen"),

@@ -25,7 +25,7 @@ EXIT_CODES = {
 SIGNALS = {
     "SIGTERM, SIGINT": "stop all components in order, then exit. During a restart by systemd, only yrnode exits",
     "SIGUSR1": "only yrnode exits. Its components keep running, and the next yrnode adopts them",
-    "SIGHUP": "ignored. To change the configuration, run yrnode apply",
+    "SIGHUP": "only logs how the cluster file differs. To change the configuration, run yrnode apply",
 }
 VARIABLES = {
     "YRNODE_CONFIG": "the cluster file, if --config is not given",

@@ -79,7 +79,7 @@ def samples(node: FakeNodeService) -> dict[tuple[str, ...], float]:
         (
             s.name,
             s.labels["component"],
-            *(v for k, v in s.labels.items() if k not in ("node", "component", "tier")),
+            *(v for k, v in s.labels.items() if k not in ("node", "component", "tier", "plane", "what")),
         ): (s.value)
         for s in found
     }

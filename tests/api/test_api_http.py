@@ -72,7 +72,8 @@ async def test_times_in_the_status_are_wall_times(node, tcp):
 async def test_metrics_are_prometheus_text(tcp):
     async with tcp.get("/metrics") as r:
         assert r.headers["Content-Type"].startswith("text/plain; version=0.0.4")
-        assert 'yrnode_component_ready{component="etcd",node="n0",tier="etcd"} 1.0' in await r.text()
+        text = await r.text()
+    assert 'yrnode_component_ready{component="etcd",node="n0",plane="store",tier="etcd"} 1.0' in text
 
 
 def emit(node, *names):

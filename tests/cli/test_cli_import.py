@@ -51,10 +51,10 @@ def test_json_output(run: Run, tmp_path: Path) -> None:
     script.write_text("sleep 1\nsource ./more.sh\nvllm serve /m --port 1\n")
     code, out, _ = run("import", script, "-o", "json")
     found = json.loads(out)
-    assert (code, found.keys()) == (1, {"file", "not_read", "dropped", "unresolved"})
+    assert (code, found.keys()) == (1, {"file", "not_read", "dropped", "unresolved", "open"})
     assert found["file"].startswith("cluster: vllm\n")
     (note,) = found["not_read"]
-    assert note.pop("reason")
+    assert note.pop("reason") == note.pop("why") != ""
     assert note == {"file": str(script), "line": 2, "text": "source ./more.sh"}
     assert [note["text"] for note in found["dropped"]] == ["sleep 1"]
     assert {note["line"] for note in found["unresolved"]} == {None, 3}

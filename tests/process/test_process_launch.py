@@ -39,7 +39,11 @@ async def test_a_component_has_its_own_session_directory_and_environment(process
     assert Path(f"/proc/{pid}/cwd").resolve() == process_lab.home / "worker"
     environ = Path(f"/proc/{pid}/environ").read_bytes().split(b"\0")
     names = {e.split(b"=")[0].decode() for e in environ if e}
-    own = {"PATH", "PYTHON", *(f"YRNODE_{x}" for x in ("INSTANCE", "STATE_DIR", "TOKEN"))}
+    own = {
+        "PATH",
+        "PYTHON",
+        *(f"YRNODE_{x}" for x in ("INSTANCE", "STATE_DIR", "TOKEN", "HOME", "GENERATION", "LIFE")),
+    }
     assert names - {"PWD", "OLDPWD", "SHLVL", "_"} == own, "nothing is inherited"
     assert [m.pid for m in instance.list_processes()] == [pid]
     assert instance.watched_pids == {pid}

@@ -14,6 +14,8 @@ from yrnode.api.config_status import build_config_status
 from yrnode.api.request_limits import Handler
 from yrnode.api.routes import NODE, READ_METHODS, REJECTION_LOG, create_app, get_full_name
 from yrnode.api.socket_peer import get_socket_peer
+from yrnode.deprecated import reload
+from yrnode.deprecated.json_keys import add_deprecated_keys, translate_body, translate_request
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.event import EventType
 from yrnode.node.node_service import LocalNodeService
@@ -65,16 +67,18 @@ async def _require_owner(request: web.Request, handler: Handler) -> web.StreamRe
 
 
 async def _handle_control(request: web.Request) -> web.Response:
-    node, name = request.app[NODE], request.match_info["request"]
+    node, name = request.app[NODE], translate_request(request.match_info["request"])
     if request.headers.get("Yrnode-Node", get_full_name(node)) != get_full_name(node):
         # Two nodes of one host may use the same run_dir by mistake.
         return web.json_response({"error": f"this is {get_full_name(node)}; check --config and --node"}, status=409)
+    if name == reload.REQUEST:
+        return web.json_response(await reload.compare_file(node.supervisor.revisions.library))
     if name in ("apply", "rollout", "revisions", "config"):
         return web.json_response(await _handle_revisions(name, request))
     known = (*CONTROL_VERBS, "drain", "apply", "rollout", "cleaned", *(f"drill-{drill}" for drill in DRILLS))
     if name not in known:
         raise web.HTTPNotFound(text=f'there is no request "{name[:40]}"; use one of {", ".join(known)}')
-    requester, body = await get_socket_peer(request).identify(), await _read_body(request)
+    requester, body = await get_socket_peer(request).identify(), translate_body(await _read_body(request))
     timeout_s = body.pop("timeout_s", DRAIN_TIMEOUTS_S[name]) if name in DRAIN_TIMEOUTS_S else 0.0
     if isinstance(timeout_s, bool) or not isinstance(timeout_s, int | float):
         raise web.HTTPBadRequest(text="timeout_s must be a number of seconds")
@@ -89,7 +93,7 @@ async def _handle_control(request: web.Request) -> web.Response:
         response = await node.request_control(name, target, requester, reason, dry_run, timeout_s)
     else:
         response = await node.request_drill(name.removeprefix("drill-"), target, requester, reason, dry_run)
-    return web.json_response(response)
+    return web.json_response(add_deprecated_keys("control", response))
 
 
 async def _handle_revisions(name: str, request: web.Request) -> object:

@@ -17,6 +17,7 @@ from typing import Any
 
 from aiohttp import web
 
+from yrnode.deprecated.json_keys import add_deprecated_keys
 from yrnode.model.event import Event
 from yrnode.telemetry.events import EventLog
 
@@ -58,7 +59,8 @@ class SharedMessage:
             if content != self._content or now - self._changed_at >= RESEND_PERIOD_S:
                 self._content, self._changed_at = content, now
                 self._number += 1
-                self._data = f"event: {self._name}\ndata: {json.dumps(message)}\n\n".encode()
+                data = json.dumps(add_deprecated_keys(self._name, message))
+                self._data = f"event: {self._name}\ndata: {data}\n\n".encode()
         return self._number, self._data
 
 
@@ -145,7 +147,7 @@ def _get_client(request: web.Request) -> str:
 @lru_cache(maxsize=64)
 def _encode_event(event: Event) -> bytes:
     """Cached, because all streams send the same events."""
-    return f"id: {event.seq}\ndata: {json.dumps(event.to_dict())}\n\n".encode()
+    return f"id: {event.seq}\ndata: {json.dumps(add_deprecated_keys('events', event.to_dict()))}\n\n".encode()
 
 
 def _is_disconnected(request: web.Request) -> bool:

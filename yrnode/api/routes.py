@@ -18,6 +18,7 @@ from yrnode.api.request_limits import Handler
 from yrnode.api.starts import build_rank_starts
 from yrnode.api.status import build_status, list_unready_reasons
 from yrnode.api.timestamps import WallClock
+from yrnode.deprecated.json_keys import add_deprecated_keys
 from yrnode.model.errors import RequestRejected, UsageError
 from yrnode.node.node_service import LocalNodeService
 from yrnode.policy.incidents.history import build_timeline
@@ -166,7 +167,7 @@ async def _get_readyz(request: web.Request) -> web.Response:
 
 
 def _get_status(request: web.Request) -> web.Response:
-    return web.json_response(get_current_status(request.app[NODE]))
+    return web.json_response(add_deprecated_keys("status", get_current_status(request.app[NODE])))
 
 
 def _get_incidents(request: web.Request) -> web.Response:
@@ -192,7 +193,7 @@ def _get_cache(request: web.Request) -> web.Response:
     window_s = _parse_number(request, "window", int(DEFAULT_WINDOW_S))
     if not MIN_WINDOW_S <= window_s <= MAX_WINDOW_S:
         raise web.HTTPBadRequest(text=f"window must be from {MIN_WINDOW_S:g} to {MAX_WINDOW_S:g} seconds")
-    return web.json_response(_get_cache_stats(request.app[NODE], float(window_s)))
+    return web.json_response(add_deprecated_keys("cache", _get_cache_stats(request.app[NODE], float(window_s))))
 
 
 def _get_metrics(request: web.Request) -> web.Response:
@@ -237,7 +238,9 @@ async def _get_events(request: web.Request) -> web.StreamResponse:
     if wait_s and since == events.last_seq:
         await event_streams.wait_for_event(request, events, since, min(wait_s, MAX_EVENT_WAIT_S))
     return await request.app[LIMITS].run_in_turn(
-        lambda: web.json_response([event.to_dict() for event in events.list_events_after(since)])
+        lambda: web.json_response(
+            add_deprecated_keys("events", [e.to_dict() for e in events.list_events_after(since)])
+        )
     )
 
 

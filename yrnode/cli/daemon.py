@@ -25,6 +25,7 @@ from yrnode.components.known_secrets import KnownSecrets
 from yrnode.config.cluster import Cluster
 from yrnode.config.file_permissions import find_world_writable_files
 from yrnode.config.layout import get_api_settings, get_node_directories
+from yrnode.deprecated.reload import handle_sighup
 from yrnode.init.contract import BLOCKED_SIGNALS, EXIT_DETACHED, unblock_signals
 from yrnode.model.errors import UsageError
 from yrnode.model.lifecycle import WITH_PROCESS, Tier
@@ -146,9 +147,7 @@ class _Daemon:
         # The handlers run only after the node is complete, since building it does not yield to the event loop.
         loop.add_signal_handler(signal.SIGTERM, self._handle_sigterm)
         loop.add_signal_handler(signal.SIGINT, lambda: self.supervisor.shut_down())  # noqa: PLW0108  not created yet
-        loop.add_signal_handler(
-            signal.SIGHUP, log.info, "SIGHUP is ignored; to change the configuration, run: yrnode apply"
-        )
+        loop.add_signal_handler(signal.SIGHUP, handle_sighup, self.library)
         loop.add_signal_handler(signal.SIGUSR1, lambda: self.supervisor.detach())  # noqa: PLW0108
         async with AsyncExitStack() as stack:
             service = build_node(self.cluster, self.library, __version__, stack, restart_daemon=self._restart)

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import argparse
-import json
 import sys
 
+from yrnode.cli.table import print_result
 from yrnode.model.errors import UsageError
 
 
@@ -29,7 +29,9 @@ def run(args: argparse.Namespace) -> int:
     result = import_scripts(args.files, args.deployment)
     notes = vars(result.notes)
     if args.output == "json":
-        print(json.dumps({"file": result.text, **{kind: [vars(n) for n in found] for kind, found in notes.items()}}))
+        print_result(
+            args, {"file": result.text, **{kind: list(map(vars, found)) for kind, found in notes.items()}}, ()
+        )
     else:
         print(result.text, end="")
     for kind, found in notes.items():

@@ -11,6 +11,7 @@ from importlib import import_module
 from typing import NoReturn
 
 from yrnode import __version__
+from yrnode.deprecated.commands import HIDDEN_COMMANDS, parse_arguments
 from yrnode.model.errors import CommandFailed, UsageError
 
 COMMANDS = {
@@ -95,11 +96,11 @@ def _run_command(argv: list[str]) -> int:
     if name in ("-V", "--version", "version"):
         print(f"yrnode {__version__}")
         return 0
-    if name not in COMMANDS:
+    if name not in COMMANDS and name not in HIDDEN_COMMANDS:
         problem = "write the command first" if name.startswith("-") else f'there is no command "{name}"'
         raise UsageError(f"yrnode: {problem}: {', '.join(COMMANDS)}; see yrnode --help")
     try:
-        args = create_parser(name).parse_args(argv[1:])
+        args = parse_arguments(create_parser(name), argv[1:])
     except SystemExit as e:  # after --help
         return int(e.code or 0)
     return int(args.run(args))
@@ -107,9 +108,9 @@ def _run_command(argv: list[str]) -> int:
 
 def create_parser(name: str) -> CommandParser:
     """The parser of a command. The man page and the completions of shells are generated from it too."""
-    description = COMMANDS[name][1]
+    module, description = HIDDEN_COMMANDS.get(name) or (f"yrnode.cli.{COMMANDS[name][0]}", COMMANDS[name][1])
     parser = CommandParser(f"yrnode {name}", f"{description[0].upper()}{description[1:]}.")
-    command = import_module(f"yrnode.cli.{COMMANDS[name][0]}")
+    command = import_module(module)
     command.add_arguments(parser)
     add_common_options(parser)
     parser.set_defaults(run=command.run, verb=name)

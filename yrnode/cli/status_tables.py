@@ -132,6 +132,7 @@ def build_backend_table(status: Json, name: str) -> StatusTable:
 
 def build_check_table(checks: Json) -> StatusTable:
     """The check that has failed for longest is first."""
-    ordered = sorted(checks.items(), key=lambda item: (not item[1]["failing"], -item[1]["consecutive_failures"]))
+    current = [(name, check) for name, check in checks.items() if not check.get("deprecated")]
+    ordered = sorted(current, key=lambda item: (not item[1]["failing"], -item[1]["consecutive_failures"]))
     rows = [(n, c["status"], "" if c["age_s"] is None else f"{c['age_s']:.1f} s", c["detail"]) for n, c in ordered]
     return StatusTable(("check", "status", "age", "detail"), rows)

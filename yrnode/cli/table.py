@@ -7,6 +7,7 @@ import sys
 from collections.abc import Sequence
 from datetime import datetime
 
+from yrnode.deprecated.json_keys import add_deprecated_keys
 from yrnode.model.units import format_time_span
 
 MAX_NAMES = 8
@@ -15,7 +16,7 @@ MAX_NAMES = 8
 
 def print_result(args: argparse.Namespace, result: object, lines: Sequence[str]) -> None:
     """Print `result` with `-o json`, else `lines`."""
-    print(json.dumps(result) if args.output == "json" else "\n".join(lines))
+    print(json.dumps(add_deprecated_keys(args.verb, result)) if args.output == "json" else "\n".join(lines))
 
 
 def sanitize_text(value: object) -> str:

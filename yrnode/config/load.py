@@ -17,6 +17,7 @@ from yrnode.config.file_permissions import find_world_writable_files
 from yrnode.config.paths import find_file
 from yrnode.config.validation import find_problems
 from yrnode.config.yaml import MAX_BYTES, Document, KeyPath, KeyProblem, parse_yaml
+from yrnode.deprecated.cluster_file import translate_file_keys
 from yrnode.model.errors import UsageError
 
 
@@ -55,7 +56,7 @@ def parse_cluster_file(content: bytes, file: str, base: Path) -> ClusterFile:
     # Before the parser, which would report a later line. It reports other encodings itself.
     with contextlib.suppress(UnicodeDecodeError):
         characters.reject_misleading_characters(content.decode("utf-8-sig").replace("\r\n", "\n"), file)
-    document = parse_yaml(content, file)
+    document = translate_file_keys(parse_yaml(content, file))
     return ClusterFile(Path(file), validate_cluster(document, base), document, content.decode())
 
 

@@ -15,6 +15,7 @@ from collections.abc import Collection, Iterable, Iterator
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
+from yrnode.deprecated.variables import add_component_variables
 from yrnode.model.redaction import shorten_text
 from yrnode.model.secrets import redact_argv
 
@@ -109,7 +110,7 @@ class InstanceMarks(NamedTuple):
     token: str = ""
 
     def to_environment(self) -> dict[str, str]:
-        return dict(zip(_MARK_VARIABLES, self, strict=True))
+        return add_component_variables(dict(zip(_MARK_VARIABLES, self, strict=True)))
 
 
 class ProcessTable:

@@ -38,7 +38,7 @@ ANSWER_TIMEOUT_S = 5.0
 """How long the start of a rank waits for its standby."""
 _MAX_ANSWER_BYTES = 500
 _MARK_BYTES = 1000
-"""Enough for the marks without the state directory."""
+"""Enough for the marks without the state directory, which they have twice."""
 
 
 class Standby:
@@ -73,7 +73,7 @@ class Standby:
         source = Path(standby_program.__file__).read_text()
         template = Path(standby_template.__file__).read_text()
         argv = (*python, "-c", source, self._spec.name, module, script, template, " " * len(" ".join(rank.argv)))
-        reserve = " " * (_MARK_BYTES + len(bytes(self._owner.state_dir)))
+        reserve = " " * (_MARK_BYTES + 2 * len(bytes(self._owner.state_dir)))
         spec = replace(_derive_spec(rank), argv=argv, env={**rank.env, standby_program.RESERVE_VARIABLE: reserve})
         self._remove_files()
         spec.log_file.unlink(missing_ok=True)

@@ -10,6 +10,7 @@ from pathlib import Path
 from prometheus_client import CollectorRegistry, Counter, Histogram, disable_created_metrics
 
 from yrnode.config.certificates import read_expiry
+from yrnode.deprecated.metrics import add_deprecated_metrics
 from yrnode.model.cause import Reason
 from yrnode.model.layout import CACHE_GROUP
 from yrnode.model.lifecycle import Tier
@@ -85,7 +86,8 @@ class Metrics:
             # For the next page: this one must not wait for a file.
             self._certificate_lane.submit(self._read_certificates)
         counters = gauges.set_cache(self.cache_history, snapshot), gauges.count_engine_recoveries(snapshot)
-        return self._exposition.render([*self._registry.collect(), *gauges.list_families(), *counters])
+        families = [*self._registry.collect(), *gauges.list_families(), *counters]
+        return self._exposition.render(add_deprecated_metrics(families))
 
     def _read_certificates(self) -> None:
         expiries = {}

@@ -28,9 +28,13 @@ function drawFact(name, value) {
   return value === null || value === undefined || value === "" ? null : h("span", {class: "num"}, t(name) + " " + value);
 }
 
+function listChecks(component) {
+  return Object.entries(component.checks).filter(([, check]) => !check.deprecated);
+}
+
 function listFailingChecks(component) {
   if (!CHECKED_STATES.has(component.state)) return [];
-  return Object.entries(component.checks).filter(([, check]) => check.status === "fail");
+  return listChecks(component).filter(([, check]) => check.status === "fail");
 }
 
 function drawAlert(level, title, lines, key = title) {
@@ -57,7 +61,7 @@ function drawCheck(name, check, level) {
 
 /* `component` needs a state and checks. If it is not running, the results are old. */
 function drawChecks(component) {
-  const checks = Object.entries(component.checks);
+  const checks = listChecks(component);
   if (!checks.length) return null;
   const failing = listFailingChecks(component);
   const getCheckLevel = (check) => {
