@@ -26,6 +26,7 @@ from yrnode.model.lifecycle import ComponentOperation, ComponentState
 from yrnode.model.rendered import RecoverySettings
 from yrnode.model.revision import RolloutState
 from yrnode.model.snapshot import Snapshot
+from yrnode.model.versions import ClusterVersion
 from yrnode.node import state
 from yrnode.node.operations import operator_requests
 from yrnode.policy import plan, protocol
@@ -34,7 +35,7 @@ from yrnode.policy.group import prerequisites
 G, C = GroupOperation, ClusterOperation
 CLEAN = [view(name, ComponentState.CLEANING, cleanup_done=True, generation=0) for name in RANKS]
 RESTART = Cause(Reason.OPERATOR, "restart serve")
-WRITES = {*GroupOperation, *ClusterOperation} - {G.SAVE_RECORD, G.PUBLISH_PHASE, C.ACCEPT_REQUEST}
+WRITES = {*GroupOperation, *ClusterOperation} - {G.SAVE_RECORD, G.PUBLISH_PHASE, C.ACCEPT_REQUEST, C.ACCEPT_VERSION}
 
 
 def add_node(s: Snapshot, version: int = PROTOCOL_VERSION + 1) -> Snapshot:
@@ -74,6 +75,7 @@ WRITING = {
     G.RESTORE_RECORD: with_cluster(snapshot(group=serve(record(n=3))), records={}),
     C.PUBLISH_REQUEST: replace(snapshot(), operator_requests={"serve": OperatorRequest(3)}),
     C.REMOVE_FENCE: with_cluster(snapshot(), fences={ME: Fence("op", mod_revision=5)}),
+    C.PUBLISH_VERSION: replace(snapshot(), cluster_version=ClusterVersion("0.2.0")),
 }
 
 
@@ -110,9 +112,9 @@ def test_the_node_still_publishes_its_phase() -> None:
 
 
 def test_the_nodes_with_another_version_are_named() -> None:
-    assert protocol.describe_incompatible_nodes(snapshot()) == ""
+    assert protocol.describe_mismatch(snapshot()) == ""
     s = add_node(snapshot(*CLEAN, group=serve(record(GroupState.STOPPING))))
-    assert f"{PROTOCOL_VERSION + 1} on n1" in protocol.describe_incompatible_nodes(s)
+    assert f"{PROTOCOL_VERSION + 1} on n1" in protocol.describe_mismatch(s)
     awaited = next(prerequisites.find_unmet(s.groups["serve"], s))
     assert awaited.startswith("n1 ")
     assert f"version {PROTOCOL_VERSION + 1}" in awaited

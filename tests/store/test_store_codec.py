@@ -89,7 +89,7 @@ def test_records_can_be_read_after_they_were_written(kind: type) -> None:
         (OperatorRequest, json.dumps({"seq": 1, "reason": "A" * 1_200_000}).encode(), "1200024 bytes"),
         (OperatorRequest, b"[" * 200_000, "recursion"),
         (OperatorRequest, b"\xff", "Invalid JSON"),
-        (PhaseReport, b'{"generation":1,"phase":"gone"}', "phase: "),
+        (PhaseReport, b'{"generation":1,"phase":"is gone"}', "phase: "),
         (PhaseReport, b'{"generation":1,"phase":"clean","rpc_port":0}', "rpc_port: "),
         (GroupRecord, b'{"generation":1,"state":"running"}', "cause: "),
     ],

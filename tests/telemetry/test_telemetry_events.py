@@ -47,7 +47,8 @@ def test_an_event_is_kept_in_memory_in_the_file_and_in_the_log(tmp_path, caplog,
     log = EventLog(path)
     event = log.emit("worker", EventType.STOPPING, KILLED, instance="w1", generation=3)
     log.flush()
-    assert read_lines(path) == [event.to_dict()] == [e.to_dict() for e in log.list_events_after(0)]
+    assert read_lines(path) == [event.to_dict() | {"format": 2}]
+    assert log.list_events_after(0) == [event]
     assert (event.seq, event.at, event.reason, event.culprit) == (1, 1234.568, "exited", "rank/serve/1")
     emit(log)
     assert [r.getMessage() for r in caplog.records] == [e.format_line() for e in log.list_events_after(0)]
@@ -108,7 +109,7 @@ def test_a_last_line_without_its_line_break_is_kept(path):
         b"[]\n",
         b'{"seq": "7"}\n',
         b'{"seq": 7}\n',
-        b'{"seq": 7, "at": 1, "target": "etcd", "type": "no-such", "reason": "start", "message": ""}\n',
+        b'{"seq": 7, "at": 1, "target": "etcd", "type": "no such", "reason": "start", "message": ""}\n',
         b"\xff\xfe\n",
         b"[" * 9000 + b"\n",
     ],

@@ -83,6 +83,8 @@ def _describe_target(target: Json, config: Json) -> Json | None:
         kind, reason = "withdrawn", target["withdrawn"]
     elif flags:
         kind, reason, values["node"] = f"flags-{flags['result']}", flags["detail"], flags["node"]
+        # A later version on that node may have another result.
+        kind = kind if kind in NOTICES else "flags-not-checked"
     changes = [f"{c['key']}: {describe_change(c['old_value'], c['new_value'])}" for c in target["changes"]]
     notice = _create_notice(kind, values, [reason, *changes] if reason else changes)
     if notice["omitted"]:

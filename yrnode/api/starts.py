@@ -6,6 +6,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from yrnode.api.timestamps import format_timestamp
+from yrnode.model.formats import to_json_data
 from yrnode.model.incident import IncidentSummary
 from yrnode.model.rank_start import RankStart, StartPhase
 from yrnode.model.snapshot import Snapshot
@@ -43,7 +44,7 @@ def _build_start(rank: str, start: RankStart) -> Json:
         "incident": start.incident or None,
         "began_at": format_timestamp(start.began_at),
         "outcome": start.outcome.value,
-        "position": vars(start.position),
+        "position": to_json_data(start.position),
         "duration_s": round(start.duration_s, 2),
         "phases": _build_phases(start.phases),
         "slowest_phase": start_phases.find_slowest_phase(start),

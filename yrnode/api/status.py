@@ -7,6 +7,7 @@ from typing import Any
 from yrnode.api.config_status import build_config_status
 from yrnode.api.incidents import build_cluster_status
 from yrnode.api.timestamps import WallClock, format_timestamp
+from yrnode.api.versions import build_versions
 from yrnode.model.check_result import CheckHistory
 from yrnode.model.group import GroupState, Phase
 from yrnode.model.identity import DaemonIdentity
@@ -35,6 +36,7 @@ def build_status(snapshot: Snapshot, identity: DaemonIdentity, now: float, wall:
         "reasons": reasons,
         **build_cluster_status(overview, snapshot, clock),
         "config": build_config_status(snapshot),
+        "versions": build_versions(snapshot),
         "shutting_down": snapshot.shutting_down,
         "etcd": _build_etcd(snapshot, clock),
         "components": {name: _build_component(c, snapshot, clock) for name, c in snapshot.components.items()},

@@ -18,7 +18,7 @@ from yrnode.config.diff import diff_clusters
 from yrnode.config.layout import get_etcd_peer_urls, get_node_directories
 from yrnode.model.errors import CommandFailed, UsageError
 from yrnode.model.layout import ETCD_COMPONENT
-from yrnode.model.revision import Revision, RolloutState
+from yrnode.model.revision import Revision, RolloutRequest
 from yrnode.node.etcd.etcd_member import MEMBERSHIP_FILE
 from yrnode.node.operations.apply import reject_fixed_changes
 from yrnode.node.revisions.files import RevisionFiles
@@ -94,6 +94,6 @@ def _save_revision(local: LocalConfig, revision: Revision) -> None:
     files, saved = RevisionFiles(local.renderer.state_dir), local.saved
     rollouts = dict(saved.rollouts)
     if state := rollouts.get(ETCD_COMPONENT):
-        rollouts[ETCD_COMPONENT] = RolloutState(revision.id, state.attempt, state.good)
+        rollouts[ETCD_COMPONENT] = state.roll_out(RolloutRequest(revision.id, state.attempt))
     files.save_text(revision)
     files.save_state(replace(saved, current=revision.id, rollouts=rollouts, scripts_digest=""))

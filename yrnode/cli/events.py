@@ -102,7 +102,7 @@ def format_event(event: dict[str, Any]) -> str:
     try:
         line = Event(**{**values, "type": EventType(event["type"])}).format_line()
     except ValueError:
-        # Another version of yrnode has written it.
+        # Not the name of an event type.
         line = f"{event['target']} {event['type']}: {event['message']}"
     at = datetime.fromtimestamp(event["at"]).isoformat(" ", timespec="milliseconds")
     return f"{at} #{event['seq']} {sanitize_text(line)}"

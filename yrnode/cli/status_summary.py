@@ -15,6 +15,7 @@ from typing import Any
 
 from yrnode.cli.table import format_age, format_local_time, sanitize_text, shorten_names
 from yrnode.model.units import format_time_span
+from yrnode.model.versions import is_before
 
 Json = dict[str, Any]
 
@@ -26,6 +27,8 @@ def format_summary(status: Json) -> list[str]:
     lines = [sanitize_text(f"cluster {status['cluster']}: {status['service']['headline']}")]
     lines += format_findings(status["incidents"], status["problems"], status["at"])
     lines += format_notices(status["config"]["notices"])
+    # A daemon of version 0.1.0 has no such key.
+    lines += _format_block("version", describe_versions(status["versions"])) if "versions" in status else []
     return lines + _format_block(f"on {status['node']}", _describe_own_node(status))
 
 
@@ -123,6 +126,18 @@ def _describe_advice(advice: Json) -> Iterator[str]:
     yield from (f"command: {command}" for command in advice["commands"])
     if advice["action_needed"]:
         yield f"runbook: {advice['runbook']}"
+
+
+def describe_versions(versions: Json) -> Iterator[str]:
+    reached, awaited = versions["reached"], versions["waits_for"]
+    behind = [node for version, nodes in versions["nodes"].items() if is_before(version, reached) for node in nodes]
+    if len(versions["nodes"]) > 1 or awaited or behind:
+        yield "; ".join(f"yrnode {version} on {shorten_names(nodes)}" for version, nodes in versions["nodes"].items())
+    if awaited:
+        yield f"the upgrade waits for {shorten_names(awaited)}; until then, every node can return to {reached}"
+        yield from (f"postponed: {work}" for work in versions["postponed"])
+    if behind:
+        yield f"the cluster has reached {reached}, and {shorten_names(behind)} may misread its data; upgrade there"
 
 
 def _describe_own_node(status: Json) -> Iterator[str]:

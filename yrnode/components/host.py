@@ -15,6 +15,7 @@ class Host:
     """`caller_env`: yrnode's own environment. `engine_env`: the environment of ranks and router, after `env_from`.
 
     `nic`: the node's network interface. None if the cluster file does not name it and no interface has the address.
+    `left_out`: the versions of yrnode whose changes to the command of a rank are left out.
     """
 
     cluster: Cluster
@@ -22,6 +23,7 @@ class Host:
     caller_env: Mapping[str, str]
     engine_env: Mapping[str, str]
     nic: str | None = None
+    left_out: tuple[str, ...] = ()
 
     @property
     def address(self) -> str:

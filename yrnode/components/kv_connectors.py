@@ -8,8 +8,13 @@ from yrnode.config.cluster import Cluster
 from yrnode.config.group import Group, Mooncake
 from yrnode.config.layout import get_data_parallel_size
 
+FIRST_MODULE_PATH = "vllm_ascend.distributed.mooncake_connector"
+"""The default of yrnode 0.1.0. Later releases of vllm-ascend than 0.18 do not have it."""
 
-def build_transfer_config(cluster: Cluster, group: Group, rank: int) -> dict[str, Any] | None:
+
+def build_transfer_config(
+    cluster: Cluster, group: Group, rank: int, default_module: str | None = None
+) -> dict[str, Any] | None:
     """The value for the server whose first global rank is `rank`, or None without a connector.
 
     Two connectors are nested in a MultiConnector, which queries them in this order: first the blocks that prefill
@@ -18,7 +23,7 @@ def build_transfer_config(cluster: Cluster, group: Group, rank: int) -> dict[str
     mooncake, store = group.kv_connector.mooncake, group.kv_connector.ascend_store
     connectors = []
     if mooncake is not None:
-        connectors.append(_build_mooncake(cluster, group, mooncake))
+        connectors.append(_build_mooncake(cluster, group, mooncake, default_module))
     if store is not None:
         extra = {"lookup_rpc_port": str(rank), "backend": store.backend, **store.extra}
         connectors.append(_build_connector("AscendStoreConnector", group, extra))
@@ -35,7 +40,7 @@ def _build_connector(name: str, group: Group, extra: dict[str, Any]) -> dict[str
     return {"kv_connector": name, "kv_role": f"kv_{group.role}", "kv_connector_extra_config": extra}
 
 
-def _build_mooncake(cluster: Cluster, group: Group, settings: Mooncake) -> dict[str, Any]:
+def _build_mooncake(cluster: Cluster, group: Group, settings: Mooncake, default_module: str | None) -> dict[str, Any]:
     peer = cluster.groups[group.peer or ""]
     prefill, decode = (peer, group) if group.role == "consumer" else (group, peer)
     extra = {
@@ -46,6 +51,6 @@ def _build_mooncake(cluster: Cluster, group: Group, settings: Mooncake) -> dict[
     }
     config = _build_connector("MooncakeConnectorV1", group, extra)
     config["kv_port"] = str(settings.kv_port)
-    if settings.module_path:
-        config["kv_connector_module_path"] = settings.module_path
+    if module := settings.module_path or default_module:
+        config["kv_connector_module_path"] = module
     return config

@@ -7,6 +7,7 @@ from ipaddress import IPv4Address
 from yrnode.components.host import Host
 from yrnode.config import hccl
 from yrnode.model.spec import NIC_PLACEHOLDER
+from yrnode.model.versions import SECOND_VERSION
 
 LOOPBACK = "lo"
 GLOO = "GLOO_SOCKET_IFNAME"
@@ -21,7 +22,7 @@ def build_network_variables(host: Host, group: str) -> dict[str, str]:
     """
     nic = host.nic or NIC_PLACEHOLDER
     # Mooncake announces this address to decode ranks. Without a default route, vLLM's guess is 0.0.0.0.
-    env = {"VLLM_HOST_IP": host.address}
+    env = {} if SECOND_VERSION in host.left_out else {"VLLM_HOST_IP": host.address}
     if IPv4Address(host.address).is_loopback:
         return {**env, GLOO: nic}
     is_known = nic != LOOPBACK or host.cluster.nodes[host.node].nic is not None

@@ -33,7 +33,8 @@ from yrnode.config.layout import Server
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.lifecycle import Tier
 from yrnode.model.routing import Backend
-from yrnode.model.spec import RPC_PORT_PLACEHOLDER, CheckSpec, ComponentSpec, RequiredPort
+from yrnode.model.spec import RPC_PORT_PLACEHOLDER, CheckSpec, ComponentSpec, EarlierCommand, RequiredPort
+from yrnode.model.versions import COMMAND_CHANGES, SECOND_VERSION
 from yrnode.model.weights import WeightSource
 from yrnode.policy.kv_connectors import uses_external_cache
 from yrnode.process.exit import ProcessExit
@@ -58,10 +59,7 @@ def build_rank_specs(host: Host) -> list[ComponentSpec]:
 def _build_spec(host: Host, server: Server, group: Group) -> ComponentSpec:
     cluster, name = host.cluster, server.name
     program = environment.find_program(cluster.bin.vllm, host.engine_env)
-    args = {**_derive_arguments(host, server, group), **merge_node_args(group, host.node)}
-    if server.port is None:
-        # The setting is for the head of the group. vLLM rejects it together with --headless.
-        args.pop("api-server-count", None)
+    args = _merge_arguments(host, server, group)
     argv = (*program, "serve", group.model, *format_arguments(args))
     stack_dir = None if "watchdog-config" in args else host.get_working_dir(name) / "stacks"
     # `false` removes a flag, so nothing else may be derived from it.
@@ -96,8 +94,27 @@ def _build_spec(host: Host, server: Server, group: Group) -> ComponentSpec:
         url=layout.get_server_url(cluster, head),
         account=find_account(group.user),
         stack_dir=stack_dir,
+        earlier_commands=tuple(_build_earlier_commands(host, server, group, program)),
     )
     return replace(spec, checks=tuple(_build_checks(host, server, group, args, spec)))
+
+
+def _build_earlier_commands(
+    host: Host, server: Server, group: Group, program: tuple[str, ...]
+) -> Iterator[EarlierCommand]:
+    """While a node of the group runs an earlier yrnode, all its ranks start as that one starts them."""
+    for at, version in enumerate(COMMAND_CHANGES):
+        earlier = replace(host, left_out=COMMAND_CHANGES[at:])
+        argv = (*program, "serve", group.model, *format_arguments(_merge_arguments(earlier, server, group)))
+        yield EarlierCommand(version, argv, _build_environment(earlier, server, group, program))
+
+
+def _merge_arguments(host: Host, server: Server, group: Group) -> dict[str, Any]:
+    args = {**_derive_arguments(host, server, group), **merge_node_args(group, host.node)}
+    if server.port is None:
+        # The setting is for the head of the group. vLLM rejects it together with --headless.
+        args.pop("api-server-count", None)
+    return args
 
 
 def _build_environment(host: Host, server: Server, group: Group, program: tuple[str, ...]) -> dict[str, str]:
@@ -151,7 +168,8 @@ def _derive_arguments(host: Host, server: Server, group: Group) -> dict[str, Any
             args["data-parallel-size-local"] = str(server.rank_count)
             is_head = server.port is not None
             args |= {"api-server-count": "1"} if is_head else {"data-parallel-start-rank": str(server.first_rank)}
-    transfer = kv_connectors.build_transfer_config(host.cluster, group, server.first_rank)
+    module_path = kv_connectors.FIRST_MODULE_PATH if SECOND_VERSION in host.left_out else None
+    transfer = kv_connectors.build_transfer_config(host.cluster, group, server.first_rank, module_path)
     return args if transfer is None else {**args, "kv-transfer-config": to_json(transfer)}
 
 

@@ -11,6 +11,7 @@ from yrnode.model.cluster import ClusterOperation, OperatorRequest
 from yrnode.model.group import GroupOperation, GroupRecord, PhaseReport
 from yrnode.model.lifecycle import ComponentOperation
 from yrnode.model.revision import RolloutOperation, RolloutState
+from yrnode.model.versions import ClusterVersion
 
 Operation = ComponentOperation | GroupOperation | ClusterOperation | RolloutOperation
 Catch = Callable[[str], AbstractContextManager[object]]
@@ -23,7 +24,7 @@ class Action:
 
     `delay_s`: the time until the next attempt. `failure_count`: of the component, after a failure. `record`: the
     group record to save or write. `coupled_records`: records of other groups that are written in the same
-    transaction. `phase_report`, `request`, `rollout`: what is saved or published.
+    transaction. `phase_report`, `request`, `rollout`, `version`: what is saved or published.
     """
 
     operation: Operation
@@ -36,3 +37,4 @@ class Action:
     request: OperatorRequest | None = None
     failure_count: int = 0
     rollout: RolloutState | None = None
+    version: ClusterVersion | None = None

@@ -3,15 +3,15 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from enum import Enum
 
+from yrnode.model.formats import Extensible, OpenEnum
 from yrnode.model.limits import Count, Delay, Name, Text, truncate_fields
 
 MAX_DETAIL_LENGTH = 300
 """For a line of a log. It is redacted before it is cut, because half a secret is not recognized."""
 
 
-class Reason(str, Enum):
+class Reason(OpenEnum):
     """The kind of a cause. Decisions depend on it, and metrics have it as a label."""
 
     START = "start"  # first start, or a start after a shutdown
@@ -53,7 +53,7 @@ class Reason(str, Enum):
     CHECK_POSTPONED = "check-postponed"  # a check has not passed with its stricter new settings
     DAEMON_ABSENT = "daemon-absent"  # a machine answers, but its yrnode is not registered in etcd
     NODE_CONFLICT = "node-conflict"  # the address or the name of a node is missing or used twice
-    NODES_DIFFER = "nodes-differ"  # in their protocol versions
+    NODES_DIFFER = "nodes-differ"  # in their protocol versions, or in the formats that they can read
     REVISION_BLOCKED = "revision-blocked"  # a start waits, because a node cannot run the revision now
     ETCD_UNAVAILABLE = "etcd-unavailable"  # this node cannot read the shared state
     ETCD_FULL = "etcd-full"  # etcd rejects writes
@@ -101,7 +101,7 @@ HOST_PROBLEMS = frozenset(
 
 
 @dataclass(frozen=True)
-class Cause:
+class Cause(Extensible):
     """Why something is done, and which component or node caused it.
 
     With a `component` or a `node`, `message` says what happened to it, so that `describe` can put its name in front:

@@ -6,17 +6,19 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from enum import Enum
 
+from yrnode.model.formats import Extensible
 from yrnode.model.group import GroupRecord, PhaseReport
 from yrnode.model.incident import NodeHealth
 from yrnode.model.limits import END, Count, Delay, Name, Text, WallTime, truncate_fields, truncate_text
 from yrnode.model.revision import CurrentRevision, RolloutRequest
+from yrnode.model.versions import ClusterVersion
 
 PROTOCOL_VERSION = 1
 """Changes when the shared keys change their meaning. Nodes write none of them while versions differ."""
 
 
 @dataclass(frozen=True)
-class RestartRequest:
+class RestartRequest(Extensible):
     """An operator's restart of a serving group. It is complete once the group has left `generation`.
 
     `drain_s`: the group and its `coupled_groups` first finish their requests, for at most this time. `node`: where
@@ -34,7 +36,7 @@ class RestartRequest:
 
 
 @dataclass(frozen=True)
-class OperatorRequest:
+class OperatorRequest(Extensible):
     """What an operator requests for a target: a component, a group, a node, or `all`, which can only be paused.
 
     `seq`: of two requests for a target the later one counts (see `is_later`), also if etcd has lost data. `drain_s`:
@@ -141,7 +143,8 @@ class ClusterState:
     """All shared keys as of `etcd_revision`.
 
     `etcd_data_id`: identifies the data in etcd; another one means that etcd was emptied or replaced.
-    `reports_by_group`: by group, then node. `invalid_values`: by key.
+    `reports_by_group`: by group, then node. `invalid_values`: by key. `newer_values`: by key, why
+    only a later version of yrnode can read it. Such a key is never overwritten, and does not count as lost.
     """
 
     etcd_revision: int = 0
@@ -153,6 +156,8 @@ class ClusterState:
     nodes: Mapping[str, NodeRegistration] = field(default_factory=dict)
     invalid_values: Mapping[str, InvalidValue] = field(default_factory=dict)
     current_revision: CurrentRevision | None = None
+    newer_values: Mapping[str, str] = field(default_factory=dict)
+    version: ClusterVersion | None = None
 
     def phase_reports(self, group: str) -> Mapping[str, PhaseReport]:
         """The phase reports of a group, by node."""
@@ -167,8 +172,10 @@ class ClusterState:
 
 
 class ClusterOperation(str, Enum):
-    """What a node does with operator requests and fences. The target is the request's, or the node."""
+    """What a node does with requests, fences and the version. The target is the request's, or the node."""
 
     ACCEPT_REQUEST = "accept-request"  # act on a newer request from etcd, and save it
     PUBLISH_REQUEST = "publish-request"  # write this node's newer request to etcd
     REMOVE_FENCE = "remove-fence"  # this node runs again, and no earlier generation runs on it
+    ACCEPT_VERSION = "accept-version"  # save the later version of the cluster that etcd has
+    PUBLISH_VERSION = "publish-version"  # write the version that all nodes have reached to etcd

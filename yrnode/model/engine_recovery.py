@@ -8,12 +8,13 @@ from enum import Enum
 
 from yrnode.model.cause import Cause
 from yrnode.model.check_result import CheckResult
+from yrnode.model.formats import Extensible
 from yrnode.model.incident import NodeTime
 from yrnode.model.limits import Count, Name, Port
 
 
 @dataclass(frozen=True)
-class RankLoss:
+class RankLoss(Extensible):
     """Ranks that a generation has lost together. They stay stopped until the next one."""
 
     ranks: tuple[Name, ...]
@@ -22,7 +23,7 @@ class RankLoss:
 
 
 @dataclass(frozen=True)
-class EngineRecovery:
+class EngineRecovery(Extensible):
     """A part of the group record. Each generation begins with the default values.
 
     Of the generation: `step` counts the changes of this value, `count` the recoveries, and `consecutive` those

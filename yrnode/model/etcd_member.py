@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 from enum import Enum
 
 from yrnode.model.cause import Cause
+from yrnode.model.formats import Extensible
 from yrnode.model.limits import Id, Name
 
 
@@ -45,7 +46,7 @@ class EtcdMemberEntry:
 
 
 @dataclass(frozen=True)
-class SavedMembership:
+class SavedMembership(Extensible):
     """The cluster in which this node's member was last ready, saved outside the data directory.
 
     `cluster_id` and `member_id` are etcd's own numbers, 0 if they are not known.

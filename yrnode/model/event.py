@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
-from dataclasses import asdict, dataclass
+from collections.abc import Mapping
+from dataclasses import dataclass
 from enum import Enum
 from typing import Any
 
 from yrnode.model.action import Operation
 from yrnode.model.cluster import ClusterOperation
+from yrnode.model.formats import Extensible, OpenEnum, to_json_data
 from yrnode.model.group import GroupOperation, GroupState
 from yrnode.model.incident import IncidentSummary
 from yrnode.model.lifecycle import ComponentOperation
@@ -17,7 +19,7 @@ CONFIG = "configuration"
 """The target of the events about revisions."""
 
 
-class EventType(str, Enum):
+class EventType(OpenEnum):
     """The kinds of events. `phrase` follows the target in the event's line: "rank/serve/0 starting: …"."""
 
     phrase: str
@@ -25,6 +27,14 @@ class EventType(str, Enum):
     def __new__(cls, name: str, phrase: str = "") -> EventType:
         member = str.__new__(cls, name)
         member._value_, member.phrase = name, phrase
+        return member
+
+    @classmethod
+    def _missing_(cls, value: Any) -> EventType | None:
+        member = super()._missing_(value)
+        if not isinstance(member, EventType):
+            return None
+        member.phrase = value
         return member
 
     # of a component
@@ -120,6 +130,7 @@ class EventType(str, Enum):
     CLOCK_CHANGED = "clock-changed", "clock changed"
     PROTOCOL_MISMATCH = "protocol-mismatch", "protocol versions differ"
     PROTOCOL_MISMATCH_RESOLVED = "protocol-mismatch-resolved", "protocol versions match again"
+    VERSION_REACHED = "version-reached", "version reached"
     API_PORT_IN_USE = "api-port-in-use", "API port in use"
     API_LISTENING = "api-listening", "API listening"
     EVENTS_SKIPPED = "events-skipped", "events skipped"
@@ -151,7 +162,7 @@ RECORD_EVENTS = {
 
 
 @dataclass(frozen=True)
-class Event:
+class Event(Extensible):
     """`seq` orders events, also if the wall clock is changed. `at` is wall time in seconds.
 
     `culprit`, `culprit_node`: the component or the node that caused it, unless that is the target.
@@ -171,9 +182,9 @@ class Event:
     culprit_node: str = ""
     incident: IncidentSummary | None = None
 
-    def to_dict(self) -> dict[str, Any]:
+    def to_dict(self, substitutes: Mapping[Enum, Enum] | None = None) -> dict[str, Any]:
         """The JSON of the events file and of `GET /events`, without empty optional fields."""
-        values = asdict(self) if self.incident else vars(self)
+        values = to_json_data(self, substitutes)
         return {name: value for name, value in values.items() if value not in ("", None) or name == "message"}
 
     def format_line(self) -> str:

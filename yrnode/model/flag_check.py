@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from enum import Enum
 
+from yrnode.model.formats import OpenEnum
 from yrnode.model.limits import Text
 
 
-class FlagResult(str, Enum):
+class FlagResult(OpenEnum):
     CHECKING = "checking"
     ACCEPTED = "accepted"
     REJECTED = "rejected"

@@ -10,6 +10,7 @@ from enum import Enum
 
 from yrnode.model.cause import Cause
 from yrnode.model.engine_recovery import EngineRecovery
+from yrnode.model.formats import Extensible, OpenEnum
 from yrnode.model.incident import FaultReport, Incident, NodeTime
 from yrnode.model.limits import Count, Delay, Name, Port, Text, WallTime, truncate_fields
 from yrnode.model.revision import RolloutState
@@ -31,7 +32,7 @@ class GroupState(str, Enum):
 
 
 @dataclass(frozen=True)
-class GroupRecord:
+class GroupRecord(Extensible):
     """The present generation of a group. The record in etcd counts, and each node saves the latest that it has read.
 
     `failures`: consecutive failures. `backoff_s`: the delay between reading this record and starting the group.
@@ -39,7 +40,8 @@ class GroupRecord:
     as of the start. `nodes`: the nodes that may run this generation or an earlier one.
     `longest_stall_s`: the longest time without progress that a restart has ended (`policy/stall_limit.py`).
     `began_at`: the beginning of the generation. `incident`: until the group serves again.
-    `recovery`: of a running generation inside its engines.
+    `recovery`: of a running generation inside its engines. `started_as`: the lowest version of yrnode on its nodes at
+    its start, whose commands all ranks get. Version 0.1.0 leaves it empty.
     """
 
     generation: Count
@@ -57,6 +59,7 @@ class GroupRecord:
     began_at: NodeTime | None = None
     incident: Incident | None = None
     recovery: EngineRecovery = field(default_factory=EngineRecovery)
+    started_as: Name = ""
 
     @property
     def needs_reports(self) -> bool:
@@ -73,7 +76,7 @@ class GroupRecord:
         return self.generation, self.state.order, self.recovery.step
 
 
-class Phase(str, Enum):
+class Phase(OpenEnum):
     """One node's progress within a generation of a group."""
 
     STOPPED = "stopped"  # an operator keeps this node's members stopped

@@ -3,15 +3,15 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from enum import Enum
 
 from yrnode.model.cause import Cause
+from yrnode.model.formats import Extensible, OpenEnum
 from yrnode.model.limits import Delay, Name, WallTime
 from yrnode.model.revision import RevisionReport
 
 
 @dataclass(frozen=True)
-class NodeTime:
+class NodeTime(Extensible):
     """A moment on the wall clock of one node."""
 
     node: Name = ""
@@ -19,7 +19,7 @@ class NodeTime:
 
 
 @dataclass(frozen=True)
-class FaultReport:
+class FaultReport(Extensible):
     """A fault that a node has observed. It may have begun up to `uncertainty_s` before its first sign at `at`."""
 
     cause: Cause
@@ -27,7 +27,7 @@ class FaultReport:
     uncertainty_s: Delay = 0.0
 
 
-class Certainty(str, Enum):
+class Certainty(OpenEnum):
     CERTAIN = "certain"
     PROBABLE = "probable"  # a node that is still absent
     AMBIGUOUS = "ambiguous"  # one of several, whose order is not known
@@ -35,7 +35,7 @@ class Certainty(str, Enum):
 
 
 @dataclass(frozen=True)
-class Incident:
+class Incident(Extensible):
     """One interruption of a group, `serve/5`, or of a single component, `b/1234`.
 
     `culprits`: until `is_final`, only the cause that was noticed first. `typical_start_s`: for nodes that have not
@@ -88,7 +88,7 @@ class NodeHealth:
 
 
 @dataclass(frozen=True)
-class Affected:
+class Affected(Extensible):
     """A group, or a single component with its node."""
 
     name: Name
@@ -99,7 +99,7 @@ class Affected:
 
 
 @dataclass(frozen=True)
-class IncidentSummary:
+class IncidentSummary(Extensible):
     """An incident as one node sees it.
 
     `merged`: incidents with the same node or worker as their culprit. `phases`: seconds from the beginning to each

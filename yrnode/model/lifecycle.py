@@ -8,6 +8,8 @@ from __future__ import annotations
 
 from enum import Enum
 
+from yrnode.model.formats import OpenEnum
+
 
 class Tier(str, Enum):
     """Components start in this order and stop in the reverse order."""
@@ -22,7 +24,7 @@ class Tier(str, Enum):
         return list(Tier).index(self)
 
 
-class ComponentState(str, Enum):
+class ComponentState(OpenEnum):
     STOPPED = "stopped"
     CLEANING = "cleaning"  # leftovers of the previous instance are being removed
     STARTING = "starting"  # a process runs, but its startup checks have not passed yet

@@ -3,17 +3,17 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from enum import Enum
 from typing import Annotated
 
 from annotated_types import Ge, Lt
 
+from yrnode.model.formats import Extensible, OpenEnum
 from yrnode.model.limits import END, Count, Name, WallTime
 
 Seconds = Annotated[float, Ge(0), Lt(END)]
 
 
-class StartPhase(str, Enum):
+class StartPhase(OpenEnum):
     """In their order. A start that compiles nothing has no compilation."""
 
     IMPORTS = "imports"
@@ -23,14 +23,14 @@ class StartPhase(str, Enum):
     FIRST_ANSWER = "first-answer"
 
 
-class StartOutcome(str, Enum):
+class StartOutcome(OpenEnum):
     STARTING = "starting"
     READY = "ready"
     ABORTED = "aborted"
 
 
 @dataclass(frozen=True)
-class StartMarker:
+class StartMarker(Extensible):
     """A sign that a rank is in this phase, such as a line of its log. `percent`: of the weights."""
 
     phase: StartPhase
@@ -38,7 +38,7 @@ class StartMarker:
 
 
 @dataclass(frozen=True)
-class RankStart:
+class RankStart(Extensible):
     """`incident`: that of its group, if any. `position`: where it is, or where it ended. `phases`: their durations,
     which add up to `duration_s`; empty if they are not known."""
 

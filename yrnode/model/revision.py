@@ -8,11 +8,12 @@ from __future__ import annotations
 import hashlib
 import re
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from enum import Enum
 from typing import Any
 
 from yrnode.model.flag_check import FlagCheck
+from yrnode.model.formats import Extensible
 from yrnode.model.lifecycle import ComponentState
 from yrnode.model.limits import Count, Name, Text, WallTime, truncate_fields
 
@@ -20,7 +21,7 @@ _ID = re.compile(r"([1-9][0-9]{0,8})-[0-9a-f]{8}")
 
 
 @dataclass(frozen=True)
-class Revision:
+class Revision(Extensible):
     """The text of a cluster file. `scripts_changed_in`: the last revision with an edited script of `env_from`."""
 
     number: Count
@@ -50,7 +51,7 @@ def name_revision(revision: str) -> str:
 
 
 @dataclass(frozen=True)
-class CurrentRevision:
+class CurrentRevision(Extensible):
     """The key in etcd that makes a revision the current one."""
 
     id: Name
@@ -69,7 +70,7 @@ class ConfigChange:
 
 
 @dataclass(frozen=True)
-class RolloutRequest:
+class RolloutRequest(Extensible):
     """An operator's request that a target runs `revision`. It is carried out once, if `attempt` is higher than the
     target's.
 
@@ -87,7 +88,7 @@ class RolloutRequest:
 
 
 @dataclass(frozen=True)
-class RolloutState:
+class RolloutState(Extensible):
     """The revision that a target runs, also after a fault.
 
     `attempt`: of the last request that was carried out. `good`: the revision to return to. `follows_current`: the
@@ -110,13 +111,14 @@ class RolloutState:
         return self.good not in ("", self.revision)
 
     def roll_out(self, request: RolloutRequest) -> RolloutState:
-        return RolloutState(request.revision, request.attempt, self.good, request.is_start)
+        state = RolloutState(request.revision, request.attempt, self.good, request.is_start)
+        return replace(state, unknown_fields=self.unknown_fields)
 
     def return_to_good(self, reason: str) -> RolloutState:
-        return (
-            RolloutState(self.good, self.attempt, self.good, False, self.revision, reason)
-            if self.may_return
-            else self
+        if not self.may_return:
+            return self
+        return replace(
+            self, revision=self.good, follows_current=False, returned_from=self.revision, return_reason=reason
         )
 
 

@@ -22,6 +22,7 @@ from yrnode.model.rendered import RecoverySettings, RevisionView
 from yrnode.model.routing import DrainStatus, RouterStatus
 from yrnode.model.spec import ComponentSpec
 from yrnode.model.standby import StandbyStatus
+from yrnode.model.versions import ClusterVersion
 from yrnode.model.weights import WeightStatus
 
 
@@ -272,6 +273,7 @@ class Snapshot:
     records_restored: bool = True
     records_restored_at: float = 0.0
     protocol_version: int = PROTOCOL_VERSION
+    cluster_version: ClusterVersion = field(default_factory=ClusterVersion)
     operator_requests: Mapping[str, OperatorRequest] = field(default_factory=dict)
     pending_writes: frozenset[str] = frozenset()
     absent_nodes: Mapping[str, NodeAbsence] = field(default_factory=dict)

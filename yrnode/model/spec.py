@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
 from yrnode.model.lifecycle import Tier
 from yrnode.model.memory import MemoryRequirement
+from yrnode.model.versions import is_before
 from yrnode.model.weights import WeightSource
 
 RPC_PORT_PLACEHOLDER = "<rpc_port>"
@@ -82,6 +83,15 @@ class RequiredPort:
 
 
 @dataclass(frozen=True)
+class EarlierCommand:
+    """How the versions of yrnode `before` this one start a rank."""
+
+    before: str
+    argv: tuple[str, ...]
+    env: Mapping[str, str]
+
+
+@dataclass(frozen=True)
 class ComponentSpec:
     """One component of this node.
 
@@ -135,6 +145,13 @@ class ComponentSpec:
     """For a rank and etcd: how many words of `argv` are those of `bin`."""
     stack_dir: Path | None = None
     """For the stack dumps of a rank. None if the cluster file has its own setting for them."""
+    earlier_commands: tuple[EarlierCommand, ...] = ()
+    """The oldest one is first."""
+
+    def select_command(self, version: str) -> ComponentSpec:
+        """Return the specification with the command line and environment that this version of yrnode has."""
+        earlier = next((command for command in self.earlier_commands if is_before(version, command.before)), None)
+        return self if earlier is None else replace(self, argv=earlier.argv, env=earlier.env)
 
     @property
     def rollout_target(self) -> str:

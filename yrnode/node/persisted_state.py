@@ -1,4 +1,4 @@
-"""State that outlives the daemon: group records, operators' requests, and which data etcd had. One JSON file each.
+"""State that outlives the daemon: group records, operators' requests, which data etcd had, and the cluster's version.
 
 A group record is saved before this node reports that it is clean or starts a member. Stops and operators' requests
 do not wait for that: a disk that is full or does not answer must not prevent a stop.
@@ -15,21 +15,24 @@ from typing import Any, TypeVar
 
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.cluster import OperatorRequest
+from yrnode.model.formats import Extensible, UnknownFields
 from yrnode.model.group import GroupRecord
 from yrnode.model.incident import FaultReport
 from yrnode.model.limits import Count, Name
 from yrnode.model.snapshot import GroupView
+from yrnode.model.versions import ClusterVersion
 from yrnode.process import json_file
 from yrnode.store import codec
 from yrnode.threads import Lane
 
 ETCD_DATA_FILE = "etcd-data.json"
 REQUESTS_FILE = "operator-requests.json"
-T = TypeVar("T")
+VERSION_FILE = "cluster-version.json"
+T = TypeVar("T", bound=Extensible)
 
 
 @dataclass(frozen=True)
-class _SavedGroup:
+class _SavedGroup(Extensible):
     """The fields of `GroupView` that are saved."""
 
     record: GroupRecord
@@ -40,7 +43,7 @@ class _SavedGroup:
 
 
 @dataclass(frozen=True)
-class _SavedEtcdData:
+class _SavedEtcdData(Extensible):
     """See `policy.cluster_sync.KnownEtcdData`."""
 
     etcd_data_id: Name = ""
@@ -48,7 +51,7 @@ class _SavedEtcdData:
 
 
 @dataclass(frozen=True)
-class _SavedRequests:
+class _SavedRequests(Extensible):
     """`stopped_components`: the reason for each. `operator_requests` are parsed one by one: an invalid one does not
     affect the others."""
 
@@ -63,6 +66,7 @@ class PersistedState:
         self._dir = state_dir
         self._lanes: dict[Path, Lane] = defaultdict(Lane)
         self._latest: dict[Path, tuple[object, Future[None]]] = {}
+        self._unknown_fields: dict[Path, UnknownFields] = {}
         self.unreadable_files: list[str] = []
         """One line for each file or request that was ignored."""
 
@@ -70,16 +74,18 @@ class PersistedState:
         saved = _SavedGroup(
             view.record, view.started_generation, view.clean_generation, view.stopped_on_purpose, view.ended
         )
-        return self._write(self._get_group_path(view.name), codec.dump_record(saved))
+        return self._write(self._get_group_path(view.name), saved)
 
     def load_group(self, view: GroupView) -> GroupView | None:
         """Return the view with the saved fields, or None if nothing was saved."""
         saved = self._read(self._get_group_path(view.name), _SavedGroup)
-        return None if saved is None else replace(view, **vars(saved))
+        if saved is None:
+            return None
+        return replace(view, **{name: value for name, value in vars(saved).items() if hasattr(view, name)})
 
     def save_etcd_data(self, etcd_data_id: str, restoring: bool) -> Future[None]:
         """`restoring`: nodes may still be restoring records that etcd has lost."""
-        return self._write(self._dir / ETCD_DATA_FILE, codec.dump_record(_SavedEtcdData(etcd_data_id, restoring)))
+        return self._write(self._dir / ETCD_DATA_FILE, _SavedEtcdData(etcd_data_id, restoring))
 
     def load_etcd_data(self) -> tuple[str, bool]:
         """Return the arguments of `save_etcd_data`. The ID is empty if nothing was saved."""
@@ -88,11 +94,9 @@ class PersistedState:
 
     def save_requests(self, stopped: Mapping[str, Cause], requests: Mapping[str, OperatorRequest]) -> Future[None]:
         """`stopped`: single components of this node. `requests`: those that all nodes share, by target."""
-        value = {
-            "stopped_components": {name: cause.message for name, cause in stopped.items()},
-            "operator_requests": {target: codec.dump_record(request) for target, request in requests.items()},
-        }
-        return self._write(self._dir / REQUESTS_FILE, value)
+        reasons = {name: cause.message for name, cause in stopped.items()}
+        dumped = {target: codec.dump_record(request) for target, request in requests.items()}
+        return self._write(self._dir / REQUESTS_FILE, _SavedRequests(reasons, dumped))
 
     def load_requests(self) -> tuple[dict[str, Cause], dict[str, OperatorRequest]]:
         """Return the arguments of `save_requests`."""
@@ -110,8 +114,16 @@ class PersistedState:
                 self.unreadable_files.append(f"{self._dir / REQUESTS_FILE}: request for {target} ignored: {e}")
         return stopped, requests
 
-    def _write(self, path: Path, value: object) -> Future[None]:
+    def save_cluster_version(self, version: ClusterVersion) -> Future[None]:
+        return self._write(self._dir / VERSION_FILE, version)
+
+    def load_cluster_version(self) -> ClusterVersion:
+        return self._read(self._dir / VERSION_FILE, ClusterVersion) or ClusterVersion()
+
+    def _write(self, path: Path, record: Extensible) -> Future[None]:
         """Return the latest write if it is of the same value and has not failed, else begin another one."""
+        unknown = record.unknown_fields or self._unknown_fields.get(path, ())
+        value = codec.dump_record(replace(record, unknown_fields=unknown))
         latest, write = self._latest.get(path, (None, None))
         if write is None or latest != value or (write.done() and write.exception()):
             write = self._lanes[path].submit(json_file.write_json, path, value)
@@ -125,7 +137,11 @@ class PersistedState:
         """Return None if there is no file, or an invalid one, which is renamed."""
         try:
             data = json_file.read_json(path)
-            return None if data is None else codec.load_record(kind, data)
+            if data is None:
+                return None
+            record = codec.load_record(kind, data)
+            self._unknown_fields[path] = record.unknown_fields
+            return record
         except (json_file.UnreadableFile, codec.InvalidValueError) as e:
             renamed = json_file.rename_unreadable(path)
             result = f"renamed to {renamed.name}" if renamed else "cannot be renamed"

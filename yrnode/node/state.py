@@ -39,6 +39,7 @@ from yrnode.model.snapshot import (
     WriteRejection,
 )
 from yrnode.model.standby import StandbyStatus
+from yrnode.model.versions import ClusterVersion
 from yrnode.model.weights import WeightStatus
 from yrnode.node import transitions
 from yrnode.node.etcd.rejected_writes import RejectedWrites
@@ -107,6 +108,8 @@ class NodeState:
     # changed by `accept_request` and `begin_shutdown` only
     operator_requests: dict[str, OperatorRequest] = field(default_factory=dict)
     shutting_down: bool = False
+    # GroupCoordinator, and `restore_node`
+    cluster_version: ClusterVersion = field(default_factory=ClusterVersion)
     # FaultInjector: why a drill keeps etcd stopped. Not saved, since the drill starts etcd again.
     drill_request: Cause | None = None
 
@@ -147,6 +150,8 @@ class NodeState:
             self._set_group_record(self.groups[action.target], action.record, now)
         elif action.operation is ClusterOperation.ACCEPT_REQUEST and action.request is not None:
             self.accept_request(action.target, action.request)
+        elif action.operation is ClusterOperation.ACCEPT_VERSION and action.version is not None:
+            self.cluster_version = action.version
         elif action.rollout is not None:
             rollouts = {**self.revisions.rollouts, action.target: action.rollout}
             self.revisions = replace(self.revisions, rollouts=rollouts)

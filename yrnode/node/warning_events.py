@@ -26,7 +26,7 @@ class WarningEvents:
         self._reported: set[tuple[str, str, str]] = set()
         """Component, instance, and the check that fails or the type of the event."""
         self._blocked_since: dict[str, float] = {}
-        self._incompatible_nodes = ""
+        self._protocol_mismatch = ""
         self._is_ready = False
         self._silent_nodes: set[str] = set()
         self._unready_since: float | None = None
@@ -85,11 +85,11 @@ class WarningEvents:
             self._emit_event(component, EventType.ACTION_FAILED, cause)
 
     def _compare_protocols(self, snapshot: Snapshot) -> None:
-        previous, self._incompatible_nodes = self._incompatible_nodes, protocol.describe_incompatible_nodes(snapshot)
-        if self._incompatible_nodes != previous:
-            mismatch = EventType.PROTOCOL_MISMATCH, Cause(Reason.CHECK_FAILED, self._incompatible_nodes)
+        previous, self._protocol_mismatch = self._protocol_mismatch, protocol.describe_mismatch(snapshot)
+        if self._protocol_mismatch != previous:
+            mismatch = EventType.PROTOCOL_MISMATCH, Cause(Reason.CHECK_FAILED, self._protocol_mismatch)
             resolved = EventType.PROTOCOL_MISMATCH_RESOLVED, Cause(Reason.RECOVERED, "")
-            self._events.emit("yrnode", *(mismatch if self._incompatible_nodes else resolved))
+            self._events.emit("yrnode", *(mismatch if self._protocol_mismatch else resolved))
 
     def _compare_silent_nodes(self, snapshot: Snapshot) -> None:
         for node, absence in snapshot.absent_nodes.items():

@@ -56,7 +56,8 @@ def has_lost_data(groups: Iterable[GroupView], cluster: ClusterState, known_data
     """Whether etcd has other data than before, or an older record than this node."""
     if known_data_id and cluster.etcd_data_id != known_data_id:
         return True
-    return any(
+    # A record that only a later version can read is not missing.
+    return not cluster.newer_values and any(
         group.name not in cluster.records or cluster.records[group.name].record.order < group.record.order
         for group in groups
         if group.record.generation > 1

@@ -30,7 +30,7 @@ def decide_request_actions(snapshot: Snapshot) -> list[Action]:
         for target, request in stored.items()
         if target not in saved or (request != saved[target] and not is_later(saved[target].seq, request.seq))
     ]
-    if accept or not snapshot.cluster_synced or protocol.find_incompatible_nodes(snapshot):
+    if accept or not snapshot.cluster_synced or protocol.describe_mismatch(snapshot):
         return accept
     actions = [
         Action(ClusterOperation.PUBLISH_REQUEST, target, _create_cause(request), request=request)

@@ -14,6 +14,7 @@ from yrnode.policy import component, operator_requests
 from yrnode.policy.group import decision, engine_recovery
 from yrnode.policy.revisions.component_revision import decide_rollout_actions
 from yrnode.policy.revisions.withdrawal import decide_withdrawals
+from yrnode.policy.versions import decide_version_action
 
 
 def decide_actions(snapshot: Snapshot, catch: Catch = nullcontext) -> list[Action]:
@@ -25,6 +26,8 @@ def decide_actions(snapshot: Snapshot, catch: Catch = nullcontext) -> list[Actio
     if any(action.operation is ClusterOperation.ACCEPT_REQUEST for action in actions):
         # The new request may change all other decisions.
         return actions
+    with catch("decision for the version"):
+        actions += filter(None, [decide_version_action(snapshot)])
     if rollouts := list(decide_rollout_actions(snapshot, catch)):
         return actions + rollouts
     actions += decide_withdrawals(snapshot, catch)

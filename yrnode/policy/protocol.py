@@ -1,7 +1,8 @@
-"""Find nodes with another protocol version, as during an upgrade.
+"""Find signs of a yrnode that may interpret the shared keys differently: a node with another protocol version, or a
+value in etcd that only a later version can read.
 
-They may interpret the shared keys differently. So no node writes group records, operator requests or fences while
-versions differ. Running components are not affected, and failed ones restart once the versions are equal.
+Meanwhile this node writes no group records, operator requests or fences. Running components are not affected, and
+failed ones restart once the versions are equal.
 """
 
 from __future__ import annotations
@@ -18,10 +19,12 @@ def find_incompatible_nodes(snapshot: Snapshot) -> dict[str, int]:
     }
 
 
-def describe_incompatible_nodes(snapshot: Snapshot) -> str:
-    """Return an empty string if all versions are equal."""
-    nodes = find_incompatible_nodes(snapshot)
-    if not nodes:
-        return ""
-    versions = ", ".join(f"{version} on {node}" for node, version in nodes.items())
-    return f"protocol versions differ ({versions}, {snapshot.protocol_version} here); upgrade all nodes"
+def describe_mismatch(snapshot: Snapshot) -> str:
+    """Return why this node must not write the shared keys, or an empty string."""
+    if nodes := find_incompatible_nodes(snapshot):
+        versions = ", ".join(f"{version} on {node}" for node, version in nodes.items())
+        return f"protocol versions differ ({versions}, {snapshot.protocol_version} here); upgrade all nodes"
+    if newer := snapshot.cluster.newer_values:
+        key = min(newer)
+        return f"etcd key {key:.200} is from a later yrnode and is left unchanged: {newer[key]}; upgrade this node"
+    return ""

@@ -6,7 +6,7 @@ the record. Times are relative to the boot, so they are valid for all daemons un
 
 from __future__ import annotations
 
-from dataclasses import asdict, dataclass, field
+from dataclasses import dataclass, field
 from functools import cache
 from pathlib import Path
 from typing import Annotated
@@ -14,6 +14,7 @@ from typing import Annotated
 from annotated_types import Ge, Lt
 from pydantic import TypeAdapter, ValidationError
 
+from yrnode.model.formats import Extensible, restore_additions, to_json_data
 from yrnode.model.limits import END
 from yrnode.process import json_file, process_table
 from yrnode.process.process_table import InstanceMarks, ProcessInfo
@@ -38,7 +39,7 @@ class ProcessId:
 
 
 @dataclass(frozen=True)
-class InstanceRecord:
+class InstanceRecord(Extensible):
     """One run of a component.
 
     `mark`, `state_dir` and `token`: see `instance_token`. `started_ticks`: its start, in clock ticks since boot.
@@ -78,7 +79,7 @@ class InstanceRecord:
 
     def save(self, path: Path) -> None:
         """OSError if it cannot be written."""
-        json_file.write_json(path, asdict(self))
+        json_file.write_json(path, to_json_data(self))
 
 
 _get_adapter = cache(TypeAdapter)
@@ -89,11 +90,15 @@ def get_record_path(run_dir: Path, component: str) -> Path:
 
 
 def load_record(path: Path) -> InstanceRecord | None:
-    """None if there is no file, UnreadableFile if it is damaged. Unknown fields, of a later version, are ignored."""
+    """None if there is no file, UnreadableFile if it is damaged."""
     data = json_file.read_json(path)
+    if data is None:
+        return None
     try:
-        return None if data is None else _get_adapter(InstanceRecord).validate_python(data)
+        record: InstanceRecord = _get_adapter(InstanceRecord).validate_python(data)
     except ValidationError as e:
         error = e.errors(include_url=False, include_context=False, include_input=False)[0]
         key = ".".join(map(str, error["loc"]))
         raise json_file.UnreadableFile(f"{path}: invalid {key}: {error['msg']}") from None
+    restore_additions(record, data)
+    return record

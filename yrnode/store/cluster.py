@@ -19,7 +19,8 @@ from yrnode.model.cluster import (
 )
 from yrnode.model.group import GroupRecord, PhaseReport
 from yrnode.model.revision import CurrentRevision, get_number
-from yrnode.store.codec import InvalidValueError, decode_as, decode_data_id
+from yrnode.model.versions import ClusterVersion
+from yrnode.store.codec import InvalidValueError, NewerValueError, decode_as, decode_data_id
 from yrnode.store.interface import KeyEvent, KeyValue
 from yrnode.store.keys import ClusterKeys
 
@@ -34,8 +35,8 @@ def apply_events(
 ) -> ClusterState:
     """Return the cluster state after the events.
 
-    A key with an invalid value counts as absent. Parts that do not change stay the same objects, so that callers can
-    detect a change by identity.
+    A key with an invalid or newer value is absent. Parts that do not change stay the same objects, so that callers
+    can detect a change by identity.
     """
     changes: dict[str, Any] = {}
     changed_reports: dict[str, dict[str, Any]] = {}
@@ -53,9 +54,13 @@ def apply_events(
         previous = changes.get("invalid_values", state.invalid_values).get(event.key)
         if previous is not None:
             del change("invalid_values")[event.key]
+        if event.key in changes.get("newer_values", state.newer_values):
+            del change("newer_values")[event.key]
         if event.kv is not None:
             try:
                 value = _decode_value(parts, event.kv, names)
+            except NewerValueError as error:
+                change("newer_values")[event.key] = str(error)
             except InvalidValueError as error:
                 invalid, digest = change("invalid_values"), sha256(event.kv.value).digest()
                 if len(invalid) < MAX_REPORTED_VALUES and (previous is None or previous.digest != digest):
@@ -66,6 +71,8 @@ def apply_events(
                 changes["etcd_data_id"] = value or ""
             case ("config",):
                 changes["current_revision"] = value
+            case ("version",):
+                changes["version"] = value
             case ("groups", group, "record"):
                 _set_or_remove(change("records"), group, value)
             case ("groups", group, "phases", node):
@@ -87,6 +94,8 @@ def _decode_value(parts: tuple[str, ...], kv: KeyValue, names: KnownNames) -> An
             if not get_number(current.id):
                 raise InvalidValueError("id: not the ID of a revision")
             return current
+        case ("version",):
+            return replace(decode_as(ClusterVersion, kv.value), mod_revision=kv.mod_revision)
         case ("groups", _, "record"):
             return StoredRecord(decode_as(GroupRecord, kv.value), kv.mod_revision)
         case ("groups", _, "phases", _):

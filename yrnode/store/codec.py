@@ -2,21 +2,35 @@
 
 from __future__ import annotations
 
+import contextlib
+import json
 from typing import Any, TypeVar
 
 from pydantic import TypeAdapter, ValidationError
+
+from yrnode.model.cluster import PROTOCOL_VERSION
+from yrnode.model.formats import FORMAT, FORMAT_KEY, is_member_name, restore_additions, to_json_data
+from yrnode.model.limits import END
+from yrnode.model.substitutes import SUBSTITUTES
 
 T = TypeVar("T")
 
 MAX_VALUE_BYTES = 256 * 1024
 """Of one value in etcd. The longest one that yrnode writes names all nodes of a cluster."""
+MAX_UNKNOWN_BYTES = MAX_VALUE_BYTES // 8
+"""Of the unknown fields in one value. With more, the value that is written back could be too long."""
+_MARK = f'{{"{FORMAT_KEY}":{FORMAT},'.encode()
 _MAX_ID_LENGTH = 64
-_NOT_STORED = {"mod_revision"}
+_NOT_STORED = "mod_revision"
 _ADAPTERS: dict[type, TypeAdapter[Any]] = {}
 
 
 class InvalidValueError(ValueError):
     """A value that yrnode cannot have written. The message is one line that says what is wrong."""
+
+
+class NewerValueError(InvalidValueError):
+    """A value that only a later version of yrnode can read. It must be left unchanged."""
 
 
 def _get_adapter(kind: type[T]) -> TypeAdapter[T]:
@@ -28,30 +42,54 @@ def _get_adapter(kind: type[T]) -> TypeAdapter[T]:
 
 def encode(record: object) -> bytes:
     """Convert a record to a value for etcd."""
-    return _get_adapter(type(record)).dump_json(record, exclude=_NOT_STORED)
+    data = {FORMAT_KEY: FORMAT, **dump_record(record)}
+    return json.dumps(data, ensure_ascii=False, separators=(",", ":")).encode()
 
 
 def decode_as(kind: type[T], value: bytes) -> T:
     """Convert a value of etcd to a record. Raises InvalidValueError."""
+    if value.startswith(_MARK) and len(value) <= MAX_VALUE_BYTES:
+        # Nearly every value has only known fields, and is read six times faster like this.
+        with contextlib.suppress(ValidationError):
+            return _get_adapter(kind).validate_json(b"{" + value.removeprefix(_MARK), strict=True, extra="forbid")
+    data = _parse_json(value)
+    if isinstance(data, dict):
+        _reject_newer_format(data.pop(FORMAT_KEY, FORMAT))
     if len(value) > MAX_VALUE_BYTES:
         raise InvalidValueError(f"{len(value)} bytes, at most {MAX_VALUE_BYTES} are valid")
     try:
-        return _get_adapter(kind).validate_json(value, strict=True)
+        record = _get_adapter(kind).validate_json(value, strict=True)
     except ValidationError as e:
-        raise InvalidValueError(_describe_error(e)) from None
+        raise _convert_error(e, data) from None
+    if restore_additions(record, data) > MAX_UNKNOWN_BYTES:
+        raise NewerValueError(f"its unknown fields have more than {MAX_UNKNOWN_BYTES} bytes")
+    return record
+
+
+def is_newer(kind: type, value: bytes) -> bool:
+    """Whether only a later version of yrnode can read the value."""
+    try:
+        decode_as(kind, value)
+    except InvalidValueError as e:
+        return isinstance(e, NewerValueError)
+    return False
 
 
 def dump_record(record: object) -> Any:
     """Convert a record to a part of a JSON file."""
-    return _get_adapter(type(record)).dump_python(record, mode="json", exclude=_NOT_STORED)
+    data = to_json_data(record, SUBSTITUTES)
+    data.pop(_NOT_STORED, None)
+    return data
 
 
 def load_record(kind: type[T], data: object) -> T:
     """Convert a part of a JSON file to a record. Raises InvalidValueError."""
     try:
-        return _get_adapter(kind).validate_python(data)
+        record = _get_adapter(kind).validate_python(data)
     except ValidationError as e:
-        raise InvalidValueError(_describe_error(e)) from None
+        raise _convert_error(e, data) from None
+    restore_additions(record, data)
+    return record
 
 
 def decode_data_id(value: bytes) -> str:
@@ -61,7 +99,26 @@ def decode_data_id(value: bytes) -> str:
     return value.decode("ascii")
 
 
-def _describe_error(error: ValidationError) -> str:
-    first = error.errors(include_url=False, include_context=False, include_input=False)[0]
-    field = ".".join(str(part)[:40] for part in first["loc"])
-    return f"{field}: {first['msg']}" if field else first["msg"]
+def _parse_json(value: bytes) -> Any:
+    """None for invalid JSON, for which the validation has a message."""
+    try:
+        return json.loads(value)
+    except (ValueError, RecursionError):
+        return None
+
+
+def _reject_newer_format(number: object) -> None:
+    if type(number) is int and number > FORMAT:
+        raise NewerValueError(f"it has format {number!s:.20}, and this yrnode reads format {FORMAT}")
+
+
+def _convert_error(error: ValidationError, data: Any) -> InvalidValueError:
+    """A value is newer if it has a later protocol, or is valid except for a name such as a state."""
+    errors = error.errors(include_url=False, include_context=False)
+    field = ".".join(str(part)[:40] for part in errors[0]["loc"])
+    if all(found["type"] == "enum" and is_member_name(found["input"]) for found in errors):
+        return NewerValueError(f"{field}: {errors[0]['input']} is unknown")
+    protocol = data.get("protocol_version") if isinstance(data, dict) else None
+    if type(protocol) is int and PROTOCOL_VERSION < protocol < END:
+        return NewerValueError(f"it has protocol version {protocol}, and this yrnode has {PROTOCOL_VERSION}")
+    return InvalidValueError(f"{field}: {errors[0]['msg']}" if field else errors[0]["msg"])

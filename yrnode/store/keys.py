@@ -18,6 +18,7 @@ class ClusterKeys:
         """A UUID that is written once. If it is missing or another one, etcd has lost its data."""
         self.current_revision, self.revisions = self.root + "config", f"/yrnode/_config/{cluster}/"
         """The texts are not below `root`, because every node holds that in memory."""
+        self.version = self.root + "version"
         self.acceptances = f"/yrnode/_accepted/{cluster}/"
         self.nodes, self.groups = self.root + "nodes/", self.root + "groups/"
         self.operator_requests, self.fences = self.root + "requests/", self.root + "fences/"

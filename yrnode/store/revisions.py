@@ -40,8 +40,10 @@ class RevisionStore:
 
     async def restore_text(self, revision: Revision) -> None:
         """Write the text unless etcd has it."""
-        if await self.read_revision(revision.id) is None:
-            await self.store.put(self.keys.revisions + revision.id, codec.encode(revision))
+        key = self.keys.revisions + revision.id
+        kv = await self.store.get(key)
+        if kv is None or not (self._decode(kv) or codec.is_newer(Revision, kv.value)):
+            await self.store.put(key, codec.encode(revision))
 
     async def read_current(self) -> str:
         """Return the ID, or an empty string."""
@@ -55,7 +57,9 @@ class RevisionStore:
         """Return False if the current revision is no longer the one in `seen`."""
         key = self.keys.current_revision
         known = seen.current_revision or seen.invalid_values.get(key)
-        operations = [Put(key, codec.encode(CurrentRevision(revision.id, revision.applied_by, revision.applied_at)))]
+        unknown = seen.current_revision.unknown_fields if seen.current_revision else ()
+        current = CurrentRevision(revision.id, revision.applied_by, revision.applied_at, unknown_fields=unknown)
+        operations = [Put(key, codec.encode(current))]
         operations += [Put(self.keys.revisions + revision.id, codec.encode(revision))] if with_text else []
         return (await self.store.txn([mod_is(key, known.mod_revision if known else 0)], operations)).succeeded
 

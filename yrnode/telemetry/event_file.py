@@ -8,11 +8,15 @@ import logging
 import os
 import threading
 from collections import deque
+from dataclasses import replace
 from pathlib import Path
 
 from pydantic import TypeAdapter
 
+from yrnode.model.cause import Reason
 from yrnode.model.event import Event
+from yrnode.model.formats import FORMAT, FORMAT_KEY, restore_additions
+from yrnode.model.substitutes import SUBSTITUTES
 from yrnode.threads import Lane
 
 log = logging.getLogger("yrnode.events")
@@ -23,8 +27,17 @@ _EVENT = TypeAdapter(Event)
 
 
 def parse_event(line: bytes | str) -> Event:
-    """Parse one line of the file. Unknown keys are ignored. ValueError if it is not an event."""
-    return _EVENT.validate_json(line, strict=True)
+    """Parse one line of the file. ValueError if it is not an event."""
+    event = _EVENT.validate_json(line, strict=True)
+    restore_additions(event, {key: value for key, value in json.loads(line).items() if key != FORMAT_KEY})
+    return event
+
+
+def format_event_line(event: Event, *, for_first_version: bool) -> bytes:
+    """`for_first_version`: yrnode 0.1.0 may have to read it."""
+    reason = next((reason for reason in Reason if reason == event.reason), event.reason)
+    data = replace(event, reason=reason).to_dict(SUBSTITUTES if for_first_version else None)
+    return json.dumps({**data, FORMAT_KEY: FORMAT}).encode() + b"\n"
 
 
 def _find_event(line: bytes) -> Event | None:
@@ -93,11 +106,12 @@ class EventFile:
         elif last:
             os.truncate(self.path, len(complete) + len(newline))
 
-    def append(self, event: Event) -> None:
+    def append(self, event: Event, *, for_first_version: bool) -> None:
+        line = format_event_line(event, for_first_version=for_first_version)
         with self._pending_lock:
             if len(self._pending) == self._pending.maxlen:
                 self._lost += 1
-            self._pending.append(json.dumps(event.to_dict()).encode() + b"\n")
+            self._pending.append(line)
         self._lane.submit(self._write_or_report)
 
     def flush(self) -> None:

@@ -15,6 +15,7 @@ from yrnode.model.cause import Cause, Reason
 from yrnode.model.event import Event, EventType
 from yrnode.model.incident import IncidentSummary
 from yrnode.model.redaction import Redactor
+from yrnode.model.versions import FIRST_VERSION
 from yrnode.telemetry.event_file import EventFile
 from yrnode.telemetry.log import JOURNAL_FIELDS
 
@@ -45,6 +46,8 @@ class EventLog:
         self._events: deque[Event] = deque(self._file.load(keep) if self._file else (), maxlen=keep)
         self.last_seq = max((e.seq for e in self._events), default=0)
         """The newest event's number, 0 before the first."""
+        self.cluster_version = FIRST_VERSION
+        """The node may still return to this version, which then has to read the file."""
         self._subscribers: set[asyncio.Event] = set()
 
     def emit(
@@ -77,7 +80,7 @@ class EventLog:
         level = logging.WARNING if cause.is_problem or type in MAY_NEED_ACTION else logging.INFO
         log.log(level, "%s", event.format_line(), extra={JOURNAL_FIELDS: build_journal_fields(event)})
         if self._file:
-            self._file.append(event)
+            self._file.append(event, for_first_version=self.cluster_version == FIRST_VERSION)
         for subscriber in self._subscribers:
             subscriber.set()
         return event

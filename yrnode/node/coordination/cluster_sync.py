@@ -20,6 +20,7 @@ from yrnode.model.errors import RequestRejected
 from yrnode.model.event import WRITE_EVENTS
 from yrnode.model.group import GroupKind, GroupOperation, GroupRecord, PhaseReport
 from yrnode.model.snapshot import GroupView
+from yrnode.model.versions import ClusterVersion
 from yrnode.node import background
 from yrnode.node.coordination.node_registrar import NodeRegistrar
 from yrnode.node.persisted_state import PersistedState, describe_save_error
@@ -240,6 +241,10 @@ class ClusterSync:
                 key = self._keys.operator_request(action.target)
                 revision = _get_revision(key, seen.operator_requests.get(action.target), seen)
                 await self._run_transaction([mod_is(key, revision)], [Put(key, codec.encode(action.request))])
+            case ClusterOperation.PUBLISH_VERSION if action.version is not None:
+                key = self._keys.version
+                revision = _get_revision(key, seen.version, seen)
+                await self._run_transaction([mod_is(key, revision)], [Put(key, codec.encode(action.version))])
             case ClusterOperation.REMOVE_FENCE:
                 await self._remove_fence(action.target, seen)
             case _:
@@ -347,7 +352,9 @@ class ClusterSync:
         await self._watch.close()
 
 
-def _get_revision(key: str, stored: StoredRecord | OperatorRequest | None, seen: ClusterState) -> int:
+def _get_revision(
+    key: str, stored: StoredRecord | OperatorRequest | ClusterVersion | None, seen: ClusterState
+) -> int:
     """The revision of the key's last write, or 0 if there is no key. An invalid value may be overwritten."""
     known = stored or seen.invalid_values.get(key)
     return known.mod_revision if known is not None else 0

@@ -83,6 +83,13 @@ class GroupCoordinator:
                 self.save_requests()
                 self.events.emit(action.target, EventType.REQUEST_ACCEPTED, action.cause)
                 return True
+            case ClusterOperation.ACCEPT_VERSION if action.version is not None:
+                self.node_state.apply_action(action, now)
+                # If it cannot be saved, the next daemon reads it from etcd again.
+                self.persisted_state.save_cluster_version(action.version)
+                self.events.cluster_version = action.version.version
+                self.events.emit(action.target, EventType.VERSION_REACHED, action.cause)
+                return True
             case GroupOperation.PUBLISH_PHASE if action.phase_report and action.phase_report.phase is Phase.CLEAN:
                 if not self._save_clean_generation(action.target, action.phase_report.generation):
                     return False

@@ -143,6 +143,9 @@ class NodeRegistrar:
         # One write after another, so that the last one has the latest values.
         async with self._write_lock:
             kv = await self._store.get(self._key)
+            if kv is not None and kv.lease and codec.is_newer(NodeRegistration, kv.value):
+                # It expires with the lease of the daemon that has written it.
+                return
             holder = _decode_holder(kv)
             if holder is not None and holder.owner_id != self._registration.owner_id:
                 self._record_other_holder(holder)

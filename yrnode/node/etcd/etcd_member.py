@@ -232,6 +232,7 @@ class EtcdMembership:
         membership = await self._member_client.get_membership(self._client_urls[self._node], self._data_id_key)
         if membership is None or not membership.etcd_data_id:
             return
+        membership = replace(membership, unknown_fields=self._saved.unknown_fields if self._saved else ())
         if membership != self._saved:
             try:
                 await asyncio.to_thread(json_file.write_json, self._file, codec.dump_record(membership))

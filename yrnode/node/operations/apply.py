@@ -13,10 +13,12 @@ from yrnode import threads
 from yrnode.config.cluster import Cluster
 from yrnode.config.diff import diff_clusters
 from yrnode.config.fixed_keys import IDENTITY_KEYS, list_fixed_changes
+from yrnode.config.newer_settings import find_newer_settings
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.cluster import ClusterState
 from yrnode.model.errors import RequestRejected, UsageError
 from yrnode.model.event import CONFIG, EventType
+from yrnode.model.formats import to_json_data
 from yrnode.model.identity import Requester
 from yrnode.model.limits import Count, Name, Text
 from yrnode.model.revision import Revision, get_number, name_revision
@@ -29,6 +31,7 @@ from yrnode.node.revisions.revision_sync import RevisionSync, find_storage_probl
 from yrnode.node.state import NodeState
 from yrnode.policy.revisions import current as policy
 from yrnode.policy.revisions.effects import describe_effects
+from yrnode.policy.versions import list_awaited_nodes
 from yrnode.store.errors import StoreError
 from yrnode.store.revisions import RevisionStore
 
@@ -69,11 +72,12 @@ async def apply_revision(sync: RevisionSync, request: ApplyRequest, requester: R
         is_changed = not is_same or stored is None or stored.id != current.revision.id
         if is_changed and (problem := find_storage_problem(new.revision, new.cluster, current.cluster)):
             raise UsageError(f"{request.file}: {problem}")
+        _reject_newer_settings(new.cluster, current.cluster, request.file, snapshot)
         answer = {
             "file": request.file,
             "changed": is_changed,
             "revision": new.revision.number if is_changed else current.revision.number,
-            "compared": {**vars(stored), "number": get_number(stored.id)} if stored else None,
+            "compared": {**to_json_data(stored), "number": get_number(stored.id)} if stored else None,
             "changes": await asyncio.to_thread(_list_changes, sync.library, new, snapshot) if is_changed else [],
         }
         if request.dry_run or not is_changed:
@@ -128,6 +132,15 @@ def _prepare_revision(library: RevisionLibrary, revision: Revision, file: str) -
     except ValueError as e:
         raise UsageError(f"{file}: {e}") from None
     return new
+
+
+def _reject_newer_settings(new: Cluster, current: Cluster, file: str, snapshot: Snapshot) -> None:
+    reached = snapshot.cluster_version.version
+    applied = find_newer_settings(current, reached)
+    for setting, version in find_newer_settings(new, reached).items():
+        if setting not in applied and (nodes := list_awaited_nodes(version, snapshot)):
+            advice = f"upgrade or start {nodes[0]}" + (f" and {len(nodes) - 1} more" if nodes[1:] else "")
+            raise UsageError(f"{file}: {setting} needs yrnode {version} on all nodes; {advice}")
 
 
 def reject_fixed_changes(old: Cluster, new: Cluster, file: str, *, is_stopped: bool = False) -> None:

@@ -76,7 +76,7 @@ def validate_request(node_state: NodeState, verb: str, target: str, request: str
     """UsageError for an unknown target, RequestRejected for what is not possible at present. `request`: its name in
     messages, if that is not `verb`."""
     impact = compute_impact(node_state, verb, target)
-    problem = protocol.describe_incompatible_nodes(node_state.create_snapshot(0.0))
+    problem = protocol.describe_mismatch(node_state.create_snapshot(0.0))
     if problem and (impact.groups or applies_without_components(node_state, verb, target)):
         # All nodes must interpret the request in the same way.
         raise RequestRejected(f"{request or verb} {target}: {problem}")
@@ -308,6 +308,7 @@ def record_request(
         time.time(),
         restart=restart or (previous.restart if run is None else None),
         rollout=rollout or (previous.rollout if keeps_rollout else None),
+        unknown_fields=previous.unknown_fields,
     )
     node_state.accept_request(target, request)
 

@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TypeVar
 
+from yrnode.model.formats import Extensible
 from yrnode.model.limits import Name
 from yrnode.model.revision import Revision, RolloutState, get_number
 from yrnode.model.spec import CheckLimits
@@ -19,7 +20,7 @@ T = TypeVar("T")
 
 
 @dataclass(frozen=True)
-class SavedRevisions:
+class SavedRevisions(Extensible):
     """See `RevisionView`. `current`: empty until the node knows a revision. `file`, `node`: what the daemon was
     started with. `scripts_digest`: of the scripts of `env_from`, when the revision became the current one."""
 

@@ -79,6 +79,7 @@ class RevisionLibrary:
             renderer.file,
             renderer.node,
             revisions.check_limits,
+            unknown_fields=self.saved.unknown_fields,
         )
         if (
             self._saving is None

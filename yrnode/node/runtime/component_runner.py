@@ -116,7 +116,7 @@ class ComponentRunner:
             case ComponentOperation.START:
                 # The event of the start names the instance.
                 self._node_state.record_launch(self.name, create_instance_id(), None, process_table.read_ticks())
-                self._run_in_background("start", partial(self._start, values))
+                self._run_in_background("start", partial(self._start, self._select_command(), values))
             case ComponentOperation.MARK_READY:
                 self._node_state.reset_checks(self.name)
             case ComponentOperation.STOP:
@@ -130,9 +130,13 @@ class ComponentRunner:
 
     # A running instance
 
-    async def _start(self, values: Mapping[str, str]) -> None:
+    def _select_command(self) -> ComponentSpec:
+        spec = self.view.spec
+        return spec.select_command(self._node_state.groups[spec.group].record.started_as) if spec.group else spec
+
+    async def _start(self, spec: ComponentSpec, values: Mapping[str, str]) -> None:
         try:
-            await self._launch(values)
+            await self._launch(spec, values)
         except LaunchError as e:
             self._record_exit(Cause(e.reason, str(e), "", self.name), time.monotonic())
         except Exception as e:
@@ -146,10 +150,10 @@ class ComponentRunner:
             cause = Cause(Reason.INTERNAL_ERROR, f"cannot run: its {step} failed with {error!r}", "", self.name)
             self._record_exit(cause, time.monotonic())
 
-    async def _launch(self, values: Mapping[str, str]) -> None:
+    async def _launch(self, spec: ComponentSpec, values: Mapping[str, str]) -> None:
         view = self.view
-        argv = (*view.spec.argv, *self._preparation.extra_arguments)
-        spec = replace(view.spec, argv=argv, env={**self._preparation.extra_env, **view.spec.env})
+        argv = (*spec.argv, *self._preparation.extra_arguments)
+        spec = replace(spec, argv=argv, env={**self._preparation.extra_env, **spec.env})
         if self._member is not None:
             values = {**values, **self._member.argument_values}
         hand_over = self._prepare_hand_over(spec)

@@ -21,6 +21,7 @@ from yrnode.node import background
 from yrnode.node.runtime.read_ahead import read_budget
 from yrnode.node.state import SHUTDOWN_CAUSE, NodeState
 from yrnode.policy.standby import find_end_reason, may_start_standby
+from yrnode.policy.versions import find_lowest_version
 from yrnode.process.launch import HandOver, InstanceOwner, LaunchError
 from yrnode.process.standby import Standby
 
@@ -100,6 +101,7 @@ def _start_standby(standby: Standby, spec: ComponentSpec, snapshot: Snapshot) ->
     needed = STANDBY_BYTES * (sum(s.state is StandbyState.IMPORTING for s in snapshot.standbys.values()) + 1)
     if (free := read_budget(snapshot.components.get(WORKER_COMPONENT))) < needed:
         return f"only {free // _MIB} MiB of memory are available, and it needs {needed // _MIB} MiB"
+    spec = spec.select_command(find_lowest_version(snapshot.groups[spec.rollout_target].nodes, snapshot))
     spec = replace(spec, env={**prepare_compile_dir(spec), **spec.env})
     try:
         standby.start_process(spec, *find_standby_python(spec))

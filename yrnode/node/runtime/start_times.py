@@ -22,7 +22,7 @@ log = logging.getLogger("yrnode.node")
 START_TIMES_FILE = "start-times.json"
 
 
-class SavedStarts(BaseModel):
+class SavedStarts(BaseModel, extra="allow"):
     """The duration of the last starts with the same configuration. Another model, for example, takes another time."""
 
     config_digest: str
@@ -82,7 +82,8 @@ class StartTimeHistory:
         if start and duration_s is not None and duration_s >= 0 and self._last_starts.get(key) != start:
             self._last_starts[key] = start
             seconds = [*seconds, round(duration_s, 3)][-SAVED_START_COUNT:]
-            self._saved = {**self._saved, key: SavedStarts(config_digest=config_digest, seconds=seconds)}
+            unknown = (saved.model_extra if saved else None) or {}
+            self._saved = {**self._saved, key: SavedStarts(config_digest=config_digest, seconds=seconds, **unknown)}
         return compute_typical_time(seconds)
 
     def _save(self, starts: dict[str, SavedStarts]) -> None:

@@ -14,9 +14,11 @@ from pathlib import Path
 from pydantic import TypeAdapter, ValidationError
 
 from yrnode.components.vllm_start_log import find_start_markers
+from yrnode.model.formats import restore_additions, to_json_data
 from yrnode.model.lifecycle import ComponentState
 from yrnode.model.rank_start import RankStart, StartMarker, StartOutcome, StartPhase
 from yrnode.model.snapshot import ComponentView, Snapshot
+from yrnode.model.substitutes import SUBSTITUTES
 from yrnode.node import background
 from yrnode.node.runtime.start_times import compute_command_digest
 from yrnode.node.state import NodeState
@@ -121,7 +123,7 @@ class StartTracker:
             if rank in self._node_state.components
         }
         try:
-            await asyncio.to_thread(json_file.write_json, self._path, _FILE_FORMAT.dump_python(ended, mode="json"))
+            await asyncio.to_thread(json_file.write_json, self._path, to_json_data(ended, SUBSTITUTES))
         except OSError as e:
             log.warning("cannot save the phases of a start to %s: %s", self._path, e.strerror)
 
@@ -132,6 +134,9 @@ class StartTracker:
 def load_rank_starts(path: Path) -> StartsByRank:
     """An unreadable file counts as empty: its content is only shown."""
     try:
-        return _FILE_FORMAT.validate_python(json_file.read_json(path) or {})
+        data = json_file.read_json(path) or {}
+        starts = _FILE_FORMAT.validate_python(data)
     except (json_file.UnreadableFile, ValidationError):
         return {}
+    restore_additions(starts, data)
+    return starts

@@ -33,6 +33,7 @@ def create_following_record(old: GroupRecord, first: str, origin: GroupRecord) -
         old.generation + 1, GroupState.STOPPING, cause, old.failures, nodes=old.nodes, rollout=old.rollout
     )
     incident = old.incident or origin.incident
+    record = replace(record, unknown_fields=old.unknown_fields)
     return replace(record, longest_stall_s=old.longest_stall_s, began_at=origin.began_at, incident=incident)
 
 

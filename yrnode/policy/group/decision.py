@@ -16,7 +16,7 @@ Invariants:
 - One failure causes one restart: a record is replaced only if it is still the one that the decision was based on.
 - If etcd loses data, the nodes first restore their newer records. Running groups are not affected.
 - A missing node is not a failure in itself.
-- No records are written while nodes run different protocol versions.
+- No records are written while nodes run different protocol versions, or etcd has a value of a later format.
 """
 
 from __future__ import annotations
@@ -34,6 +34,7 @@ from yrnode.policy.group import coupling, engine_recovery, phase, prerequisites,
 from yrnode.policy.incidents import culprit, group_incident
 from yrnode.policy.revisions import group_revision, trial
 from yrnode.policy.revisions.withdrawal import is_serving
+from yrnode.policy.versions import find_lowest_version
 
 PROGRESS_DELAY_S = 0.5
 """`stopping` and `starting` are published only if they last this long. No node waits for them, and every node has to
@@ -84,8 +85,8 @@ def preview_record_update(group: GroupView, snapshot: Snapshot) -> Action | None
 
 
 def _require_same_protocol(action: Action | None, snapshot: Snapshot) -> Action | None:
-    """Drop the action while a node runs another protocol version: it may interpret the record differently."""
-    return action if action is not None and not protocol.find_incompatible_nodes(snapshot) else None
+    """Drop the action while another version of yrnode may interpret the record differently."""
+    return action if action is not None and not protocol.describe_mismatch(snapshot) else None
 
 
 def _restore_record(group: GroupView, stored: StoredRecord | None, snapshot: Snapshot) -> Action | None:
@@ -227,6 +228,7 @@ def _start_group_when_clean(group: GroupView, snapshot: Snapshot) -> Action | No
         rpc_port=next((port for port in ports if port is not None), None),
         etcd_data_id=snapshot.cluster.etcd_data_id if group.kind is GroupKind.CACHE else "",
         nodes=group.nodes,
+        started_as=find_lowest_version(group.nodes, snapshot),
         rollout=replace(group.record.rollout, follows_current=False),
         incident=culprit.finalize_incident(group, snapshot) if snapshot.tracks_incidents else None,
     )
@@ -279,4 +281,5 @@ def _create_next_record(
         longest_stall_s=stall_limit.update_longest_stall(group.record, cause),
         began_at=snapshot.to_node_time(snapshot.now),
         incident=incident,
+        unknown_fields=group.record.unknown_fields,
     )

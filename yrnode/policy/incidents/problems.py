@@ -82,7 +82,7 @@ def _find_etcd_problems(snapshot: Snapshot) -> Iterator[Problem]:
         cause = Cause(Reason.ETCD_FULL, "etcd rejects writes", rejection.message)
         yield Problem(cause, snapshot.to_node_time(rejection.since), blocks)
     if postponed := describe_postponed_work(snapshot):
-        reason = Reason.NODES_DIFFER if protocol.find_incompatible_nodes(snapshot) else Reason.ETCD_DATA_LOST
+        reason = Reason.NODES_DIFFER if protocol.describe_mismatch(snapshot) else Reason.ETCD_DATA_LOST
         reason = reason if snapshot.etcd_available and snapshot.cluster_synced else Reason.ETCD_UNAVAILABLE
         since = snapshot.etcd_status_since if postponed.since is None else postponed.since
         # Records are restored within seconds, which is no obstacle.

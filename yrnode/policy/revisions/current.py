@@ -65,4 +65,4 @@ def find_change_blocker(snapshot: Snapshot) -> str:
         stored.id if stored else ""
     ):
         return "etcd lost data, which the nodes are restoring; retry in a few seconds"
-    return protocol.describe_incompatible_nodes(snapshot)
+    return protocol.describe_mismatch(snapshot)

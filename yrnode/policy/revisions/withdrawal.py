@@ -15,7 +15,7 @@ from yrnode.model.revision import RolloutRequest
 from yrnode.model.snapshot import Snapshot
 from yrnode.policy import operator_requests
 from yrnode.policy.group.phase import describe_unready_nodes
-from yrnode.policy.protocol import find_incompatible_nodes
+from yrnode.policy.protocol import describe_mismatch
 
 
 def is_serving(name: str, snapshot: Snapshot) -> bool:
@@ -49,7 +49,7 @@ def must_withdraw(name: str, rollout: RolloutRequest, snapshot: Snapshot) -> boo
 
 
 def decide_withdrawals(snapshot: Snapshot, catch: Catch) -> Iterator[Action]:
-    if not snapshot.cluster_synced or not snapshot.records_restored or find_incompatible_nodes(snapshot):
+    if not snapshot.cluster_synced or not snapshot.records_restored or describe_mismatch(snapshot):
         return
     for name, rollout in operator_requests.find_requested_rollouts(snapshot).items():
         with catch(f"rollout of {name}"):

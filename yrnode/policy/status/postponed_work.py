@@ -41,7 +41,7 @@ def _find_reason(snapshot: Snapshot) -> tuple[str, float | None] | None:
     if not snapshot.records_restored:
         since = snapshot.records_restored_at - cluster_sync.RESTORE_PERIOD_S
         return "nodes are restoring newer records, because etcd lost data", since
-    versions = protocol.describe_incompatible_nodes(snapshot)
+    versions = protocol.describe_mismatch(snapshot)
     return (versions, None) if versions else None
 
 

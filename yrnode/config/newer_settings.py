@@ -1,0 +1,27 @@
+"""Find the settings that an earlier yrnode rejects. Its node could not start anything from such a revision."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping
+
+from yrnode.config.cluster import Cluster
+from yrnode.model.versions import SECOND_VERSION, is_before
+
+
+def _list_second_version(cluster: Cluster) -> Iterator[str]:
+    yield from (f"checks.{name}.mode: off" for name, check in cluster.checks.items() if check.mode == "off")
+    connectors = {name: g.kv_connector.mooncake for name, g in cluster.groups.items() if g.kv_connector.mooncake}
+    for name, own in connectors.items():
+        peer = connectors.get(cluster.groups[name].peer or "")
+        if peer is not None and own.engine_id is not None and own.engine_id == peer.engine_id:
+            yield f"groups.{name}.kv_connector.mooncake.engine_id, equal to that of its peer"
+
+
+_ADDED: Mapping[str, Callable[[Cluster], Iterator[str]]] = {SECOND_VERSION: _list_second_version}
+"""By the version that accepts them first."""
+
+
+def find_newer_settings(cluster: Cluster, version: str) -> dict[str, str]:
+    """Return the settings that this version does not accept, each with the version that it needs."""
+    later = (added for added in _ADDED if is_before(version, added))
+    return {setting: added for added in later for setting in _ADDED[added](cluster)}

@@ -1,0 +1,11 @@
+"""What is stored in place of the names that version 0.1.0 does not know, so that it reads the record or event."""
+
+from collections.abc import Mapping
+from enum import Enum
+
+from yrnode.model.event import EventType
+
+SUBSTITUTES: Mapping[Enum, Enum] = {
+    EventType.VERSION_REACHED: EventType.PROTOCOL_MISMATCH_RESOLVED,
+}
+"""Each new member of a stored enum needs one that leads to the same decisions. The real name is stored too."""

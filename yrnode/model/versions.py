@@ -1,0 +1,35 @@
+"""Versions of yrnode, and the one that all nodes of a cluster have reached."""
+
+from __future__ import annotations
+
+import re
+from dataclasses import dataclass
+
+from yrnode.model.formats import Extensible
+from yrnode.model.limits import Name, WallTime
+
+FIRST_VERSION = "0.1.0"
+"""It knows no cluster version, keeps no unknown field, and takes an unknown name for damage."""
+SECOND_VERSION = "0.2.0"
+COMMAND_CHANGES = (SECOND_VERSION,)
+"""The versions that changed the command line or environment of a rank for the same cluster file, oldest first."""
+_NUMBERS = re.compile(r"(\d{1,9})\.(\d{1,9})\.(\d{1,9})", re.ASCII)
+
+
+@dataclass(frozen=True)
+class ClusterVersion(Extensible):
+    """At `reached_at`, all nodes ran this version or a later one. It never decreases."""
+
+    version: Name = FIRST_VERSION
+    reached_at: WallTime = 0.0
+    mod_revision: int = 0
+
+
+def parse_version(version: str) -> tuple[int, ...]:
+    """The numbers of a version, for comparisons. A text without them counts as the first version."""
+    found = _NUMBERS.match(version)
+    return tuple(map(int, found.groups())) if found else parse_version(FIRST_VERSION)
+
+
+def is_before(version: str, other: str) -> bool:
+    return parse_version(version) < parse_version(other)
