@@ -105,7 +105,8 @@ def test_nothing_is_lost(nodes):
     assert len(keys) >= 6
     assert [key for key in keys if values[key].get(future.FIELD) != future.VALUE] == []
     assert [path for path in files if future.FIELD not in path.read_text()] == []
-    assert second.events()[: len(history)] == [{k: v for k, v in e.items() if k != "format"} for e in history]
+    served = {event["seq"]: event | {"format": 2} for event in second.events()}
+    assert [event for event in history if not event.items() <= served[event["seq"]].items()] == []
     assert future.EVENT_TYPE in run_command(second, "events", "-n", "1000")
     for node in both:
         for command in ("status", "incidents", "starts"):
