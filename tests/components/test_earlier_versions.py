@@ -49,13 +49,15 @@ def test_a_rank_gets_the_command_of_the_lowest_version(create_host, tmp_path, mo
     [
         ("groups:", "checks: {rank.canary: {mode: observe}}\ngroups:", None),
         ("groups:", "checks: {rank.canary: {mode: off}}\ngroups:", "checks.rank.canary.mode: off"),
+        ("groups:", "checks: {worker.key: {mode: observe}}\ngroups:", "a deprecated key"),
         ("mooncake: {}}", "mooncake: {engine_id: a}}", None),
         ("mooncake: {}", "mooncake: {engine_id: a}", "groups.d.kv_connector.mooncake.engine_id"),
     ],
 )
 def test_a_setting_is_new_if_the_first_version_rejects_it(create_host, tmp_path, old, new, setting):
-    cluster = create_host(TEXT.replace(old, new)).cluster
-    found = find_newer_settings(cluster, FIRST_VERSION)
+    text = TEXT.replace(old, new)
+    cluster = create_host(text).cluster
+    found = find_newer_settings(cluster, text, FIRST_VERSION)
     assert (render_as_first_version(tmp_path / "cluster.yaml").returncode != 0) == bool(found) == bool(setting)
     assert setting is None or any(name.startswith(setting) for name in found)
-    assert find_newer_settings(cluster, __version__) == {}
+    assert find_newer_settings(cluster, text, __version__) == {}

@@ -5,10 +5,15 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping
 
 from yrnode.config.cluster import Cluster
+from yrnode.config.yaml import parse_yaml
+from yrnode.deprecated.cluster_file import translate_file_keys
 from yrnode.model.versions import SECOND_VERSION, is_before
 
 
-def _list_second_version(cluster: Cluster) -> Iterator[str]:
+def _list_second_version(cluster: Cluster, text: str) -> Iterator[str]:
+    document = parse_yaml(text.encode(), "")
+    if translate_file_keys(document).data != document.data:
+        yield "a deprecated key"
     yield from (f"checks.{name}.mode: off" for name, check in cluster.checks.items() if check.mode == "off")
     connectors = {name: g.kv_connector.mooncake for name, g in cluster.groups.items() if g.kv_connector.mooncake}
     for name, own in connectors.items():
@@ -17,11 +22,14 @@ def _list_second_version(cluster: Cluster) -> Iterator[str]:
             yield f"groups.{name}.kv_connector.mooncake.engine_id, equal to that of its peer"
 
 
-_ADDED: Mapping[str, Callable[[Cluster], Iterator[str]]] = {SECOND_VERSION: _list_second_version}
+_ADDED: Mapping[str, Callable[[Cluster, str], Iterator[str]]] = {SECOND_VERSION: _list_second_version}
 """By the version that accepts them first."""
 
 
-def find_newer_settings(cluster: Cluster, version: str) -> dict[str, str]:
-    """Return the settings that this version does not accept, each with the version that it needs."""
+def find_newer_settings(cluster: Cluster, text: str, version: str) -> dict[str, str]:
+    """Return the settings that this version does not accept, each with the version that it needs.
+
+    `text`: the file from which `cluster` was read.
+    """
     later = (added for added in _ADDED if is_before(version, added))
-    return {setting: added for added in later for setting in _ADDED[added](cluster)}
+    return {setting: added for added in later for setting in _ADDED[added](cluster, text)}

@@ -72,7 +72,7 @@ async def apply_revision(sync: RevisionSync, request: ApplyRequest, requester: R
         is_changed = not is_same or stored is None or stored.id != current.revision.id
         if is_changed and (problem := find_storage_problem(new.revision, new.cluster, current.cluster)):
             raise UsageError(f"{request.file}: {problem}")
-        _reject_newer_settings(new.cluster, current.cluster, request.file, snapshot)
+        await asyncio.to_thread(_reject_newer_settings, new, current, request.file, snapshot)
         answer = {
             "file": request.file,
             "changed": is_changed,
@@ -134,10 +134,10 @@ def _prepare_revision(library: RevisionLibrary, revision: Revision, file: str) -
     return new
 
 
-def _reject_newer_settings(new: Cluster, current: Cluster, file: str, snapshot: Snapshot) -> None:
+def _reject_newer_settings(new: LoadedRevision, current: LoadedRevision, file: str, snapshot: Snapshot) -> None:
     reached = snapshot.cluster_version.version
-    applied = find_newer_settings(current, reached)
-    for setting, version in find_newer_settings(new, reached).items():
+    applied = find_newer_settings(current.cluster, current.revision.text, reached)
+    for setting, version in find_newer_settings(new.cluster, new.revision.text, reached).items():
         if setting not in applied and (nodes := list_awaited_nodes(version, snapshot)):
             advice = f"upgrade or start {nodes[0]}" + (f" and {len(nodes) - 1} more" if nodes[1:] else "")
             raise UsageError(f"{file}: {setting} needs yrnode {version} on all nodes; {advice}")
