@@ -1,16 +1,20 @@
 """Add the old keys to JSON documents, and accept them in requests."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from typing import Any
 
 from yrnode.deprecated import names
+
+Json = dict[str, Any]
+_KEYS_WITH_OLD_VALUES = {old for old, _ in names.VALUES}
 
 
 def add_deprecated_keys(document: str, value: Any) -> Any:
     """Return the value with the old keys of this route or command. The value itself is not changed."""
     for path, keys in names.JSON_KEYS.get(document, {}).items():
         steps = path.split(".") if path else []
-        value = _add_below(value, steps, keys, keep_new=names.OLD_OBJECTS.isdisjoint(steps))
+        value = _change_objects(value, steps, partial(_add_keys, keys, names.OLD_OBJECTS.isdisjoint(steps)))
     return value
 
 
@@ -25,22 +29,25 @@ def translate_body(body: dict[str, Any]) -> dict[str, Any]:
     return {keys.get(key, key): value for key, value in body.items()}
 
 
-def _add_below(value: Any, steps: Sequence[str], keys: Mapping[str, str], keep_new: bool) -> Any:
+def _change_objects(value: Any, steps: Sequence[str], change: Callable[[Json], Json]) -> Any:
+    """Return a copy in which the objects at this path are changed."""
     if isinstance(value, list):
-        return [_add_below(item, steps, keys, keep_new) for item in value]
+        return [_change_objects(item, steps, change) for item in value]
     if not isinstance(value, dict):
         return value
     if not steps:
-        added = {old: _convert_value(old, new, value[new]) for old, new in keys.items() if new in value}
-        kept = value if keep_new else {key: item for key, item in value.items() if key not in keys.values()}
-        return kept | added
+        return change(value)
     selected = value.keys() if steps[0] == "*" else value.keys() & {steps[0]}
-    return value | {key: _add_below(value[key], steps[1:], keys, keep_new) for key in selected}
+    return value | {key: _change_objects(value[key], steps[1:], change) for key in selected}
 
 
-def _convert_value(old: str, new: str, value: Any) -> Any:
-    if (old, new) == ("key", "registration"):
+def _add_keys(keys: Mapping[str, str], keep_new: bool, value: Json) -> Json:
+    added = {old: value[new] for old, new in keys.items() if new in value}
+    for old in added.keys() & _KEYS_WITH_OLD_VALUES:
+        if values := names.VALUES.get((old, keys[old])):
+            added[old] = values.get(added[old], added[old])
+    for old in added.keys() & names.CHECKS.keys():
         # Programs that list all checks can leave out this copy.
-        return value | {"deprecated": True}
-    values = names.VALUES.get((old, new))
-    return values.get(value, value) if values else value
+        added[old] = added[old] | {"deprecated": True}
+    kept = value if keep_new else {key: item for key, item in value.items() if key not in keys.values()}
+    return kept | added

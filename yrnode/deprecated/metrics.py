@@ -1,7 +1,7 @@
 """Add the old metrics and labels."""
 
 import copy
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 
 from prometheus_client.core import Metric, Sample
 
@@ -13,24 +13,24 @@ _OLD_NAMES = {new: old for old, new in names.METRICS.items()}
 def add_deprecated_metrics(families: Iterable[Metric]) -> Iterator[Metric]:
     """Yield every metric with its old labels, and once more under its old name if it has one."""
     for family in families:
-        yield _copy_metric(family, family.name)
+        labelled = _add_labels(family, names.LABELS[""] | names.LABELS.get(family.name, {}), keep_new=True)
+        yield labelled
         if old_name := _OLD_NAMES.get(family.name):
-            old = _copy_metric(family, old_name)
-            old.documentation = f"Deprecated: use {family.name}."
+            old = _add_labels(labelled, names.LABELS.get(old_name, {}), keep_new=False)
+            old.name = old_name
+            old.documentation = f"Deprecated: use {family.name}{'_total' if family.type == 'counter' else ''}."
+            old.samples = [Sample(s.name.replace(family.name, old_name), s.labels, s.value) for s in old.samples]
             yield old
 
 
-def _copy_metric(family: Metric, name: str) -> Metric:
-    own_labels = names.LABELS.get(name, {})
-    added = names.LABELS[""] | own_labels
-    replaced = own_labels.values() if name != family.name else ()
-    copied = copy.copy(family)
-    copied.name = name
-    copied.samples = []
-    for sample in family.samples:
-        labels = {label: value for label, value in sample.labels.items() if label not in replaced}
-        for old, new in added.items():
-            if (value := sample.labels.get(new)) is not None:
-                labels[old] = names.VALUES.get((old, new), {}).get(value, value)
-        copied.samples.append(Sample(name + sample.name.removeprefix(family.name), labels, sample.value))
-    return copied
+def _add_labels(family: Metric, labels: Mapping[str, str], keep_new: bool) -> Metric:
+    """Return a copy. All samples of a metric have the same labels."""
+    family = copy.copy(family)
+    for old, new in labels.items():
+        if family.samples and new in family.samples[0].labels:
+            values = names.VALUES.get((old, new), {})
+            family.samples = [Sample(s.name, s.labels.copy(), s.value) for s in family.samples]
+            for sample in family.samples:
+                value = sample.labels[new] if keep_new else sample.labels.pop(new)
+                sample.labels[old] = values.get(value, value)
+    return family

@@ -33,6 +33,8 @@ FAKE_VLLM = {
     FAKE_VLLM_STUCK_MARK: "[fake:stuck]",
 }
 
+CHECKS = {"key": "registration"}
+"""Of the worker."""
 _CHECK = {
     "verdict": "status",
     "evidence": "detail",
@@ -72,7 +74,7 @@ JSON_KEYS: dict[str, dict[str, dict[str, str]]] = {
             "usual_start_s": "typical_start_s",
         },
         "components.*.checks.*": _CHECK,
-        "components.worker.checks": {"key": "registration"},
+        "components.worker.checks": CHECKS,
         "components.*.progress": _PROGRESS,
         "components.*.last_failure": {"cause": "message", "evidence": "detail"},
         "groups.*": {
@@ -191,6 +193,6 @@ VALUES = {
         "connector-inactive": "connector-off",
         "local-only": "local",
     },
-    ("check", "check"): {"registration": "key"},
+    ("check", "check"): {new: old for old, new in CHECKS.items()},
 }
 """An old key or label has its old values. By old and new name: today's value, and the old one."""
