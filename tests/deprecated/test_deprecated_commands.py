@@ -75,12 +75,15 @@ async def test_a_command_sends_its_old_option_and_prints_the_old_keys(api, node,
     assert (code, answer["verb"], answer["done"], node.asked[0][-1]) == (0, "stop", True, "repair")
 
 
-async def test_events_have_their_old_keys(api, node, file):
+async def test_events_have_their_old_keys_with_and_without_a_daemon(api, node, file):
     node.events.emit(R0, EventType.STARTING, START)
     node.events.emit("serve", EventType.GROUP_RESTARTING, Cause(Reason.EXITED, "exited", "code 3"))
     argv = ("events", "--since", "1", "-o", "json", "--config", file)
     served = json.loads((await run_command(*argv))[1])
     assert (served["what"], served["text"], served["evidence"]) == ("bump", served["message"], "code 3")
+    await api.close()
+    node.events.flush()
+    assert json.loads((await run_command(*argv))[1]) == served
 
 
 async def test_the_routes_accept_old_requests_and_stream_the_old_keys(api, node, tmp_path):

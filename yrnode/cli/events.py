@@ -14,6 +14,7 @@ from yrnode.cli.argument_types import parse_count, parse_time
 from yrnode.cli.client import DaemonClient, DaemonUnreachable, locate_daemon
 from yrnode.cli.names import reject_unknown_name
 from yrnode.cli.table import sanitize_text
+from yrnode.deprecated.json_keys import add_deprecated_keys
 from yrnode.model.event import Event, EventType
 from yrnode.telemetry.event_file import EVENTS_FILE, read_events
 
@@ -92,7 +93,7 @@ def _follow_events(
 
 def _print_events(events: Iterable[dict[str, Any]], output: str) -> None:
     for event in events:
-        print(json.dumps(event) if output == "json" else format_event(event))
+        print(json.dumps(add_deprecated_keys("events", event)) if output == "json" else format_event(event))
     sys.stdout.flush()
 
 

@@ -11,6 +11,7 @@ from contextlib import suppress
 from itertools import takewhile
 from pathlib import Path
 
+from yrnode.deprecated.variables import add_journal_fields
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.event import Event, EventType
 from yrnode.model.incident import IncidentSummary
@@ -137,4 +138,4 @@ def build_journal_fields(event: Event) -> dict[str, str]:
         "YRNODE_INSTANCE": event.instance,
         "YRNODE_GENERATION": str(event.generation or ""),
     }
-    return {name: value for name, value in fields.items() if value}
+    return add_journal_fields({name: value for name, value in fields.items() if value})
