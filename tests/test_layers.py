@@ -16,6 +16,7 @@ LEVELS = (
     {"demo", "collect", "init", "script_importer"},
     {"api"},
     {"node"},
+    {"migration"},
     {"components", "preflight"},
     {"checks", "process", "cleanup", "telemetry", "store"},
     {"config", "threads"},

@@ -103,7 +103,7 @@ def list_replaced_terms(file: Path) -> list[str]:
 
 
 def test_no_replaced_term_is_used() -> None:
-    files = [file for file in FILES if file.parent != ROOT / "deprecated"]
+    files = [file for file in FILES if file.parent not in (ROOT / "deprecated", ROOT / "migration")]
     found = [f"{file}:{line}" for file in files for line in list_replaced_terms(file)]
     assert not found, "\n".join(found)
 

@@ -44,6 +44,12 @@ def test_times_are_loaded_for_the_same_command_line(path: Path) -> None:
     assert get_typical_time(StartTimeHistory(path), worker("i2", 9.0, "worker", "--more")) == 9.0
 
 
+def test_times_without_a_digest_count_for_the_next_command_line(path: Path) -> None:
+    path.write_text('{"worker": {"config_digest": "", "seconds": [4.0]}}')
+    assert get_typical_time(StartTimeHistory(path), worker("i1", 6.0)) == 5.0
+    assert get_typical_time(StartTimeHistory(path), worker("i2", None, "worker", "--more")) is None
+
+
 @pytest.mark.parametrize(
     "text",
     [

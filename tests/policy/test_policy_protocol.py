@@ -23,7 +23,7 @@ from yrnode.model.group import GroupOperation, GroupState, Phase
 from yrnode.model.incident import Incident, NodeTime
 from yrnode.model.layout import GroupLayout
 from yrnode.model.lifecycle import ComponentOperation, ComponentState
-from yrnode.model.rendered import RecoverySettings
+from yrnode.model.rendered import RecoverySettings, RevisionView
 from yrnode.model.revision import RolloutState
 from yrnode.model.snapshot import Snapshot
 from yrnode.model.versions import ClusterVersion
@@ -66,6 +66,7 @@ WRITING = {
         engine_polls={"serve": EnginePoll(can_scale_down=True)},
     ),
     G.RESET_FAILURES: snapshot(group=serve(record(failures=1), ready_since=-600.0)),
+    G.ASSIGN_REVISION: replace(snapshot(), revisions=RevisionView("1-00000000")),
     G.MARK_GOOD: add_node(
         snapshot(group=serve(record(rollout=RolloutState(good="1-00000000")), ready_since=-600.0)), PROTOCOL_VERSION
     ),

@@ -130,7 +130,7 @@ def test_names_that_the_cluster_file_does_not_have_are_ignored(key: str, caplog:
         if key.startswith(KEYS.nodes)
         else codec.encode(OperatorRequest(1, paused=True))
     )
-    state = put(ClusterState(), key, value, 1)
+    state = put(ClusterState(etcd_data_id="id"), key, value, 1)
     assert (state.operator_requests, state.nodes) == ({}, {})
     assert "the cluster file has no such" in caplog.text
 

@@ -18,10 +18,12 @@ from yrnode.config.cluster import Cluster
 from yrnode.config.load import load_cluster_to_run
 from yrnode.config.local_node import find_interface, identify_node, list_local_nodes, list_saved_nodes
 from yrnode.config.paths import find_file
+from yrnode.migration.format_mark import reject_later_format
+from yrnode.migration.processes import describe_old_processes
 from yrnode.model.errors import CommandFailed, UsageError
 from yrnode.preflight import etcd_access, node_differences, rank_devices, secret_files, vllm_config
 from yrnode.preflight import runner as preflight
-from yrnode.preflight.directories import is_node_running
+from yrnode.preflight.directories import get_owner, is_node_running
 from yrnode.preflight.finding import Finding, PreflightContext
 from yrnode.process.lock import is_node_locked
 from yrnode.store.connect import check_client_settings
@@ -97,6 +99,7 @@ def _check_host(cluster: Cluster, args: argparse.Namespace) -> tuple[list[Findin
     # Only the node itself needs the scripts, such as those of CANN.
     is_here = find_interface(cluster.nodes[node].address) is not None
     host = components.create_host(cluster, node, os.environ, [s for s in cluster.env_from if is_here or s.exists()])
+    reject_later_format(host.directories.state_dir)
     specs = components.build_specs(host)
     notes = [*describe_proxy_variables(host, specs), *describe_inherited_variables(host, specs)]
     if not is_here:
@@ -108,6 +111,8 @@ def _check_host(cluster: Cluster, args: argparse.Namespace) -> tuple[list[Findin
     findings = preflight.run_all_checks(
         context, (lambda _: _check_other_nodes(cluster, args)) if has_daemon else None
     )
+    if problem := describe_old_processes(get_owner(host)):
+        findings.append(Finding.blocker("earlier yrnode", problem))
     if not args.quick:
         # In this thread, so that Ctrl-C also ends vLLM's process.
         findings += vllm_config.check_vllm_config(context, partial(print, file=sys.stderr, flush=True))

@@ -15,6 +15,8 @@ from yrnode.cli.client import DaemonClient, locate_daemon
 from yrnode.cli.control import require_confirmation
 from yrnode.cli.running_config import find_running_config
 from yrnode.cli.table import format_bytes, format_table, print_result
+from yrnode.migration.processes import describe_old_processes
+from yrnode.migration.state_dir import needs_migration
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.errors import CommandFailed, UsageError
 from yrnode.model.event import EventType
@@ -45,6 +47,8 @@ def run(args: argparse.Namespace) -> int:
     running = find_running_config(args)
     location, state_dir = running.location, running.location.state_dir
     owner = InstanceOwner(f"{location.cluster}/{location.node}", state_dir, location.run_dir)
+    if not args.dry_run and (problem := describe_old_processes(owner)):
+        raise UsageError(f"clean: {problem}")
     scope = InventoryScope(owner, tuple(running.build_specs()), is_node_locked(state_dir), running.is_complete)
     with contextlib.ExitStack() as stack:
         if not scope.daemon_running and not args.dry_run and state_dir.exists():
@@ -102,6 +106,8 @@ def _record_event(summary: Iterable[str], scope: InventoryScope, args: argparse.
     try:
         if scope.daemon_running:
             DaemonClient(locate_daemon(args)).post("/control/cleaned", {"target": "yrnode", "reason": text})
+        elif needs_migration(scope.owner.state_dir):
+            raise CommandFailed("they have an earlier format, until yrnode run has migrated them")
         elif scope.owner.state_dir.exists():
             user = asyncio.run(SocketPeer(os.getpid(), os.geteuid()).identify()).identity
             cause = Cause(Reason.OPERATOR, f"clean by {user}: {text}")

@@ -27,6 +27,8 @@ from yrnode.config.file_permissions import find_world_writable_files
 from yrnode.config.layout import get_api_settings, get_node_directories
 from yrnode.deprecated.reload import handle_sighup
 from yrnode.init.contract import BLOCKED_SIGNALS, EXIT_DETACHED, unblock_signals
+from yrnode.migration.processes import describe_old_processes
+from yrnode.migration.state_dir import migrate_state_dir
 from yrnode.model.errors import UsageError
 from yrnode.model.lifecycle import WITH_PROCESS, Tier
 from yrnode.model.snapshot import Snapshot
@@ -40,6 +42,7 @@ from yrnode.node.supervisor import Supervisor
 from yrnode.preflight import runner as preflight
 from yrnode.preflight import secret_files
 from yrnode.preflight.directories import is_node_running
+from yrnode.process.launch import InstanceOwner
 from yrnode.process.lock import NodeLock
 from yrnode.process.paths import make_passable
 from yrnode.process.systemd_job import STOP_JOB, SystemdUnit, get_unit_job
@@ -65,10 +68,13 @@ def run_daemon(
     before anything has started.
     """
     local, secrets = find_local_config(args.config, args.node, _wait_for_mount), KnownSecrets()
-    loaded, warnings = _check_start(local)
+    own = get_node_directories(local.cluster, local.renderer.node)
+    owner = InstanceOwner(f"{local.cluster.cluster}/{local.renderer.node}", own.state_dir, own.run_dir)
+    loaded, warnings = _check_start(local, owner)
     with NodeLock(local.renderer.state_dir):
         library = create_library(local, loaded, secrets)
         configure_logging(redact=secrets)
+        migrate_state_dir(owner)
         for line in warnings:
             log.warning("check: %s", line)
         daemon = _Daemon(local.cluster, library, unit, restartable=unit is not None or below_init)
@@ -96,7 +102,7 @@ def _wait_for_mount(key: str, path: Path) -> None:
         log.warning("%s", reason)
 
 
-def _check_start(local: LocalConfig) -> tuple[dict[str, LoadedRevision], list[str]]:
+def _check_start(local: LocalConfig, owner: InstanceOwner) -> tuple[dict[str, LoadedRevision], list[str]]:
     """Return the loaded revisions and the warnings. UsageError if the node cannot start.
 
     Running components need a daemon in any case, and so does the correction of a revision that is not in use.
@@ -109,6 +115,8 @@ def _check_start(local: LocalConfig) -> tuple[dict[str, LoadedRevision], list[st
     is_running = partial(is_node_running, components.create_host(cluster, renderer.node, os.environ, scripts=()))
     if (writable := find_world_writable_files(Path(renderer.file))) and not is_running():
         raise UsageError(*writable)
+    if (old_processes := describe_old_processes(owner)) and not is_running():
+        raise UsageError(old_processes)
     loaded = load_revisions(local)
     current, errors, warnings = loaded[local.current.id], list[str](), list[str]()
     if current.error:
@@ -121,6 +129,7 @@ def _check_start(local: LocalConfig) -> tuple[dict[str, LoadedRevision], list[st
         raise UsageError(errors[0] + (hint if local.saved.current else ""), *errors[1:])
     warnings += (finding.line for finding in secret_files.check_secret_files(renderer.file, cluster))
     warnings += (f"{line}; yrnode will refuse to start when none of its components run" for line in writable)
+    warnings += [old_processes] if old_processes else []
     return loaded, errors + warnings
 
 

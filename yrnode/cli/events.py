@@ -1,6 +1,7 @@
 """`yrnode events`: what happened on this node, and why."""
 
 import argparse
+import itertools
 import json
 import sys
 import time
@@ -15,6 +16,8 @@ from yrnode.cli.client import DaemonClient, DaemonUnreachable, locate_daemon
 from yrnode.cli.names import reject_unknown_name
 from yrnode.cli.table import sanitize_text
 from yrnode.deprecated.json_keys import add_deprecated_keys
+from yrnode.migration.event_log import convert_event_log
+from yrnode.migration.format_mark import reject_later_format
 from yrnode.model.event import Event, EventType
 from yrnode.telemetry.event_file import EVENTS_FILE, read_events
 
@@ -47,7 +50,9 @@ def run(args: argparse.Namespace) -> int:
         if name and not any(name in _list_names(event) for event in events):
             reject_unknown_name(name, client.get_json("/status"))
     except DaemonUnreachable as e:
+        reject_later_format(location.state_dir)
         saved = read_events(location.state_dir / EVENTS_FILE, _MAX_SAVED_EVENTS)
+        saved = [*itertools.chain(*convert_event_log(location.state_dir).values()), *saved]
         events = [event.to_dict() for event in saved if event.seq > after]
         if not events and not args.follow:
             raise

@@ -21,6 +21,7 @@ from yrnode.config.layout import get_node_directories
 from yrnode.config.load import load_cluster, parse_leniently, read_content
 from yrnode.config.paths import find_file
 from yrnode.config.yaml import parse_yaml
+from yrnode.migration.format_mark import reject_later_format
 from yrnode.model.errors import CommandFailed, UsageError
 from yrnode.model.layout import CACHE_GROUP, ETCD_COMPONENT, ROUTER
 from yrnode.model.revision import Revision, get_number, hash_text, name_revision
@@ -72,8 +73,12 @@ class RunningConfig:
 
 
 def find_running_config(args: argparse.Namespace) -> RunningConfig:
-    """For `--config` and `--node`. Runs no script. UsageError if the file is invalid and no revision is saved."""
+    """For `--config` and `--node`. Runs no script.
+
+    UsageError if the file is invalid and no revision is saved, or if `state_dir` has a later format.
+    """
     location = locate_daemon(args, must_run=False, warn=False)
+    reject_later_format(location.state_dir)
     files = RevisionFiles(location.state_dir)
     saved = files.load_state()
     # The file may have another name for this node by now.

@@ -20,6 +20,7 @@ from yrnode.checks.completion import ModelServer
 from yrnode.config import layout
 from yrnode.config.certificates import list_certificate_files
 from yrnode.config.cluster import Cluster
+from yrnode.migration.etcd import migrate_etcd
 from yrnode.model.cluster import NodeRegistration
 from yrnode.model.identity import DaemonIdentity
 from yrnode.model.layout import ETCD_COMPONENT
@@ -116,7 +117,8 @@ def build_node(
     prefixes = [keys.root, keys.revisions, keys.acceptances]
     prefixes += datasystem_keys.roots if cluster.datasystem.enabled else ()
     etcdctl = layout.build_etcdctl_command(cluster)
-    etcd_monitor = EtcdMonitor(store, keys.etcd_data_id, etcdctl, node_state, events, prefixes)
+    migrate = partial(migrate_etcd, store, keys)
+    etcd_monitor = EtcdMonitor(store, keys.etcd_data_id, etcdctl, node_state, events, prefixes, migrate)
     stack.push_async_callback(
         background.cancel_tasks,
         background.start_task("etcd availability", etcd_monitor.run),

@@ -28,10 +28,15 @@ def write_json(path: Path, value: Any) -> None:
     content = json.dumps(value, ensure_ascii=False).encode("utf-8", "surrogatepass") + b"\n"
     if len(content) > MAX_FILE_BYTES:
         raise OSError(errno.EFBIG, os.strerror(errno.EFBIG), str(path))
+    replace_file(path, content)
+
+
+def replace_file(path: Path, content: bytes, mode: int = 0o600) -> None:
+    """Like `write_json`, for any content."""
     path.parent.mkdir(parents=True, exist_ok=True)
     new_file = path.with_name(f".{path.name}.new")
     try:
-        with open(new_file, "wb", opener=lambda path, flags: os.open(path, flags, 0o600)) as f:
+        with open(new_file, "wb", opener=lambda path, flags: os.open(path, flags, mode)) as f:
             f.write(content)
             f.flush()
             os.fsync(f.fileno())

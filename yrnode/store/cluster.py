@@ -63,7 +63,10 @@ def apply_events(
                 change("newer_values")[event.key] = str(error)
             except InvalidValueError as error:
                 invalid, digest = change("invalid_values"), sha256(event.kv.value).digest()
-                if len(invalid) < MAX_REPORTED_VALUES and (previous is None or previous.digest != digest):
+                # Until etcd has an ID, these keys may have an earlier format, which is about to be migrated.
+                is_early = parts[0] in ("groups", "nodes") and not changes.get("etcd_data_id", state.etcd_data_id)
+                is_new = previous is None or previous.digest != digest
+                if len(invalid) < MAX_REPORTED_VALUES and is_new and not is_early:
                     log.warning("etcd key %.200s is ignored: %s", event.key, error)
                 invalid[event.key] = InvalidValue(event.kv.mod_revision, digest)
         match parts:

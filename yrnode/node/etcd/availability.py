@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 import time
 import uuid
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import replace
 
 from yrnode.checks.etcd import build_alarm_commands, format_alarms
@@ -33,7 +33,8 @@ class EtcdMonitor:
     """Updates the node state and emits an event when one of these answers changes.
 
     `key` holds a random ID that is written once. Another ID means that the data was lost or replaced. `etcdctl`: the
-    command with which advice begins. `prefixes`: of all keys that this node writes.
+    command with which advice begins. `prefixes`: of all keys that this node writes. `migrate`: converts keys of an
+    earlier format, and returns why they cannot be used yet. Until then etcd has no ID, so no node acts on its keys.
     """
 
     def __init__(
@@ -44,7 +45,10 @@ class EtcdMonitor:
         node_state: NodeState,
         events: EventLog,
         prefixes: Sequence[str] = (),
+        migrate: Callable[[], Awaitable[str]] | None = None,
     ) -> None:
+        self._migrate = migrate
+        self._migration_blocker = ""
         self._grant_commands = build_grant_commands(etcdctl, prefixes)
         self._store, self._key, self._etcdctl = store, key, etcdctl
         self._node_state, self._events = node_state, events
@@ -72,7 +76,7 @@ class EtcdMonitor:
             await asyncio.sleep(compute_delay(time.monotonic(), PERIOD_S) if is_available else UNAVAILABLE_PERIOD_S)
 
     async def _read_data_id(self) -> str:
-        """Read the ID of etcd's data, and write one if there is none. Empty if etcd rejects that write."""
+        """Read the ID of etcd's data, and write one if there is none. Empty if that is not possible yet."""
         listing = await self._store.list(self._key)
         kv = next((item for item in listing.items if item.key == self._key), None)
         data_id, previous_revision, self._revision = _parse_id(kv), self._revision, listing.revision
@@ -81,6 +85,8 @@ class EtcdMonitor:
             cause = Cause(Reason.ETCD_DATA_LOST, "was restored from an older copy", detail, "etcd")
             self._node_state.etcd_failure = Failure(time.monotonic(), cause)
             self._emit_change(EventType.ETCD_DATA_LOST, cause)
+        if (not data_id or not self._data_id) and not await self._migrate_keys():
+            return ""
         if data_id:
             return data_id
         # If the key has an invalid value, it was overwritten, and the data is still the same.
@@ -92,6 +98,20 @@ class EtcdMonitor:
         except StoreRejected:
             return ""
         return _parse_id(await self._store.get(self._key))
+
+    async def _migrate_keys(self) -> bool:
+        """Return whether the keys can be used."""
+        try:
+            with self._node_state.rejected_writes.observe("the migration of its keys"):
+                blocker = await self._migrate() if self._migrate else ""
+        except StoreRejected:
+            return False
+        if blocker and blocker != self._migration_blocker:
+            self._events.emit("yrnode", EventType.PROTOCOL_MISMATCH, Cause(Reason.NODES_DIFFER, blocker))
+        elif self._migration_blocker and not blocker:
+            self._events.emit("yrnode", EventType.PROTOCOL_MISMATCH_RESOLVED, Cause(Reason.RECOVERED, ""))
+        self._migration_blocker = blocker
+        return not blocker
 
     def _update_status(self, available: bool, detail: str = "", data_id: str = "") -> None:
         state, now = self._node_state, time.monotonic()

@@ -18,6 +18,7 @@ from yrnode.config.layout import get_node_directories
 from yrnode.config.load import read_cluster_file, read_content
 from yrnode.config.local_node import identify_node
 from yrnode.config.paths import find_file
+from yrnode.migration.format_mark import reject_later_format
 from yrnode.model.errors import UsageError
 from yrnode.model.rendered import RevisionView
 from yrnode.model.revision import Revision, RevisionCheck
@@ -95,6 +96,7 @@ def _find_without_file(file: str, node: str | None, wait_for_mount: WaitForMount
 
 
 def _load_saved(renderer: Renderer) -> LocalConfig | None:
+    reject_later_format(renderer.state_dir)
     files = RevisionFiles(renderer.state_dir)
     saved = files.load_state()
     if saved.node != renderer.node or (current := files.load_text(saved.current)) is None:

@@ -23,7 +23,10 @@ START_TIMES_FILE = "start-times.json"
 
 
 class SavedStarts(BaseModel, extra="allow"):
-    """The duration of the last starts with the same configuration. Another model, for example, takes another time."""
+    """The duration of the last starts with the same configuration. Another model, for example, takes another time.
+
+    `config_digest` is empty if it is not known. The times then count for the present configuration.
+    """
 
     config_digest: str
     seconds: list[Annotated[float, Field(ge=0, lt=1e7)]]
@@ -78,7 +81,7 @@ class StartTimeHistory:
     def _update(self, key: str, config_digest: str, start: str | int, duration_s: float | None) -> float | None:
         """Add a completed start, once. Return how long a start with this configuration usually takes."""
         saved = self._saved.get(key)
-        seconds = saved.seconds if saved is not None and saved.config_digest == config_digest else []
+        seconds = saved.seconds if saved is not None and saved.config_digest in ("", config_digest) else []
         if start and duration_s is not None and duration_s >= 0 and self._last_starts.get(key) != start:
             self._last_starts[key] = start
             seconds = [*seconds, round(duration_s, 3)][-SAVED_START_COUNT:]

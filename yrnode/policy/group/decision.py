@@ -106,6 +106,11 @@ def _restore_record(group: GroupView, stored: StoredRecord | None, snapshot: Sna
 
 
 def _update_record(group: GroupView, snapshot: Snapshot) -> Action | None:
+    revisions = snapshot.revisions
+    if not group.record.rollout.revision and revisions.current and not revisions.is_provisional:
+        # The record is older than the first revision. Without one, `apply` would change what the group runs.
+        record = replace(group.record, rollout=replace(group.record.rollout, revision=revisions.current))
+        return Action(GroupOperation.ASSIGN_REVISION, group.name, record.cause, record=record)
     if operator_requests.is_paused(group.name, snapshot):
         # This stops no process, and returns the group to the router.
         complete = engine_recovery.complete_recovery(group, snapshot)

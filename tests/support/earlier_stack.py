@@ -1,0 +1,99 @@
+"""A stack of an earlier release with something of everything that it stores.
+
+`python -m tests.support.earlier_stack COMMIT` saves that as test data, in tests/migration/data/COMMIT.
+"""
+
+import base64
+import json
+import shutil
+import sys
+from pathlib import Path
+
+from tests.support.etcd import encoded, post
+from tests.support.node import RunningNode
+from tests.support.pages import ROOT
+from tests.support.ports import allocate_ports
+from tests.support.releases import FORMAT_1, build_release
+
+DATA = ROOT / "tests" / "migration" / "data"
+CLUSTER = "saved"
+PAUSE_REASON = "maintenance of the switch"
+
+
+def build_cluster_text(commit, first_port):
+    module = "yrnode.demo.engine" if commit == FORMAT_1 else "yrnode.fake_vllm"
+    client, peer, worker, api, serve, spare = range(first_port, first_port + 6)
+    return f"""\
+cluster: {CLUSTER}
+nodes: {{n0: {{address: 127.0.0.1}}}}
+bin: {{vllm: [python, -m, {module}]}}
+etcd: {{nodes: [n0], client_port: {client}, peer_port: {peer}}}
+datasystem: {{port: {worker}, shared_memory: 256MB, node_timeout: 5s, node_dead_timeout: 10s}}
+groups:
+  serve: {{ranks: {{n0: 1}}, port: {serve}, model: demo, kv_connector: {{ascend_store: {{}}}}}}
+  spare: {{ranks: {{n0: 1}}, devices: {{n0: [7]}}, port: {spare}, model: demo}}
+api: {{listen: "127.0.0.1:{api}"}}
+state_dir: ./state
+run_dir: ./run
+log_dir: ./log
+"""
+
+
+class EarlierNode(RunningNode):
+    """One node with the groups `serve` and `spare`."""
+
+    def __init__(self, commit):
+        self.etcd_port = allocate_ports(6)
+        super().__init__(build_cluster_text(commit, self.etcd_port))
+        self.commit = commit
+        self.program = build_release(commit) / "yrnode"
+
+    def require(self, *words):
+        result = self.cli(*words, timeout=120)
+        assert result.returncode == 0, result.stdout + result.stderr
+
+    def create_history(self):
+        """`serve` has restarted and is paused, and `spare` is stopped."""
+        self.start()
+        self.wait_ready(180)
+        self.require("restart", "serve", "--yes")
+        self.wait("the restart", lambda: self.component("rank/serve/0").get("generation") == 2, 120)
+        self.wait_ready(180)
+        times = self.home / ("starts.json" if self.commit == FORMAT_1 else "start-times.json")
+        self.wait("start times", lambda: times.exists() and times.read_text().count("serve") >= 2, 120)
+        self.require("stop", "spare", "--yes")
+        self.wait("the stop", lambda: self.component("rank/spare/0").get("state") == "stopped", 120)
+        self.require("pause", "serve", "--yes", "--why" if self.commit == FORMAT_1 else "--reason", PAUSE_REASON)
+
+    def read_etcd(self):
+        """The cluster's keys without a lease, by the part after the cluster's name."""
+        root = f"/yrnode/{CLUSTER}/"
+        body = {"key": encoded(root), "range_end": encoded(root[:-1] + "0")}
+        items = post(f"http://127.0.0.1:{self.etcd_port}", "kv/range", body)["kvs"]
+        return {
+            base64.b64decode(kv["key"]).decode().removeprefix(root): base64.b64decode(kv["value"]).decode()
+            for kv in items
+            if not kv.get("lease")
+        }
+
+
+def save_test_data(commit):
+    node = EarlierNode(commit)
+    try:
+        node.create_history()
+        files = {Path("etcd.json"): json.dumps(node.read_etcd(), indent=1) + "\n"}
+        node.stop()
+        for pattern in ("*.json", "*.jsonl", "groups/*", "revisions/*"):
+            files |= {path.relative_to(node.dir): path.read_text() for path in node.home.glob(pattern)}
+    finally:
+        node.close()
+    shutil.rmtree(DATA / commit, ignore_errors=True)
+    for name, text in {**files, Path("cluster.yaml"): build_cluster_text(commit, node.etcd_port)}.items():
+        path = DATA / commit / name
+        path.parent.mkdir(parents=True, exist_ok=True)
+        neutral = text.replace(str(node.dir), "/srv/yrnode").replace(str(node.program.parent), "/opt/yrnode/bin")
+        path.write_text(neutral)
+
+
+if __name__ == "__main__":
+    save_test_data(sys.argv[1])

@@ -1,0 +1,69 @@
+"""The format mark of `state_dir`, and the refusal of data that a later yrnode has written."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import re
+from pathlib import Path
+
+from yrnode.model.errors import UsageError
+from yrnode.model.formats import FORMAT, FORMAT_KEY
+from yrnode.process import json_file
+from yrnode.telemetry.event_file import EVENTS_FILE, get_rotated_path
+
+MARK_FILE = "format.json"
+_OTHER_FORMAT = re.compile(rb'"%s"\s*:\s*(?!%d\b)\d' % (FORMAT_KEY.encode(), FORMAT))
+
+
+def read_mark(state_dir: Path) -> int:
+    """Return 0 if there is no mark, or a damaged one. The content of the directory then shows its format."""
+    try:
+        return _get_format(json_file.read_json(state_dir / MARK_FILE))
+    except json_file.UnreadableFile:
+        return 0
+
+
+def write_mark(state_dir: Path) -> None:
+    """OSError if it cannot be written."""
+    json_file.write_json(state_dir / MARK_FILE, {FORMAT_KEY: FORMAT})
+
+
+def reject_later_format(state_dir: Path) -> None:
+    """UsageError if `state_dir` or its event log has a higher format. Changes nothing."""
+    events = state_dir / EVENTS_FILE
+    formats = {state_dir: read_mark(state_dir)}
+    formats |= {path: _find_highest_format(path) for path in (events, get_rotated_path(events))}
+    for path, number in formats.items():
+        if number > FORMAT:
+            raise UsageError(
+                f"{path} has format {number}, and this yrnode reads formats up to {FORMAT}; nothing was changed; "
+                "install the later yrnode that has written it"
+            )
+
+
+def read_file(path: Path) -> bytes:
+    """Empty if it cannot be read, or is not a regular file: a pipe might never end."""
+    with contextlib.suppress(OSError):
+        return path.read_bytes() if path.is_file() else b""
+    return b""
+
+
+def parse_object(text: bytes) -> dict[str, object]:
+    """Empty if the text is not a JSON object."""
+    try:
+        value = json.loads(text)
+    except (ValueError, RecursionError):
+        return {}
+    return value if isinstance(value, dict) else {}
+
+
+def _find_highest_format(events: Path) -> int:
+    # Parsing every line would delay each start.
+    lines = filter(_OTHER_FORMAT.search, read_file(events).split(b"\n"))
+    return max((_get_format(parse_object(line)) for line in lines), default=0)
+
+
+def _get_format(data: dict[str, object] | None) -> int:
+    number = (data or {}).get(FORMAT_KEY)
+    return number if isinstance(number, int) else 0
