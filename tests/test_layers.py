@@ -20,6 +20,7 @@ LEVELS = (
     {"components", "preflight"},
     {"checks", "process", "cleanup", "telemetry", "store"},
     {"config", "threads"},
+    {"interface"},
     {"policy"},
     {"model"},
 )

@@ -116,7 +116,7 @@ def test_a_fenced_node_is_shown_as_declared_off() -> None:
 def test_a_dead_rank_under_a_pause_needs_action() -> None:
     s = request(cluster(None, view(RANKS[0], exit_cause=fault(ME).cause)), "serve", paused=True)
     assert [problem.interrupts for problem in node_health.build_health(s).problems] == ["serve"]
-    assert get_status(s)["problems"][0]["advice"]["commands"] == ("yrnode resume serve",)
+    assert get_status(s)["problems"][0]["advice"]["commands"] == ["yrnode resume serve"]
 
 
 @pytest.mark.parametrize(("check", "kind"), [("log_dir", R.DISK_FULL), ("logs", R.CHECK_WARNING)])

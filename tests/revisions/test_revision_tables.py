@@ -221,7 +221,7 @@ def test_only_a_start_after_a_stop_takes_the_current_revision(verbs: str, target
 
 def test_a_withdrawn_rollout_is_not_carried_out_by_the_next_fault() -> None:
     node = TwoRevisions(FLAG)
-    assert roll_out(node, "blue")["substitutes"] == ("green",)
+    assert roll_out(node, "blue")["substitutes"] == ["green"]
     assert not node.decide_revisions()
     node.remove_node("c")
     (request,) = (action.request for action in decide_actions(node.create_snapshot()) if action.request)

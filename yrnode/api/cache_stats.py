@@ -2,19 +2,21 @@
 
 from __future__ import annotations
 
-from dataclasses import asdict
-from typing import Any
+from typing import TYPE_CHECKING
 
 from yrnode.model.identity import DaemonIdentity
 from yrnode.model.snapshot import Snapshot
 from yrnode.policy.status.cache_stats import CacheCounts, CacheHistory, list_cache_stats, sum_counts
+
+if TYPE_CHECKING:
+    from yrnode.interface.cache import CacheJson, HitRatesJson, TokenCountsJson
 
 SERIES_STEP_S = 10.0
 
 
 def build_cache_stats(
     history: CacheHistory, snapshot: Snapshot, identity: DaemonIdentity, window_s: float
-) -> dict[str, Any]:
+) -> CacheJson:
     """The hit rates of each rank, within the window and since its start, and those of all ranks by tokens."""
     ranks = list_cache_stats(history, snapshot, window_s)
     windows = [rank.window or CacheCounts() for rank in ranks]
@@ -51,7 +53,7 @@ def build_cache_series(history: CacheHistory, now: float) -> dict[str, list[list
     return series
 
 
-def format_hit_rates(window: CacheCounts, total: CacheCounts) -> dict[str, Any]:
+def format_hit_rates(window: CacheCounts, total: CacheCounts) -> HitRatesJson:
     """The hit rates, None if there were no requests, and the tokens that they are computed from."""
     return {
         "local_win": window.local_hit_rate,
@@ -60,7 +62,16 @@ def format_hit_rates(window: CacheCounts, total: CacheCounts) -> dict[str, Any]:
         "ext_total": total.external_hit_rate,
         "eff_win": window.effective_hit_rate,
         "eff_total": total.effective_hit_rate,
-        "tokens": {"window": asdict(window), "total": asdict(total)},
+        "tokens": {"window": _build_counts(window), "total": _build_counts(total)},
+    }
+
+
+def _build_counts(counts: CacheCounts) -> TokenCountsJson:
+    return {
+        "local_queries": counts.local_queries,
+        "local_hits": counts.local_hits,
+        "external_queries": counts.external_queries,
+        "external_hits": counts.external_hits,
     }
 
 

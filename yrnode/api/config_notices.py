@@ -7,12 +7,14 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from yrnode.model.change_text import describe_change
 from yrnode.model.layout import ETCD_COMPONENT, ROUTER
 
-Json = dict[str, Any]
+if TYPE_CHECKING:
+    from yrnode.interface.revisions import ConfigJson, NoticeJson, TargetJson
+
 MAX_NODES, MAX_DETAILS, MAX_DETAIL_LENGTH = 4, 5, 300
 
 _PENDING = "{target} runs revision {running}; the rollout of revision {current} is pending"
@@ -44,14 +46,14 @@ NOTICES = {
 """By kind, the most urgent one first: the text, then the commands."""
 
 
-def list_config_notices(config: Json) -> list[Json]:
+def list_config_notices(config: ConfigJson) -> list[NoticeJson]:
     # Members of etcd with the same text share a notice.
     found = (*_list_node_notices(config), *(_describe_target(target, config) for target in config["targets"]))
     notices = {notice["text"]: notice for notice in found if notice}
     return sorted(notices.values(), key=lambda notice: list(NOTICES).index(notice["kind"]))
 
 
-def _list_node_notices(config: Json) -> Iterator[Json]:
+def _list_node_notices(config: ConfigJson) -> Iterator[NoticeJson]:
     values = {"current": config["revision"]}
     if config["waiting_for"] and not config["blocker"]:
         yield _create_notice("no-revision", values, [f"waits for {config['waiting_for']}"])
@@ -61,12 +63,12 @@ def _list_node_notices(config: Json) -> Iterator[Json]:
     if by_problem:
         details = [f"{_name_nodes(nodes)}: {problem}" for problem, nodes in by_problem.items()]
         yield _create_notice("rejected", values, details, list(config["rejected"]))
-    for kind, key in (("unapplied", "unapplied_files"), ("unused", "unused_nodes")):
-        if config[key]:
-            yield _create_notice(kind, values, [], config[key])
+    for kind, nodes in (("unapplied", config["unapplied_files"]), ("unused", config["unused_nodes"])):
+        if nodes:
+            yield _create_notice(kind, values, [], nodes)
 
 
-def _describe_target(target: Json, config: Json) -> Json | None:
+def _describe_target(target: TargetJson, config: ConfigJson) -> NoticeJson | None:
     values = {"target": target["name"], "running": target["revision"], "current": config["revision"]}
     is_stopped = target["progress"] == "stopped" and target["name"] not in (ETCD_COMPONENT, ROUTER)
     if not target["pending"]:
@@ -92,14 +94,16 @@ def _describe_target(target: Json, config: Json) -> Json | None:
     return notice
 
 
-def _create_notice(kind: str, values: Json, details: Sequence[str], nodes: Sequence[str] = ()) -> Json:
-    """A notice is about a `target`, about `nodes`, or about this node. `omitted`: the number of further details."""
+def _create_notice(
+    kind: str, values: dict[str, Any], details: Sequence[str], nodes: Sequence[str] = ()
+) -> NoticeJson:
+    """A notice is about a target, about nodes, or about this node."""
     values = {**values, "nodes": _name_nodes(nodes)}
     text, *commands = (template.format_map(values) for template in NOTICES[kind])
     return {
         "kind": kind,
         "target": values.get("target", ""),
-        "nodes": nodes,
+        "nodes": list(nodes),
         "text": text,
         "values": values,
         "details": [

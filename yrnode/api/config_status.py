@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import TYPE_CHECKING
 
 from yrnode.api.config_notices import list_config_notices
+from yrnode.config.diff import format_config_change
 from yrnode.model.revision import get_number
 from yrnode.model.snapshot import Snapshot
 from yrnode.policy.operator_requests import get_group_record
@@ -13,17 +14,19 @@ from yrnode.policy.revisions.report import TargetStatus, collect_revision_report
 from yrnode.policy.revisions.start_blockers import describe_first_revision
 from yrnode.policy.revisions.start_request import list_unapplied_notes
 
+if TYPE_CHECKING:
+    from yrnode.interface.revisions import ConfigJson, FlagCheckJson, TargetJson
 
-def build_config_status(snapshot: Snapshot) -> dict[str, Any]:
-    """`blocker`: why nothing can be changed now. `unused_nodes`: present, but without a part in the cluster."""
+
+def build_config_status(snapshot: Snapshot) -> ConfigJson:
     revisions, current, reports = snapshot.revisions, choose_current(snapshot), collect_revision_reports(snapshot)
     checks = {node: report.check for node, report in sorted(reports.items()) if report.check.revision == current}
-    flags = {
+    flags: dict[str, FlagCheckJson] = {
         name: {"node": node, "result": found.result.value, "detail": found.detail}
         for node, check in checks.items()
         for name, found in check.flags.items()
     }
-    config = {
+    config: ConfigJson = {
         "revision": get_number(current),
         "id": current,
         "waiting_for": describe_first_revision(snapshot) if revisions.is_provisional else "",
@@ -36,8 +39,10 @@ def build_config_status(snapshot: Snapshot) -> dict[str, Any]:
         "targets": [
             _build_target(status, flags.get(status.name), snapshot) for status in list_target_statuses(snapshot)
         ],
+        "notices": [],
     }
-    return {**config, "notices": list_config_notices(config)}
+    config["notices"] = list_config_notices(config)
+    return config
 
 
 def _list_used_nodes(snapshot: Snapshot) -> set[str]:
@@ -48,7 +53,7 @@ def _list_used_nodes(snapshot: Snapshot) -> set[str]:
     )
 
 
-def _build_target(status: TargetStatus, flags: object, snapshot: Snapshot) -> dict[str, Any]:
+def _build_target(status: TargetStatus, flags: FlagCheckJson | None, snapshot: Snapshot) -> TargetJson:
     state, request = status.rollout, snapshot.operator_requests.get(status.name)
     return {
         "name": status.name,
@@ -59,7 +64,7 @@ def _build_target(status: TargetStatus, flags: object, snapshot: Snapshot) -> di
         "progress": status.progress.value,
         "pending": status.is_pending,
         "removed": status.is_removed,
-        "changes": [vars(change) for change in status.changes],
+        "changes": [format_config_change(change) for change in status.changes],
         "flags": flags if status.is_pending else None,
         "returned": {"from": get_number(state.returned_from), "reason": state.return_reason}
         if status.has_returned

@@ -5,13 +5,12 @@ from __future__ import annotations
 import asyncio
 import json
 import os
-from collections.abc import Mapping
-from typing import Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from aiohttp import web
 
 from yrnode.api.config_status import build_config_status
-from yrnode.api.request_limits import Handler
+from yrnode.api.request_limits import Handler, create_error_response
 from yrnode.api.routes import NODE, READ_METHODS, REJECTION_LOG, create_app, get_full_name
 from yrnode.api.socket_peer import get_socket_peer
 from yrnode.deprecated import reload
@@ -23,6 +22,9 @@ from yrnode.node.operations.apply import ApplyRequest
 from yrnode.node.operations.rollout import RolloutStep
 from yrnode.node.revisions.history import HistoryRequest
 from yrnode.store import codec
+
+if TYPE_CHECKING:
+    from yrnode.interface.control import DirectoriesJson, ImpactJson, LocationJson, RecordedJson
 
 CONTROL_VERBS = ("start", "stop", "restart", "pause", "resume", "fence")
 DRILLS = ("kill", "freeze", "hang", "spin", "etcd-down", "etcd-empty", "daemon-kill")
@@ -37,7 +39,7 @@ T = TypeVar("T")
 _FIELDS = {"target": str, "reason": str, "dry_run": bool}
 
 
-def create_control_app(node: LocalNodeService, location: Mapping[str, str] | None = None) -> web.Application:
+def create_control_app(node: LocalNodeService, location: DirectoriesJson | None = None) -> web.Application:
     """The read-only routes, and `POST /control/REQUEST`.
 
     The request is one of CONTROL_VERBS, `drain`, `drill-` with one of DRILLS, `apply`, `rollout`, `revisions`,
@@ -45,7 +47,9 @@ def create_control_app(node: LocalNodeService, location: Mapping[str, str] | Non
     cluster file and the directories in use, for commands that cannot read them from the file."""
 
     async def get_location(_: web.Request) -> web.Response:
-        return web.json_response({"cluster": node.identity.cluster, "node": node.identity.node, **(location or {})})
+        directories: DirectoriesJson = location or {}
+        answer: LocationJson = {"cluster": node.identity.cluster, "node": node.identity.node, **directories}
+        return web.json_response(answer)
 
     app = create_app(node, _require_owner)
     app.router.add_get("/location", get_location)
@@ -63,14 +67,14 @@ async def _require_owner(request: web.Request, handler: Handler) -> web.StreamRe
     reason = f"only root and uid {os.geteuid()} may change anything"
     identity = (await peer.identify()).identity if rejections.has_capacity else str(peer)
     rejections.record_rejection(request, identity, reason)
-    return web.json_response({"error": f"uid {peer.uid}: {reason}; use sudo"}, status=403)
+    return create_error_response(f"uid {peer.uid}: {reason}; use sudo", 403)
 
 
 async def _handle_control(request: web.Request) -> web.Response:
     node, name = request.app[NODE], translate_request(request.match_info["request"])
     if request.headers.get("Yrnode-Node", get_full_name(node)) != get_full_name(node):
         # Two nodes of one host may use the same run_dir by mistake.
-        return web.json_response({"error": f"this is {get_full_name(node)}; check --config and --node"}, status=409)
+        return create_error_response(f"this is {get_full_name(node)}; check --config and --node", 409)
     if name == reload.REQUEST:
         return web.json_response(await reload.compare_file(node.supervisor.revisions.library))
     if name in ("apply", "rollout", "revisions", "config"):
@@ -86,7 +90,9 @@ async def _handle_control(request: web.Request) -> web.Response:
     target, reason, dry_run = body["target"], body.get("reason", ""), body.get("dry_run", False)
     if name == "cleaned":
         cause = Cause(Reason.OPERATOR, f"clean by {requester.identity}: {reason}")
-        return web.json_response({"seq": node.events.emit(target, EventType.OPERATOR_CLEAN, cause).seq})
+        recorded: RecordedJson = {"seq": node.events.emit(target, EventType.OPERATOR_CLEAN, cause).seq}
+        return web.json_response(recorded)
+    response: ImpactJson
     if name == "drain":
         response = await node.request_drain(target, requester, reason, float(timeout_s), dry_run)
     elif name in CONTROL_VERBS:

@@ -43,7 +43,7 @@ STREAMS = web.AppKey("streams", dict[Any, str])
 class SharedMessage:
     """One kind of message, which is built at most once per `period_s` for all streams together."""
 
-    def __init__(self, name: str, period_s: float, build: Callable[[], dict[str, Any]]) -> None:
+    def __init__(self, name: str, period_s: float, build: Callable[[], object]) -> None:
         self._name, self._period_s, self._build = name, period_s, build
         self._built_at = self._changed_at = float("-inf")
         self._content: Any = None

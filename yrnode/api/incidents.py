@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Sequence
-from typing import Any
+from typing import TYPE_CHECKING
 
 from yrnode.api.starts import list_incident_starts
 from yrnode.api.timestamps import WallClock, format_timestamp
@@ -22,16 +22,29 @@ from yrnode.policy.incidents.service import ServiceState, list_phases
 from yrnode.policy.operator_requests import get_group_record
 from yrnode.policy.status.operation_progress import estimate_remaining_time
 
-Json = dict[str, Any]
+if TYPE_CHECKING:
+    from yrnode.interface.incidents import (
+        AdviceJson,
+        CulpritJson,
+        CurrentIncidentJson,
+        FailedAttemptJson,
+        IncidentFactsJson,
+        ObstacleJson,
+        OpenIncidentJson,
+        PastIncidentJson,
+    )
+    from yrnode.interface.status import ClusterGroupJson, ClusterStatusJson, NodeJson, ServiceJson
 
 
-def build_cluster_status(overview: Overview, snapshot: Snapshot, clock: WallClock) -> Json:
+def build_cluster_status(overview: Overview, snapshot: Snapshot, clock: WallClock) -> ClusterStatusJson:
     return {
         "service": _build_service(overview, snapshot, clock),
         "incidents": [_build_open_incident(summary, overview, snapshot, clock) for summary in overview.incidents],
         "problems": [
-            _build_problem(problem, snapshot, clock)
-            | {"advice": vars(outlook.advise_on_problem(problem, overview.problems, snapshot))}
+            {
+                **_build_problem(problem, snapshot, clock),
+                "advice": _build_advice(outlook.advise_on_problem(problem, overview.problems, snapshot)),
+            }
             for problem in overview.problems
         ],
         "cluster_groups": {name: _build_group(name, overview, snapshot) for name in overview.groups},
@@ -39,19 +52,26 @@ def build_cluster_status(overview: Overview, snapshot: Snapshot, clock: WallCloc
     }
 
 
-def list_incidents(snapshot: Snapshot, events: Sequence[Event], clock: WallClock) -> list[Json]:
+def list_incidents(
+    snapshot: Snapshot, events: Sequence[Event], clock: WallClock
+) -> list[CurrentIncidentJson | PastIncidentJson]:
     """The open incidents, then the past ones, newest first."""
     overview = build_overview(snapshot)
-    found = {s.incident.name: (s, _build_open_incident(s, overview, snapshot, clock)) for s in overview.incidents}
+    found: dict[str, CurrentIncidentJson | PastIncidentJson] = {}
+    for summary in overview.incidents:
+        starts = list_incident_starts(summary, snapshot)
+        current: CurrentIncidentJson = {**_build_open_incident(summary, overview, snapshot, clock), "starts": starts}
+        found[summary.incident.name] = current
     for name, event in reversed(history.find_last_events(events).items()):
         if name not in found and event.incident is not None and event.type is not EventType.INCIDENT_MERGED:
             state = "closed" if event.type is EventType.INCIDENT_CLOSED else "unknown"
-            began_at = format_timestamp(event.at - event.incident.duration_s)
-            found[name] = event.incident, _build_incident(event.incident) | {"state": state, "began_at": began_at}
-    return [incident | {"starts": list_incident_starts(summary, snapshot)} for summary, incident in found.values()]
+            facts = _build_incident(event.incident, state, format_timestamp(event.at - event.incident.duration_s))
+            past: PastIncidentJson = {**facts, "starts": list_incident_starts(event.incident, snapshot)}
+            found[name] = past
+    return list(found.values())
 
 
-def _build_service(overview: Overview, snapshot: Snapshot, clock: WallClock) -> Json:
+def _build_service(overview: Overview, snapshot: Snapshot, clock: WallClock) -> ServiceJson:
     service = overview.service
     pauses = {
         p.cause.component: snapshot.to_monotonic(p.since)
@@ -92,17 +112,39 @@ def _describe_service(overview: Overview, snapshot: Snapshot) -> str:
     return f"{title}{duration}: {parts.replace('is failed', 'has failed')}{detail and f' ({detail})'}"
 
 
-def _build_cause(cause: Cause) -> Json:
-    names = ("node", "component", "message", "detail", "exit_code", "signal")
-    return {"kind": cause.reason.value, **{name: getattr(cause, name) for name in names}}
+def _build_cause(cause: Cause) -> CulpritJson:
+    return {
+        "kind": cause.reason.value,
+        "node": cause.node,
+        "component": cause.component,
+        "message": cause.message,
+        "detail": cause.detail,
+        "exit_code": cause.exit_code,
+        "signal": cause.signal,
+    }
 
 
-def _build_problem(problem: Problem, snapshot: Snapshot, clock: WallClock) -> Json:
+def _build_advice(advice: outlook.Advice) -> AdviceJson:
+    return {
+        "kind": advice.kind.value,
+        "action_needed": advice.action_needed,
+        "text": advice.text,
+        "commands": list(advice.commands),
+        "runbook": advice.runbook,
+        "values": advice.values,
+    }
+
+
+def _build_attempt(cause: Cause) -> FailedAttemptJson:
+    return {**_build_cause(cause), "text": cause.describe()}
+
+
+def _build_problem(problem: Problem, snapshot: Snapshot, clock: WallClock) -> ObstacleJson:
     since = clock.format(snapshot.to_monotonic(problem.since))
     return {**_build_cause(problem.cause), "text": describe_problem(problem.cause), "since": since}
 
 
-def _build_incident(summary: IncidentSummary) -> Json:
+def _build_incident(summary: IncidentSummary, state: str, began_at: str) -> IncidentFactsJson:
     incident = summary.incident
     return {
         "name": incident.name,
@@ -113,37 +155,38 @@ def _build_incident(summary: IncidentSummary) -> Json:
         "affected": [str(affected) for affected in summary.affected],
         "duration_s": round(summary.duration_s, 1),
         "phases": summary.phases,
+        "state": state,
+        "began_at": began_at,
     }
 
 
-def _build_open_incident(summary: IncidentSummary, overview: Overview, snapshot: Snapshot, clock: WallClock) -> Json:
+def _build_open_incident(
+    summary: IncidentSummary, overview: Overview, snapshot: Snapshot, clock: WallClock
+) -> OpenIncidentJson:
     found = outlook.build_outlook(summary, overview.problems, snapshot)
     return {
-        **_build_incident(summary),
-        "state": "open",
-        "began_at": clock.format(snapshot.now - summary.duration_s),
-        "obstacle": found.obstacle and _build_problem(found.obstacle, snapshot, clock),
-        "last_attempt": found.last_attempt
-        and {**_build_cause(found.last_attempt), "text": found.last_attempt.describe()},
+        **_build_incident(summary, "open", clock.format(snapshot.now - summary.duration_s)),
+        "obstacle": _build_problem(found.obstacle, snapshot, clock) if found.obstacle else None,
+        "last_attempt": _build_attempt(found.last_attempt) if found.last_attempt else None,
         "remaining_s": found.remaining_s and round(found.remaining_s, 1),
         "estimate_outdated": any(affected.name in snapshot.start_times.outdated for affected in summary.affected),
-        "advice": vars(found.advice),
+        "advice": _build_advice(found.advice),
     }
 
 
-def _build_group(name: str, overview: Overview, snapshot: Snapshot) -> Json:
+def _build_group(name: str, overview: Overview, snapshot: Snapshot) -> ClusterGroupJson:
     record = get_group_record(name, snapshot) if snapshot.cluster_synced or name in snapshot.groups else None
     incidents = (s.incident.name for s in overview.incidents if any(str(a) == name for a in s.affected))
     state = overview.groups[name].condition.value
     return {
         "state": state,
-        "generation": record and record.generation,
-        "revision": record and (get_number(record.rollout.revision) or None),
+        "generation": record.generation if record else None,
+        "revision": (get_number(record.rollout.revision) or None) if record else None,
         "incident": next(incidents, None),
     }
 
 
-def _build_nodes(overview: Overview, snapshot: Snapshot) -> Json:
+def _build_nodes(overview: Overview, snapshot: Snapshot) -> dict[str, NodeJson]:
     phases = {name: list_phases(name, snapshot, overview.problems) for name in overview.groups}
     problems = defaultdict(list)
     for problem in overview.problems:

@@ -7,10 +7,13 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Awaitable, Callable, Collection
-from typing import TypeVar
+from collections.abc import Awaitable, Callable, Collection, Mapping
+from typing import TYPE_CHECKING, TypeVar
 
 from aiohttp import web
+
+if TYPE_CHECKING:
+    from yrnode.interface.status import ErrorJson
 
 MAX_CONNECTIONS = 128
 """Connections of one listener with a request in progress. Further requests get HTTP 503."""
@@ -95,4 +98,9 @@ class RequestLimits:
 
 
 def create_overload_response(error: str) -> web.Response:
-    return web.json_response({"error": f"{error}; retry in 1 s"}, status=503, headers={"Retry-After": "1"})
+    return create_error_response(f"{error}; retry in 1 s", 503, {"Retry-After": "1"})
+
+
+def create_error_response(error: str, status: int, headers: Mapping[str, str] | None = None) -> web.Response:
+    answer: ErrorJson = {"error": error}
+    return web.json_response(answer, status=status, headers=headers)

@@ -6,7 +6,7 @@ import asyncio
 import logging
 import time
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from aiohttp import web
 
@@ -14,7 +14,7 @@ from yrnode.api import cache_stats, event_streams, request_limits, web_page
 from yrnode.api.hostnames import HostNames
 from yrnode.api.incidents import list_incidents
 from yrnode.api.rejected_requests import RejectionLog
-from yrnode.api.request_limits import Handler
+from yrnode.api.request_limits import Handler, create_error_response
 from yrnode.api.starts import build_rank_starts
 from yrnode.api.status import build_status, list_unready_reasons
 from yrnode.api.timestamps import WallClock
@@ -29,6 +29,9 @@ from yrnode.threads import Lane
 
 if TYPE_CHECKING:
     from aiohttp.typedefs import Middleware
+
+    from yrnode.interface.cache import CacheJson, CacheSeriesJson
+    from yrnode.interface.status import LivenessJson, LogFilesJson, ReadinessJson, StatusJson
 
 log = logging.getLogger("yrnode.api")
 
@@ -63,7 +66,7 @@ def create_app(node: LocalNodeService, authorization: Middleware) -> web.Applica
     web_page.load_assets()
     app[_SHARED_MESSAGES] = [
         event_streams.SharedMessage("status", 0.25, lambda: get_current_status(node)),
-        event_streams.SharedMessage("cache", 5.0, lambda: _get_cache_stats(node, with_series=True)),
+        event_streams.SharedMessage("cache", 5.0, lambda: _get_cache_series(node)),
     ]
     app.on_shutdown.append(event_streams.close_streams)
     app.on_cleanup.append(_close_rejection_log)
@@ -77,16 +80,17 @@ def get_full_name(node: LocalNodeService) -> str:
     return f"{node.identity.cluster}/{node.identity.node}"
 
 
-def get_current_status(node: LocalNodeService) -> dict[str, Any]:
+def get_current_status(node: LocalNodeService) -> StatusJson:
     return build_status(node.create_snapshot(), node.identity, time.monotonic(), time.time())
 
 
-def _get_cache_stats(
-    node: LocalNodeService, window_s: float = DEFAULT_WINDOW_S, *, with_series: bool = False
-) -> dict[str, Any]:
-    history = node.metrics.cache_history
-    stats = cache_stats.build_cache_stats(history, node.create_snapshot(), node.identity, window_s)
-    return {**stats, "series": cache_stats.build_cache_series(history, time.monotonic())} if with_series else stats
+def _get_cache_stats(node: LocalNodeService, window_s: float = DEFAULT_WINDOW_S) -> CacheJson:
+    return cache_stats.build_cache_stats(node.metrics.cache_history, node.create_snapshot(), node.identity, window_s)
+
+
+def _get_cache_series(node: LocalNodeService) -> CacheSeriesJson:
+    series = cache_stats.build_cache_series(node.metrics.cache_history, time.monotonic())
+    return {**_get_cache_stats(node), "series": series}
 
 
 @web.middleware
@@ -112,15 +116,15 @@ async def _convert_errors(request: web.Request, handler: Handler) -> web.StreamR
     try:
         return await handler(request)
     except (UsageError, RequestRejected) as e:
-        return web.json_response({"error": str(e)}, status=400 if isinstance(e, UsageError) else 409)
+        return create_error_response(str(e), 400 if isinstance(e, UsageError) else 409)
     except web.HTTPException as e:
         headers = {name: value for name, value in e.headers.items() if name in ("Allow", "Retry-After")}
-        return web.json_response({"error": e.text or e.reason}, status=e.status, headers=headers)
+        return create_error_response(e.text or e.reason, e.status, headers)
     except ConnectionError:
         raise  # The client has disconnected; aiohttp closes the connection.
     except Exception:
         log.exception("%s %s failed", request.method, ascii(request.path)[:80])
-        return web.json_response({"error": "internal error of yrnode; see its log"}, status=500)
+        return create_error_response("internal error of yrnode; see its log", 500)
 
 
 @web.middleware
@@ -128,13 +132,13 @@ async def _require_read_request(request: web.Request, handler: Handler) -> web.S
     host = request.headers.get("Host", "")
     if request.path not in MONITORED and not request.app[_HOST_NAMES].accept(host):
         error = f"{ascii(host)[:80]} is not a name of this node; use its address or its host name"
-        return web.json_response({"error": error}, status=421)
+        return create_error_response(error, 421)
     if request.method in READ_METHODS:
         return await handler(request)
     error = "this port is read-only; to change anything, run the yrnode command on this node"
     address, port, *_ = (request.transport and request.transport.get_extra_info("peername")) or ("unknown", 0)
     request.app[REJECTION_LOG].record_rejection(request, f"{address}:{port} over TCP", error)
-    return web.json_response({"error": error}, status=405, headers={"Allow": ", ".join(READ_METHODS)})
+    return create_error_response(error, 405, {"Allow": ", ".join(READ_METHODS)})
 
 
 async def _close_rejection_log(app: web.Application) -> None:
@@ -156,14 +160,15 @@ def _in_turn(build: Callable[[web.Request], web.Response]) -> Handler:
 
 
 async def _get_livez(request: web.Request) -> web.Response:
-    alive = request.app[NODE].is_alive()
-    return web.json_response({"alive": alive}, status=200 if alive else 503)
+    answer: LivenessJson = {"alive": request.app[NODE].is_alive()}
+    return web.json_response(answer, status=200 if answer["alive"] else 503)
 
 
 async def _get_readyz(request: web.Request) -> web.Response:
     snapshot = request.app[NODE].create_snapshot()
     reasons = list_unready_reasons(snapshot) or list_unserved_reasons(build_overview(snapshot), snapshot)
-    return web.json_response({"ready": not reasons, "reasons": reasons}, status=503 if reasons else 200)
+    answer: ReadinessJson = {"ready": not reasons, "reasons": reasons}
+    return web.json_response(answer, status=503 if reasons else 200)
 
 
 def _get_status(request: web.Request) -> web.Response:
@@ -224,7 +229,8 @@ async def _get_logs(request: web.Request) -> web.Response:
             return [str(path) for path in await lane.run(request.app[NODE].log_paths, name)]
 
     try:
-        return web.json_response({"name": name, "paths": await asyncio.wait_for(list_paths(), LOG_LISTING_TIMEOUT_S)})
+        answer: LogFilesJson = {"name": name, "paths": await asyncio.wait_for(list_paths(), LOG_LISTING_TIMEOUT_S)}
+        return web.json_response(answer)
     except asyncio.TimeoutError:
         raise RequestRejected("the directory of the logs does not answer; see yrnode status") from None
 

@@ -12,6 +12,7 @@ import socket
 import time
 from collections.abc import Callable
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from aiohttp import web
 
@@ -27,6 +28,9 @@ from yrnode.model.event import EventType
 from yrnode.node import background
 from yrnode.node.node_service import LocalNodeService
 from yrnode.node.scheduling import compute_delay
+
+if TYPE_CHECKING:
+    from yrnode.interface.control import DirectoriesJson
 
 log = logging.getLogger("yrnode.api")
 _request_log = logging.getLogger("yrnode.api.requests")
@@ -58,7 +62,7 @@ class ApiServer:
         host: str,
         port: int,
         path: Path,
-        location: dict[str, str] | None = None,
+        location: DirectoriesJson | None = None,
     ) -> None:
         self._node, self._host, self._path = node, host, path
         self._location = location

@@ -3,20 +3,20 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import Any
+from typing import TYPE_CHECKING
 
 from yrnode.api.timestamps import format_timestamp
-from yrnode.model.formats import to_json_data
 from yrnode.model.incident import IncidentSummary
 from yrnode.model.rank_start import RankStart, StartPhase
 from yrnode.model.snapshot import Snapshot
 from yrnode.policy.status import start_phases
 from yrnode.policy.status.operation_progress import compute_typical_time
 
-Json = dict[str, Any]
+if TYPE_CHECKING:
+    from yrnode.interface.starts import RankStartsJson, StartJson, TypicalStartJson
 
 
-def build_rank_starts(snapshot: Snapshot) -> Json:
+def build_rank_starts(snapshot: Snapshot) -> dict[str, RankStartsJson]:
     """By rank: its starts, newest first, and the typical times of those before the newest."""
     return {
         name: {
@@ -29,7 +29,7 @@ def build_rank_starts(snapshot: Snapshot) -> Json:
     }
 
 
-def list_incident_starts(summary: IncidentSummary, snapshot: Snapshot) -> list[Json]:
+def list_incident_starts(summary: IncidentSummary, snapshot: Snapshot) -> list[StartJson]:
     """The start that ended last is first, because the recovery has waited for it."""
     names, ranks = (summary.incident.name, *summary.merged), snapshot.start_times.ranks
     found = [(rank, start) for rank, starts in ranks.items() for start in starts if start.incident in names]
@@ -37,21 +37,21 @@ def list_incident_starts(summary: IncidentSummary, snapshot: Snapshot) -> list[J
     return [_build_start(rank, start) for rank, start in found]
 
 
-def _build_start(rank: str, start: RankStart) -> Json:
+def _build_start(rank: str, start: RankStart) -> StartJson:
     return {
         "rank": rank,
         "generation": start.generation,
         "incident": start.incident or None,
         "began_at": format_timestamp(start.began_at),
         "outcome": start.outcome.value,
-        "position": to_json_data(start.position),
+        "position": {"phase": start.position.phase.value, "percent": start.position.percent},
         "duration_s": round(start.duration_s, 2),
         "phases": _build_phases(start.phases),
         "slowest_phase": start_phases.find_slowest_phase(start),
     }
 
 
-def _build_typical(starts: Sequence[RankStart]) -> Json | None:
+def _build_typical(starts: Sequence[RankStart]) -> TypicalStartJson | None:
     duration_s = compute_typical_time([start.duration_s for start in starts])
     if duration_s is None:
         return None

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import TYPE_CHECKING
 
 from yrnode.api.config_status import build_config_status
 from yrnode.api.incidents import build_cluster_status
@@ -13,7 +13,8 @@ from yrnode.model.group import GroupState, Phase
 from yrnode.model.identity import DaemonIdentity
 from yrnode.model.lifecycle import ComponentState
 from yrnode.model.routing import BackendStatus, DrainStatus, RouterStatus
-from yrnode.model.snapshot import ComponentView, GroupView, Snapshot
+from yrnode.model.snapshot import ComponentView, GroupView, Snapshot, WriteRejection
+from yrnode.model.weights import WeightStatus
 from yrnode.policy import component as component_policy
 from yrnode.policy.group import prerequisites
 from yrnode.policy.incidents.overview import Overview, build_overview, list_unserved_reasons
@@ -22,14 +23,32 @@ from yrnode.policy.operator_requests import find_pending_restarts
 from yrnode.policy.status import operation_progress, postponed_work, readiness
 from yrnode.policy.status.node_differences import compare_nodes
 
+if TYPE_CHECKING:
+    from yrnode.interface.status import (
+        BackendJson,
+        CheckJson,
+        ComponentJson,
+        DrainJson,
+        EtcdJson,
+        GroupJson,
+        PeerJson,
+        ProgressJson,
+        RouterJson,
+        StatusJson,
+        WeightsJson,
+        WriteRejectionJson,
+    )
 
-def build_status(snapshot: Snapshot, identity: DaemonIdentity, now: float, wall: float) -> dict[str, Any]:
+
+def build_status(snapshot: Snapshot, identity: DaemonIdentity, now: float, wall: float) -> StatusJson:
     """`now` (monotonic) and `wall` are the same moment in seconds."""
     clock = WallClock(now, wall)
     overview = build_overview(snapshot)
     reasons = list_unready_reasons(snapshot) or list_unserved_reasons(overview, snapshot)
     return {
-        **_copy_fields(identity, "node", "cluster", "version"),
+        "node": identity.node,
+        "cluster": identity.cluster,
+        "version": identity.version,
         "started_at": format_timestamp(identity.started_at),
         "at": format_timestamp(wall),
         "ready": not reasons,
@@ -47,16 +66,22 @@ def build_status(snapshot: Snapshot, identity: DaemonIdentity, now: float, wall:
         "network_timeout_s": snapshot.settings.network_timeout_s,
         "operator_requests": {
             target: {
-                **_copy_fields(request, "should_run", "paused", "requested_by", "reason"),
+                "should_run": request.should_run,
+                "paused": request.paused,
+                "requested_by": request.requested_by,
+                "reason": request.reason,
                 "requested_at": format_timestamp(request.requested_at),
             }
             for target, request in snapshot.operator_requests.items()
             if request.paused or not request.should_run
         },
-        "router": snapshot.router and _build_router(snapshot.router),
+        "router": _build_router(snapshot.router) if snapshot.router else None,
         "pending_restarts": list(find_pending_restarts(snapshot)),
-        "drain": snapshot.drain and _build_drain(snapshot.drain, clock),
-        "failed_tasks": {n: {**vars(task), "at": clock.format(task.at)} for n, task in snapshot.failed_tasks.items()},
+        "drain": _build_drain(snapshot.drain, clock) if snapshot.drain else None,
+        "failed_tasks": {
+            n: {"count": task.count, "at": clock.format(task.at), "error": task.error}
+            for n, task in snapshot.failed_tasks.items()
+        },
     }
 
 
@@ -88,44 +113,52 @@ def describe_component_cause(component: ComponentView, snapshot: Snapshot) -> st
     return "; ".join(filter(None, (text, f"waits for {', '.join(awaited)}" if awaited else "")))
 
 
-def _copy_fields(source: object, *names: str) -> dict[str, Any]:
-    return {name: getattr(source, name) for name in names}
-
-
-def _build_etcd(snapshot: Snapshot, clock: WallClock) -> dict[str, Any]:
+def _build_etcd(snapshot: Snapshot, clock: WallClock) -> EtcdJson:
     rejection, postponed = snapshot.shown_rejection, postponed_work.describe_postponed_work(snapshot)
     return {
         "available": snapshot.etcd_available,
         "since": clock.format(snapshot.etcd_status_since),
-        "write_rejection": rejection
-        and {"since": clock.format(rejection.since), "detail": rejection.message, "advice": list(rejection.advice)},
+        "write_rejection": _build_write_rejection(rejection, clock) if rejection else None,
         "postponed": list(postponed.effects) if postponed else [],
         "postponed_reason": postponed.reason if postponed else "",
         "postponed_since": clock.format(postponed.since) if postponed and postponed.since is not None else None,
     }
 
 
-def _build_component(component: ComponentView, snapshot: Snapshot, clock: WallClock) -> dict[str, Any]:
+def _build_write_rejection(rejection: WriteRejection, clock: WallClock) -> WriteRejectionJson:
+    return {"since": clock.format(rejection.since), "detail": rejection.message, "advice": list(rejection.advice)}
+
+
+def _build_component(component: ComponentView, snapshot: Snapshot, clock: WallClock) -> ComponentJson:
     last, standby = component.last_failure, snapshot.standbys.get(component.name)
     duration_s = component.start_duration_s
     return {
         "tier": component.tier.value,
         "state": component.state.value,
-        **_copy_fields(component, "pid", "instance", "generation"),
+        "pid": component.pid,
+        "instance": component.instance,
+        "generation": component.generation,
         "since": clock.format(component.since),
         "restarts": component.restart_count,
         "failures": component.failure_count,
         "reason": describe_component_cause(component, snapshot),
         "checks": {check.name: _build_check(component.checks[check.name], clock) for check in component.spec.checks},
         "group": component.spec.group,
-        "standby": standby and {"state": standby.state.value, **_copy_fields(standby, "pid", "memory_bytes")},
+        "standby": None
+        if standby is None
+        else {
+            "state": standby.state.value,
+            "pid": standby.pid,
+            "memory_bytes": standby.memory_bytes,
+        },
         "should_run": component_policy.should_run(component, snapshot),
         "waiting_for": component_policy.describe_start_blockers(component, snapshot),
         "start_duration_s": None if duration_s is None else round(duration_s, 3),
         "typical_start_s": snapshot.start_times.components.get(component.name),
         "progress": _build_progress(operation_progress.get_component_progress(component, snapshot)),
-        "last_failure": last
-        and {
+        "last_failure": None
+        if last is None
+        else {
             "at": clock.format(last.at),
             "reason": last.cause.reason.value,
             "message": last.cause.describe(component.name),
@@ -134,18 +167,22 @@ def _build_component(component: ComponentView, snapshot: Snapshot, clock: WallCl
     }
 
 
-def _build_check(history: CheckHistory, clock: WallClock) -> dict[str, Any]:
+def _build_check(history: CheckHistory, clock: WallClock) -> CheckJson:
     result, has_run = history.last_result, history.last_run_at > 0
     return {
         "status": result.status.value,
         "detail": result.detail,
         "age_s": round(max(0.0, clock.now - history.last_run_at), 3) if has_run else None,
         "duration_s": round(result.duration_s, 4) if has_run else None,
-        **_copy_fields(history, "consecutive_failures", "failing", "failure_periods", "run_count", "unknown_count"),
+        "consecutive_failures": history.consecutive_failures,
+        "failing": history.failing,
+        "failure_periods": history.failure_periods,
+        "run_count": history.run_count,
+        "unknown_count": history.unknown_count,
     }
 
 
-def _build_group(group: GroupView, overview: Overview, snapshot: Snapshot) -> dict[str, Any]:
+def _build_group(group: GroupView, overview: Overview, snapshot: Snapshot) -> GroupJson:
     record, phases = group.record, list_phases(group.name, snapshot, overview.problems)
     cause = overview.groups[group.name].detail
     return {
@@ -155,7 +192,7 @@ def _build_group(group: GroupView, overview: Overview, snapshot: Snapshot) -> di
         "cause": f"incident {record.incident.name}" if record.incident else cause,
         "waiting_for": _list_awaited(group, phases, snapshot),
         "members": list(group.members),
-        "weights": vars(snapshot.weights[group.name]) if group.name in snapshot.weights else None,
+        "weights": _build_weights(snapshot.weights[group.name]) if group.name in snapshot.weights else None,
         "lost_ranks": list(record.recovery.lost_ranks),
         "should_run": group.should_run,
         "failures": record.failures,
@@ -165,10 +202,27 @@ def _build_group(group: GroupView, overview: Overview, snapshot: Snapshot) -> di
     }
 
 
-def _build_progress(progress: operation_progress.OperationProgress | None) -> dict[str, Any] | None:
+def _build_weights(weights: WeightStatus) -> WeightsJson:
+    return {
+        "size_bytes": weights.size_bytes,
+        "resident_bytes": weights.resident_bytes,
+        "limit_bytes": weights.limit_bytes,
+        "is_reading": weights.is_reading,
+        "error": weights.error,
+    }
+
+
+def _build_progress(progress: operation_progress.OperationProgress | None) -> ProgressJson | None:
     if progress is None:
         return None
-    return {**vars(progress), "elapsed_s": round(progress.elapsed_s, 1), "is_slow": progress.is_slow}
+    return {
+        "operation": progress.operation,
+        "elapsed_s": round(progress.elapsed_s, 1),
+        "typical_s": progress.typical_s,
+        "activity": progress.activity,
+        "percent": progress.percent,
+        "is_slow": progress.is_slow,
+    }
 
 
 def _list_awaited(group: GroupView, phases: dict[str, str], snapshot: Snapshot) -> list[str]:
@@ -196,7 +250,7 @@ def _list_awaited(group: GroupView, phases: dict[str, str], snapshot: Snapshot) 
     return awaited + [line for line in prerequisites.find_unmet(group, snapshot) if line != own_phase]
 
 
-def _build_peer(node: str, snapshot: Snapshot, clock: WallClock) -> dict[str, Any]:
+def _build_peer(node: str, snapshot: Snapshot, clock: WallClock) -> PeerJson:
     """Another node: whether it is registered, and how it differs from this one."""
     own, peer = snapshot.cluster.nodes.get(snapshot.node_name), snapshot.cluster.nodes.get(node)
     absence, offset_s = snapshot.absent_nodes.get(node), snapshot.clock_offsets.get(node)
@@ -213,18 +267,22 @@ def _build_peer(node: str, snapshot: Snapshot, clock: WallClock) -> dict[str, An
     }
 
 
-def _build_router(router: RouterStatus) -> dict[str, Any]:
+def _build_router(router: RouterStatus) -> RouterJson:
     return {
-        **_copy_fields(router, "kind", "url"),
+        "kind": router.kind,
+        "url": router.url,
         "backends": [_build_backend(status) for status in router.backends.values()],
         "unknown_backends": list(router.unknown_backends),
         "error": router.error,
     }
 
 
-def _build_backend(status: BackendStatus) -> dict[str, str]:
+def _build_backend(status: BackendStatus) -> BackendJson:
     return {
-        **_copy_fields(status.backend, "rank", "group", "node", "url"),
+        "rank": status.backend.rank,
+        "group": status.backend.group,
+        "node": status.backend.node,
+        "url": status.backend.url,
         "role": status.backend.role.value,
         "state": "in" if status.serving else "leaving" if status.listed else "out",
         "desired": status.desired.state.value,
@@ -232,9 +290,11 @@ def _build_backend(status: BackendStatus) -> dict[str, str]:
     }
 
 
-def _build_drain(drain: DrainStatus, clock: WallClock) -> dict[str, Any]:
+def _build_drain(drain: DrainStatus, clock: WallClock) -> DrainJson:
     return {
         "since": clock.format(drain.since),
         "remaining_s": round(max(0.0, drain.deadline - clock.now), 1),
-        **_copy_fields(drain, "deregistered", "unfinished_requests", "detail"),
+        "deregistered": drain.deregistered,
+        "unfinished_requests": drain.unfinished_requests,
+        "detail": drain.detail,
     }

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TypedDict
+from typing import TYPE_CHECKING
 
 from yrnode.api.timestamps import format_timestamp
 from yrnode.model.group import GroupState
@@ -11,18 +11,8 @@ from yrnode.model.snapshot import Snapshot
 from yrnode.model.versions import COMMAND_CHANGES, is_before, parse_version
 from yrnode.policy import versions
 
-
-class VersionsJson(TypedDict):
-    reached: str
-    """The version that all nodes have run at the same time. No node may return to an earlier one."""
-    reached_at: str | None
-    """When that was first so."""
-    nodes: dict[str, list[str]]
-    """The present nodes by their version, the lowest one first."""
-    waits_for: list[str]
-    """The nodes that are absent or run an earlier version, until the highest version is reached."""
-    postponed: list[str]
-    """What waits for these nodes."""
+if TYPE_CHECKING:
+    from yrnode.interface.status import VersionsJson
 
 
 def build_versions(snapshot: Snapshot) -> VersionsJson:

@@ -7,15 +7,16 @@ import functools
 import hashlib
 import json
 import re
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from html import escape
 from pathlib import Path
+from typing import Any
 
-from yrnode.api.incidents import Json
 from yrnode.api.timestamps import format_timestamp
 from yrnode.model.event import Event, EventType
 from yrnode.model.units import format_time_span
 
+Json = Mapping[str, Any]
 INITIAL_EVENTS = 60
 MAX_LISTED_NODES = 8
 MAX_PAST_INCIDENTS = 20
@@ -158,7 +159,7 @@ def _group_nodes(nodes: dict[str, Json]) -> dict[str, Json]:
     return {" ".join(names): nodes[names[0]] for names in rare} | {f"{len(rest)} nodes": nodes[rest[0]]}
 
 
-def _render_table(title: str, rows: dict[str, Json], state: str, *keys: str) -> str:
+def _render_table(title: str, rows: Mapping[str, Json], state: str, *keys: str) -> str:
     """`rows`: by name. `state` and `keys`: the columns after the name."""
     head = "".join(f'<th scope="col">{key.replace("_", " ")}</th>' for key in ("name", state, *keys))
     body = ""

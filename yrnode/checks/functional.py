@@ -13,7 +13,7 @@ import asyncio
 import random
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
-from typing import Any
+from typing import TYPE_CHECKING
 
 import aiohttp
 
@@ -33,6 +33,9 @@ from yrnode.model.check_result import CheckResult, CheckStatus
 from yrnode.policy.status.cache_stats import CacheCounts, sum_counts
 from yrnode.store.http_responses import open_session
 from yrnode.store.http_transport import run_with_timeout
+
+if TYPE_CHECKING:
+    from yrnode.interface.commands import VerificationJson, VerifiedRankJson, VerifiedRatesJson
 
 NOT_CONFIGURED = "not configured"
 UNTESTABLE = f"not tested: {NO_HANDSHAKE}"
@@ -81,7 +84,7 @@ class RankReport:
     def external_queries(self) -> int | str:
         return int(self.counts.external_queries) if self.uses_external_cache else NOT_CONFIGURED
 
-    def to_dict(self) -> dict[str, Any]:
+    def to_dict(self) -> VerifiedRankJson:
         return {
             "health": self.health,
             "completion": self.completion,
@@ -117,7 +120,7 @@ class VerificationReport:
             return False
         return sum(r.uses_external_cache and not r.is_decode for r in self.ranks) < 2 or self.external_hits != 0
 
-    def to_dict(self) -> dict[str, Any]:
+    def to_dict(self) -> VerificationJson:
         return {
             "good": self.passed,
             "router": self.router,
@@ -128,8 +131,12 @@ class VerificationReport:
         }
 
 
-def _get_hit_rates(counts: CacheCounts) -> dict[str, float | None]:
-    return {cache: getattr(counts, f"{cache}_hit_rate") for cache in ("local", "external", "effective")}
+def _get_hit_rates(counts: CacheCounts) -> VerifiedRatesJson:
+    return {
+        "local": counts.local_hit_rate,
+        "external": counts.external_hit_rate,
+        "effective": counts.effective_hit_rate,
+    }
 
 
 Reports = dict[RankTarget, RankReport]

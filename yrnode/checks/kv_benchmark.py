@@ -11,11 +11,14 @@ from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping, S
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from yrnode.checks.http import describe_request_error
 from yrnode.checks.worker_kv import SDK_LOAD_TIMEOUT_S, KvHelper
 from yrnode.store.http_transport import run_with_timeout
+
+if TYPE_CHECKING:
+    from yrnode.interface.commands import KvSizeJson, LatenciesJson
 
 PREFIX = "yrnode-kv-check-"
 TIMEOUT_MS = 5000
@@ -77,18 +80,28 @@ class SizeResult:
             self.durations[operation].append(answer["s"])
         return "error" not in answer
 
-    def to_dict(self) -> dict[str, Any]:
-        values = {name: value for name, value in vars(self).items() if name != "durations"}
-        return values | {f"{name}_ms": compute_latencies(seconds) for name, seconds in self.durations.items()}
+    def to_dict(self) -> KvSizeJson:
+        return {
+            "size": self.size,
+            "keys": self.keys,
+            "hits": self.hits,
+            "misses": self.misses,
+            "mismatches": self.mismatches,
+            "errors": self.errors,
+            "error": self.error,
+            "set_ms": compute_latencies(self.durations["set"]),
+            "get_ms": compute_latencies(self.durations["get"]),
+        }
 
 
-def compute_latencies(seconds: Sequence[float]) -> dict[str, float | None]:
+def compute_latencies(seconds: Sequence[float]) -> LatenciesJson:
     """The 50th and 99th percentile in milliseconds, None without values. Both are measured values (nearest rank)."""
     ordered = sorted(seconds)
-    return {
-        f"p{percent}": round(1000 * ordered[-(-len(ordered) * percent // 100) - 1], 3) if ordered else None
-        for percent in (50, 99)
-    }
+
+    def get_percentile(percent: int) -> float | None:
+        return round(1000 * ordered[-(-len(ordered) * percent // 100) - 1], 3) if ordered else None
+
+    return {"p50": get_percentile(50), "p99": get_percentile(99)}
 
 
 async def run_benchmark(benchmark: KvBenchmark) -> tuple[list[SizeResult], int]:

@@ -4,9 +4,12 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from enum import Enum
-from typing import Any
+from typing import TYPE_CHECKING
 
 from yrnode.process.shared_memory import SharedMemorySegment
+
+if TYPE_CHECKING:
+    from yrnode.interface.commands import LeftoverJson
 
 
 class LeftoverStatus(str, Enum):
@@ -40,7 +43,15 @@ class Leftover:
         """Whether it should be removed, by `yrnode clean` or by hand."""
         return self.status in (LeftoverStatus.REMOVABLE, LeftoverStatus.UNKNOWN) or self.blocks_start
 
-    def to_dict(self) -> dict[str, Any]:
+    def to_dict(self) -> LeftoverJson:
         """The fields that a reader of the JSON output needs."""
-        names = ("kind", "description", "owner", "age_s", "size", "status", "reason", "paths")
-        return {name: getattr(self, name) for name in names}
+        return {
+            "kind": self.kind,
+            "description": self.description,
+            "owner": self.owner,
+            "age_s": self.age_s,
+            "size": self.size,
+            "status": self.status.value,
+            "reason": self.reason,
+            "paths": list(self.paths),
+        }

@@ -7,7 +7,7 @@ import json
 import time
 from collections import defaultdict
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from yrnode.cli import rollout
 from yrnode.cli.argument_types import parse_revision
@@ -20,6 +20,9 @@ from yrnode.config.load import read_cluster_file
 from yrnode.config.paths import find_file
 from yrnode.model.errors import UsageError
 from yrnode.model.units import format_time_span
+
+if TYPE_CHECKING:
+    from yrnode.interface.commands import AppliedFileJson, ComparedFileJson
 
 APPLY_TIMEOUT_S = 180.0
 """The daemon sources the scripts of env_from, and then waits for the answers of the nodes."""
@@ -56,20 +59,25 @@ def run(args: argparse.Namespace) -> int:
 
         return apply_locally(args, body["file"], body["text"])
     client = DaemonClient(locate_daemon(args, warn=False), APPLY_TIMEOUT_S)
-    result = client.post("/control/apply", {**body, "dry_run": True})
+    result: ComparedFileJson = client.post("/control/apply", {**body, "dry_run": True})
+    rejected: dict[str, str] = {}
     print_progress(args, *_format_comparison(result))
     if result["changed"] and not args.dry_run:
         if not args.yes:
             require_confirmation("apply", f"Apply as revision {result['revision']}?")
-        result = client.post(
+        applied: AppliedFileJson = client.post(
             "/control/apply", {**body, "compared": result["compared"]["id"] if result["compared"] else ""}
         )
-        print_progress(args, *_format_answers(result, [] if args.rollout else rollout.read_config(client)["targets"]))
-    if args.rollout and not args.dry_run and not result.get("rejected"):
+        print_progress(
+            args, *_format_answers(applied, [] if args.rollout else rollout.read_config(client)["targets"])
+        )
+        rejected = applied["rejected"]
+        result = applied
+    if args.rollout and not args.dry_run and not rejected:
         result["rollout"] = rollout.roll_out_pending(args, client)
     if args.output == "json":
         print(json.dumps(result))
-    return 1 if result.get("rejected") else 0
+    return 1 if rejected else 0
 
 
 def _read_file(file: str) -> dict[str, str]:
@@ -78,7 +86,7 @@ def _read_file(file: str) -> dict[str, str]:
     return {"file": file, "text": read_cluster_file(file).text}
 
 
-def _format_comparison(result: dict[str, Any]) -> list[str]:
+def _format_comparison(result: ComparedFileJson) -> list[str]:
     compared, changes = result["compared"], format_changes(result["changes"])
     if not result["changed"]:
         return [f"no change: {result['file']} equals revision {result['revision']}, the current one"]
@@ -90,7 +98,7 @@ def _format_comparison(result: dict[str, Any]) -> list[str]:
     return [title, *(changes or ["  no value has changed"])]
 
 
-def _format_answers(result: dict[str, Any], targets: list[dict[str, Any]]) -> list[str]:
+def _format_answers(result: AppliedFileJson, targets: list[dict[str, Any]]) -> list[str]:
     accepted, rejected, unanswered = result["accepted"], result["rejected"], result["unanswered"]
     count, by_problem = len(accepted) + len(rejected) + len(unanswered), defaultdict(list)
     share = f"{len(accepted)} of {count} {'node' if count == 1 else 'nodes'}"

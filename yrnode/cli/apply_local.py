@@ -8,13 +8,14 @@ import getpass
 import json
 import time
 from dataclasses import replace
+from typing import TYPE_CHECKING
 
 from yrnode.cleanup import etcd_data_dir
 from yrnode.cli.changes import format_changes, print_progress
 from yrnode.cli.control import require_confirmation
 from yrnode.components.specs import create_host
 from yrnode.config.cluster import Cluster
-from yrnode.config.diff import diff_clusters
+from yrnode.config.diff import diff_clusters, format_config_change
 from yrnode.config.layout import get_etcd_peer_urls, get_node_directories
 from yrnode.model.errors import CommandFailed, UsageError
 from yrnode.model.layout import ETCD_COMPONENT
@@ -26,6 +27,9 @@ from yrnode.node.revisions.rendering import LoadedRevision
 from yrnode.node.revisions.startup import LocalConfig, find_local_config
 from yrnode.preflight.directories import is_node_running
 from yrnode.process.lock import NodeLock, is_node_locked
+
+if TYPE_CHECKING:
+    from yrnode.interface.commands import LocalApplyJson
 
 
 def apply_locally(args: argparse.Namespace, file: str, text: str) -> int:
@@ -41,7 +45,7 @@ def apply_locally(args: argparse.Namespace, file: str, text: str) -> int:
         )
     old, new = renderer.parse_text(current.text, file), renderer.parse_text(text, file)
     reject_fixed_changes(old, new, file, is_stopped=True)
-    is_changed, changes = text != current.text, [vars(change) for change in diff_clusters(old, new)]
+    is_changed, changes = text != current.text, [format_config_change(change) for change in diff_clusters(old, new)]
     applied_by = f"{getpass.getuser()} on {renderer.node}"
     revision = Revision(current.number + is_changed, text, applied_by, time.time(), current.scripts_changed_in)
     renderer.render_revision(LoadedRevision(revision, new), LoadedRevision(revision, new))
@@ -70,7 +74,13 @@ def apply_locally(args: argparse.Namespace, file: str, text: str) -> int:
             "Next: the same on every other node; start yrnode on all; yrnode rollout",
         )
     if args.output == "json":
-        print(json.dumps({"file": file, "changed": is_changed, "revision": revision.number, "changes": changes}))
+        result: LocalApplyJson = {
+            "file": file,
+            "changed": is_changed,
+            "revision": revision.number,
+            "changes": changes,
+        }
+        print(json.dumps(result))
     return 0
 
 

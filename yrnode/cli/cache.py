@@ -1,10 +1,12 @@
 """`yrnode cache`: hit rates of the ranks' prefix caches, on this node or on all."""
 
+from __future__ import annotations
+
 import argparse
 import http.client
 import json
 from concurrent.futures import ThreadPoolExecutor
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from yrnode.cli.argument_types import add_time_option
 from yrnode.cli.client import DaemonClient, locate_daemon, read_response
@@ -12,6 +14,9 @@ from yrnode.cli.table import format_table, print_result, sanitize_text
 from yrnode.model.errors import UsageError
 from yrnode.model.units import format_time_span
 from yrnode.policy.status.cache_stats import CACHE_PROBLEMS, MAX_WINDOW_S, MIN_WINDOW_S, CacheCounts, sum_counts
+
+if TYPE_CHECKING:
+    from yrnode.interface.commands import ClusterCacheJson
 
 TIMEOUT_S = 5.0
 MAX_PARALLEL_QUERIES = 16
@@ -39,14 +44,18 @@ def run(args: argparse.Namespace) -> int:
 
 def _add_other_nodes(
     own: dict[str, Any], client: DaemonClient, args: argparse.Namespace, path: str
-) -> dict[str, Any]:
+) -> ClusterCacheJson:
     from yrnode.api.cache_stats import format_hit_rates
 
     nodes = {own["node"]: own, **_query_other_nodes(client, args, path)}
     tokens = [rank["tokens"] for answer in nodes.values() for rank in answer.get("ranks", {}).values()]
     sums = (sum_counts(CacheCounts(**counts[period]) for counts in tokens) for period in ("window", "total"))
-    answer = {"cluster": own["cluster"], "window_s": own["window_s"], "nodes": dict(sorted(nodes.items()))}
-    return {**answer, "all": format_hit_rates(*sums)}
+    return {
+        "cluster": own["cluster"],
+        "window_s": own["window_s"],
+        "nodes": dict(sorted(nodes.items())),
+        "all": format_hit_rates(*sums),
+    }
 
 
 def format_text(answer: dict[str, Any]) -> list[str]:

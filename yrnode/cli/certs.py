@@ -1,9 +1,12 @@
 """`yrnode certs`: creates or renews the certificates of yrnode's own etcd."""
 
+from __future__ import annotations
+
 import argparse
 import shlex
 import time
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from yrnode.cli.running_config import find_running_config
 from yrnode.cli.table import print_result
@@ -15,6 +18,9 @@ from yrnode.config.local_node import find_interface
 from yrnode.config.paths import find_file
 from yrnode.model.errors import UsageError
 from yrnode.store.certificate_authority import CA_KEY, issue_certificates
+
+if TYPE_CHECKING:
+    from yrnode.interface.commands import CertificatesJson
 
 CREATED = "Created a new CA: nodes with files of an earlier CA cannot connect until they have the new files."
 RENEWED = "Renewed with the existing CA."
@@ -57,7 +63,8 @@ def run(args: argparse.Namespace) -> int:
         lines += [f"Then write `tls: {target}` below `etcd:` in the cluster file of every node."]
     if running.etcd.tls is None:
         lines.append(RESTART)
-    print_result(args, {"directory": str(ca_dir), "valid_until": valid_until, "copy": commands}, lines)
+    result: CertificatesJson = {"directory": str(ca_dir), "valid_until": valid_until, "copy": commands}
+    print_result(args, result, lines)
     return 0
 
 

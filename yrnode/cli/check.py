@@ -1,10 +1,13 @@
 """`yrnode check`: validates the cluster file, and checks whether this host can run its part of it."""
 
+from __future__ import annotations
+
 import argparse
 import json
 import os
 import sys
 from functools import partial
+from typing import TYPE_CHECKING
 
 from yrnode.checks.address import check_address
 from yrnode.cli.client import CONTROL_SOCKET, DaemonClient, locate_daemon
@@ -27,6 +30,9 @@ from yrnode.preflight.directories import get_owner, is_node_running
 from yrnode.preflight.finding import Finding, PreflightContext
 from yrnode.process.lock import is_node_locked
 from yrnode.store.connect import check_client_settings
+
+if TYPE_CHECKING:
+    from yrnode.interface.commands import FileCheckJson, FindingJson, HostCheckJson
 
 STATUS_TIMEOUT_S = 3.0
 _SEVERITIES = ("good", "not here", "warning", "blocker")
@@ -51,15 +57,23 @@ def run(args: argparse.Namespace) -> int:
         findings += secret_files.check_secret_files(file, cluster)
     except UsageError as e:
         if args.output == "json":
-            print(json.dumps({"ok": False, "file": file, "errors": list(e.lines), "host": [], "checks": []}))
+            invalid: FileCheckJson = {"ok": False, "file": file, "errors": list(e.lines), "host": [], "checks": []}
+            print(json.dumps(invalid))
         print("\n".join(e.lines), file=sys.stderr)
         return 2
     notes += describe_file_difference(args)
     blockers = [finding.line for finding in findings if finding.severity == "blocker"]
-    content = {"cluster": cluster.cluster, "nodes": list(cluster.nodes), "groups": list(cluster.groups)}
-    checks = [_describe_finding(finding) for finding in findings]
-    outcome = {"ok": not blockers, "file": file, "errors": [], "host": blockers, "notes": notes}
-    result = {**outcome, **content, "checks": checks}
+    result: HostCheckJson = {
+        "ok": not blockers,
+        "file": file,
+        "errors": [],
+        "host": blockers,
+        "notes": notes,
+        "cluster": cluster.cluster,
+        "nodes": list(cluster.nodes),
+        "groups": list(cluster.groups),
+        "checks": [_describe_finding(finding) for finding in findings],
+    }
     nodes, groups = ", ".join(cluster.nodes), ", ".join(cluster.groups)
     title = f"{file}: valid: cluster {cluster.cluster}, nodes {nodes}, groups {groups}"
     print_result(args, result, [title, *notes, *format_findings(findings)])
@@ -69,8 +83,14 @@ def run(args: argparse.Namespace) -> int:
     return 1 if blockers else 0
 
 
-def _describe_finding(finding: Finding) -> dict[str, object]:
-    described = {key: getattr(finding, key) for key in ("name", "severity", "message", "needed", "advice")}
+def _describe_finding(finding: Finding) -> FindingJson:
+    described: FindingJson = {
+        "name": finding.name,
+        "severity": finding.severity.value,
+        "message": finding.message,
+        "needed": finding.needed,
+        "advice": finding.advice,
+    }
     return {**described, "command": finding.command} if finding.command else described
 
 

@@ -1,11 +1,14 @@
 """`yrnode clean`: shows what dead components have left on this node, and removes what is proven to be a leftover."""
 
+from __future__ import annotations
+
 import argparse
 import asyncio
 import contextlib
 import os
 import sys
 from collections.abc import Iterable
+from typing import TYPE_CHECKING
 
 from yrnode.api.socket_peer import SocketPeer
 from yrnode.cleanup.inventory import ETCD_DATA, InventoryScope, find_leftovers
@@ -26,6 +29,9 @@ from yrnode.process.launch import InstanceOwner
 from yrnode.process.lock import NodeLock, is_node_locked
 from yrnode.telemetry.event_file import EVENTS_FILE
 from yrnode.telemetry.events import EventLog
+
+if TYPE_CHECKING:
+    from yrnode.interface.commands import CleanJson
 
 _MAX_SUMMARY_LENGTH = 1800
 """Characters of an event that says what was removed. The rest is for the operator's name."""
@@ -72,12 +78,18 @@ def _clean_node(scope: InventoryScope, args: argparse.Namespace) -> int:
     removed = [item for item, error in errors.items() if not error]
     remaining = [item for item in leftovers if item.needs_attention and item not in removed]
     cluster, _, node = scope.owner.name.partition("/")
-    result = {"node": node, "cluster": cluster, "daemon": scope.daemon_running, "dry_run": args.dry_run}
-    items = [{**i.to_dict(), "removed": i in removed, "error": errors.get(i, "")} for i in leftovers]
+    result: CleanJson = {
+        "node": node,
+        "cluster": cluster,
+        "daemon": scope.daemon_running,
+        "dry_run": args.dry_run,
+        "items": [{**i.to_dict(), "removed": i in removed, "error": errors.get(i, "")} for i in leftovers],
+        "stays": len(remaining),
+    }
     if args.output == "json" or removed:
         attention = f"{len(remaining)} {'needs' if len(remaining) == 1 else 'need'} attention"
         count = f"{len(removed)} {'item' if len(removed) == 1 else 'items'}"
-        print_result(args, {**result, "items": items, "stays": len(remaining)}, [f"removed {count}, {attention}"])
+        print_result(args, result, [f"removed {count}, {attention}"])
     return 1 if remaining else 0
 
 

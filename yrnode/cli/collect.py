@@ -1,5 +1,7 @@
 """`yrnode collect`: writes one archive with what is needed to investigate a fault, with secrets redacted."""
 
+from __future__ import annotations
+
 import argparse
 import contextlib
 import json
@@ -10,6 +12,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from yrnode import __version__
 from yrnode.cleanup import inventory
@@ -29,6 +32,9 @@ from yrnode.process import process_table
 from yrnode.process.launch import InstanceOwner
 from yrnode.process.lock import is_node_locked
 from yrnode.process.python_command import build_yrnode_command
+
+if TYPE_CHECKING:
+    from yrnode.interface.commands import ArchiveJson
 
 TIMEOUT_S, CHECK_TIMEOUT_S = 120.0, 60.0
 MIN_LOG_BYTES, MAX_LOG_BYTES = 64 * 1024, 64 * 1024**2
@@ -59,7 +65,11 @@ def run(args: argparse.Namespace) -> int:
         finally:
             _kill_commands()
     size = path.stat().st_size
-    result = {"path": str(path), "bytes": size, "files": [entry.__dict__ for entry in entries]}
+    result: ArchiveJson = {
+        "path": str(path),
+        "bytes": size,
+        "files": [{"name": entry.name, "bytes": entry.bytes, "error": entry.error} for entry in entries],
+    }
     print_result(args, result, _format_entries(path, size, entries))
     return 0
 

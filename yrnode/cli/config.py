@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import argparse
 import time
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from yrnode.cli.argument_types import parse_revision
 from yrnode.cli.changes import format_change, format_changes
@@ -12,6 +12,9 @@ from yrnode.cli.client import DaemonClient, locate_daemon
 from yrnode.cli.rollout import read_config
 from yrnode.cli.table import format_table, print_result, sanitize_text, shorten_names
 from yrnode.model.errors import CommandFailed, UsageError
+
+if TYPE_CHECKING:
+    from yrnode.interface.commands import DiffJson
 
 _MAX_NUMBERS = {"history": 0, "show": 1, "diff": 2}
 _TIMEOUT_S = 30.0
@@ -52,7 +55,8 @@ def run(args: argparse.Namespace) -> int:
                 "config diff: this version of yrnode cannot read one of the revisions; see yrnode config show"
             )
         lines = [f"from revision {old} to revision {new}:", *(format_changes(changes) or ["  no value has changed"])]
-        print_result(args, {"from": old, "to": new, "changes": changes}, lines)
+        result: DiffJson = {"from": old, "to": new, "changes": changes}
+        print_result(args, result, lines)
     return 0
 
 

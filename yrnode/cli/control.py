@@ -4,7 +4,7 @@ import argparse
 import json
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import Any
 
 from yrnode.cli.argument_types import add_time_option
@@ -139,7 +139,7 @@ def format_start_time(typical_s: float | None) -> str:
     return f"  time until ready: {usual}"
 
 
-def report_saved(verb: str, result: dict[str, Any]) -> int:
+def report_saved(verb: str, result: Mapping[str, Any]) -> int:
     """Return 1 and print why if the daemon could not save the request."""
     error = result.get("save_error")
     if error:

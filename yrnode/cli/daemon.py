@@ -14,6 +14,7 @@ from contextlib import AsyncExitStack
 from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from yrnode import __version__, threads
 from yrnode.api.server import ApiServer
@@ -49,6 +50,9 @@ from yrnode.process.systemd_job import STOP_JOB, SystemdUnit, get_unit_job
 from yrnode.store.connect import check_client_settings
 from yrnode.telemetry.log import configure_logging
 from yrnode.telemetry.systemd_notify import SystemdNotifier, get_watchdog_s, send_notification
+
+if TYPE_CHECKING:
+    from yrnode.interface.control import DirectoriesJson
 
 log = logging.getLogger("yrnode.run")
 
@@ -182,7 +186,11 @@ class _Daemon:
         renderer = self.library.renderer
         listen, own = get_api_settings(self.cluster, renderer.node), get_node_directories(self.cluster, renderer.node)
         make_passable(own.run_dir)
-        location = {"file": renderer.file, "state_dir": str(own.state_dir), "log_dir": str(own.log_dir)}
+        location: DirectoriesJson = {
+            "file": renderer.file,
+            "state_dir": str(own.state_dir),
+            "log_dir": str(own.log_dir),
+        }
         return ApiServer(service, listen.host, listen.port, own.run_dir / CONTROL_SOCKET, location)
 
     def _handle_sigterm(self) -> None:

@@ -1,5 +1,7 @@
 """`yrnode demo`: a complete stack in the foreground, in a temporary directory, with its live status."""
 
+from __future__ import annotations
+
 import argparse
 import contextlib
 import shlex
@@ -9,7 +11,7 @@ import time
 from collections.abc import Sequence
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from yrnode.checks.functional import VerificationReport
 from yrnode.cli.client import DaemonClient, DaemonLocation, locate_daemon
@@ -19,6 +21,10 @@ from yrnode.cli.verify import run_verification
 from yrnode.demo.stack import MAX_NODES, DemoStack
 from yrnode.model.errors import CommandFailed, UsageError
 from yrnode.process.python_command import build_yrnode_command
+
+if TYPE_CHECKING:
+    from yrnode.interface.commands import DemoJson
+    from yrnode.interface.status import ComponentJson, ComponentSummaryJson
 
 READY_TIMEOUT_S = 120.0
 READY_TIMEOUT_PER_NODE_S = 20.0
@@ -89,21 +95,34 @@ def _run_once(stack: DemoStack, args: argparse.Namespace, timeout_s: float) -> i
     _ignore_signals()
     stopped = stack.stop()
     leftovers = stack.list_leftovers() + ([] if stopped else ["a daemon did not stop correctly"]) + stack.remove()
-    keys = ("tier", "state", "start_duration_s", "restarts", "generation", "reason")
-    components = {
-        name if len(statuses) == 1 else f"{node} {name}": {key: component[key] for key in keys}
-        for node, status in statuses.items()
-        for name, component in status["components"].items()
+    result: DemoJson = {
+        "ready": ready,
+        "start_duration_s": duration_s,
+        "components": {
+            name if len(statuses) == 1 else f"{node} {name}": _summarize_component(component)
+            for node, status in statuses.items()
+            for name, component in status["components"].items()
+        },
+        "verify": {"completion": report.completion, "external_cache_hits": report.external_hits if ready else 0},
+        "left_over": leftovers,
+        "reasons": [reason for status in statuses.values() if not status["ready"] for reason in status["reasons"]],
     }
-    verify = {"completion": report.completion, "external_cache_hits": report.external_hits if ready else 0}
-    reasons = [reason for status in statuses.values() if not status["ready"] for reason in status["reasons"]]
-    result: dict[str, Any] = {"ready": ready, "start_duration_s": duration_s, "components": components}
-    result |= {"verify": verify, "left_over": leftovers, "reasons": reasons}
     print_result(args, result, _format_result(result))
     return 0 if ready and report.passed and not leftovers else 1
 
 
-def _format_result(result: dict[str, Any]) -> list[str]:
+def _summarize_component(component: ComponentJson) -> ComponentSummaryJson:
+    return {
+        "tier": component["tier"],
+        "state": component["state"],
+        "start_duration_s": component["start_duration_s"],
+        "restarts": component["restarts"],
+        "generation": component["generation"],
+        "reason": component["reason"],
+    }
+
+
+def _format_result(result: DemoJson) -> list[str]:
     rows = [(name, c["state"], c["start_duration_s"], c["reason"]) for name, c in result["components"].items()]
     hits, duration_s = result["verify"]["external_cache_hits"], result["start_duration_s"]
     return [

@@ -1,9 +1,11 @@
 """`yrnode drain`: removes this node's ranks from the router, waits for their requests to finish, and stops them."""
 
+from __future__ import annotations
+
 import argparse
 import sys
 import time
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from yrnode.cli.argument_types import add_time_option
 from yrnode.cli.client import DaemonClient, locate_daemon
@@ -12,6 +14,10 @@ from yrnode.cli.table import print_result, sanitize_text
 from yrnode.model.errors import CommandFailed
 from yrnode.model.event import EventType
 from yrnode.model.units import format_time_span
+
+if TYPE_CHECKING:
+    from yrnode.interface.commands import DrainResultJson
+    from yrnode.interface.control import DrainImpactJson
 
 _POLL_PERIOD_S = 0.5
 _RESULTS = (EventType.DRAINED, EventType.DRAIN_TIMEOUT)
@@ -32,11 +38,11 @@ def run(args: argparse.Namespace) -> int:
     path, body = "/control/drain", {"target": node, "reason": args.reason, "timeout_s": args.timeout}
     if not confirm_request(args, client, path, body, lambda impact: _format_impact(impact, args.timeout)):
         return 0
-    result = client.post(path, body)
+    result: DrainImpactJson = client.post(path, body)
     exit_code = report_saved("drain", result)
     event = _wait_until_stopped(client, result["components"], last_seq, args)
     finished = event["type"] == EventType.DRAINED
-    outcome = {**result, "finished": finished, "reason": event["message"]}
+    outcome: DrainResultJson = {**result, "finished": finished, "reason": event["message"]}
     print_result(args, outcome, [sanitize_text(f"{node}: stopped; {event['message']}")])
     return exit_code if finished else 1
 

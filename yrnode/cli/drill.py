@@ -1,12 +1,14 @@
 """`yrnode drill`: injects one fault into a running stack, and measures detection and recovery."""
 
+from __future__ import annotations
+
 import argparse
 import contextlib
 import os
 import signal
 import time
 from collections.abc import Callable
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from yrnode.cli import control
 from yrnode.cli.argument_types import add_time_option
@@ -15,6 +17,9 @@ from yrnode.cli.table import print_result
 from yrnode.model.errors import CommandFailed, UsageError
 from yrnode.model.event import EventType
 from yrnode.process.pidfd import open_pidfd, send_signal
+
+if TYPE_CHECKING:
+    from yrnode.interface.commands import DrillResultJson
 
 DRILL_DESCRIPTIONS = {
     "kill": "SIGKILL to the main process of the target",
@@ -73,9 +78,16 @@ def run(args: argparse.Namespace) -> int:
         reason = "not ready in time: " + "; ".join(after["reasons"])
     elif set(restarted) != expected:
         reason = f"restarted {_join(restarted)}, expected {_join(sorted(expected))}"
-    result = {"drill": args.drill, "target": target, "detected_ms": detected_ms, "recovered_ms": recovered_ms}
-    result |= {"restarted": restarted, "untouched": [name for name in components if name not in restarted]}
-    result |= {"passed": not reason, "reason": reason}
+    result: DrillResultJson = {
+        "drill": args.drill,
+        "target": target,
+        "detected_ms": detected_ms,
+        "recovered_ms": recovered_ms,
+        "restarted": restarted,
+        "untouched": [name for name in components if name not in restarted],
+        "passed": not reason,
+        "reason": reason,
+    }
     print_result(args, result, _format_result(result))
     return 1 if reason else 0
 
@@ -151,9 +163,9 @@ def _list_restarted(before: dict[str, Any], after: dict[str, Any]) -> list[str]:
     return [name for name in old if new[name]["instance"] != old[name]["instance"]]
 
 
-def _format_result(result: dict[str, Any]) -> list[str]:
+def _format_result(result: DrillResultJson) -> list[str]:
     detected, recovered = (
-        "never" if result[key] is None else f"after {result[key]:.0f} ms" for key in ("detected_ms", "recovered_ms")
+        "never" if ms is None else f"after {ms:.0f} ms" for ms in (result["detected_ms"], result["recovered_ms"])
     )
     outcome = "passed" if result["passed"] else f"FAILED: {result['reason']}"
     return [

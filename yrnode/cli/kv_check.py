@@ -1,12 +1,15 @@
 """`yrnode kv-check`: writes values through one node's worker and reads them through another's."""
 
+from __future__ import annotations
+
 import argparse
 import asyncio
 import os
 import signal
 import tempfile
+from collections.abc import Mapping
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from yrnode.checks.kv_benchmark import MAX_CONCURRENCY, BenchmarkError, KvBenchmark, explain_size_limit, run_benchmark
 from yrnode.cli.running_config import find_running_config
@@ -21,6 +24,9 @@ from yrnode.config.load import load_cluster_to_run
 from yrnode.model.errors import CommandFailed, UsageError
 from yrnode.model.layout import CACHE_GROUP
 from yrnode.model.units import format_size, parse_size
+
+if TYPE_CHECKING:
+    from yrnode.interface.commands import KvCheckJson
 
 INTERRUPTED = 130
 
@@ -48,8 +54,14 @@ def run(args: argparse.Namespace) -> int:
         return INTERRUPTED
     sizes, not_deleted = result
     passed = all(size.passed for size in sizes)
-    nodes = {"from": writer, "to": reader, "same_worker": writer == reader}
-    report = {"good": passed, **nodes, "sizes": [size.to_dict() for size in sizes], "not_deleted": not_deleted}
+    report: KvCheckJson = {
+        "good": passed,
+        "from": writer,
+        "to": reader,
+        "same_worker": writer == reader,
+        "sizes": [size.to_dict() for size in sizes],
+        "not_deleted": not_deleted,
+    }
     print_result(args, report, format_text(report))
     return 0 if passed else 1
 
@@ -114,7 +126,7 @@ async def _run_benchmark(benchmark: KvBenchmark) -> Any:
         raise CommandFailed(f"kv-check: {e}") from None
 
 
-def format_text(report: dict[str, Any]) -> list[str]:
+def format_text(report: Mapping[str, Any]) -> list[str]:
     """The nodes, a row for each size, and the errors."""
     nodes = f"written on {report['from']}, read on {report['to']}"
     if report["same_worker"]:

@@ -1,5 +1,7 @@
 """`yrnode logs NAME`: the output of a component, across log rotations."""
 
+from __future__ import annotations
+
 import argparse
 import itertools
 import json
@@ -9,6 +11,7 @@ import sys
 import time
 from collections.abc import Callable, Iterable
 from pathlib import Path
+from typing import TYPE_CHECKING
 from urllib.parse import quote
 
 from yrnode.cli import broken_pipe
@@ -22,6 +25,9 @@ from yrnode.model.errors import CommandFailed, UsageError
 from yrnode.model.redaction import Redactor
 from yrnode.process.log_rotation import list_rotated_files
 from yrnode.telemetry.log import escape_control_characters
+
+if TYPE_CHECKING:
+    from yrnode.interface.commands import LogLineJson
 
 _DEFAULT_LINES = 50
 _POLL_PERIOD_S = 0.2
@@ -70,7 +76,8 @@ def run(args: argparse.Namespace) -> int:
         for raw_line in lines:
             line = redact(raw_line.decode("utf-8", "replace").rstrip("\r\n"))
             if args.output == "json":
-                line = json.dumps({"name": args.name, "line": line})
+                entry: LogLineJson = {"name": args.name, "line": line}
+                line = json.dumps(entry)
             elif is_terminal:
                 # Escape sequences could control the operator's terminal.
                 line = escape_control_characters(_COLOUR.sub("", line).expandtabs())

@@ -1,11 +1,13 @@
 """`yrnode render`: the exact command lines, environments and files of all components, with secrets redacted."""
 
+from __future__ import annotations
+
 import argparse
 import os
 import shlex
 import sys
 from collections.abc import Mapping, Sequence
-from typing import Any
+from typing import TYPE_CHECKING
 
 from yrnode.cli.running_config import describe_file_difference
 from yrnode.cli.table import print_result
@@ -19,6 +21,9 @@ from yrnode.config.local_node import identify_node
 from yrnode.model.secrets import redact_argv, redact_env, redact_text
 from yrnode.model.spec import NIC_PLACEHOLDER, RPC_PORT_PLACEHOLDER, ComponentSpec
 from yrnode.process.process_table import InstanceMarks
+
+if TYPE_CHECKING:
+    from yrnode.interface.commands import AdditionsJson, RenderedComponentJson, RenderedNodeJson
 
 NEW_AT_EACH_START = "<new at each start>"
 RUNTIME_PLACEHOLDERS = {RPC_PORT_PLACEHOLDER: "<found on {node}>", NIC_PLACEHOLDER: "<found on {node}>"}
@@ -45,13 +50,11 @@ def run(args: argparse.Namespace) -> int:
     return 0
 
 
-def render_node(cluster: Cluster, node: str, specs: Sequence[ComponentSpec]) -> dict[str, Any]:
-    """`after`: the components that must be ready first. `added_at_start`: extends `argv` and `env`."""
-
+def render_node(cluster: Cluster, node: str, specs: Sequence[ComponentSpec]) -> RenderedNodeJson:
     def replace_placeholder(value: str) -> str:
         return RUNTIME_PLACEHOLDERS.get(value, "").format(node=node) or value
 
-    components = [
+    components: list[RenderedComponentJson] = [
         {
             "name": spec.name,
             "tier": spec.tier.value,
@@ -69,7 +72,7 @@ def render_node(cluster: Cluster, node: str, specs: Sequence[ComponentSpec]) -> 
     return {"node": node, "components": components}
 
 
-def _render_additions(cluster: Cluster, node: str, spec: ComponentSpec) -> dict[str, Any]:
+def _render_additions(cluster: Cluster, node: str, spec: ComponentSpec) -> AdditionsJson:
     """The marks of the instance, and what depends on the programs and disks of this host."""
     mark = f"{cluster.cluster}/{node}/{spec.name}/{NEW_AT_EACH_START}"
     marks = InstanceMarks(mark, str(get_node_directories(cluster, node).state_dir), NEW_AT_EACH_START)
@@ -79,7 +82,7 @@ def _render_additions(cluster: Cluster, node: str, spec: ComponentSpec) -> dict[
     }
 
 
-def format_text(rendered: Mapping[str, Any]) -> list[str]:
+def format_text(rendered: RenderedNodeJson) -> list[str]:
     """A shell script."""
     lines = []
     for component in rendered["components"]:

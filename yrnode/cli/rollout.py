@@ -10,7 +10,7 @@ import argparse
 import json
 import time
 from collections.abc import Iterator
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from yrnode.cli.argument_types import add_time_option
 from yrnode.cli.changes import format_changes, print_progress
@@ -19,6 +19,10 @@ from yrnode.cli.control import add_request_options, report_saved, require_confir
 from yrnode.model.errors import CommandFailed, UsageError
 from yrnode.model.event import EventType
 from yrnode.model.units import format_time_span
+
+if TYPE_CHECKING:
+    from yrnode.interface.commands import RolloutJson
+    from yrnode.interface.revisions import RolloutPlanJson
 
 _POLL_PERIOD_S = 0.2
 _REQUEST_TIMEOUT_S, _UNREACHABLE_TIMEOUT_S = 15.0, 60.0
@@ -45,7 +49,7 @@ def run(args: argparse.Namespace) -> int:
     return 0
 
 
-def roll_out_pending(args: argparse.Namespace, client: DaemonClient) -> Json:
+def roll_out_pending(args: argparse.Namespace, client: DaemonClient) -> RolloutJson:
     """For another command, with the defaults of this one."""
     add_arguments(parser := argparse.ArgumentParser())
     return Rollout(parser.parse_args([], argparse.Namespace(yes=args.yes, output=args.output)), client).run()
@@ -65,7 +69,7 @@ class Rollout:
         self._args, self._client, self._printed = args, client, set[str]()
         self._config = read_config(client)
 
-    def run(self) -> Json:
+    def run(self) -> RolloutJson:
         args, number = self._args, self._config["revision"]
         if self._config["blocker"]:
             raise CommandFailed(f"rollout: {self._config['blocker']}")
@@ -153,9 +157,9 @@ class Rollout:
             *skipped,
         ]
 
-    def _plan_steps(self, targets: list[Json]) -> list[tuple[Json, Json]]:
+    def _plan_steps(self, targets: list[Json]) -> list[tuple[Json, RolloutPlanJson]]:
         """All targets are checked before the first one restarts."""
-        steps: list[tuple[Json, Json]] = []
+        steps: list[tuple[Json, RolloutPlanJson]] = []
         for target in targets:
             if not any(target["name"] in plan["joined"] for _, plan in steps):
                 plan = self._request_step(target, dry_run=True)
@@ -163,12 +167,12 @@ class Rollout:
                 steps.append((target, plan))
         return steps
 
-    def _request_step(self, target: Json, **options: bool) -> Json:
+    def _request_step(self, target: Json, **options: bool) -> RolloutPlanJson:
         """Waits until the nodes and vLLM have checked the revision."""
         args = self._args
         body = {"target": target["name"], "node": target["node"], "revision": self._config["id"], **options}
         for _ in self._poll_status("the checks"):
-            plan: Json = self._client.post(
+            plan: RolloutPlanJson = self._client.post(
                 "/control/rollout", {**body, "drain_s": args.drain, "force": args.force, "reason": args.reason}
             )
             if not plan["waiting_for"]:
@@ -176,7 +180,7 @@ class Rollout:
             self._print_once(f"waiting for {plan['waiting_for'][0]}")
         return plan
 
-    def _format_step(self, target: Json, plan: Json) -> Iterator[str]:
+    def _format_step(self, target: Json, plan: RolloutPlanJson) -> Iterator[str]:
         effects = [f"{', '.join(plan['substitutes'])} will serve meanwhile"] if plan["substitutes"] else []
         effects += [f"OUTAGE, {plan['outage']}"] if plan["outage"] else []
         effects += ["the cached blocks are lost"] if "cache" in (target["name"], *plan["joined"]) else []
@@ -223,7 +227,7 @@ class Rollout:
                 self._print(f"{name}: {own['progress']} with revision {own['revision']} after {duration}")
                 return
 
-    def _print_progress(self, name: str, plan: Json, status: Json) -> None:
+    def _print_progress(self, name: str, plan: RolloutPlanJson, status: Json) -> None:
         if (restarting := f"{name}: restarting") not in self._printed:
             for event in self._client.get_json(f"/events?since={plan['seq']}"):
                 if event["type"] in (EventType.DRAINED, EventType.DRAIN_TIMEOUT) and event["target"] == name:
@@ -259,7 +263,7 @@ class Rollout:
             )
 
 
-def _explain_missing_request(target: Json, plan: Json, status: Json) -> str:
+def _explain_missing_request(target: Json, plan: RolloutPlanJson, status: Json) -> str:
     for name in ("all", target["name"], *plan["joined"]):
         if status["operator_requests"].get(name, {}).get("paused") and not target["withdrawn"]:
             return f"{name} was paused; the restart follows after: yrnode resume {name}"

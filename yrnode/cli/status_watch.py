@@ -1,11 +1,14 @@
 """`yrnode status --watch`: a status page that is updated on a terminal, and a line for each change elsewhere."""
 
+from __future__ import annotations
+
 import contextlib
 import json
 import signal
 import sys
 import threading
 import time
+from typing import TYPE_CHECKING
 
 from rich.console import Console, Group, RenderableType
 from rich.live import Live
@@ -20,6 +23,9 @@ from yrnode.cli.status_tables import StatusTable, list_tables
 from yrnode.cli.table import format_title, sanitize_text
 from yrnode.model.errors import CommandFailed
 from yrnode.model.units import format_time_span
+
+if TYPE_CHECKING:
+    from yrnode.interface.commands import UnknownStatusJson
 
 PERIOD_S = 1.0
 STATUS_TIMEOUT_S = 3.0
@@ -76,8 +82,8 @@ def _print_changes(poller: StatusPoller, output: str) -> None:
         changes = [f"{name}: {state}" for name, state in states.items() if previous.get(name) != state]
         changes += [f"{name}: no longer listed" for name in previous if name not in states and not poller.error]
         if changes and output == "json":
-            status = {"ready": False, "error": poller.error} if poller.error else poller.status
-            print(json.dumps(status), flush=True)
+            unknown: UnknownStatusJson = {"ready": False, "error": poller.error}
+            print(json.dumps(unknown if poller.error else poller.status), flush=True)
         elif changes:
             at = time.strftime("%Y-%m-%d %H:%M:%S")
             print("\n".join(f"{at} {sanitize_text(line)}" for line in changes), flush=True)

@@ -3,7 +3,9 @@
 import argparse
 import asyncio
 import os
+from collections.abc import Mapping
 from dataclasses import replace
+from typing import Any
 
 from yrnode.checks import functional
 from yrnode.checks.completion import ModelServer
@@ -71,7 +73,8 @@ def _create_router_target(running: RunningConfig, url: str) -> ModelServer:
 def format_text(report: VerificationReport) -> list[str]:
     keys = ("health", "completion", "local_hits", "external_hits", "external_queries")
     rows = []
-    for name, rank in report.to_dict()["ranks"].items():
+    ranks: Mapping[str, Mapping[str, Any]] = report.to_dict()["ranks"]
+    for name, rank in ranks.items():
         rates = ("-" if rate is None else f"{rate:.0%}" for rate in rank["hit_rates"].values())
         rows.append((name, *(rank[key] for key in keys), *rates))
     router = [f"completion through the router: {report.router}"] if report.router != NOT_CONFIGURED else []

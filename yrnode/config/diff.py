@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from yrnode.config.cluster import Cluster
 from yrnode.model.redaction import Redactor
 from yrnode.model.revision import ConfigChange
 from yrnode.model.secrets import REDACTED, is_secret_name, redact_argv
+
+if TYPE_CHECKING:
+    from yrnode.interface.revisions import ChangeJson
 
 
 def diff_clusters(old: Cluster, new: Cluster) -> list[ConfigChange]:
@@ -43,3 +46,7 @@ def _redact(value: Any, is_secret: bool) -> Any:
     if not isinstance(value, Sequence):
         return value
     return redact_argv(value) if all(isinstance(v, str) for v in value) else [_redact(v, False) for v in value]
+
+
+def format_config_change(change: ConfigChange) -> ChangeJson:
+    return {"key": change.key, "old_value": change.old_value, "new_value": change.new_value}

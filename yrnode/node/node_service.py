@@ -7,7 +7,7 @@ import contextlib
 import time
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING
 
 from yrnode.components.specs import list_output_files
 from yrnode.model.errors import RequestRejected, UsageError
@@ -25,6 +25,10 @@ from yrnode.node.supervisor import Supervisor
 from yrnode.store.errors import StoreError
 from yrnode.telemetry.events import EventLog
 from yrnode.telemetry.metrics import Metrics
+
+if TYPE_CHECKING:
+    from yrnode.interface.control import ControlImpactJson, DrainImpactJson, DrillImpactJson
+    from yrnode.interface.revisions import AppliedJson, ComparisonJson, RevisionJson, RolloutPlanJson
 
 
 @dataclass(frozen=True)
@@ -55,22 +59,10 @@ class LocalNodeService:
 
     async def request_control(
         self, request: str, target: str, requester: Requester, reason: str, dry_run: bool, drain_s: float = 0.0
-    ) -> dict[str, Any]:
+    ) -> ControlImpactJson:
         """Handle one of CONTROL_VERBS. It is accepted when this returns, but may not be carried out yet.
 
-        `drain_s`: how long a restart waits for unfinished requests. Returns the impact:
-        `request`, `target`, `accepted`; `seq`: the number of the request's event
-        `components`: those of this node that start or stop, in order; `untouched`: its others
-        `groups`: the groups that are affected as a whole; `coupled_groups`: those that restart with them
-        `nodes`: the affected nodes; `ranks`: how many ranks the groups have on all nodes
-        `typical_s`: how long such a start usually takes, or null
-        `unhealthy_components`: what a resume may restart at once
-        `applies_without_components`: the request has an effect although it affects no component of this node
-        `drained_groups`: those that first finish their requests, for at most `drain_s`
-        `paused`: the targets that were paused before; `obstacles`: earlier requests that limit the effect of this one
-        `postponed`: other nodes and group records follow only when etcd is available
-        `unconfirmed_nodes`: nodes that have not confirmed a pause in time
-        `save_error`: why the request would be lost if yrnode restarted
+        `drain_s`: how long a restart waits for unfinished requests.
         """
         self._require_control()
         state, groups = self.supervisor.node_state, self.supervisor.groups
@@ -79,9 +71,9 @@ class LocalNodeService:
         if dry_run and request in ("start", "restart"):
             await self.compare_own_file()
         affected = operator_requests.validate_request(state, request, target)
-        answer = operator_requests.describe_impact(state, request, target, affected, not dry_run)
+        impact = operator_requests.describe_impact(state, request, target, affected, not dry_run)
         drained = operator_requests.list_groups_to_drain(state, target) if drain_s else []
-        answer |= {"drained_groups": drained, "drain_s": drain_s}
+        answer: ControlImpactJson = {**impact, "drained_groups": drained, "drain_s": drain_s}
         if dry_run:
             return answer
         cause, origin = operator_requests.create_causes(state, request, requester, reason)
@@ -101,23 +93,23 @@ class LocalNodeService:
 
     async def request_drain(
         self, target: str, requester: Requester, reason: str, timeout_s: float, dry_run: bool
-    ) -> dict[str, Any]:
+    ) -> DrainImpactJson:
         """Remove this node's groups from the router, wait until their requests have finished, and stop them.
 
-        Returns at once, with the impact, `others` (nodes whose ranks stop too) and `router` (ranks that are removed).
+        Returns at once.
         """
         self._require_control()
         draining = self.supervisor.routing.draining
         return await draining.request_drain(target, requester, reason, timeout_s, dry_run)
 
-    async def request_apply(self, request: ApplyRequest, requester: Requester) -> dict[str, Any]:
+    async def request_apply(self, request: ApplyRequest, requester: Requester) -> ComparisonJson | AppliedJson:
         """See `apply_revision`."""
         self._require_control()
         # It is completed also if the client disconnects.
         return await asyncio.shield(apply_revision(self.supervisor.revisions, request, requester))
 
-    async def request_rollout(self, step: RolloutStep, requester: Requester) -> dict[str, Any]:
-        """See `rollout.request_rollout`. The answer to a request also has `seq` and `save_error`."""
+    async def request_rollout(self, step: RolloutStep, requester: Requester) -> RolloutPlanJson:
+        """See `rollout.request_rollout`."""
         self._require_control()
         state, accepted = self.supervisor.node_state, dict[str, str]()
         with contextlib.suppress(StoreError):
@@ -131,7 +123,7 @@ class LocalNodeService:
             answer["save_error"] = await self.supervisor.groups.confirm_requests_saved()
         return answer
 
-    async def describe_revisions(self, request: HistoryRequest) -> list[dict[str, Any]]:
+    async def describe_revisions(self, request: HistoryRequest) -> list[RevisionJson]:
         return await describe_revisions(self.supervisor.revisions, request)
 
     async def compare_own_file(self) -> None:
@@ -140,12 +132,8 @@ class LocalNodeService:
 
     async def request_drill(
         self, drill: str, target: str, requester: Requester, reason: str, dry_run: bool
-    ) -> dict[str, Any]:
-        """Inject one of DRILLS into a component. The target of `daemon-kill` is `yrnode`.
-
-        Returns the impact, `drill`, `detected_by` (targets of the events that show the fault) and `seq` (the number
-        of the event about the drill, unless it is a dry run).
-        """
+    ) -> DrillImpactJson:
+        """Inject one of DRILLS into a component. The target of `daemon-kill` is `yrnode`."""
         answer = await self.fault_injector.inject_fault(drill, target, requester, reason, dry_run)
         if drill == "daemon-kill":
             # The next daemon must find the event.

@@ -7,21 +7,21 @@ import contextlib
 import time
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
-from typing import Any
+from typing import TYPE_CHECKING, Annotated
 
 from yrnode import threads
 from yrnode.config.cluster import Cluster
-from yrnode.config.diff import diff_clusters
+from yrnode.config.diff import diff_clusters, format_config_change
 from yrnode.config.fixed_keys import IDENTITY_KEYS, list_fixed_changes
 from yrnode.config.newer_settings import find_newer_settings
+from yrnode.interface.doc import Doc
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.cluster import ClusterState
 from yrnode.model.errors import RequestRejected, UsageError
 from yrnode.model.event import CONFIG, EventType
-from yrnode.model.formats import to_json_data
 from yrnode.model.identity import Requester
 from yrnode.model.limits import Count, Name, Text
-from yrnode.model.revision import Revision, get_number, name_revision
+from yrnode.model.revision import CurrentRevision, Revision, get_number, name_revision
 from yrnode.model.snapshot import Snapshot
 from yrnode.node.revisions.files import hash_scripts
 from yrnode.node.revisions.history import find_revision
@@ -35,23 +35,33 @@ from yrnode.policy.versions import list_awaited_nodes
 from yrnode.store.errors import StoreError
 from yrnode.store.revisions import RevisionStore
 
+if TYPE_CHECKING:
+    from yrnode.interface.revisions import (
+        AppliedJson,
+        ChangeEffectJson,
+        ComparedRevisionJson,
+        ComparisonJson,
+        NodeAnswersJson,
+    )
+
 ANSWER_TIMEOUT_S, ANSWER_POLL_S = 30.0, 0.1
 CONFIRM_ATTEMPTS, CONFIRM_DELAY_S = 3, 1.0
 
 
 @dataclass(frozen=True)
 class ApplyRequest:
-    """Either the `text` of a `file`, or the `number` of an earlier revision. `compared`: the ID from a dry run, if
-    the request is valid only while that is the current revision."""
+    """Either the text of a file, or the number of an earlier revision."""
 
-    text: str = ""
-    file: Text = ""
-    number: Count = 0
-    compared: Name | None = None
-    dry_run: bool = False
+    text: Annotated[str, Doc("the new cluster file")] = ""
+    file: Annotated[Text, Doc("its name, for messages")] = ""
+    number: Annotated[Count, Doc("the earlier revision to apply again")] = 0
+    compared: Annotated[Name | None, Doc("apply only while the revision with this ID is current")] = None
+    dry_run: Annotated[bool, Doc("only compare")] = False
 
 
-async def apply_revision(sync: RevisionSync, request: ApplyRequest, requester: Requester) -> dict[str, Any]:
+async def apply_revision(
+    sync: RevisionSync, request: ApplyRequest, requester: Requester
+) -> ComparisonJson | AppliedJson:
     """Return the comparison, and unless it is a dry run the answers of the nodes. UsageError or RequestRejected if
     nothing was changed."""
     state = sync.library.node_state
@@ -73,11 +83,11 @@ async def apply_revision(sync: RevisionSync, request: ApplyRequest, requester: R
         if is_changed and (problem := find_storage_problem(new.revision, new.cluster, current.cluster)):
             raise UsageError(f"{request.file}: {problem}")
         await asyncio.to_thread(_reject_newer_settings, new, current, request.file, snapshot)
-        answer = {
+        answer: ComparisonJson = {
             "file": request.file,
             "changed": is_changed,
             "revision": new.revision.number if is_changed else current.revision.number,
-            "compared": {**to_json_data(stored), "number": get_number(stored.id)} if stored else None,
+            "compared": _describe_compared(stored) if stored else None,
             "changes": await asyncio.to_thread(_list_changes, sync.library, new, snapshot) if is_changed else [],
         }
         if request.dry_run or not is_changed:
@@ -91,7 +101,18 @@ async def apply_revision(sync: RevisionSync, request: ApplyRequest, requester: R
         await sync.load_revisions(new.revision.id)
     with contextlib.suppress(StoreError):
         await sync.store.remove_old_revisions(policy.list_needed_revisions(state.create_snapshot(0.0)))
-    return answer | await _wait_for_answers(sync, new.revision.id, tuple(new.cluster.nodes))
+    applied: AppliedJson = {**answer, **await _wait_for_answers(sync, new.revision.id, tuple(new.cluster.nodes))}
+    return applied
+
+
+def _describe_compared(stored: CurrentRevision) -> ComparedRevisionJson:
+    return {
+        "id": stored.id,
+        "applied_by": stored.applied_by,
+        "applied_at": stored.applied_at,
+        "mod_revision": stored.mod_revision,
+        "number": get_number(stored.id),
+    }
 
 
 async def _read_current(sync: RevisionSync, request: ApplyRequest) -> Snapshot:
@@ -154,12 +175,12 @@ def reject_fixed_changes(old: Cluster, new: Cluster, file: str, *, is_stopped: b
         raise UsageError(f"{file}: {', '.join(keys)} cannot change while the cluster runs; {advice}")
 
 
-def _list_changes(library: RevisionLibrary, new: LoadedRevision, snapshot: Snapshot) -> list[dict[str, Any]]:
+def _list_changes(library: RevisionLibrary, new: LoadedRevision, snapshot: Snapshot) -> list[ChangeEffectJson]:
     rendered = {revision: render_layouts(loaded, new) for revision, loaded in library.loaded.items()}
     rendered[new.revision.id] = library.renderer.render_revision(new, new)
     after = replace(snapshot, revisions=replace(snapshot.revisions, current=new.revision.id, rendered=rendered))
     effects = describe_effects(diff_clusters(library.current.cluster, new.cluster), snapshot.revisions.current, after)
-    return [{**vars(change), "effect": effect} for change, effect in effects]
+    return [{**format_config_change(change), "effect": effect} for change, effect in effects]
 
 
 async def _store_revision(sync: RevisionSync, revision: Revision, seen: ClusterState) -> None:
@@ -198,7 +219,7 @@ def _is_replaced(state: NodeState, revision: str) -> bool:
     return get_number(state.revisions.current) > get_number(revision)
 
 
-async def _wait_for_answers(sync: RevisionSync, revision: str, nodes: Sequence[str]) -> dict[str, Any]:
+async def _wait_for_answers(sync: RevisionSync, revision: str, nodes: Sequence[str]) -> NodeAnswersJson:
     """Absent nodes are not waited for."""
     state, deadline, accepted = sync.library.node_state, time.monotonic() + ANSWER_TIMEOUT_S, dict[str, str]()
     while True:

@@ -11,7 +11,7 @@ import signal
 import time
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING
 
 from yrnode.deprecated import names as deprecated_names
 from yrnode.model.cause import Cause, Reason
@@ -31,6 +31,9 @@ from yrnode.process.paths import rename_aside
 from yrnode.process.process_table import ProcessInfo
 from yrnode.process.termination import signal_processes
 from yrnode.telemetry.events import EventLog
+
+if TYPE_CHECKING:
+    from yrnode.interface.control import DrillImpactJson
 
 ETCD_DOWN_S = 8.0
 ENGINE_PROCESS = "VLLM::EngineC"
@@ -58,7 +61,7 @@ class FaultInjector:
 
     async def inject_fault(
         self, drill: str, target: str, requester: Requester, reason: str, dry_run: bool
-    ) -> dict[str, Any]:
+    ) -> DrillImpactJson:
         """See `LocalNodeService.request_drill`."""
         self._validate(drill, target)
         processes = await self._find_processes(drill, target) if drill in _SIGNALS else []
@@ -166,8 +169,7 @@ def _is_fake_vllm(process: ProcessInfo) -> bool:
     return b"yrnode.fake_vllm" in arguments or deprecated_names.FAKE_VLLM_MODULE.encode() in arguments
 
 
-def describe_drill_impact(node_state: NodeState, drill: str, target: str, accepted: bool) -> dict[str, Any]:
-    """The answer to the request, see `LocalNodeService.request_drill`."""
+def describe_drill_impact(node_state: NodeState, drill: str, target: str, accepted: bool) -> DrillImpactJson:
     component = node_state.components.get(target)
     # With other members, etcd stays available and keeps its data.
     loses_data = drill == "etcd-empty" and component is not None and component.spec.replicas == 1

@@ -12,7 +12,7 @@ from __future__ import annotations
 import asyncio
 import time
 from dataclasses import dataclass
-from typing import Any
+from typing import TYPE_CHECKING
 
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.cluster import OperatorRequest, RestartRequest, is_later
@@ -47,6 +47,9 @@ from yrnode.policy.operator_requests import (
 from yrnode.policy.revisions.rollout_plan import may_serve
 from yrnode.policy.revisions.start_request import create_start_rollout, list_revision_notes
 from yrnode.policy.status.operation_progress import estimate_start_time
+
+if TYPE_CHECKING:
+    from yrnode.interface.control import ImpactJson
 
 ACCEPT_POLL_S = 0.05
 STARTING_REQUESTS = ("start", "restart", "drill")
@@ -130,8 +133,8 @@ def compute_impact(node_state: NodeState, verb: str, target: str) -> Impact:
     return Impact(tuple(groups), tuple(c.name for c in order), tuple(coupled))
 
 
-def describe_impact(node_state: NodeState, verb: str, target: str, impact: Impact, accepted: bool) -> dict[str, Any]:
-    """The answer to the request, see `LocalNodeService.request_control`.
+def describe_impact(node_state: NodeState, verb: str, target: str, impact: Impact, accepted: bool) -> ImpactJson:
+    """What the request affects.
 
     `groups`: those that start or stop as a whole, coupled ones included, or whose automatic restarts are controlled.
     """

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import asdict, dataclass
-from typing import Any
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Annotated
 
+from yrnode.interface.doc import Doc
 from yrnode.model.cause import Cause
 from yrnode.model.cluster import RestartRequest
 from yrnode.model.errors import RequestRejected, UsageError
@@ -21,29 +22,26 @@ from yrnode.policy.revisions.effects import describe_outage
 from yrnode.policy.revisions.group_revision import get_last_attempt
 from yrnode.policy.revisions.report import RolloutProgress, list_target_statuses
 
+if TYPE_CHECKING:
+    from yrnode.interface.revisions import RolloutPlanJson
+
 
 @dataclass(frozen=True)
 class RolloutStep:
-    """`node`: for a member of etcd. `revision`: the ID that must still be the current one, if any. `force`: ignore
-    the results of the checks. `allow_outage`: the operator has confirmed one."""
-
-    target: Name
-    node: Name = ""
-    revision: Name = ""
-    drain_s: Delay = 60.0
-    force: bool = False
-    allow_outage: bool = False
-    reason: Text = ""
-    dry_run: bool = False
+    target: Annotated[Name, Doc("a group, `cache`, `router` or `etcd`")]
+    node: Annotated[Name, Doc("the node, for a member of etcd")] = ""
+    revision: Annotated[Name, Doc("restart only while the revision with this ID is current")] = ""
+    drain_s: Annotated[Delay, Doc("how long ranks may finish their requests")] = 60.0
+    force: Annotated[bool, Doc("ignore the results of the checks")] = False
+    allow_outage: Annotated[bool, Doc("restart also if no other group serves meanwhile")] = False
+    reason: Annotated[Text, Doc("why, for the events")] = ""
+    dry_run: Annotated[bool, Doc("only return the plan")] = False
 
 
 def request_rollout(
     state: NodeState, step: RolloutStep, cause: Cause, now: float, accepted: Mapping[str, str] | None = None
-) -> dict[str, Any]:
-    """Return the plan. `attempt`: of the request; 0 for a dry run, and while `waiting_for` has unfinished checks.
-
-    `accepted`: see `RevisionStore.list_acceptances`.
-    """
+) -> RolloutPlanJson:
+    """Return the plan. `accepted`: see `RevisionStore.list_acceptances`."""
     snapshot = state.create_snapshot(now)
     if blocker := find_change_blocker(snapshot):
         raise RequestRejected(f"rollout {step.target}: {blocker}")
@@ -53,8 +51,13 @@ def request_rollout(
     plan = rollout_plan.plan_rollout(step.target, snapshot)
     unfinished = _validate_step(step, plan, snapshot, accepted or {})
     drain_s = step.drain_s if set(plan.interrupted) & {step.target, *plan.joined} else 0.0
-    answer = {
-        **asdict(plan),
+    answer: RolloutPlanJson = {
+        "target": plan.target,
+        "joined": dict(plan.joined),
+        "interrupted": list(plan.interrupted),
+        "substitutes": list(plan.substitutes),
+        "has_outage": plan.has_outage,
+        "typical_s": plan.typical_s,
         "node": step.node,
         "outage": describe_outage(plan, snapshot) if plan.has_outage else "",
         "waiting_for": unfinished,
@@ -71,7 +74,7 @@ def request_rollout(
     record_request(
         state, step.target, cause, restart=restart if step.target in state.group_layouts else None, rollout=request
     )
-    return answer | {"attempt": attempt}
+    return {**answer, "attempt": attempt}
 
 
 def _validate_step(

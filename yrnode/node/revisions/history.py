@@ -6,10 +6,11 @@ import asyncio
 import contextlib
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
-from typing import Any
+from typing import TYPE_CHECKING, Annotated
 
 from yrnode.components.known_secrets import create_redactor
-from yrnode.config.diff import diff_clusters
+from yrnode.config.diff import diff_clusters, format_config_change
+from yrnode.interface.doc import Doc
 from yrnode.model.errors import UsageError
 from yrnode.model.limits import Count
 from yrnode.model.revision import Revision
@@ -17,12 +18,13 @@ from yrnode.node.revisions.library import RevisionLibrary
 from yrnode.node.revisions.revision_sync import RevisionSync
 from yrnode.store.errors import StoreError
 
+if TYPE_CHECKING:
+    from yrnode.interface.revisions import RevisionJson
+
 
 @dataclass(frozen=True)
 class HistoryRequest:
-    """`numbers`: none for the history, one for its text, two for their differences."""
-
-    numbers: tuple[Count, ...] = ()
+    numbers: Annotated[tuple[Count, ...], Doc("none for the history, one for its text, two for their changes")] = ()
 
 
 async def list_revisions(sync: RevisionSync) -> list[Revision]:
@@ -51,30 +53,28 @@ async def find_revision(sync: RevisionSync, number: int) -> Revision:
     return known[number]
 
 
-async def describe_revisions(sync: RevisionSync, request: HistoryRequest) -> list[dict[str, Any]]:
+async def describe_revisions(sync: RevisionSync, request: HistoryRequest) -> list[RevisionJson]:
     """Each revision has its text, and its changes from the previous one in the list."""
     revisions = [await find_revision(sync, number) for number in request.numbers[:2]] or await list_revisions(sync)
     return await asyncio.to_thread(lambda: list(_describe(sync.library, revisions, with_text=bool(request.numbers))))
 
 
-def _describe(
-    library: RevisionLibrary, revisions: Iterable[Revision], *, with_text: bool
-) -> Iterator[dict[str, Any]]:
+def _describe(library: RevisionLibrary, revisions: Iterable[Revision], *, with_text: bool) -> Iterator[RevisionJson]:
     previous, redact = None, library.node_state.redact
     for revision in revisions:
         cluster, text = None, revision.text
         with contextlib.suppress(UsageError):
             cluster = library.renderer.parse_revision(revision)
             text = create_redactor(cluster, library.renderer.file, ())(text)
-        yield {
+        described: RevisionJson = {
             "id": revision.id,
             "number": revision.number,
             "applied_by": revision.applied_by,
             "applied_at": revision.applied_at,
             "scripts_edited": revision.scripts_changed_in == revision.number,
-            "changes": [vars(change) for change in diff_clusters(previous, cluster)]
+            "changes": [format_config_change(change) for change in diff_clusters(previous, cluster)]
             if previous and cluster
             else None,
-            **({"text": redact(text)} if with_text else {}),
         }
+        yield {**described, "text": redact(text)} if with_text else described
         previous = cluster

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import time
 from dataclasses import dataclass, replace
-from typing import Any
+from typing import TYPE_CHECKING
 
 from yrnode.checks.engine_progress import count_unfinished_requests
 from yrnode.components.routers.base import RouterError, RouterUnreachable
@@ -30,6 +30,9 @@ from yrnode.policy.operator_requests import (
     find_draining_nodes,
     get_group_record,
 )
+
+if TYPE_CHECKING:
+    from yrnode.interface.control import DrainImpactJson
 
 POLL_PERIOD_S = 0.5
 REQUEST_TIMEOUT_S = 2.0
@@ -67,7 +70,7 @@ class Draining:
 
     async def request_drain(
         self, target: str, requester: Requester, reason: str, timeout_s: float, dry_run: bool
-    ) -> dict[str, Any]:
+    ) -> DrainImpactJson:
         """See `LocalNodeService.request_drain`."""
         node = self._node_state.node_name
         if target != node:
@@ -75,18 +78,19 @@ class Draining:
         if not 0 < timeout_s <= MAX_DRAIN_TIMEOUT_S:
             raise UsageError(f"drain: the timeout must be more than 0 s and at most {MAX_DRAIN_TIMEOUT_S:g} s")
         found = operator_requests.validate_request(self._node_state, "stop", target, "drain")
-        answer = operator_requests.describe_impact(self._node_state, "stop", target, found, not dry_run)
+        impact = operator_requests.describe_impact(self._node_state, "stop", target, found, not dry_run)
+        answer: DrainImpactJson = {
+            **impact,
+            "request": "drain",
+            "others": [name for name in impact["nodes"] if name != target],
+            "router": [backend.rank for backend in self._backends if backend.group in self._local_groups],
+        }
         if not dry_run and found.components:
             cause, origin = operator_requests.create_causes(self._node_state, "drain", requester, reason)
             operator_requests.record_request(self._node_state, target, cause, drain_s=timeout_s)
             self._events.emit(target, EventType.OPERATOR_DRAIN, origin)
             answer["save_error"] = await self._groups.confirm_requests_saved()
-        return {
-            **answer,
-            "request": "drain",
-            "others": [name for name in answer["nodes"] if name != target],
-            "router": [backend.rank for backend in self._backends if backend.group in self._local_groups],
-        }
+        return answer
 
     def _list_drains(self) -> list[Drain]:
         """The drains that this node has to carry out now."""

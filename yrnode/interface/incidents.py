@@ -1,0 +1,86 @@
+"""Incidents and problems."""
+
+from typing import Annotated
+
+from typing_extensions import TypedDict
+
+from yrnode.interface.doc import Doc
+from yrnode.interface.starts import StartJson
+from yrnode.model.event import Event
+from yrnode.model.incident import Certainty
+
+
+class AdviceJson(TypedDict):
+    kind: Annotated[str, Doc("the reason that the advice is for")]
+    action_needed: Annotated[bool, Doc("an operator has to act")]
+    text: Annotated[str, Doc("what to do")]
+    commands: Annotated[list[str], Doc("commands that help")]
+    runbook: Annotated[str, Doc("the section of the runbook")]
+    values: Annotated[dict[str, str], Doc("the names and numbers in the text, for translations")]
+
+
+class CulpritJson(TypedDict):
+    kind: Annotated[str, Doc("the reason, as in events")]
+    node: Annotated[str, Doc("the node where it happened")]
+    component: Annotated[str, Doc("the component to which it happened")]
+    message: Annotated[str, Doc("what happened")]
+    detail: Annotated[str, Doc("what was seen, such as the last line of a log")]
+    exit_code: Annotated[int | None, Doc("the exit code of the process")]
+    signal: Annotated[int | None, Doc("the signal that ended the process")]
+
+
+class FailedAttemptJson(CulpritJson):
+    text: Annotated[str, Doc("the whole in one line")]
+
+
+class ObstacleJson(FailedAttemptJson):
+    since: Annotated[str, Doc("when it began")]
+
+
+class ProblemJson(ObstacleJson):
+    advice: Annotated[AdviceJson, Doc("what to do")]
+
+
+class IncidentFactsJson(TypedDict):
+    name: Annotated[str, Doc("`GROUP/GENERATION`, or `NODE/NUMBER` for a single component")]
+    kind: Annotated[str, Doc("the reason of the first culprit")]
+    cause: Annotated[str, Doc("the culprits in one line")]
+    culprits: Annotated[list[CulpritJson], Doc("the faults that caused it")]
+    certainty: Annotated[str, Doc("how certain the culprits are", Certainty)]
+    affected: Annotated[list[str], Doc("groups, and single components as `NAME on NODE`")]
+    duration_s: Annotated[float, Doc("its length, so far")]
+    phases: Annotated[dict[str, float], Doc("seconds from its beginning to each step of the recovery")]
+    state: Annotated[str, Doc("unknown if this node did not see its end", ("open", "closed", "unknown"))]
+    began_at: Annotated[str, Doc("when it began")]
+
+
+class OpenIncidentJson(IncidentFactsJson):
+    obstacle: Annotated[ObstacleJson | None, Doc("the problem that prevents the recovery")]
+    last_attempt: Annotated[FailedAttemptJson | None, Doc("why a start has failed since it began")]
+    remaining_s: Annotated[float | None, Doc("the expected time until it is over")]
+    estimate_outdated: Annotated[bool, Doc("that time was measured with other settings")]
+    advice: Annotated[AdviceJson, Doc("what to do")]
+
+
+class _Starts(TypedDict):
+    starts: Annotated[list[StartJson], Doc("the starts of this node's ranks in it; the last to end is first")]
+
+
+class PastIncidentJson(IncidentFactsJson, _Starts):
+    pass
+
+
+class CurrentIncidentJson(OpenIncidentJson, _Starts):
+    pass
+
+
+class _Timeline(TypedDict):
+    timeline: Annotated[list[Event], Doc("its events on this node")]
+
+
+class PastTimelineJson(PastIncidentJson, _Timeline):
+    pass
+
+
+class CurrentTimelineJson(CurrentIncidentJson, _Timeline):
+    pass

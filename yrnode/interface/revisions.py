@@ -1,0 +1,125 @@
+"""Revisions of the cluster file, and their rollouts."""
+
+from typing import Annotated, Any
+
+from typing_extensions import NotRequired, TypedDict
+
+from yrnode.interface.doc import Doc
+from yrnode.model.flag_check import FlagResult
+from yrnode.policy.revisions.report import RolloutProgress
+
+
+class ChangeJson(TypedDict):
+    key: Annotated[str, Doc("the key of the cluster file, such as `groups.serve.args.dtype`")]
+    old_value: Annotated[Any, Doc("its earlier value, redacted; null if it was not set")]
+    new_value: Annotated[Any, Doc("its later value")]
+
+
+class ChangeEffectJson(ChangeJson):
+    effect: Annotated[str, Doc("what has to restart for it")]
+
+
+class FlagCheckJson(TypedDict):
+    node: Annotated[str, Doc("the node whose vLLM checks the flags")]
+    result: Annotated[str, Doc("the result", FlagResult)]
+    detail: Annotated[str, Doc("why vLLM rejects them, or could not check them")]
+
+
+ReturnJson = TypedDict(
+    "ReturnJson",
+    {"from": Annotated[int, Doc("the revision that has failed")], "reason": Annotated[str, Doc("how it has failed")]},
+)
+
+
+class TargetJson(TypedDict):
+    name: Annotated[str, Doc("a group, `cache`, `router` or `etcd`")]
+    node: Annotated[str, Doc("the node, for a member of etcd")]
+    revision: Annotated[int, Doc("the revision that it runs")]
+    good: Annotated[int | None, Doc("the revision to which it returns if it fails")]
+    attempt: Annotated[int, Doc("the number of its last rollout")]
+    progress: Annotated[str, Doc("how far it has come with its revision", RolloutProgress)]
+    pending: Annotated[bool, Doc("its processes differ from those of the current revision")]
+    removed: Annotated[bool, Doc("the current revision does not have it")]
+    changes: Annotated[list[ChangeJson], Doc("what a rollout would change")]
+    flags: Annotated[FlagCheckJson | None, Doc("vLLM's check of the pending flags")]
+    returned: Annotated[ReturnJson | None, Doc("set if it has returned from the current settings")]
+    withdrawn: Annotated[str, Doc("why its rollout was withdrawn")]
+
+
+class NoticeJson(TypedDict):
+    kind: Annotated[str, Doc("what is open, such as `pending`, `rejected` or `returned`")]
+    target: Annotated[str, Doc("the target that it is about")]
+    nodes: Annotated[list[str], Doc("the nodes that it is about")]
+    text: Annotated[str, Doc("the notice in one line")]
+    values: Annotated[dict[str, Any], Doc("the names and numbers in the text, for translations")]
+    details: Annotated[list[str], Doc("the first reasons and changed keys")]
+    omitted: Annotated[int, Doc("the number of further details")]
+    commands: Annotated[list[str], Doc("what to run next")]
+
+
+class ConfigJson(TypedDict):
+    revision: Annotated[int, Doc("the number of the current revision")]
+    id: Annotated[str, Doc("its ID")]
+    waiting_for: Annotated[str, Doc("what a node without a revision waits for")]
+    blocker: Annotated[str, Doc("why nothing can be changed now")]
+    rejected: Annotated[dict[str, str], Doc("by node, why it rejects the revision")]
+    unapplied_files: Annotated[list[str], Doc("nodes whose cluster file was edited, but not applied")]
+    unused_nodes: Annotated[list[str], Doc("nodes that are present, but have no part in the cluster")]
+    replicas: Annotated[list[str], Doc("groups that can serve in place of each other")]
+    notes: Annotated[list[str], Doc("remarks on files that were not applied")]
+    targets: Annotated[list[TargetJson], Doc("what each target runs")]
+    notices: Annotated[list[NoticeJson], Doc("what is open, the most urgent first")]
+
+
+class RevisionJson(TypedDict):
+    id: Annotated[str, Doc("the ID of the revision")]
+    number: Annotated[int, Doc("its number")]
+    applied_by: Annotated[str, Doc("the user and the node that applied it")]
+    applied_at: Annotated[float, Doc("when, in seconds since 1970")]
+    scripts_edited: Annotated[bool, Doc("a script of `env_from` was edited for it")]
+    changes: Annotated[list[ChangeJson] | None, Doc("the differences from the previous one in the list")]
+    text: NotRequired[Annotated[str, Doc("the cluster file, redacted; not in the history")]]
+
+
+class ComparedRevisionJson(TypedDict):
+    id: Annotated[str, Doc("the ID of the revision")]
+    applied_by: Annotated[str, Doc("the user and the node that applied it")]
+    applied_at: Annotated[float, Doc("when, in seconds since 1970")]
+    mod_revision: Annotated[int, Doc("etcd's number of that write")]
+    number: Annotated[int, Doc("the number of the revision")]
+
+
+class ComparisonJson(TypedDict):
+    """The answer to a dry run, and to a file that changes nothing."""
+
+    file: Annotated[str, Doc("the name of the file")]
+    changed: Annotated[bool, Doc("it differs from the current revision")]
+    revision: Annotated[int, Doc("the number that it has or would get")]
+    compared: Annotated[ComparedRevisionJson | None, Doc("the revision that was current")]
+    changes: Annotated[list[ChangeEffectJson], Doc("the changed keys")]
+
+
+class NodeAnswersJson(TypedDict):
+    accepted: Annotated[list[str], Doc("nodes that accept the revision")]
+    rejected: Annotated[dict[str, str], Doc("by node, why it rejects the revision")]
+    unanswered: Annotated[list[str], Doc("nodes that are absent or still checking")]
+
+
+class AppliedJson(ComparisonJson, NodeAnswersJson):
+    pass
+
+
+class RolloutPlanJson(TypedDict):
+    target: Annotated[str, Doc("what restarts")]
+    joined: Annotated[dict[str, str], Doc("groups that change too, with the reason")]
+    interrupted: Annotated[list[str], Doc("serving groups that restart")]
+    substitutes: Annotated[list[str], Doc("groups that serve meanwhile")]
+    has_outage: Annotated[bool, Doc("requests fail for a while")]
+    typical_s: Annotated[float | None, Doc("how long such a start usually takes")]
+    node: Annotated[str, Doc("the node, for a member of etcd")]
+    outage: Annotated[str, Doc("the outage in words")]
+    waiting_for: Annotated[list[str], Doc("checks that have not ended; until then nothing is requested")]
+    attempt: Annotated[int, Doc("the number of the request; 0 if none was made")]
+    drain_s: Annotated[float, Doc("how long ranks may finish their requests")]
+    seq: NotRequired[Annotated[int, Doc("the number of the request's event")]]
+    save_error: NotRequired[Annotated[str, Doc("why the request would be lost if yrnode restarted")]]
