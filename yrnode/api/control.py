@@ -5,9 +5,11 @@ from __future__ import annotations
 import asyncio
 import json
 import os
-from typing import TYPE_CHECKING, Any, TypeVar
+from dataclasses import astuple, dataclass
+from typing import TYPE_CHECKING, Annotated, Any, TypeVar, get_type_hints
 
 from aiohttp import web
+from annotated_types import MinLen
 
 from yrnode.api.config_status import build_config_status
 from yrnode.api.request_limits import Handler, create_error_response
@@ -15,6 +17,7 @@ from yrnode.api.routes import NODE, READ_METHODS, REJECTION_LOG, create_app, get
 from yrnode.api.socket_peer import get_socket_peer
 from yrnode.deprecated import reload
 from yrnode.deprecated.json_keys import add_deprecated_keys, translate_body, translate_request
+from yrnode.interface.doc import Doc
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.event import EventType
 from yrnode.node.node_service import LocalNodeService
@@ -29,22 +32,41 @@ if TYPE_CHECKING:
 CONTROL_VERBS = ("start", "stop", "restart", "pause", "resume", "fence")
 DRILLS = ("kill", "freeze", "hang", "spin", "etcd-down", "etcd-empty", "daemon-kill")
 """Faults that `drill` can inject. `spin` needs the fake vLLM. `daemon-kill` only emits the event."""
+REVISION_REQUESTS = ("apply", "rollout", "revisions", "config")
+REQUESTS = (*CONTROL_VERBS, "drain", *REVISION_REQUESTS, "cleaned", *(f"drill-{drill}" for drill in DRILLS))
 BODY_TIMEOUT_S = 5.0
-DRAIN_TIMEOUTS_S = {"drain": 300.0, "restart": 60.0}
-"""The requests that wait for unfinished requests, and their default `timeout_s`."""
 
 MAX_APPLY_BYTES = 2 * 1024**2
 """The longest cluster file, escaped for JSON."""
 T = TypeVar("T")
-_FIELDS = {"target": str, "reason": str, "dry_run": bool}
+
+
+@dataclass(frozen=True)
+class ControlRequest:
+    target: Annotated[str, MinLen(1), Doc("what the command of this name takes; for `drain`, this node")]
+    reason: Annotated[str, Doc("why, for the events")] = ""
+    dry_run: Annotated[bool, Doc("only return what it affects")] = False
+
+
+@dataclass(frozen=True)
+class DrainRequest(ControlRequest):
+    timeout_s: Annotated[float, Doc("how long ranks may finish their requests")] = 300.0
+
+
+@dataclass(frozen=True)
+class DrainedRestartRequest(ControlRequest):
+    timeout_s: Annotated[float, Doc("how long ranks may finish their requests; 0 restarts at once")] = 60.0
+
+
+TIMED_REQUESTS: dict[str, type[DrainRequest | DrainedRestartRequest]] = {
+    "drain": DrainRequest,
+    "restart": DrainedRestartRequest,
+}
+_FIELDS = get_type_hints(ControlRequest)
 
 
 def create_control_app(node: LocalNodeService, location: DirectoriesJson | None = None) -> web.Application:
-    """The read-only routes, and `POST /control/REQUEST`.
-
-    The request is one of CONTROL_VERBS, `drain`, `drill-` with one of DRILLS, `apply`, `rollout`, `revisions`,
-    `config`, or `cleaned`, which reports what `yrnode clean` has removed. `GET /location` returns `location`: the
-    cluster file and the directories in use, for commands that cannot read them from the file."""
+    """The read-only routes, `POST /control/REQUEST`, and `location` for commands without the cluster file."""
 
     async def get_location(_: web.Request) -> web.Response:
         directories: DirectoriesJson = location or {}
@@ -77,24 +99,23 @@ async def _handle_control(request: web.Request) -> web.Response:
         return create_error_response(f"this is {get_full_name(node)}; check --config and --node", 409)
     if name == reload.REQUEST:
         return web.json_response(await reload.compare_file(node.supervisor.revisions.library))
-    if name in ("apply", "rollout", "revisions", "config"):
+    if name in REVISION_REQUESTS:
         return web.json_response(await _handle_revisions(name, request))
-    known = (*CONTROL_VERBS, "drain", "apply", "rollout", "cleaned", *(f"drill-{drill}" for drill in DRILLS))
-    if name not in known:
-        raise web.HTTPNotFound(text=f'there is no request "{name[:40]}"; use one of {", ".join(known)}')
+    if name not in REQUESTS:
+        raise web.HTTPNotFound(text=f'there is no request "{name[:40]}"; use one of {", ".join(REQUESTS)}')
     requester, body = await get_socket_peer(request).identify(), translate_body(await _read_body(request))
-    timeout_s = body.pop("timeout_s", DRAIN_TIMEOUTS_S[name]) if name in DRAIN_TIMEOUTS_S else 0.0
+    timeout_s = body.pop("timeout_s", TIMED_REQUESTS[name].timeout_s) if name in TIMED_REQUESTS else 0.0
     if isinstance(timeout_s, bool) or not isinstance(timeout_s, int | float):
         raise web.HTTPBadRequest(text="timeout_s must be a number of seconds")
     _validate_body(body)
-    target, reason, dry_run = body["target"], body.get("reason", ""), body.get("dry_run", False)
+    target, reason, dry_run = astuple(ControlRequest(**body))
     if name == "cleaned":
         cause = Cause(Reason.OPERATOR, f"clean by {requester.identity}: {reason}")
         recorded: RecordedJson = {"seq": node.events.emit(target, EventType.OPERATOR_CLEAN, cause).seq}
         return web.json_response(recorded)
     response: ImpactJson
     if name == "drain":
-        response = await node.request_drain(target, requester, reason, float(timeout_s), dry_run)
+        response = await node.request_drain(target, requester, reason, timeout_s, dry_run)
     elif name in CONTROL_VERBS:
         response = await node.request_control(name, target, requester, reason, dry_run, timeout_s)
     else:

@@ -6,7 +6,7 @@ import asyncio
 import logging
 import time
 from collections.abc import Callable
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, TypeVar
 
 from aiohttp import web
 
@@ -34,10 +34,14 @@ if TYPE_CHECKING:
     from yrnode.interface.status import LivenessJson, LogFilesJson, ReadinessJson, StatusJson
 
 log = logging.getLogger("yrnode.api")
+T = TypeVar("T")
 
 MAX_EVENT_WAIT_S = 60.0
 """Upper bound of `/events?wait=`."""
+MAX_DIGITS = 18
+"""Of a number in a request."""
 LOG_LISTING_TIMEOUT_S = 3.0
+DOCUMENT_TIMEOUT_S = 10.0
 READ_METHODS = ("GET", "HEAD")
 MONITORED = ("/livez", "/readyz", "/metrics")
 """Monitoring may reach these through a proxy or a DNS alias, so they accept every `Host` header."""
@@ -47,6 +51,7 @@ REJECTION_LOG = web.AppKey("rejection log", RejectionLog)
 LIMITS = web.AppKey("limits", request_limits.RequestLimits)
 _SHARED_MESSAGES = web.AppKey("shared messages", list[event_streams.SharedMessage])
 _LOG_LISTING = web.AppKey("log listing", tuple[asyncio.Lock, Lane])
+_DOCUMENT_BUILDER = web.AppKey("document builder", tuple[asyncio.Lock, Lane])
 _HOST_NAMES = web.AppKey("host names", HostNames)
 
 
@@ -63,6 +68,7 @@ def create_app(node: LocalNodeService, authorization: Middleware) -> web.Applica
     app[NODE], app[REJECTION_LOG], app[LIMITS] = node, RejectionLog(node.events), request_limits.RequestLimits()
     app[event_streams.STREAMS] = {}
     app[_LOG_LISTING] = asyncio.Lock(), Lane()
+    app[_DOCUMENT_BUILDER] = asyncio.Lock(), Lane()
     web_page.load_assets()
     app[_SHARED_MESSAGES] = [
         event_streams.SharedMessage("status", 0.25, lambda: get_current_status(node)),
@@ -222,17 +228,41 @@ def _get_page(request: web.Request) -> web.Response:
 async def _get_logs(request: web.Request) -> web.Response:
     name = request.query.get("name", "")
 
-    # One at a time and in limited time: blocked requests must use up neither the threads nor the connections.
-    async def list_paths() -> list[str]:
-        turn, lane = request.app[_LOG_LISTING]
-        async with turn:
-            return [str(path) for path in await lane.run(request.app[NODE].log_paths, name)]
-
     try:
-        answer: LogFilesJson = {"name": name, "paths": await asyncio.wait_for(list_paths(), LOG_LISTING_TIMEOUT_S)}
-        return web.json_response(answer)
+        paths = await _run_alone(request.app[_LOG_LISTING], LOG_LISTING_TIMEOUT_S, request.app[NODE].log_paths, name)
     except asyncio.TimeoutError:
         raise RequestRejected("the directory of the logs does not answer; see yrnode status") from None
+    answer: LogFilesJson = {"name": name, "paths": [str(path) for path in paths]}
+    return web.json_response(answer)
+
+
+async def _get_document(request: web.Request) -> web.Response:
+    has_control = _HOST_NAMES not in request.app
+    try:
+        body = await _run_alone(request.app[_DOCUMENT_BUILDER], DOCUMENT_TIMEOUT_S, _build_document, has_control)
+    except asyncio.TimeoutError:
+        return request_limits.create_overload_response("the document is still being built")
+    return web.Response(body=body, content_type="application/json")
+
+
+def _build_document(has_control: bool) -> bytes:
+    # Imported here, because most daemons never need the types.
+    from yrnode.api.openapi import encode_document
+
+    return encode_document(has_control)
+
+
+async def _run_alone(
+    queue: tuple[asyncio.Lock, Lane], timeout_s: float, function: Callable[..., T], *args: object
+) -> T:
+    """One at a time and in limited time: blocked requests must use up neither the threads nor the connections."""
+
+    async def run() -> T:
+        turn, lane = queue
+        async with turn:
+            return await lane.run(function, *args)
+
+    return await asyncio.wait_for(run(), timeout_s)
 
 
 async def _get_events(request: web.Request) -> web.StreamResponse:
@@ -273,7 +303,7 @@ def _get_stream_start(request: web.Request, default: int | None) -> int | None:
 
 
 def _is_number(text: str) -> bool:
-    return text.isascii() and text.isdigit() and len(text) < 19
+    return text.isascii() and text.isdigit() and len(text) <= MAX_DIGITS
 
 
 _ROUTES = {
@@ -287,5 +317,6 @@ _ROUTES = {
     "/events": _get_events,
     "/stream": _get_stream,
     "/logs": _get_logs,
+    "/openapi.json": _get_document,
     "/": _in_turn(_get_page),
 }

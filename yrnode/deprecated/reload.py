@@ -10,6 +10,8 @@ from collections import defaultdict
 from dataclasses import replace
 from typing import Any
 
+from typing_extensions import TypedDict
+
 from yrnode.config.diff import diff_clusters
 from yrnode.config.fixed_keys import list_fixed_changes
 from yrnode.config.load import read_cluster_file
@@ -30,7 +32,30 @@ _LANE = Lane()
 _LOG_TASKS: set[asyncio.Task[None]] = set()
 
 
-async def compare_file(library: RevisionLibrary) -> dict[str, Any]:
+class ChangedKeyJson(TypedDict):
+    key: str
+    old: Any
+    new: Any
+
+
+class ManagerJson(TypedDict):
+    by: str
+    pid: int
+    unit: str
+    user: bool
+
+
+class ReloadJson(TypedDict):
+    file: str
+    node: str
+    changed: list[ChangedKeyJson]
+    components: dict[str, list[str]]
+    groups: list[str]
+    stranded: list[str]
+    runs: ManagerJson
+
+
+async def compare_file(library: RevisionLibrary) -> ReloadJson:
     """The answer to `POST /control/reload`. UsageError if the file is invalid."""
     return await _LANE.run(_compare_file, library)
 
@@ -50,7 +75,7 @@ async def _log_comparison(library: RevisionLibrary) -> None:
             log.warning("reload: %s", line)
 
 
-def _compare_file(library: RevisionLibrary) -> dict[str, Any]:
+def _compare_file(library: RevisionLibrary) -> ReloadJson:
     renderer = library.renderer
     old = library.current
     cluster = renderer.parse_text(read_cluster_file(renderer.file).text, renderer.file)
@@ -63,7 +88,8 @@ def _compare_file(library: RevisionLibrary) -> dict[str, Any]:
     # Both with the new fixed and live keys, whose changes no rollout carries out.
     before = render_layouts(old, new)
     after = render_layouts(new, new)
-    targets = [name for name in before.digests | after.digests if before.digests.get(name) != after.digests.get(name)]
+    all_targets = {**before.digests, **after.digests}
+    targets = [name for name in all_targets if before.digests.get(name) != after.digests.get(name)]
     components: defaultdict[str, dict[str, None]] = defaultdict(dict)
     for target in targets:
         for rendered in (before, after):
@@ -81,7 +107,7 @@ def _compare_file(library: RevisionLibrary) -> dict[str, Any]:
     }
 
 
-def _describe_manager() -> dict[str, Any]:
+def _describe_manager() -> ManagerJson:
     """What starts the next daemon, and which process takes SIGUSR1."""
     if unit := find_own_unit():
         return {"by": "systemd", "pid": os.getpid(), "unit": unit.name, "user": unit.user_manager}

@@ -1,6 +1,7 @@
 """`yrnode reload`: the daemon compares its cluster file with the current revision. Nothing is changed."""
 
 import argparse
+from collections.abc import Mapping
 from typing import Any
 
 from yrnode.cli.client import DaemonClient, locate_daemon
@@ -21,7 +22,7 @@ def run(args: argparse.Namespace) -> int:
     return 0
 
 
-def format_comparison(result: dict[str, Any]) -> list[str]:
+def format_comparison(result: Mapping[str, Any]) -> list[str]:
     if not result["changed"] and not result["components"]:
         return [sanitize_text(f"{result['file']}: nothing differs from the current revision")]
     lines = [f"{result['file']} differs from the current revision:"]

@@ -1,0 +1,70 @@
+"""Which command prints which JSON."""
+
+from typing import Any
+
+from yrnode.interface import commands, incidents
+from yrnode.interface.cache import CacheJson
+from yrnode.interface.control import ControlImpactJson, DrainImpactJson, DrillImpactJson
+from yrnode.interface.revisions import RevisionJson
+from yrnode.interface.starts import RankStartsJson
+from yrnode.interface.status import (
+    ClusterGroupJson,
+    ComponentJson,
+    ErrorJson,
+    GroupJson,
+    NodeJson,
+    PeerJson,
+    ReadinessJson,
+    StatusJson,
+)
+from yrnode.model.event import Event
+
+
+# Two keys are in both, and have the value of the cluster's group.
+class LocalGroupJson(GroupJson, ClusterGroupJson):  # type: ignore[misc]
+    """A group with a member on this node."""
+
+
+class OtherNodeJson(PeerJson, NodeJson):
+    pass
+
+
+Incidents = list[incidents.CurrentIncidentJson | incidents.PastIncidentJson]
+Timeline = incidents.CurrentTimelineJson | incidents.PastTimelineJson
+Starts = dict[str, RankStartsJson]
+
+COMMAND_OUTPUTS: dict[str, Any] = {
+    "demo --once": commands.DemoJson,
+    "check": commands.HostCheckJson | commands.FileCheckJson,
+    "certs": commands.CertificatesJson,
+    "render": commands.RenderedNodeJson,
+    "render --all": list[commands.RenderedNodeJson],
+    "import": commands.ImportJson,
+    "status": StatusJson,
+    "status NAME": ComponentJson | LocalGroupJson | ClusterGroupJson | OtherNodeJson | NodeJson | Timeline,
+    "status --watch": StatusJson | commands.UnknownStatusJson,
+    "incidents": Incidents,
+    "incidents NAME": Timeline,
+    "starts": Starts,
+    "events": Event,
+    "logs": commands.LogLineJson,
+    "apply": commands.AppliedFileJson | commands.ComparedFileJson,
+    "apply --local": commands.LocalApplyJson,
+    "rollout": commands.RolloutJson,
+    "config history": list[RevisionJson],
+    "config show": RevisionJson,
+    "config diff": commands.DiffJson,
+    **dict.fromkeys(("start", "stop", "restart", "pause", "resume", "fence"), ControlImpactJson),
+    "drain": commands.DrainResultJson | DrainImpactJson,
+    "drill": commands.DrillResultJson | DrillImpactJson,
+    "clean": commands.CleanJson,
+    "collect": commands.ArchiveJson,
+    "probe live": commands.LiveProbeJson,
+    "probe ready": ReadinessJson,
+    "cache": CacheJson,
+    "cache --all": commands.ClusterCacheJson,
+    "kv-check": commands.KvCheckJson,
+    "verify": commands.VerificationJson,
+    "error": ErrorJson,
+}
+"""By command, the type of each line that it prints with `-o json`. Every command can end with `error`."""
