@@ -1,4 +1,4 @@
-"""Write the generated parts of the reference pages: commands, events, metrics, and the tables of how-it-decides.md.
+"""Write the generated parts of the reference pages: commands, API, events, metrics and how-it-decides.md.
 
 `make docs` runs it. A part is the text between `<!-- NAME: begin -->` and `<!-- NAME: end -->`, and `PARTS` says what
 writes it. tests/docs fails if a page is outdated.
@@ -13,6 +13,9 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from enum import Enum
 from pathlib import Path
 from typing import Any
+
+import api_reference
+from markdown_table import format_table
 
 from yrnode.cli.main import COMMANDS, create_parser
 from yrnode.components import specs
@@ -107,12 +110,6 @@ _ENUM_LINE = re.compile(r" {4}(?:# (?P<heading>.+)|(?P<name>[A-Z_0-9]+) = [^#]*(
 def update_page(text: str) -> str:
     """The page with its generated parts as they are now. Parts of other scripts stay as they are."""
     return _PART.sub(lambda m: f"{m[1]}\n{PARTS[m[2]]()}\n\n{m[3]}" if m[2] in PARTS else m[0], text)
-
-
-def format_table(columns: Iterable[str], rows: Iterable[Iterable[object]]) -> str:
-    lines = [list(columns), *([str(cell).replace("|", "\\|") for cell in row] for row in rows)]
-    header, *others = (f"| {' | '.join(cells)} |" for cells in lines)
-    return "\n".join((header, "|" + "---|" * len(lines[0]), *others))
 
 
 def format_commands() -> str:
@@ -329,6 +326,7 @@ PARTS: dict[str, Callable[[], str]] = {
     "states": format_states,
     "checks": format_checks,
     "restarts": format_restarts,
+    **api_reference.PARTS,
     "deprecated-commands": format_deprecated_commands,
     "deprecated-settings": format_deprecated_settings,
     "deprecated-keys": format_deprecated_keys,
