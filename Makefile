@@ -35,7 +35,7 @@ define install
 	@touch $@
 endef
 
-.PHONY: demo test lint unit test-simulation test-long test-incidents test-slow test-seeds test-vllm test-ascend test-versions packages docs examples bench soak growth lock clean
+.PHONY: demo test lint unit test-simulation test-long test-incidents test-slow test-seeds test-vllm test-ascend test-versions packages docs surface examples bench soak growth lock clean
 demo: $(VENV)/.demo
 	@$(VENV)/bin/yrnode demo $(ARGS)
 
@@ -59,6 +59,10 @@ packages: $(VENV)/.packages
 docs: $(VENV)/.dev
 	$(PY) docs/cluster_file.py
 	$(PY) docs/reference.py
+
+# Adds the commands, routes, JSON keys and metrics of this checkout to those that tests/interface guards.
+surface: $(VENV)/.dev
+	$(PY) -m tests.interface.record_surface $(ARGS)
 
 # docs/examples.md and docs/changing.md: the output of real stacks during six faults and a rollout. Takes a few minutes.
 examples: $(VENV)/.dev

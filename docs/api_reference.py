@@ -8,8 +8,7 @@ from collections.abc import Callable, Mapping
 from functools import cache
 from typing import Any
 
-from markdown_table import format_table
-
+from docs.markdown_table import format_table
 from yrnode.api.openapi import CONTROL_ROUTES, ERRORS, READ_ROUTES, Route
 from yrnode.interface.control import ImpactJson
 from yrnode.interface.incidents import IncidentFactsJson
@@ -98,7 +97,7 @@ def _format_merged_rows(columns: tuple[str, ...], rows: Mapping[str, tuple[str, 
 
 def format_types() -> str:
     named = {name: schema for name, schema in build_all_schemas()[1].items() if "properties" in schema}
-    sections = []
+    sections: list[str] = []
     for name, schema in named.items():
         keys, parts = _extract_shared_keys(schema["properties"], named)
         links = " and ".join(f"[{part}](#{part.lower()})" for part in parts)

@@ -14,9 +14,8 @@ from enum import Enum
 from pathlib import Path
 from typing import Any
 
-import api_reference
-from markdown_table import format_table
-
+from docs import api_reference
+from docs.markdown_table import format_table
 from yrnode.cli.main import COMMANDS, create_parser
 from yrnode.components import specs
 from yrnode.config.load import validate_cluster

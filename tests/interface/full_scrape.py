@@ -1,0 +1,46 @@
+"""Scrapes of a node in states that together give every metric a sample, and so its labels."""
+
+import asyncio
+import tempfile
+from dataclasses import replace
+from pathlib import Path
+
+from tests.api.fake_node_service import BAD, R0, rank, snapshot
+from tests.api.incident_states import PORT_IN_USE, create_restart
+from tests.revisions.two_revisions import TwoRevisions
+from tests.support.certs import make_certs
+from yrnode.model.rank_start import RankStart, StartMarker, StartPhase
+from yrnode.model.snapshot import StartTimes
+from yrnode.model.standby import StandbyState, StandbyStatus
+from yrnode.model.weights import WeightStatus
+from yrnode.policy.status.cache_stats import CacheCounts
+from yrnode.policy.status.recovery import RecoveryStep
+from yrnode.telemetry.metrics import Metrics
+
+
+def list_snapshots():
+    loading = snapshot(
+        rank(R0),
+        node_checks={"log_dir": BAD},
+        standbys={R0: StandbyStatus(next(iter(StandbyState)), 7, 1024)},
+        weights={"serve": WeightStatus(1024, 512)},
+        start_times=StartTimes(ranks={R0: (RankStart("r1", position=StartMarker(StartPhase.WEIGHTS, 50)),)}),
+    )
+    incident = replace(create_restart(obstacle=PORT_IN_USE), cluster_nodes=("n0", "n1"))
+    pending = TwoRevisions({"groups.blue.args.seed": 1}).create_snapshot()
+    return [loading, incident, pending]
+
+
+def scrape_all_metrics():
+    with tempfile.TemporaryDirectory() as directory:
+        certificate = make_certs(Path(directory)).ca
+        return [asyncio.run(_scrape(state, certificate)) for state in list_snapshots()]
+
+
+async def _scrape(state, certificate):
+    metrics = Metrics(state.node_name, "1.0.0", lambda: state, [certificate])
+    metrics.count_leftovers("worker", "cache", "file", 1)
+    metrics.observe_recoveries([RecoveryStep("ready", 1.0, "serve")], state)
+    for count in (1, 2):
+        metrics.cache_history.add_sample(R0, "r1", CacheCounts(8 * count, count, 4 * count, count), 990.0 + count)
+    return metrics.render().decode()

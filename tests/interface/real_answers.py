@@ -1,0 +1,297 @@
+"""Take two real nodes through a start, an incident, operator requests and a rollout, and keep all their JSON.
+
+It works with every release. A subject is a route, such as `GET /status`, or a command, such as `cache --all`.
+"""
+
+import contextlib
+import http.client
+import json
+import os
+import signal
+import socket
+import subprocess
+import threading
+from collections import defaultdict
+from pathlib import Path
+
+from tests.support.cluster import RunningCluster, address, cluster_of, free_everywhere
+from tests.support.node import RunningNode
+from tests.support.routed_node import FAKE_PROXY
+
+SCRIPTS = Path(__file__).parents[1] / "script_importer/scripts/a3"
+TIMEOUT_S = 300
+RANK = "rank/p/0"
+POLLED = ("/status", "/readyz", "/incidents", "/starts", "/metrics")
+
+
+class SocketConnection(http.client.HTTPConnection):
+    def __init__(self, path):
+        super().__init__("localhost", timeout=TIMEOUT_S)
+        self._path = path
+
+    def connect(self):
+        self.sock = socket.socket(socket.AF_UNIX)
+        self.sock.settimeout(self.timeout)
+        self.sock.connect(str(self._path))
+
+
+def fetch_document(connection):
+    """On a busy machine, the daemon needs longer to build it than it lets a request wait."""
+    for _ in range(20):
+        with contextlib.closing(connection):
+            connection.request("GET", "/openapi.json")
+            response = connection.getresponse()
+            if response.status != 503:
+                assert response.status == 200
+                return json.load(response)
+    raise AssertionError("no OpenAPI document")
+
+
+class Scenario:
+    """`answers`: by subject, pairs of the HTTP status or exit code and the JSON. `used`: parameters that worked."""
+
+    def __init__(self, bin_dir, lines, fake_vllm="yrnode.fake_vllm"):
+        """`lines`: the commands, flags and choices of that release."""
+        first = free_everywhere(2, 8)
+        rank = "kv_connector: {ascend_store: {}}, model: demo, args: {served-model-name: demo, seed: 1}"
+        groups = f"\n  p: {{{rank}, port: {first + 4}, ranks: {{n0: 1, n1: 1}}}}"
+        groups += f"\n  d: {{{rank}, port: {first + 6}, ranks: {{n0: 1}}, devices: {{n0: [1]}}}}"
+        router = f"router: {{node: n0, script: {FAKE_PROXY}, port: {first + 7}, prefill: p, decode: d}}"
+        text = cluster_of(2, groups=groups, more=router, first=first).replace("yrnode.fake_vllm", fake_vllm)
+        text = text.replace("bin: {", "bin: {python: python, ")
+        kind = type("Node", (RunningNode,), {"program": bin_dir / "yrnode"})
+        self.cluster = RunningCluster(text, ("n0", "n1"), kind)
+        self.node = self.cluster["n0"]
+        self._rank_port = first + 4
+        self.lines = lines
+        self.answers = defaultdict(list)
+        self.metrics = []
+        self.used = set()
+
+    def run(self):
+        try:
+            self._read_files()
+            self.cluster.start()
+            with self._poll():
+                self.cluster.wait_ready(TIMEOUT_S)
+                self._read_state()
+                self._cause_incident()
+                self._send_dry_runs()
+                self._change_file()
+                self._stop_and_start()
+                self._lose_node()
+            self.node.stop(TIMEOUT_S)
+            self._edit("seed: 2", "seed: 3")
+            self._run("apply --local", "apply --local")
+        finally:
+            self.cluster.close()
+        self._keep_output("demo --once", self._execute("demo", "--once", "-o", "json"))
+        return self
+
+    def _read_files(self):
+        self._run("render")
+        self._run("render --all")
+        self._run("import", f"import {' '.join(map(str, SCRIPTS.iterdir()))}")
+        self._run("certs")
+        self._run("error", "render --no-such-flag", codes=(2,))
+        self._edit("cluster: ", "unknown: ")
+        self._run("check", codes=(2,))
+        self._edit("unknown: ", "cluster: ")
+
+    def _read_state(self):
+        self._run("check", "check --quick" if "flag check --quick" in self.lines else "check")
+        self._run("kv-check", "kv-check --count 2")
+        self._run("logs", "logs etcd -n 1")
+        self._run("clean", "clean --dry-run")
+        for command in ("verify", "status", "cache", "cache --all", "probe live", "probe ready"):
+            self._run(command)
+        for path in ("/livez", "/cache?window=30", "/logs?name=etcd", "/location"):
+            self._request("GET", path)
+        self._read_stream()
+        self._watch_status()
+
+    def _cause_incident(self):
+        self._run("pause", "pause p")
+        pid = self.cluster.wait("a status", lambda: self.node.pids().get(RANK), TIMEOUT_S)
+        os.kill(pid, signal.SIGKILL)
+        self.cluster.wait("the exit", lambda: not self.node.status()["ready"], TIMEOUT_S)
+        self._run("status")
+        # The incident stays open while the rank's port is in use.
+        with self.cluster.wait("a free port", self._take_port, TIMEOUT_S):
+            self._run("resume", "resume p")
+            if "command incidents" in self.lines:
+                self.cluster.wait("an obstacle", self._has_obstacle, TIMEOUT_S)
+            self._run("status")
+            self._read_incidents()
+        self.cluster.wait("the restart", lambda: self.node.pids().get(RANK) not in (pid, None), TIMEOUT_S)
+        self.cluster.wait_ready(TIMEOUT_S)
+        self._run("drill", f"drill kill {RANK} --dry-run")
+        self._run("drill", f"drill kill {RANK}")
+        self.cluster.wait_ready(TIMEOUT_S)
+        self._read_incidents()
+        self._run("starts")
+        if "command incidents" in self.lines:
+            for name in (RANK, "p", "n1"):
+                self._run("status NAME", f"status {name}")
+
+    def _take_port(self):
+        with contextlib.suppress(OSError):
+            return socket.create_server((address(0), self._rank_port))
+        return None
+
+    def _has_obstacle(self):
+        return any(incident["obstacle"] for incident in self.node.status().get("incidents", ()))
+
+    def _read_incidents(self):
+        if "command incidents" in self.lines:
+            self._run("incidents")
+            for incident in self._request("GET", "/incidents")[:2]:
+                self._request("GET", f"/incidents?name={incident['name']}")
+                self._run("incidents NAME", f"incidents {incident['name']}")
+                self._run("status NAME", f"status {incident['name']}")
+
+    def _send_dry_runs(self):
+        reason = "reason" if "flag stop --reason VALUE" in self.lines else "why"
+        targets = {"fence": "n1", "drain": "n0", "drill-daemon-kill": "yrnode", "cleaned": "yrnode"}
+        choices = [line.split() for line in sorted(self.lines) if line.startswith("choice drill ")]
+        drills = [f"drill-{words[2]}" for words in choices if len(words) == 3]
+        for name in ("start", "stop", "restart", "pause", "resume", "fence", "drain", "cleaned", *drills):
+            target = targets.get(name, "etcd" if name.endswith(("-down", "-empty")) else RANK)
+            self._request("POST", f"/control/{name}", {"target": target, reason: "a test", "dry_run": True})
+        self._request("POST", "/control/drain", {"target": "n0", "timeout_s": 5, "dry_run": True})
+        self._request("POST", "/control/restart", {"target": "p", "timeout_s": 5, "dry_run": True})
+
+    def _change_file(self):
+        self._edit("seed: 1", "seed: 2")
+        if "command reload" in self.lines:
+            self._run("reload")
+            self._request("POST", "/control/reload", {})
+        if "command apply" not in self.lines:
+            return
+        self._request("POST", "/control/apply", {"text": self.node.config.read_text(), "file": "f", "dry_run": True})
+        self._request("POST", "/control/apply", {"number": 1, "compared": None, "dry_run": True})
+        self._run("apply", "apply --dry-run")
+        self._run("apply")
+        self._request("POST", "/control/config", {})
+        self._request("POST", "/control/revisions", {"numbers": [1, 2]})
+        step = {"target": "d", "node": "", "revision": "", "drain_s": 1, "force": True, "allow_outage": True}
+        self._request("POST", "/control/rollout", {**step, "reason": "a test", "dry_run": True})
+        for command in ("status", "config history", "config show", "config diff"):
+            self._run(command)
+        self._run("rollout", "rollout d")
+        self._run("apply", "apply --rollout")
+        self.cluster.wait_ready(TIMEOUT_S)
+
+    def _stop_and_start(self):
+        self._run("restart", "restart router --dry-run")
+        self._run("stop", "stop d")
+        self.cluster.wait("the stop", lambda: self.node.component("rank/d/0").get("state") == "stopped", TIMEOUT_S)
+        self._run("status")
+        self._run("start", "start d")
+        self.cluster.wait("the start", lambda: self.node.component("rank/d/0").get("state") == "ready", TIMEOUT_S)
+        self._run("drain", "drain --dry-run")
+        self._run("drain", "drain --timeout 5s")
+
+    def _lose_node(self):
+        self.cluster["n1"].stop(TIMEOUT_S)
+        self.cluster.wait("an absent node", self._is_peer_absent, TIMEOUT_S)
+        self._run("cache --all")
+        self._run("fence", "fence n1 --confirm-off")
+        self._run("status")
+        self._run("collect", f"collect {self.cluster.dir}")
+        self._run("events", "events -n 10000")
+        self._request("GET", "/events?since=1&wait=1")
+
+    def _is_peer_absent(self):
+        return self.node.status().get("peers", {}).get("n1", {}).get("up") is False
+
+    def _edit(self, old, new):
+        self.node.config.write_text(self.node.config.read_text().replace(old, new))
+
+    def _execute(self, *words):
+        argv = [self.node.program, *words]
+        return subprocess.run(argv, capture_output=True, text=True, timeout=TIMEOUT_S, check=False)
+
+    def _run(self, subject, command=None, codes=(0, 1)):
+        words = (command or subject).split()
+        if f"command {words[0]}" in self.lines:
+            result = self.node.cli(*words, "--yes", "-o", "json", timeout=TIMEOUT_S)
+            assert result.returncode in codes, f"{words}: {result.stderr}"
+            self._keep_output(subject, result)
+
+    def _keep_output(self, subject, result):
+        assert result.stdout, f"{subject}: {result.stderr}"
+        for value in map(json.loads, result.stdout.splitlines()):
+            is_error = isinstance(value, dict) and value.keys() == {"error"}
+            self.answers["error" if is_error else subject].append((result.returncode, value))
+
+    def _connect(self):
+        return contextlib.closing(SocketConnection(self.cluster.dir / "n0/run/yrnode.sock"))
+
+    def _request(self, method, url, body=None):
+        path, _, query = url.partition("?")
+        subject = f"{method} {path}"
+        with self._connect() as connection:
+            connection.request(method, url, None if body is None else json.dumps(body))
+            response = connection.getresponse()
+            text = response.read().decode()
+        if response.status == 404:
+            return None
+        self.used.add(f"route {subject}")
+        if response.status == 200:
+            names = [*(body or ()), *(pair.partition("=")[0] for pair in query.split("&") if pair)]
+            self.used.update(f"parameter {subject} {name}" for name in names)
+        if path == "/metrics":
+            self.metrics.append(text)
+        elif response.headers.get_content_type() == "application/json":
+            is_error = json.loads(text).keys() == {"error"} if response.status != 200 else False
+            self.answers["error" if is_error else subject].append((response.status, json.loads(text)))
+            return json.loads(text)
+        return None
+
+    def _read_stream(self):
+        self._request("GET", "/")
+        missing = {"status", "cache", "message"}
+        with self._connect() as connection:
+            connection.request("GET", "/stream?since=1")
+            response = connection.getresponse()
+            name = "message"
+            for _ in range(1000):
+                field, _, value = response.readline().decode().strip().partition(": ")
+                if field == "event":
+                    name = value
+                elif field == "data":
+                    self.answers[f"GET /stream {name}"].append((response.status, json.loads(value)))
+                    missing.discard(name)
+                    name = "message"
+                if not missing:
+                    break
+        assert not missing
+        self.used |= {"route GET /stream", "parameter GET /stream since"}
+
+    def _watch_status(self):
+        argv = [self.node.program, "status", "--watch", "-o", "json", "--config", self.node.config, "--node", "n0"]
+        with subprocess.Popen(argv, stdout=subprocess.PIPE) as process:
+            try:
+                self.answers["status --watch"].append((0, json.loads(process.stdout.readline())))
+            finally:
+                process.kill()
+
+    @contextlib.contextmanager
+    def _poll(self):
+        """Some keys exist only while something starts or stops."""
+        ended = threading.Event()
+
+        def poll():
+            while not ended.wait(0.5):
+                for path in POLLED:
+                    with contextlib.suppress(OSError):
+                        self._request("GET", path)
+
+        thread = threading.Thread(target=poll)
+        thread.start()
+        try:
+            yield
+        finally:
+            ended.set()
+            thread.join()
