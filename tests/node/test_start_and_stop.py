@@ -52,6 +52,7 @@ def test_sighup_logs_how_to_apply_a_file_and_stops_nothing() -> None:
     with yrnode(cluster_text(ranks=1)) as node:
         node.wait("etcd", lambda: node.component("etcd").get("state") == "ready")
         before = node.component("etcd")["pid"]
+        node.config.write_text(node.config.read_text().replace("model: demo", "model: other"))
         node.process.send_signal(signal.SIGHUP)
         node.wait("the advice", lambda: "run: yrnode apply" in node.output.read_text(), 30)
         assert node.component("etcd")["pid"] == before
