@@ -5,6 +5,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.node.test_operator_requests import CLUSTER_FILE, Lab
 from tests.support.releases import FORMAT_1, build_release
 from yrnode.config.load import load_cluster, parse_cluster_file
 from yrnode.deprecated import fake_engine
@@ -59,6 +60,22 @@ def test_a_wrong_old_key_is_reported_with_its_line(more, error):
 def test_the_example_files_of_that_release_are_valid():
     files = sorted((build_release(FORMAT_1).parent / "source/config").glob("*.yaml"))
     assert len([load_cluster(file) for file in files]) == 6
+
+
+async def test_a_node_may_be_named_local(tmp_path):
+    lab = Lab(tmp_path, CLUSTER_FILE.replace("n1", "local"))
+    await lab.request("stop", "local")
+    assert {target: r.should_run for target, r in lab.node_state.operator_requests.items()} == {"local": False}
+    assert lab.node_state.components["etcd"].should_run
+    with pytest.raises(UsageError, match="not possible for a whole node; restart all"):
+        await lab.request("restart", "local")
+
+
+async def test_a_group_may_be_named_local(tmp_path):
+    lab = Lab(tmp_path, CLUSTER_FILE.replace("serve", "local"))
+    await lab.request("stop", "local")
+    assert {target: r.should_run for target, r in lab.node_state.operator_requests.items()} == {"local": False}
+    assert lab.node_state.components["etcd"].should_run
 
 
 def test_a_component_gets_the_old_variables():

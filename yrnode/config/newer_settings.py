@@ -14,6 +14,8 @@ def _list_second_version(cluster: Cluster, text: str) -> Iterator[str]:
     document = parse_yaml(text.encode(), "")
     if translate_file_keys(document).data != document.data:
         yield "a deprecated key"
+    if "local" in (*cluster.nodes, *cluster.groups):
+        yield "the name local"
     yield from (f"checks.{name}.mode: off" for name, check in cluster.checks.items() if check.mode == "off")
     connectors = {name: g.kv_connector.mooncake for name, g in cluster.groups.items() if g.kv_connector.mooncake}
     for name, own in connectors.items():

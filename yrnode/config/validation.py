@@ -14,7 +14,7 @@ from yrnode.config.group import FAULT_TOLERANCE_FLAGS, Group
 from yrnode.config.yaml import KeyPath, KeyProblem
 
 _MAX_SOCKET_PATH_BYTES = 107
-_TARGETS = frozenset({"all", "local", "cache", "etcd", "worker", "router"})
+_TARGETS = frozenset({"all", "cache", "etcd", "worker", "router"})
 """Targets of commands such as `yrnode stop`. No node and no group can have these names."""
 _RESERVED_GROUPS = _TARGETS | {"rank", "node"}
 _NOT_HEADLESS = (

@@ -25,7 +25,7 @@ from yrnode.model.revision import RolloutRequest
 from yrnode.model.snapshot import ComponentView
 from yrnode.node.operations.obstacles import list_obstacles
 from yrnode.node.operations.targets import (
-    LOCAL_TARGETS,
+    is_local_target,
     is_node_target,
     list_pause_targets,
     list_paused_targets,
@@ -195,7 +195,7 @@ def _begins_generation(node_state: NodeState, name: str, verb: str, target: str)
         runs = runs or lost_ranks.serves_without(name, node_state.node_name, snapshot)
         return not is_node and (not runs or state is GroupState.FAILED)
     # A group that is stopped by its name restarts the others only when it is started again.
-    stops_node = is_node or target == LOCAL_TARGETS
+    stops_node = is_node or is_local_target(node_state, target)
     return verb == "restart" or (stops_node and state is GroupState.RUNNING)
 
 
@@ -227,7 +227,8 @@ def applies_without_components(node_state: NodeState, verb: str, target: str) ->
     is_remote_group = target in node_state.group_layouts and target not in node_state.groups
     if target == ALL_TARGETS or is_remote_group:
         return True
-    own = (g for g in node_state.groups.values() if target in (LOCAL_TARGETS, g.name, *g.members))
+    is_local = is_local_target(node_state, target)
+    own = (g for g in node_state.groups.values() if is_local or target in (g.name, *g.members))
     return any(node_state.node_name in group.record.recovery.vacated_nodes for group in own)
 
 
@@ -240,7 +241,7 @@ def apply_request(node_state: NodeState, verb: str, target: str, cause: Cause, d
     elif verb != "fence" and is_node_target(node_state, target):
         record_request(node_state, target, cause, run=verb == "start")
     elif verb == "stop":
-        for name in [node_state.node_name] if target == LOCAL_TARGETS else groups:
+        for name in [node_state.node_name] if is_local_target(node_state, target) else groups:
             record_request(node_state, name, cause, run=False)
     elif verb != "fence":
         drained = list_groups_to_drain(node_state, target) if drain_s else []

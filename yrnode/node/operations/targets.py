@@ -28,7 +28,7 @@ def resolve_target(node_state: NodeState, verb: str, target: str) -> tuple[list[
         return _select_affected(node_state, [name for name in serving if target in serving[name]], target), []
     if target == ALL_TARGETS:
         return list(serving), []
-    if target == LOCAL_TARGETS:
+    if is_local_target(node_state, target):
         singles = [name for name, component in node_state.components.items() if component.spec.group is None]
         own = [name for name in serving if name in node_state.groups]
         return own if verb == "restart" else _select_affected(node_state, own, node_state.node_name), singles
@@ -58,7 +58,8 @@ def list_started_nodes(node_state: NodeState, verb: str, target: str) -> tuple[s
     if is_node_target(node_state, target):
         return (target,)
     groups = set(resolve_target(node_state, verb, target)[0]) & list_serving_groups(node_state).keys()
-    return (node_state.node_name,) if target == LOCAL_TARGETS or groups & node_state.groups.keys() else ()
+    is_here = is_local_target(node_state, target) or groups & node_state.groups.keys()
+    return (node_state.node_name,) if is_here else ()
 
 
 def list_pause_targets(node_state: NodeState, verb: str, target: str) -> list[str]:
@@ -74,6 +75,11 @@ def list_paused_targets(node_state: NodeState) -> list[str]:
 def is_node_target(node_state: NodeState, target: str) -> bool:
     """Whether the target is a node. Groups and components with the same name take precedence."""
     return target in node_state.cluster_nodes and target not in {*node_state.groups, *node_state.components}
+
+
+def is_local_target(node_state: NodeState, target: str) -> bool:
+    """Whether the target is every component of this node. A node or group with the name `local` takes precedence."""
+    return target == LOCAL_TARGETS and target not in {*node_state.cluster_nodes, *list_serving_groups(node_state)}
 
 
 def get_component(node_state: NodeState, name: str) -> ComponentView:
@@ -98,13 +104,14 @@ def _reject_remote_component(node_state: NodeState, name: str) -> None:
 def _validate_target(node_state: NodeState, verb: str, target: str) -> None:
     serving = list_serving_groups(node_state)
     known = [ALL_TARGETS, *node_state.groups, *serving, *node_state.components]
-    known += [] if verb in ("pause", "resume") else [LOCAL_TARGETS]
+    has_local = verb not in ("pause", "resume") and is_local_target(node_state, LOCAL_TARGETS)
+    known += [LOCAL_TARGETS] if has_local else []
     known += node_state.cluster_nodes if verb in ("start", "stop") else ()
     known += list_paused_targets(node_state) if verb == "resume" else ()
     if target in known:
         return
     if target == LOCAL_TARGETS or is_node_target(node_state, target):
-        advice = f"run yrnode restart {LOCAL_TARGETS} on it" if verb == "restart" else f"{verb} {ALL_TARGETS}"
+        advice = f"run yrnode restart {LOCAL_TARGETS} on it" if has_local else f"{verb} {ALL_TARGETS}"
         groups = ", ".join(serving)
         raise UsageError(f"{verb} {target}: not possible for a whole node; {advice}, or name a group: {groups}")
     _reject_remote_component(node_state, target)
