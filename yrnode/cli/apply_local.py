@@ -10,6 +10,7 @@ import time
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
+from yrnode import __version__
 from yrnode.cleanup import etcd_data_dir
 from yrnode.cli.changes import format_changes, print_progress
 from yrnode.cli.control import require_confirmation
@@ -47,7 +48,9 @@ def apply_locally(args: argparse.Namespace, file: str, text: str) -> int:
     reject_fixed_changes(old, new, file, is_stopped=True)
     is_changed, changes = text != current.text, [format_config_change(change) for change in diff_clusters(old, new)]
     applied_by = f"{getpass.getuser()} on {renderer.node}"
-    revision = Revision(current.number + is_changed, text, applied_by, time.time(), current.scripts_changed_in)
+    revision = Revision(
+        current.number + is_changed, text, applied_by, time.time(), current.scripts_changed_in, __version__
+    )
     renderer.render_revision(LoadedRevision(revision, new), LoadedRevision(revision, new))
     title = (
         f"{file}, compared with revision {current.number}:"

@@ -8,9 +8,6 @@ from yrnode.config.cluster import Cluster
 from yrnode.config.group import Group, Mooncake
 from yrnode.config.layout import get_data_parallel_size
 
-FIRST_MODULE_PATH = "vllm_ascend.distributed.mooncake_connector"
-"""The default of yrnode 0.1.0. Later releases of vllm-ascend than 0.18 do not have it."""
-
 
 def build_transfer_config(
     cluster: Cluster, group: Group, rank: int, default_module: str | None = None
@@ -51,6 +48,8 @@ def _build_mooncake(cluster: Cluster, group: Group, settings: Mooncake, default_
     }
     config = _build_connector("MooncakeConnectorV1", group, extra)
     config["kv_port"] = str(settings.kv_port)
-    if module := settings.module_path or default_module:
+    module = default_module if settings.module_path is None else settings.module_path
+    # Version 0.1.0, which has a default, also passes an empty path.
+    if module or default_module:
         config["kv_connector_module_path"] = module
     return config

@@ -28,6 +28,7 @@ from yrnode.config import layout
 from yrnode.config.arguments import format_arguments, merge_node_args, merge_node_env
 from yrnode.config.cluster import Cluster
 from yrnode.config.fields import to_json
+from yrnode.config.first_defaults import FIRST_MODULE_PATH
 from yrnode.config.group import Group
 from yrnode.config.layout import Server
 from yrnode.model.cause import Cause, Reason
@@ -168,7 +169,7 @@ def _derive_arguments(host: Host, server: Server, group: Group) -> dict[str, Any
             args["data-parallel-size-local"] = str(server.rank_count)
             is_head = server.port is not None
             args |= {"api-server-count": "1"} if is_head else {"data-parallel-start-rank": str(server.first_rank)}
-    module_path = kv_connectors.FIRST_MODULE_PATH if SECOND_VERSION in host.left_out else None
+    module_path = FIRST_MODULE_PATH if SECOND_VERSION in host.left_out else None
     transfer = kv_connectors.build_transfer_config(host.cluster, group, server.first_rank, module_path)
     return args if transfer is None else {**args, "kv-transfer-config": to_json(transfer)}
 

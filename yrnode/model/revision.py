@@ -16,19 +16,22 @@ from yrnode.model.flag_check import FlagCheck
 from yrnode.model.formats import Extensible
 from yrnode.model.lifecycle import ComponentState
 from yrnode.model.limits import Count, Name, Text, WallTime, truncate_fields
+from yrnode.model.versions import FIRST_VERSION
 
 _ID = re.compile(r"([1-9][0-9]{0,8})-[0-9a-f]{8}")
 
 
 @dataclass(frozen=True)
 class Revision(Extensible):
-    """The text of a cluster file. `scripts_changed_in`: the last revision with an edited script of `env_from`."""
+    """The text of a cluster file. `scripts_changed_in`: the last revision with an edited script of `env_from`.
+    `version`: of the yrnode that has applied it."""
 
     number: Count
     text: str
     applied_by: Text = ""
     applied_at: WallTime = 0.0
     scripts_changed_in: Count = 0
+    version: Name = FIRST_VERSION
 
     @property
     def id(self) -> str:

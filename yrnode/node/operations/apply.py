@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Annotated
 
-from yrnode import threads
+from yrnode import __version__, threads
 from yrnode.config.cluster import Cluster
 from yrnode.config.diff import diff_clusters, format_config_change
 from yrnode.config.fixed_keys import IDENTITY_KEYS, list_fixed_changes
@@ -73,7 +73,8 @@ async def apply_revision(
         snapshot = await _read_current(sync, request)
         stored, current = snapshot.cluster.current_revision, sync.library.current
         applied_by = f"{requester.user} on {state.node_name}"
-        revision = Revision(get_number(stored.id if stored else "") + 1, request.text, applied_by, time.time())
+        number = get_number(stored.id if stored else "") + 1
+        revision = Revision(number, request.text, applied_by, time.time(), version=__version__)
         new = await asyncio.to_thread(_prepare_revision, sync.library, revision, request.file)
         is_same = (new.revision.text, new.revision.scripts_changed_in) == (
             current.revision.text,

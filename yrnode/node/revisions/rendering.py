@@ -15,6 +15,7 @@ from yrnode.components.specs import build_specs
 from yrnode.config import layout
 from yrnode.config.cluster import Cluster
 from yrnode.config.file_permissions import find_world_writable_files
+from yrnode.config.first_defaults import fill_first_defaults
 from yrnode.config.fixed_keys import merge_current_keys
 from yrnode.config.group import Group
 from yrnode.config.layout import build_router_layout
@@ -31,6 +32,7 @@ from yrnode.model.errors import UsageError
 from yrnode.model.layout import CACHE_GROUP, ETCD_COMPONENT, ROUTER, GroupLayout
 from yrnode.model.rendered import RecoverySettings, RenderedRevision
 from yrnode.model.revision import Revision, name_revision
+from yrnode.model.versions import SECOND_VERSION, is_before
 from yrnode.policy.group.coupling import resolve_coupled_groups
 
 
@@ -43,8 +45,11 @@ class LoadedRevision:
     engine_env: Mapping[str, str] = field(default_factory=dict)
     error: str = ""
 
-    def select_settings(self, current: Cluster) -> dict[str, Settings]:
-        merged = merge_current_keys(self.cluster, current)
+    def select_settings(self, current: LoadedRevision) -> dict[str, Settings]:
+        """They are compared as by the yrnode that has applied `current`, so an upgrade makes no rollout pending."""
+        merged = merge_current_keys(self.cluster, current.cluster)
+        if is_before(current.revision.version, SECOND_VERSION):
+            merged = fill_first_defaults(merged)
         return select_target_settings(merged, tuple(self.cluster.nodes), self.revision.scripts_changed_in)
 
 
@@ -105,7 +110,7 @@ class Renderer:
 def render_layouts(loaded: LoadedRevision, current: LoadedRevision) -> RenderedRevision:
     """Render the layouts and digests, which do not depend on the host."""
     cluster, nodes = merge_current_keys(loaded.cluster, current.cluster), tuple(loaded.cluster.nodes)
-    old, new = loaded.select_settings(current.cluster), current.select_settings(current.cluster)
+    old, new = loaded.select_settings(current), current.select_settings(current)
     digests, restarts = compute_digests(cluster, old), cluster.restarts
     layouts = build_group_layouts(cluster, current.cluster, digests)
     if cluster.datasystem.enabled:

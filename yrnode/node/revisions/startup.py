@@ -11,6 +11,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
+from yrnode import __version__
 from yrnode.components.known_secrets import KnownSecrets
 from yrnode.config.cluster import Cluster
 from yrnode.config.fixed_keys import merge_current_keys
@@ -69,7 +70,7 @@ def find_local_config(
         return LocalConfig(
             renderer,
             SavedRevisions(),
-            Revision(1, found.text, f"the first start on {name}", time.time()),
+            Revision(1, found.text, f"the first start on {name}", time.time(), version=__version__),
             found.cluster,
         )
     if local.cluster.cluster != found.cluster.cluster:
