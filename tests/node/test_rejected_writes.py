@@ -47,6 +47,7 @@ def test_only_a_lasting_rejection_is_reported(monkeypatch, attempts, now, expect
 
 
 @pytest.mark.long
+@pytest.mark.timeout(400)
 @pytest.mark.parametrize(
     ("granted", "write"), [(("/yrnode/",), "start of cache"), (("/yrnode/roles/", "/datasystem/"), "the revisions")]
 )
@@ -74,4 +75,4 @@ def test_a_role_without_rights_on_a_prefix(tmp_path, granted, write):
                 words = shlex.split(command.replace("ROLE", "nodes").replace("=root", f"=root:{PASSWORD}"))
                 subprocess.run([BIN / words[0], *words[1:]], check=True, timeout=60)
             node.wait_for_event("etcd", "etcd-writes-accepted")
-            assert node.wait_ready()["etcd"]["write_rejection"] is None
+            assert node.wait_ready(240)["etcd"]["write_rejection"] is None

@@ -6,7 +6,7 @@ from tests.support.revisions import apply_edit, run_command
 from tests.support.routed_node import PROXY, running, two_replicas
 from yrnode.model.cause import FAILURE_REASONS
 
-pytestmark = pytest.mark.long
+pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
 
 
 def test_a_rollout_of_groups_and_of_the_router():
@@ -16,7 +16,7 @@ def test_a_rollout_of_groups_and_of_the_router():
         earlier_output = len(node.output.read_text())
         apply_edit(node, "fake-token-time: 0.05", "fake-token-time: 0.04", "--rollout")
         apply_edit(node, "router: {", "router: {env: {A: b}, ")
-        run_command(node, "rollout", "router", "--allow-outage")
+        run_command(node, "rollout", "router")
         node.wait_ready()
         events = node.events()[earlier_events:]
         assert [e["target"] for e in events if e["type"] == "revision-changed"] == ["blue", "green", "router"]

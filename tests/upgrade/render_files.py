@@ -1,0 +1,44 @@
+"""Print what the yrnode of this Python makes of cluster files. Argument: a JSON file with their texts.
+
+It uses only functions that 750b868 has too.
+"""
+
+import json
+import sys
+from pathlib import Path
+
+from yrnode.components.host import Host
+from yrnode.components.specs import build_specs
+from yrnode.config.load import parse_cluster_file
+from yrnode.model.errors import UsageError
+from yrnode.model.revision import Revision
+from yrnode.node.revisions.rendering import LoadedRevision, render_layouts
+
+ENV = {"PATH": "/nonexistent", "HOME": "/home/someone"}
+
+
+def render_file(text, base):
+    try:
+        cluster = parse_cluster_file(text.encode(), "cluster.yaml", base).cluster
+        hosts = [Host(cluster, node, ENV, ENV, cluster.nodes[node].nic or "eth0") for node in cluster.nodes]
+        specs = {f"{spec.name} on {host.node}": spec for host in hosts for spec in build_specs(host)}
+    except UsageError as e:
+        return {"error": e.lines}
+    # The revision has no version, like one that 750b868 has stored.
+    loaded = LoadedRevision(Revision(1, text), cluster)
+    earlier = {name: next(iter(getattr(spec, "earlier_commands", ())), spec) for name, spec in specs.items()}
+    return {
+        "values": cluster.model_dump(mode="json"),
+        "commands": {name: describe_command(spec) for name, spec in specs.items()},
+        "earlier_commands": {name: describe_command(command) for name, command in earlier.items()},
+        "digests": render_layouts(loaded, loaded).digests,
+    }
+
+
+def describe_command(spec):
+    return {"argv": spec.argv, "env": dict(spec.env)}
+
+
+if __name__ == "__main__":
+    file = Path(sys.argv[1])
+    print(json.dumps([render_file(text, file.parent) for text in json.loads(file.read_text())]))

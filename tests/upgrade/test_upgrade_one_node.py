@@ -1,0 +1,189 @@
+"""An upgrade from 750b868 under load keeps what runs, what is stored, and what programs rely on."""
+
+from __future__ import annotations
+
+import base64
+import json
+import os
+import re
+import signal
+import urllib.request
+
+import pytest
+
+from tests.support.cluster import cluster_of, free_everywhere
+from tests.support.etcd import encoded, post
+from tests.support.keys import etcd_url
+from tests.support.rank_client import ask, url
+from tests.support.revisions import apply_edit, get_target, read_command_line, run_command
+from tests.support.routed_node import FAKE_PROXY
+from tests.support.steady_client import SteadyClient
+from tests.upgrade.upgraded_node import list_lost_events, start_old_cluster
+
+pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
+
+RANK = "rank/serve/0"
+PAUSE_REASON = "paused-before-the-upgrade"
+ROUTES = ("/livez", "/readyz", "/status", "/cache", "/events", "/logs?name=etcd", "/incidents", "/starts")
+COMMANDS = (
+    *("status", "cache", "render --all", "probe live", "probe ready", "incidents", "starts", "config history"),
+    *("config diff", "stop serve --yes --dry-run", "apply --dry-run", "rollout --dry-run"),
+)
+TWO_GROUPS = """
+  serve: {{ranks: {{n0: 2}}, port: {0}, model: demo, args: {{seed: 1}}, kv_connector: {{ascend_store: {{}}}}}}
+  spare: {{ranks: {{n0: 1}}, port: {1}, model: demo, devices: {{n0: [7]}}}}"""
+PAIR = """
+  p: {{ranks: {{n0: 1}}, port: {0}, model: demo, role: producer, peer: d, args: {{block-size: 32}},
+      kv_connector: {{ascend_store: {{}}, mooncake: {{kv_port: {2}}}}}}}
+  d: {{ranks: {{n0: 1}}, port: {1}, model: demo, role: consumer, peer: p, devices: {{n0: [1]}},
+      kv_connector: {{ascend_store: {{}}, mooncake: {{kv_port: {3}}}}}}}"""
+PROMPT_WORDS = 2000
+"""Far more than the checks of a rank send."""
+PROMPT = " ".join(f"word{number}" for number in range(PROMPT_WORDS))
+
+
+def list_lost_keys(old, new, path):
+    """Keys that are gone or have another type. Null and empty values depend on the state, and hide what is below."""
+    if old is None or new is None:
+        return []
+    if isinstance(old, dict) and isinstance(new, dict):
+        lost = [f"{path}.{key}" for key in old.keys() - new.keys()]
+        return lost + [
+            k for key in old.keys() & new.keys() for k in list_lost_keys(old[key], new[key], f"{path}.{key}")
+        ]
+    if isinstance(old, list) and isinstance(new, list):
+        return list_lost_keys(merge_items(old), merge_items(new), f"{path}[]")
+    kinds = {float if type(value) is int else type(value) for value in (old, new)}
+    return [] if len(kinds) == 1 else [f"{path} has another type"]
+
+
+def merge_items(items):
+    if items and all(isinstance(item, dict) for item in items):
+        return {key: merge_items([i[key] for i in items if i.get(key) is not None]) for item in items for key in item}
+    return items[0] if items else None
+
+
+def read_answers(node):
+    """Return the codes of routes and commands, and their answers together with the metrics and the keys in etcd."""
+    answers = {route: node.get(route) for route in ROUTES}
+    for command in COMMANDS:
+        result = node.cli(*command.split(), "-o", "json")
+        answers[command] = result.returncode, result.stdout
+    values = {name: json.loads(body) for name, (_, body) in answers.items()}
+    values["metrics"] = dict.fromkeys(re.findall(r"^# TYPE (.*)", node.get("/metrics")[1], re.MULTILINE))
+    stored = post(etcd_url(node), "kv/range", {"key": encoded("/yrnode/"), "range_end": encoded("/yrnode0")})
+    values["etcd"] = {base64.b64decode(kv["key"]).decode(): None for kv in stored["kvs"]}
+    return {name: code for name, (code, _) in answers.items()}, values
+
+
+def read_identities(node):
+    return {name: (c["pid"], c["instance"], c["generation"]) for name, c in node.status()["components"].items()}
+
+
+def read_revisions(node):
+    return [node.cli("config", "show", number).stdout for number in ("1", "2")]
+
+
+def wait_for_restart(node, rank, pid, since):
+    """Return the types of the rank's events after the number `since`."""
+    node.wait("restart", lambda: (c := node.component(rank))["state"] == "ready" and c["pid"] != pid, 180)
+    node.wait_ready()
+    # Whether a check fails before the exit is seen depends on timing.
+    return {e["type"] for e in node.events() if e["seq"] > since and e["target"] == rank and "check" not in e["type"]}
+
+
+def kill_rank(node, rank):
+    """Return its pid, and the number of the last event before."""
+    pid = node.pids()[rank]
+    since = node.events()[-1]["seq"]
+    os.kill(pid, signal.SIGKILL)
+    return pid, since
+
+
+def count_external_hits(node, rank):
+    """Send the prompt, and return how many tokens the rank has found in the external cache since its start."""
+    ask(url(node, rank), 60, prompt=PROMPT)
+    with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(f"{url(node, rank)}/metrics") as page:
+        return float(
+            re.search(r"^vllm:external_prefix_cache_hits_total\S* (.*)", page.read().decode(), re.MULTILINE)[1]
+        )
+
+
+def test_an_upgrade_under_load():
+    first = free_everywhere(1, 7)
+    with start_old_cluster(cluster_of(1, groups=TWO_GROUPS.format(first + 4, first + 6), first=first)) as cluster:
+        node = cluster["n0"]
+        old_event_types = wait_for_restart(node, RANK, *kill_rank(node, RANK))
+        node.wait("end of the incident", lambda: not node.status()["incidents"])
+        run_command(node, "stop", "spare")
+        node.wait("stop", lambda: node.component("rank/spare/0")["state"] == "stopped")
+        apply_edit(node, "seed: 1", "seed: 2")
+        run_command(node, "pause", "serve", "--reason", PAUSE_REASON)
+        old_codes, old_values = read_answers(node)
+        revisions = read_revisions(node)
+        events = node.events()
+        identities = read_identities(node)
+
+        with SteadyClient(url(node, RANK)) as client:
+            node.wait("requests", lambda: client.completed > 5)
+            node.upgrade()
+            node.wait_ready()
+            codes, values = read_answers(node)
+            assert read_revisions(node) == revisions
+            assert "seed: 2" in revisions[1]
+        client.assert_nothing_lost()
+        assert codes == old_codes
+        assert list_lost_keys(old_values, values, "") == []
+        assert list_lost_events(events, node) == []
+        assert PAUSE_REASON in node.cli("status").stdout
+        assert {n: i for n, i in read_identities(node).items() if i[0]} == {
+            n: i for n, i in identities.items() if i[0]
+        }
+        assert node.component("rank/spare/0")["state"] == "stopped"
+
+        pid, since = kill_rank(node, RANK)
+        node.wait("the exit", lambda: any(problem["component"] == RANK for problem in node.status()["problems"]))
+        assert "stopping" not in {event["type"] for event in node.events() if event["seq"] > since}
+        run_command(node, "resume", "serve")
+        assert wait_for_restart(node, RANK, pid, since) >= old_event_types
+        assert "--seed 1 " in read_command_line(node.pids()[RANK])
+        assert node.stop() == 0
+        assert not node.left()
+
+
+def test_a_rollout_of_the_unchanged_file_restarts_nothing_and_keeps_the_cache():
+    first = free_everywhere(1, 9)
+    router = f"router: {{node: n0, script: {FAKE_PROXY}, port: {first + 8}, prefill: p, decode: d}}"
+    text = cluster_of(1, groups=PAIR.format(*range(first + 4, first + 8)), more=router, first=first)
+    with start_old_cluster(text) as cluster:
+        node = cluster["n0"]
+        # Today, this change would also restart the cache.
+        apply_edit(node, "block-size: 32", "block-size: 16")
+        run_command(node, "rollout", "p")
+        # These are the defaults of 750b868, and no longer those of today.
+        apply_edit(node, "kv_port", "module_path: vllm_ascend.distributed.mooncake_connector, kv_port")
+        apply_edit(node, "bin: {", "bin: {python: python3, ", "--rollout")
+        node.wait_ready()
+        node.wait_members(p="in", d="in")
+        assert [get_target(node, name)["revision"] for name in ("p", "d", "cache", "router")] == [2, 1, 1, 1]
+        assert count_external_hits(node, "rank/p/0") < PROMPT_WORDS / 2
+        identities = read_identities(node)
+
+        with SteadyClient(node.router) as client:
+            node.wait("requests", lambda: client.completed > 5)
+            node.upgrade(signal.SIGKILL)
+            node.wait_ready()
+            run_command(node, "apply", "--rollout")
+            run_command(node, "rollout")
+        client.assert_nothing_lost()
+        assert read_identities(node) == identities
+        assert node.status()["config"]["revision"] == 4
+
+        # The new process has no block in its own cache.
+        wait_for_restart(node, "rank/p/0", *kill_rank(node, "rank/p/0"))
+        assert count_external_hits(node, "rank/p/0") > 0.9 * PROMPT_WORDS
+        assert read_identities(node)["worker"] == identities["worker"]
+
+        # From this version on, the module is a setting like any other.
+        apply_edit(node, "bin: {", "# edited\nbin: {")
+        assert [get_target(node, name)["pending"] for name in ("p", "cache")] == [True, False]

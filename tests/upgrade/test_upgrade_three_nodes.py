@@ -1,0 +1,117 @@
+"""Three nodes of one group are upgraded from 750b868 one by one, and one of them goes back before the last."""
+
+from __future__ import annotations
+
+import base64
+import json
+import os
+import signal
+
+import psutil
+import pytest
+
+from tests.support.cluster import cluster_of
+from tests.support.etcd import encoded, post
+from tests.support.keys import etcd_url
+from tests.support.revisions import run_command
+from tests.upgrade.upgraded_node import list_lost_events, start_old_cluster
+from yrnode import __version__
+from yrnode.deprecated.names import COMPONENT_VARIABLES
+
+pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
+
+PAUSE_REASON = "paused-by-the-new-version"
+NEW_SETTING = "checks: {rank.canary: {mode: off}}\n"
+ADDED_VARIABLE = "VLLM_HOST_IP"
+
+
+def read_history(cluster, name):
+    """Return all values that a key of the cluster has had, oldest first."""
+    node = cluster["n0"]
+    request = {"key": encoded(f"/yrnode/{node.status()['cluster']}/{name}")}
+    values = []
+    for _ in range(1000):
+        found = post(etcd_url(node), "kv/range", request, 30).get("kvs")
+        if not found:
+            return values[::-1]
+        values.append(json.loads(base64.b64decode(found[0]["value"])))
+        request["revision"] = int(found[0]["mod_revision"]) - 1
+    raise AssertionError(f"{name} was written too often")
+
+
+def read_command(cluster):
+    """Return the names of the flags and variables, which are the same for all ranks."""
+    ranks = [psutil.Process(pid) for pid in cluster.pids("rank").values()]
+    commands = ({*(word for word in rank.cmdline() if word.startswith("--")), *rank.environ()} for rank in ranks)
+    # The deprecated names only repeat the marks of an instance, which vLLM does not read.
+    first, *others = (command - COMPONENT_VARIABLES.keys() for command in commands)
+    assert [first ^ other for other in others] == [set(), set()]
+    return first
+
+
+def kill_rank(cluster, name):
+    """Wait for exactly one restart, and return the flags and variables that all ranks then have."""
+    cluster.wait("service", cluster.is_serving, 120)
+    generation = cluster.get_running_generation() + 1
+    os.kill(cluster[name].pids()[f"rank/serve/{name[1:]}"], signal.SIGKILL)
+    cluster.wait("restart", lambda: min(cluster.get_generations())[0] >= generation and cluster.is_serving(), 180)
+    cluster.wait("end of the incident", lambda: not any(n.status()["incidents"] for n in cluster.nodes.values()))
+    assert cluster.get_running_generation() == generation
+    return read_command(cluster)
+
+
+def check_mixed_state(cluster, upgraded, old_command):
+    """Kill a rank on a node of each version."""
+    waiting = [name for name in cluster.nodes if name not in upgraded]
+    observer = cluster[upgraded[-1]]
+    expected = {"0.1.0": waiting, __version__: upgraded}
+    cluster.wait("mixed versions", lambda: observer.status()["versions"]["nodes"] == expected)
+    versions = observer.status()["versions"]
+    assert (versions["reached"], versions["waits_for"]) == ("0.1.0", waiting)
+    assert any("ranks of serve" in work for work in versions["postponed"])
+    assert f"the upgrade waits for {', '.join(waiting)}" in " ".join(observer.cli("status").stdout.split())
+    assert kill_rank(cluster, upgraded[-1]) == old_command
+    assert kill_rank(cluster, waiting[0]) == old_command
+    assert read_history(cluster, "version") == []
+
+
+def test_an_upgrade_with_a_way_back():
+    text = cluster_of(3, more="restarts: {group_max_delay: 1s, limit: 20}")
+    with start_old_cluster(text, 3) as cluster:
+        old_command = read_command(cluster)
+        others = cluster.pids("worker") | cluster.pids("etcd")
+        returning = cluster["n1"]
+
+        cluster["n0"].upgrade()
+        check_mixed_state(cluster, ["n0"], old_command)
+        returning.upgrade(signal.SIGKILL)
+        check_mixed_state(cluster, ["n0", "n1"], old_command)
+
+        run_command(returning, "pause", "cache", "--reason", PAUSE_REASON)
+        events = returning.events()
+        returning.downgrade()
+        assert list_lost_events(events, returning) == []
+        assert PAUSE_REASON in returning.cli("status").stdout
+        run_command(returning, "resume", "cache")
+        check_mixed_state(cluster, ["n0"], old_command)
+
+        cluster["n2"].upgrade()
+        check_mixed_state(cluster, ["n0", "n2"], old_command)
+        cluster["n2"].config.write_text(cluster["n2"].config.read_text() + NEW_SETTING)
+        rejection = run_command(cluster["n2"], "apply", code=2)
+        assert "needs yrnode 0.2.0 on all nodes; upgrade or start n1" in rejection
+        events = returning.events()
+        returning.upgrade()
+        assert list_lost_events(events, returning) == []
+        nodes = cluster.nodes.values()
+        cluster.wait("the version", lambda: all(n.status()["versions"]["reached"] == __version__ for n in nodes))
+        assert [value["version"] for value in read_history(cluster, "version")] == [__version__]
+        assert "accepted by 3 of 3 nodes" in run_command(cluster["n2"], "apply", "--rollout")
+        assert read_command(cluster) == old_command
+        assert kill_rank(cluster, "n1") == old_command | {ADDED_VARIABLE}
+
+        assert cluster.pids("worker") | cluster.pids("etcd") == others
+        states = [(r["generation"], r["state"] == "running") for r in read_history(cluster, "groups/serve/record")]
+        assert states == sorted(states)
+        assert set(states) == {(generation, runs) for generation in range(1, 11) for runs in (False, True)}
+        assert {record["generation"] for record in read_history(cluster, "groups/cache/record")} == {1}

@@ -1,0 +1,62 @@
+"""A node that begins with release 750b868, and whose daemon is replaced while its components run."""
+
+from __future__ import annotations
+
+import contextlib
+import re
+import signal
+import sys
+
+from tests.support import routed_node
+from tests.support.cluster import RunningCluster
+from tests.support.node import BIN
+from tests.support.releases import FORMAT_2, build_release
+
+EVENT_KEYS = ("seq", "at", "target", "type", "reason", "message", "detail", "instance", "generation", "culprit")
+DAMAGE = re.compile(r".*(ignored|lost data|unreadable|Traceback|internal error|record restored).*")
+
+
+class UpgradedNode(routed_node.Node):
+    def __init__(self, *arguments):
+        super().__init__(*arguments)
+        self.program = build_release(FORMAT_2) / "yrnode"
+
+    def upgrade(self, ending=signal.SIGUSR1):
+        self._replace_daemon(BIN / "yrnode", ending)
+
+    def downgrade(self):
+        self._replace_daemon(build_release(FORMAT_2) / "yrnode", signal.SIGUSR1)
+
+    def _replace_daemon(self, program, ending):
+        pids = self.pids()
+        self.process.send_signal(ending)
+        self.process.wait(60)
+        self.program = program
+        self.start()
+        self.wait_for_etcd()
+        assert self.pids() == pids
+
+
+@contextlib.contextmanager
+def start_old_cluster(text, nodes=1):
+    """Yield it when it is ready. Afterwards, no daemon may have met data that it could not read."""
+    # Otherwise each daemon would take the Python beside it.
+    text = text.replace("vllm: [python,", f"vllm: [{sys.executable},")
+    cluster = RunningCluster(text, [f"n{i}" for i in range(nodes)], UpgradedNode)
+    try:
+        cluster.start()
+        cluster.wait_ready(240)
+        yield cluster
+        assert [
+            found[0] for node in cluster.nodes.values() for found in DAMAGE.finditer(node.output.read_text())
+        ] == []
+        assert [*cluster.dir.rglob("*.unreadable*"), *cluster.dir.rglob("*.corrupt*")] == []
+    finally:
+        print(*(f"--- {log.name}\n{log.read_text()}" for log in sorted(cluster.dir.glob("out*.log"))), sep="\n")
+        cluster.close()
+
+
+def list_lost_events(earlier, node):
+    """Return those of the earlier events that the node no longer has, or has with other values."""
+    kept = [[event.get(key) for key in EVENT_KEYS] for event in node.events()]
+    return [event for event in earlier if [event.get(key) for key in EVENT_KEYS] not in kept]
