@@ -1,6 +1,7 @@
 """schemathesis sends generated requests to a real daemon, and compares the answers with the served document."""
 
 import contextlib
+import json
 import socket
 import socketserver
 import subprocess
@@ -103,3 +104,10 @@ def test_the_control_socket_is_as_described(node, tmp_path):
         )
         run_schemathesis(address, tmp_path, *options, "--mode", "positive", settings=SETTINGS + DRY_RUNS)
     assert "Traceback" not in node.output.read_text()
+
+
+@pytest.mark.parametrize(("name", "target"), [("drain", "n0"), ("restart", "serve")])
+def test_a_timeout_that_is_too_large_for_a_float_is_rejected(node, name, target):
+    with contextlib.closing(SocketConnection(node.dir / "run/yrnode.sock")) as connection:
+        connection.request("POST", f"/control/{name}", json.dumps({"target": target, "timeout_s": 10**400}))
+        assert connection.getresponse().status == 400
