@@ -122,7 +122,7 @@ def test_a_harmful_change_empties_the_cache(old, new, setting):
 def test_a_harmless_change_keeps_the_cache_and_the_other_replica(old, new):
     node = TwoRevisions(in_blue(new), in_blue(old))
     plan = request_rollout(node.state, RolloutStep("blue", drain_s=0.0), OPERATOR, 1.0)
-    assert (plan["joined"], plan["substitutes"]) == ({}, ("green",))
+    assert (plan["joined"], plan["substitutes"]) == ({}, ["green"])
     assert node.decide_revisions() == {"blue": 2}
 
 
