@@ -59,7 +59,7 @@ def test_versions_are_compared_by_their_numbers(earlier, later):
 def test_the_status_shows_mixed_versions_and_what_waits():
     assert list(describe_versions(build_versions(create(NEW, OLD, NEW)))) == [
         f"yrnode 0.1.0 on n8; yrnode 0.2.0 on {ME}, n9",
-        "the upgrade waits for n8; until then, every node can return to 0.1.0",
+        "the upgrade waits for n8; when it is complete, no node can return to 0.1.0",
         "postponed: settings of the cluster file that are new in 0.2.0",
         "postponed: the commands of 0.2.0 for the ranks of serve",
     ]
@@ -71,6 +71,12 @@ def test_an_absent_node_is_awaited_in_an_upgrade_but_not_in_a_new_cluster():
 
 
 def test_a_node_that_has_gone_back_too_late_is_named():
-    assert list(describe_versions(build_versions(create(NEW, NEW, NEW, own=NEW)))) == []
+    assert list(describe_versions(build_versions(create(NEW, NEW, NEW, own=NEW, started_as=NEW)))) == []
     lines = list(describe_versions(build_versions(create(NEW, OLD, NEW, own=NEW))))
-    assert lines[1:] == ["the cluster has reached 0.2.0, and n8 may misread its data; upgrade there"]
+    assert lines[-1:] == ["the cluster has reached 0.2.0, and n8 may misread its data; upgrade there"]
+
+
+def test_a_group_keeps_its_commands_until_its_next_start():
+    assert list(describe_versions(build_versions(create(NEW, NEW, NEW, own=NEW)))) == [
+        "postponed: the commands of 0.2.0 for the ranks of serve, until its next start"
+    ]

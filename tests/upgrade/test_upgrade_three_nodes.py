@@ -99,7 +99,7 @@ def test_an_upgrade_with_a_way_back():
         check_mixed_state(cluster, ["n0", "n2"], old_command)
         cluster["n2"].config.write_text(cluster["n2"].config.read_text() + NEW_SETTING)
         rejection = run_command(cluster["n2"], "apply", code=2)
-        assert "needs yrnode 0.2.0 on all nodes; upgrade or start n1" in rejection
+        assert "needs yrnode 0.2.0 on all nodes; it does not run on node n1" in rejection
         events = returning.events()
         returning.upgrade()
         assert list_lost_events(events, returning) == []

@@ -21,6 +21,7 @@ Json = dict[str, Any]
 
 MAX_OF_ONE_KIND = 3
 """Of more incidents, problems or notices of one kind, only the first one is shown in full."""
+_OLD_DAEMON = "this node's daemon is still yrnode 0.1.0; restart yrnode to upgrade it"
 
 
 def format_summary(status: Json) -> list[str]:
@@ -28,7 +29,8 @@ def format_summary(status: Json) -> list[str]:
     lines += format_findings(status["incidents"], status["problems"], status["at"])
     lines += format_notices(status["config"]["notices"])
     # A daemon of version 0.1.0 has no such key.
-    lines += _format_block("version", describe_versions(status["versions"])) if "versions" in status else []
+    versions = describe_versions(status["versions"]) if "versions" in status else [_OLD_DAEMON]
+    lines += _format_block("version", versions)
     return lines + _format_block(f"on {status['node']}", _describe_own_node(status))
 
 
@@ -134,8 +136,8 @@ def describe_versions(versions: Json) -> Iterator[str]:
     if len(versions["nodes"]) > 1 or awaited or behind:
         yield "; ".join(f"yrnode {version} on {shorten_names(nodes)}" for version, nodes in versions["nodes"].items())
     if awaited:
-        yield f"the upgrade waits for {shorten_names(awaited)}; until then, every node can return to {reached}"
-        yield from (f"postponed: {work}" for work in versions["postponed"])
+        yield f"the upgrade waits for {shorten_names(awaited)}; when it is complete, no node can return to {reached}"
+    yield from (f"postponed: {work}" for work in versions["postponed"])
     if behind:
         yield f"the cluster has reached {reached}, and {shorten_names(behind)} may misread its data; upgrade there"
 

@@ -204,7 +204,7 @@ class VersionsJson(TypedDict):
     reached_at: Annotated[str | None, Doc("when that was first so")]
     nodes: Annotated[dict[str, list[str]], Doc("the present nodes by their version, the lowest one first")]
     waits_for: Annotated[list[str], Doc("during an upgrade, the nodes that are absent or run an earlier version")]
-    postponed: Annotated[list[str], Doc("what waits for these nodes")]
+    postponed: Annotated[list[str], Doc("what waits for these nodes, or for the next start of a group")]
 
 
 class StatusJson(ClusterStatusJson):

@@ -51,6 +51,8 @@ def migrate_state_dir(owner: InstanceOwner) -> None:
     format_mark.reject_later_format(state_dir)
     if format_mark.read_mark(state_dir) == FORMAT:
         return
+    if os.path.lexists(state_dir / format_mark.MARK_FILE):
+        log.warning("%s is damaged; the format is taken from the other files", state_dir / format_mark.MARK_FILE)
     if needs_migration(state_dir):
         try:
             _convert_files(owner)

@@ -161,7 +161,7 @@ def _reject_newer_settings(new: LoadedRevision, current: LoadedRevision, file: s
     applied = find_newer_settings(current.cluster, current.revision.text, reached)
     for setting, version in find_newer_settings(new.cluster, new.revision.text, reached).items():
         if setting not in applied and (nodes := list_awaited_nodes(version, snapshot)):
-            advice = f"upgrade or start {nodes[0]}" + (f" and {len(nodes) - 1} more" if nodes[1:] else "")
+            advice = f"it does not run on node {nodes[0]}" + (f" and {len(nodes) - 1} more" if nodes[1:] else "")
             raise UsageError(f"{file}: {setting} needs yrnode {version} on all nodes; {advice}")
 
 
