@@ -10,6 +10,7 @@ from tests.support.releases import FORMAT_2, build_release
 from yrnode import __version__
 from yrnode.config.newer_settings import find_newer_settings
 from yrnode.model.versions import FIRST_VERSION
+from yrnode.node.runtime.start_times import compute_command_digest
 
 TEXT = """
 cluster: c
@@ -40,6 +41,7 @@ def test_a_rank_gets_the_command_of_the_lowest_version(create_host, tmp_path, mo
     for version in ("", FIRST_VERSION):
         selected = (spec.select_command(version) for spec in ranks)
         assert {spec.name: [list(spec.argv), dict(spec.env)] for spec in selected} == expected
+    assert all(compute_command_digest(s) == compute_command_digest(s.select_command(FIRST_VERSION)) for s in ranks)
     assert all(spec.select_command(__version__) is spec for spec in ranks)
     assert all(list(spec.argv) != expected[spec.name][0] for spec in ranks)
 

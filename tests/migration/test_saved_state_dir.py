@@ -303,3 +303,14 @@ def test_a_later_format_is_still_collected(tmp_path):
     with tarfile.open(tmp_path / "node.tar.gz") as archive:
         assert any(name.endswith("state/format.json") for name in archive.getnames())
     assert read_tree(state_dir) == before
+
+
+def test_a_saved_record_with_an_unknown_state_is_refused_and_left_unchanged(tmp_path):
+    state_dir = copy_node(tmp_path, FORMAT_2)
+    path = state_dir / "groups/serve.json"
+    saved = json.loads(path.read_text())
+    path.write_text(json.dumps(saved | {"record": saved["record"] | {"state": "draining"}}))
+    before = read_tree(state_dir)
+    with pytest.raises(UsageError, match=r"serve\.json is from a later yrnode"):
+        migrate(state_dir)
+    assert read_tree(state_dir) == before

@@ -70,10 +70,10 @@ def test_one_node_keeps_everything():
     with contextlib.closing(node), ending_processes(node):
         node.create_history()
         history = node.events()
-        times = json.loads((node.home / "starts.json").read_text())
         node.program = RunningNode.program
         assert f"kill {node.process.pid}" in node.cli("run").stderr
         node.kill()
+        times = json.loads((node.home / "starts.json").read_text())
 
         before = read_state_files(node)
         pids = list_stack_processes(node)

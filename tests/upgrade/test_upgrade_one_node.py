@@ -128,6 +128,8 @@ def test_an_upgrade_under_load():
             node.wait("requests", lambda: client.completed > 5)
             node.upgrade()
             node.wait_ready()
+            old_checks = old_values["/status"]["node_checks"].keys()
+            node.wait("the checks of the node", lambda: node.status()["node_checks"].keys() >= old_checks)
             codes, values = read_answers(node)
             assert read_revisions(node) == revisions
             assert "seed: 2" in revisions[1]

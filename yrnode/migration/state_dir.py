@@ -11,6 +11,7 @@ Each file shows by its content whether it is converted, so the next start comple
 from __future__ import annotations
 
 import contextlib
+import json
 import logging
 import os
 from collections.abc import Callable
@@ -24,11 +25,12 @@ from yrnode.migration.format_mark import parse_object, read_file
 from yrnode.migration.processes import load_instance_records
 from yrnode.model.errors import UsageError
 from yrnode.model.formats import FORMAT
+from yrnode.model.group import GroupRecord
 from yrnode.process import json_file, process_table
 from yrnode.process.launch import InstanceOwner
 from yrnode.process.paths import get_owner, list_directory, open_fd
 from yrnode.process.shared_memory import SHARED_MEMORY_PREFIXES, find_segment
-from yrnode.store.codec import dump_record
+from yrnode.store.codec import dump_record, is_newer
 
 log = logging.getLogger("yrnode.migration")
 
@@ -49,6 +51,7 @@ def migrate_state_dir(owner: InstanceOwner) -> None:
     """The caller holds the node's lock. UsageError if the format is a later one, or if a file cannot be written."""
     state_dir = owner.state_dir
     format_mark.reject_later_format(state_dir)
+    _reject_later_records(state_dir)
     if format_mark.read_mark(state_dir) == FORMAT:
         return
     if os.path.lexists(state_dir / format_mark.MARK_FILE):
@@ -63,6 +66,15 @@ def migrate_state_dir(owner: InstanceOwner) -> None:
     # Running components need their daemon also on a full disk, and the content shows the format too.
     with contextlib.suppress(OSError):
         format_mark.write_mark(state_dir)
+
+
+def _reject_later_records(state_dir: Path) -> None:
+    """A group record with an unknown state would otherwise be set aside as damaged."""
+    for name in list_directory(state_dir / "groups"):
+        path = state_dir / "groups" / name
+        record = parse_object(read_file(path)).get("record") if path.suffix == ".json" else None
+        if record and is_newer(GroupRecord, json.dumps(record).encode()):
+            raise UsageError(f"{path} is from a later yrnode; nothing was changed; install that version again")
 
 
 def needs_migration(state_dir: Path) -> bool:

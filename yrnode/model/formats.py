@@ -23,7 +23,7 @@ FORMAT_KEY = "format"
 _EXACT = "exact_"
 """Before the name of a field that holds a substitute: `exact_reason` has the real reason."""
 _UNKNOWN = "unknown_fields"
-_MEMBER_NAME = re.compile(r"[A-Za-z][\w-]{0,63}", re.ASCII)
+_MEMBER_NAME = re.compile(r"[a-z][a-z0-9_-]{0,63}")
 
 UnknownFields = tuple[tuple[str, str], ...]
 """Names, and their values as JSON text."""

@@ -26,5 +26,6 @@ def describe_mismatch(snapshot: Snapshot) -> str:
         return f"protocol versions differ ({versions}, {snapshot.protocol_version} here); upgrade all nodes"
     if newer := snapshot.cluster.newer_values:
         key = min(newer)
-        return f"etcd key {key:.200} is from a later yrnode and is left unchanged: {newer[key]}; upgrade this node"
+        advice = "upgrade this node, or delete the key if no yrnode has written it"
+        return f"etcd key {key:.200} is from a later yrnode and is left unchanged: {newer[key]}; {advice}"
     return ""

@@ -104,6 +104,12 @@ class Standby:
         state = StandbyState.WAITING if self._is_waiting else StandbyState.IMPORTING
         return StandbyStatus(state, process.pid, process_table.read_resident_bytes(process.pid))
 
+    def describe_change(self, rank: ComponentSpec) -> str:
+        """Why the process cannot become this rank, or an empty string."""
+        digests = _compute_digests(rank)
+        changed = [key for key in digests if self.record is not None and self.record.digests.get(key) != digests[key]]
+        return f"its {' and '.join(changed)} changed" if changed else ""
+
     def end_process(self, reason: str) -> None:
         """With SIGKILL, because it has nothing to finish."""
         if self.record is not None:
@@ -136,10 +142,8 @@ class Standby:
         if status is None or self.record is None:
             raise _Unusable("none is running")
         # Compared here, because the process of an earlier user must not get the request.
-        if changed := [
-            key for key, digest in _compute_digests(rank).items() if self.record.digests.get(key) != digest
-        ]:
-            raise _Unusable(f"its {' and '.join(changed)} changed")
+        if change := self.describe_change(rank):
+            raise _Unusable(change)
         if status.state is StandbyState.IMPORTING:
             raise _Unusable("it was still importing vLLM")
         request = {"argv": rank.argv, "marks": record.marks.to_environment(), "directory": str(rank.working_dir)}

@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
+from collections.abc import Mapping
 from dataclasses import replace
 
 from yrnode import threads
@@ -35,8 +36,8 @@ class Standbys:
     def __init__(self, node_state: NodeState, owner: InstanceOwner) -> None:
         self._node_state, self._owner = node_state, owner
         self._standbys: dict[str, Standby] = {}
-        self._attempted: dict[str, str] = {}
-        """By rank: the last instance during which a standby was started."""
+        self._attempted: dict[str, tuple[str, Mapping[str, str]]] = {}
+        """By rank: the last instance during which a standby was started, and its environment."""
         self._task = background.start_periodic_task("standbys", self._update_standbys, PERIOD_S)
 
     def prepare_hand_over(self, spec: ComponentSpec) -> HandOver | None:
@@ -74,12 +75,24 @@ class Standbys:
             if reason := find_end_reason(rank, snapshot):
                 standby.end_process(reason)
             elif may_start_standby(rank, snapshot) and not self._node_state.shutting_down:
-                view = snapshot.components[rank]
-                is_first, self._attempted[rank] = self._attempted.get(rank) != view.instance, view.instance
-                if is_first and standby.record is None and (problem := _start_standby(standby, view.spec, snapshot)):
-                    standby.end_process(problem)
-                    log.warning("%s has no standby: %s; its next start is an ordinary one", rank, problem)
+                self._start_once(rank, snapshot)
             return standby.read_status()
+
+    def _start_once(self, rank: str, snapshot: Snapshot) -> None:
+        """An upgrade of yrnode may change the rank's next environment, and then its standby is replaced."""
+        standby = self._standbys[rank]
+        view = snapshot.components[rank]
+        spec = view.spec.select_command(find_lowest_version(snapshot.groups[view.restart_target].nodes, snapshot))
+        attempt = view.instance, spec.env
+        if not snapshot.cluster_synced or self._attempted.get(rank) == attempt:
+            return
+        self._attempted[rank] = attempt
+        spec = replace(spec, env={**prepare_compile_dir(spec), **spec.env})
+        if change := standby.describe_change(spec):
+            standby.end_process(change)
+        if standby.record is None and (problem := _start_standby(standby, spec, snapshot)):
+            standby.end_process(problem)
+            log.warning("%s has no standby: %s; its next start is an ordinary one", rank, problem)
 
     async def close(self) -> None:
         """Unless the node shuts down, the standbys keep running for the next daemon."""
@@ -101,8 +114,6 @@ def _start_standby(standby: Standby, spec: ComponentSpec, snapshot: Snapshot) ->
     needed = STANDBY_BYTES * (sum(s.state is StandbyState.IMPORTING for s in snapshot.standbys.values()) + 1)
     if (free := read_budget(snapshot.components.get(WORKER_COMPONENT))) < needed:
         return f"only {free // _MIB} MiB of memory are available, and it needs {needed // _MIB} MiB"
-    spec = spec.select_command(find_lowest_version(snapshot.groups[spec.rollout_target].nodes, snapshot))
-    spec = replace(spec, env={**prepare_compile_dir(spec), **spec.env})
     try:
         standby.start_process(spec, *find_standby_python(spec))
     except (UnknownProgram, LaunchError, OSError) as e:

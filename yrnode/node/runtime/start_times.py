@@ -14,6 +14,7 @@ from pydantic import BaseModel, Field, TypeAdapter, ValidationError
 from yrnode.model.group import GroupState
 from yrnode.model.snapshot import GroupView, Snapshot, StartTimes
 from yrnode.model.spec import ComponentSpec
+from yrnode.model.versions import FIRST_VERSION
 from yrnode.policy.status.operation_progress import SAVED_START_COUNT, compute_typical_time
 from yrnode.process import json_file
 
@@ -111,4 +112,5 @@ def _select_known(times: Mapping[str, float | None]) -> dict[str, float]:
 
 
 def compute_command_digest(spec: ComponentSpec) -> str:
-    return hashlib.sha256("\0".join(spec.argv).encode()).hexdigest()[:12]
+    """Without what later versions of yrnode change, so that an upgrade keeps the saved times."""
+    return hashlib.sha256("\0".join(spec.select_command(FIRST_VERSION).argv).encode()).hexdigest()[:12]
