@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from dataclasses import dataclass
+from functools import lru_cache
 
 from yrnode.model.formats import Extensible
 from yrnode.model.limits import Name, WallTime
@@ -25,6 +26,7 @@ class ClusterVersion(Extensible):
     mod_revision: int = 0
 
 
+@lru_cache
 def parse_version(version: str) -> tuple[int, ...]:
     """The numbers of a version, for comparisons. A text without them counts as the first version."""
     found = _NUMBERS.match(version)
