@@ -72,5 +72,5 @@ def test_an_oom_kill_is_the_cause_of_the_incident(group: Path, tmp_path: Path, p
         )
         incident = json.loads(node.get("/incidents?name=serve/2")[1])
         assert incident["kind"] == "out-of-memory"
-            assert any(step.items() <= event.items() for step in incident["timeline"])
+        assert any(step.items() <= event.items() for step in incident["timeline"])
         assert (tmp_path / "guard").read_text() == ""
