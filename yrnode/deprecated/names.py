@@ -1,4 +1,4 @@
-"""The tables of deprecated names. Unless a table says otherwise, it maps an old name to today's."""
+"""The tables of deprecated names. Unless noted otherwise, a table maps an old name to today's."""
 
 COMMANDS = {"reload": "apply --dry-run"}
 OPTIONS = {

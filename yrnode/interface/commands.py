@@ -70,7 +70,7 @@ class RenderedNodeJson(TypedDict):
 class ImportNoteJson(TypedDict):
     file: Annotated[str, Doc("the script")]
     line: Annotated[int | None, Doc("the number of the line")]
-    text: Annotated[str, Doc("what the script says")]
+    text: Annotated[str, Doc("its text in the script")]
     reason: Annotated[str, Doc("why it is not in the cluster file")]
 
 
