@@ -507,11 +507,11 @@ def test_an_orphan_can_keep_its_group_alive(vllm_lab):
 # prefill and decode
 
 
-def start_with_mooncake(lab, role, kv_port):
+def start_with_mooncake(lab, role, kv_port, *flags):
     sizes = {"dp_size": 1, "tp_size": 1}
     connector = {"kv_connector": "MooncakeConnectorV1", "kv_role": role, "kv_port": kv_port}
     connector["kv_connector_extra_config"] = {"prefill": sizes, "decode": sizes}
-    return lab.start("--kv-transfer-config", json.dumps(connector), fake_flags=["--fake-decode-only"])
+    return lab.start("--kv-transfer-config", json.dumps(connector), *flags, fake_flags=["--fake-decode-only"])
 
 
 @pytest.mark.usefixtures("needs_faults")
@@ -530,6 +530,71 @@ def test_a_decode_rank_answers_after_the_handshake_and_dies_without_it(vllm_lab,
     assert (status, answer["usage"]["completion_tokens"]) == (200, 2)
     assert decode.complete(vllm_helpers.unique(20), kv_transfer_params=fatal)[0] == 500
     assert decode.gone(vllm_lab.grace) == 0
+
+
+@pytest.mark.usefixtures("needs_faults")
+def test_held_blocks_stop_a_prefill_rank_until_they_are_fetched(vllm_lab, vllm_helpers):
+    sizes = ("--block-size", 128, "--num-gpu-blocks-override", 20)
+    prefill = start_with_mooncake(vllm_lab, "kv_producer", vllm_helpers.free_port(), *sizes)
+    decode = start_with_mooncake(vllm_lab, "kv_consumer", vllm_helpers.free_port(), *sizes)
+    prompt = vllm_helpers.unique(1500)
+    request = {"do_remote_decode": True, "do_remote_prefill": False}
+    blocks = prefill.ready().complete(prompt, min_tokens=1, kv_transfer_params=request)[1]["kv_transfer_params"]
+    decode.ready()
+    call = vllm_helpers.Background(lambda: prefill.complete(vllm_helpers.unique(1500), timeout=120))
+    time.sleep(1)  # Nothing should happen.
+    assert not call.done()
+    assert prefill.metric("vllm:kv_cache_usage_perc") > 0.5
+    assert prefill.metric("vllm:generation_tokens_total") == 1
+    assert decode.complete(prompt, max_tokens=2, kv_transfer_params=blocks)[0] == 200
+    assert call.result(60)[0] == 200
+
+
+# signs of work and of success
+
+
+@pytest.mark.usefixtures("needs_faults")
+def test_only_an_answered_request_is_a_success_but_an_abandoned_one_is_2xx(vllm_lab, vllm_helpers):
+    flags = ("--enable-mfu-metrics", "--enable-server-load-tracking")
+    server = vllm_lab.start(*flags, fake_flags=["--fake-token-time", 0.02]).ready()
+    assert server.metric("vllm:estimated_flops_per_gpu_total") == 0
+    assert server.complete(vllm_helpers.unique(), ignore_eos=True)[0] == 200
+    assert server.complete(vllm_helpers.unique(3000))[0] == 400
+    with stopped(server.engine()):
+        assert server.hangs(2)
+
+    def count(status):
+        return server.metric("http_requests_total", handler="/v1/completions", method="POST", status=status)
+
+    vllm_helpers.wait_for(lambda: count("2xx") == 2, 30)
+    assert count("4xx") == 1
+    assert server.metric("vllm:request_success_total", finished_reason="length") == 1
+    assert server.metric("vllm:request_success_total") == 1
+    assert server.metric("vllm:estimated_flops_per_gpu_total") > 0
+    assert 'handler="/health"' not in server.get("/metrics")[1]
+
+
+def test_without_statistics_only_the_metrics_of_the_web_server_remain(vllm_lab):
+    server = vllm_lab.start("--disable-log-stats").ready()
+    assert server.serves()
+    assert server.metric("http_requests_total", handler="/v1/completions") == 1
+    assert "vllm:" not in server.get("/metrics")[1]
+
+
+@pytest.mark.usefixtures("needs_faults")
+def test_a_request_waits_while_the_engine_sleeps(vllm_lab, vllm_helpers):
+    server = vllm_lab.start(env={"VLLM_SERVER_DEV_MODE": "1"}).ready()
+    # Level 0 moves no memory, so it needs no device.
+    assert server.request("POST", "/sleep?level=0")[0] == 200
+    assert json.loads(server.get("/is_sleeping")[1]) == {"is_sleeping": True}
+    assert server.metric("vllm:engine_sleep_state", sleep_state="awake") == 0
+    call = vllm_helpers.Background(lambda: server.complete(vllm_helpers.unique(), timeout=120))
+    time.sleep(1)  # Nothing should happen.
+    assert not call.done()
+    assert server.get("/health")[0] == 200
+    assert server.request("POST", "/wake_up?tags=scheduling")[0] == 200
+    assert call.result(60)[0] == 200
+    assert server.metric("vllm:engine_sleep_state", sleep_state="awake") == 1
 
 
 # a head and a headless server

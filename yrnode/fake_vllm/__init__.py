@@ -9,6 +9,7 @@ It does not import the rest of yrnode. It can also fail on request:
 - A request with `[fake:stuck]` in its prompt waits forever, as after a lost KV transfer, while others are answered.
 - A request with `[fake:crash]` in its prompt raises an exception in the EngineCore. With
   `--enable-fault-tolerance` all ranks of its group get the exception, and wait for an instruction.
+- `--fake-faults DIR` reads any other fault from files. yrnode/fake_vllm/faults.py lists them.
 
 FAKE_VLLM_VERSION selects another version: 0.33.0 adds `--watchdog-config`, 0.34.0 adds `scale_down` and
 moves fault tolerance below /v1, 0.35.0 adds /health_generate. 0.18.0 still accepts `--data-parallel-rank` for a

@@ -13,31 +13,39 @@ from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING
 
 from aiohttp import web
+from prometheus_client import Counter
 
 from yrnode.fake_vllm.completions import BadRequest, Completions, build_error_body
 from yrnode.fake_vllm.fault_tolerance_api import BASE_PATH, FaultToleranceApi
+from yrnode.fake_vllm.faults import Faults
 from yrnode.fake_vllm.frontend import EngineDeadError, Frontend
 from yrnode.fake_vllm.metrics_page import MetricsPage
 from yrnode.fake_vllm.options import RELEASE, VERSION
 from yrnode.fake_vllm.process_titles import write_access_line, write_log_record
+from yrnode.fake_vllm.transfers import Transfers
 
 if TYPE_CHECKING:
     from yrnode.fake_vllm.leader import Leader
 
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
+UNCOUNTED_ROUTES = ("/metrics", "/health", "/load", "/ping", "/version")
 
 
 class VllmApiServer:
     def __init__(self, leader: Leader) -> None:
         self._leader, self._options = leader, leader.options
         self._frontend = Frontend(self._options, self._handle_engine_death)
-        completions = Completions(self._options, self._frontend)
+        self._transfers = Transfers(self._options, self._frontend)
+        completions = Completions(self._options, self._frontend, self._transfers)
+        self._faults = Faults(self._options.fake_faults, min(self._options.local_ranks, default=0))
+        labels = ("handler", "method", "status")
+        self._http_requests = Counter("http_requests", "Number of requests.", labels, registry=None)
         self._active_requests = 0
         self._idle, self._ended = asyncio.Event(), asyncio.Event()
         self._idle.set()
         api_keys = self._options.api_key or filter(None, [os.environ.get("VLLM_API_KEY")])
         self._credentials = {f"Bearer {key}" for key in api_keys}
-        self._app = web.Application(middlewares=[self._guard_request], client_max_size=1 << 28)
+        self._app = web.Application(middlewares=[self._count_response, self._guard_request], client_max_size=1 << 28)
         add_get, add_post = self._app.router.add_get, self._app.router.add_post
         for prefix in {"", self._options.root_path}:
             add_get(f"{prefix}/health", self._get_health)
@@ -51,10 +59,28 @@ class VllmApiServer:
             add_get(f"{prefix}/v1/models", self._get_models)
             add_post(f"{prefix}/v1/completions", self._count_requests(completions.complete_text))
             add_post(f"{prefix}/v1/chat/completions", self._count_requests(completions.complete_chat))
+            if os.environ.get("VLLM_SERVER_DEV_MODE") == "1":
+                add_post(f"{prefix}/sleep", self._sleep)
+                add_post(f"{prefix}/wake_up", self._wake_up)
+                add_get(f"{prefix}/is_sleeping", self._get_sleep_state)
             if self._options.enable_fault_tolerance:
                 fault_tolerance = FaultToleranceApi(self._frontend)
                 add_get(f"{prefix}{BASE_PATH}/status", fault_tolerance.get_status)
                 add_post(f"{prefix}{BASE_PATH}/apply", fault_tolerance.apply_instruction)
+
+    @web.middleware
+    async def _count_response(self, request: web.Request, handler: Handler) -> web.StreamResponse:
+        # As in vLLM, a request whose client leaves counts as 2xx.
+        status = 200
+        try:
+            response = await handler(request)
+            status = response.status
+            return response
+        finally:
+            route = "none" if status == 404 and request.match_info.http_exception else request.path
+            route = route.removeprefix(self._options.root_path)
+            if not route.startswith(UNCOUNTED_ROUTES):
+                self._http_requests.labels(route, request.method, f"{status // 100}xx").inc()
 
     @web.middleware
     async def _guard_request(self, request: web.Request, handler: Handler) -> web.StreamResponse:
@@ -88,7 +114,10 @@ class VllmApiServer:
             self._active_requests += 1
             self._idle.clear()
             try:
-                return await handler(request)
+                effect = self._faults.reach("api")
+                if effect == "silence":
+                    await asyncio.Event().wait()
+                return web.Response() if effect == "empty" else await handler(request)
             finally:
                 self._active_requests -= 1
                 if not self._active_requests:
@@ -106,6 +135,21 @@ class VllmApiServer:
         problem = {"status": "not_ready", "reason": "probe_timeout", "engine_ranks": late}
         return web.json_response(problem, status=503) if late else web.Response()
 
+    async def _sleep(self, request: web.Request) -> web.Response:
+        return await self._set_sleep_level(int(request.query.get("level", 1)))
+
+    async def _wake_up(self, _: web.Request) -> web.Response:
+        return await self._set_sleep_level(None)
+
+    async def _set_sleep_level(self, level: int | None) -> web.Response:
+        await self._frontend.call_sleep(level is not None)
+        for engine in self._frontend.engines:
+            engine.metrics.sleep_level = level
+        return web.Response()
+
+    async def _get_sleep_state(self, _: web.Request) -> web.Response:
+        return web.json_response({"is_sleeping": await self._frontend.call_sleep(None)})
+
     async def _get_version(self, _: web.Request) -> web.Response:
         return web.json_response({"version": f"{VERSION}+fake"})
 
@@ -115,7 +159,8 @@ class VllmApiServer:
 
     async def _get_metrics(self, _: web.Request) -> web.Response:
         engines = [engine.metrics for engine in self._frontend.engines]
-        text = MetricsPage(self._options.served_model_name[0], engines).render(not self._options.disable_log_stats)
+        page = MetricsPage(self._options.served_model_name[0], engines)
+        text = page.render(not self._options.disable_log_stats, self._http_requests)
         return web.Response(text=text, content_type="text/plain", charset="utf-8")
 
     async def _get_models(self, _: web.Request) -> web.Response:
@@ -131,6 +176,7 @@ class VllmApiServer:
         for number in (signal.SIGTERM, signal.SIGINT):
             asyncio.get_running_loop().add_signal_handler(number, self._terminate)
         await self._frontend.connect(self._leader.links)
+        await self._transfers.listen()
         runner = web.AppRunner(self._app, access_log=None, handler_cancellation=True, shutdown_timeout=0.2)
         await runner.setup()
         context = None

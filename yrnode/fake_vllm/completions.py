@@ -13,8 +13,9 @@ from typing import Any
 from aiohttp import web
 
 from yrnode.fake_vllm.frontend import Frontend, PendingRequest
-from yrnode.fake_vllm.handshake import describe_blocks, is_fatal
+from yrnode.fake_vllm.handshake import describe_blocks, has_mooncake, is_fatal
 from yrnode.fake_vllm.options import HAS_SCALE_DOWN, VllmOptions
+from yrnode.fake_vllm.transfers import Transfers
 
 CRASH_MARK = "[fake:crash]"
 STUCK_MARK = "[fake:stuck]"
@@ -41,8 +42,8 @@ def tokenize(text: str) -> list[int]:
 
 
 class Completions:
-    def __init__(self, options: VllmOptions, frontend: Frontend) -> None:
-        self._options, self._frontend = options, frontend
+    def __init__(self, options: VllmOptions, frontend: Frontend, transfers: Transfers) -> None:
+        self._options, self._frontend, self._transfers = options, frontend, transfers
 
     async def complete_text(self, request: web.Request) -> web.StreamResponse:
         body = await self._read_body(request)
@@ -96,7 +97,7 @@ class Completions:
             raise BadRequest(FAULTED, "Service Unavailable", 503)
         request_id = ("chatcmpl-" if is_chat else "cmpl-") + uuid.uuid4().hex
         rank = request.headers.get("X-data-parallel-rank", "")
-        transfer = body.get("kv_transfer_params") or {}
+        transfer = (body.get("kv_transfer_params") if has_mooncake(self._options) else None) or {}
         prompt = json.dumps(body.get("messages" if is_chat else "prompt"))
         message = {
             "id": request_id,
@@ -105,11 +106,15 @@ class Completions:
             "ignore_eos": bool(body.get("ignore_eos")),
             "stuck": STUCK_MARK in prompt,
             "crash": CRASH_MARK in prompt or is_fatal(self._options, transfer),
+            "keeps_blocks": bool(transfer.get("do_remote_decode")),
+            "awaits_transfer": bool(transfer.get("do_remote_prefill")),
         }
         try:
             pending = self._frontend.submit_request(message, int(rank) if rank.isdecimal() else None)
         except LookupError as error:
             raise BadRequest(str(error)) from None
+        if message["awaits_transfer"] and not message["crash"]:
+            self._transfers.start_fetch(pending.engine, request_id, transfer)
         # A reasoning model begins with its reasoning, and short answers contain nothing else.
         has_reasoning = self._options.reasoning_parser is not None
         reply = _ReplyFormat(request_id, body["model"], len(tokens), is_chat, has_reasoning)
@@ -121,8 +126,12 @@ class Completions:
             while reason is None:
                 text, reason = await _read_output(pending)
                 texts.append(text)
+            if reason == "error":
+                raise BadRequest("Internal server error", "InternalServerError", 500)
             response = reply.build_response("".join(texts), reason, sum(map(bool, texts)))
-            place = describe_blocks(self._options, transfer, request_id, len(tokens)) if reason == "length" else None
+            place = None
+            if reason == "length" and message["keeps_blocks"]:
+                place = describe_blocks(self._options, self._transfers.address, request_id, len(tokens))
             return web.json_response({**response, "kv_transfer_params": place})
         finally:
             self._frontend.abort_request(request_id, pending)
@@ -140,7 +149,8 @@ class Completions:
 
         try:
             count = int(bool(text))
-            await send_event(json.dumps(reply.build_chunk(text, reason)))
+            if reason != "error":
+                await send_event(json.dumps(reply.build_chunk(text, reason)))
             while not reason:
                 text, reason = await _read_output(pending)
                 count += bool(text)

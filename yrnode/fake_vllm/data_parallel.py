@@ -31,6 +31,8 @@ class DataParallelGroup:
         self._timeout_s = options.cpu_distributed_timeout_seconds
         self.is_active = False
         """Whether the ranks make steps."""
+        self.has_full_rank = False
+        """Whether a rank had no seat left after the last step."""
         self._steps = 0
         self._never_idles = False
         self.own_host: str = links[0].sock.getsockname()[0]
@@ -78,16 +80,19 @@ class DataParallelGroup:
             self.is_active = True
             self._broadcast({"op": "wake"}, except_to=sender)
 
-    def finish_step(self, has_work: bool) -> None:
+    def finish_step(self, has_work: bool, is_full: bool) -> None:
         """Wait for the other ranks, and end the activity some steps after none has work."""
         if self._is_head:
-            others = [self._expect(link, "step")["has_work"] for link in self._links]
+            others = [self._expect(link, "step") for link in self._links]
+            has_work = has_work or any(other["has_work"] for other in others)
+            self.has_full_rank = is_full or any(other["is_full"] for other in others)
             self._steps += 1
-            self.is_active = self._never_idles or has_work or any(others) or self._steps % IDLE_CHECK_STEPS != 0
-            self._broadcast({"op": "next", "is_active": self.is_active})
+            self.is_active = self._never_idles or has_work or self._steps % IDLE_CHECK_STEPS != 0
+            self._broadcast({"op": "next", "is_active": self.is_active, "has_full_rank": self.has_full_rank})
         else:
-            self._broadcast({"op": "step", "has_work": has_work})
-            self.is_active = self._expect(self._links[0], "next")["is_active"]
+            self._broadcast({"op": "step", "has_work": has_work, "is_full": is_full})
+            message = self._expect(self._links[0], "next")
+            self.is_active, self.has_full_rank = message["is_active"], message["has_full_rank"]
 
     def _broadcast(self, message: Message, except_to: Link | None = None) -> None:
         for link in self._links:

@@ -20,6 +20,7 @@ from yrnode.fake_vllm.data_parallel import DataParallelGroup, connect_to_head, h
 from yrnode.fake_vllm.engine_leftovers import EngineLeftovers
 from yrnode.fake_vllm.external_cache import find_yuanrong_connector
 from yrnode.fake_vllm.fault_tolerance import FaultTolerance
+from yrnode.fake_vllm.faults import Faults
 from yrnode.fake_vllm.link import Link, Message
 from yrnode.fake_vllm.options import VllmOptions
 from yrnode.fake_vllm.process_titles import set_prefix, set_title, write_log_record
@@ -28,6 +29,7 @@ from yrnode.fake_vllm.watchdog import dump_stack_if_slow
 from yrnode.fake_vllm.worker_process import run_worker
 
 EXECUTE_TIMEOUT_S = float(os.environ.get("VLLM_EXECUTE_MODEL_TIMEOUT_SECONDS", "300"))
+HELD_BLOCKS_PERIOD_S = 0.5
 START_FAILED, CRASHED = 1, 2
 """Exit codes."""
 
@@ -42,6 +44,7 @@ class EngineCore:
         self._is_spinning = False
         self._fault_tolerance: FaultTolerance | None = None
         self._sending = threading.Lock()
+        self._faults = Faults(options.fake_faults, rank)
 
     def load(
         self, head: tuple[str, int], listener: socket.socket | None, frontend_socket: socket.socket | None
@@ -58,6 +61,7 @@ class EngineCore:
             self._frontend = self._frontend or connect_to_head(options, head, self._rank, "frontend")
             self._group = join_group(options, head, self._rank)
         self._start_workers()
+        self._faults.reach("engine-start")
         write_log_record("INFO", f"GPU KV cache size: {options.num_blocks * options.block_size:,} tokens")
         if self._group:
             self._group.start()
@@ -137,7 +141,8 @@ class EngineCore:
         return True
 
     def _list_requests(self) -> list[str]:
-        return [request.id for request in self._scheduler.waiting + self._scheduler.running]
+        scheduler = self._scheduler
+        return [request.id for request in scheduler.waiting + scheduler.deferred + scheduler.running]
 
     def _abort_requests(self, request_ids: list[str]) -> None:
         for request_id in request_ids:
@@ -148,6 +153,8 @@ class EngineCore:
         while True:
             is_group_active = self._group is not None and self._group.is_active
             self._read_messages(wait=not self._scheduler.has_work() and not is_group_active)
+            if self._scheduler.free_expired_blocks():
+                self._publish([])
             has_work = self._scheduler.has_work()
             if self._group and has_work:
                 self._group.wake()
@@ -165,7 +172,8 @@ class EngineCore:
         if self._frontend and not self._frontend.closed:
             links.append(self._frontend)
         buffered = [link for link in links if link.has_message()]
-        for link in buffered or select.select(links, [], [], None if wait else 0)[0]:
+        idle_timeout_s = HELD_BLOCKS_PERIOD_S if self._scheduler.held else None
+        for link in buffered or select.select(links, [], [], idle_timeout_s if wait else 0)[0]:
             if link is self._frontend:
                 self._handle_request(link.receive())
             elif link not in self._workers:
@@ -178,9 +186,14 @@ class EngineCore:
         if message is None:
             return
         if message["op"] == "add":
-            self._scheduler.add(message)
-            if message["crash"]:
-                raise RuntimeError("the device has failed, as the prompt requested")
+            self._add_request(message)
+        elif message["op"] == "fetched":
+            self._end_transfer(message["id"], message["is_copied"])
+        elif message["op"] == "free":
+            self._scheduler.free_held_blocks(message["id"])
+            self._publish([])
+        elif message["op"] == "sleep":
+            self._set_sleep(message["is_asleep"])
         elif message["op"] == "instruction" and self._fault_tolerance:
             self._fault_tolerance.start_instruction(message)
         elif message["op"] == "probe":
@@ -194,21 +207,47 @@ class EngineCore:
             self._scheduler.abort(message["id"])
             self._publish([])
 
+    def _add_request(self, message: Message) -> None:
+        if self._faults.read("scheduler").effect != "lose":
+            self._scheduler.add(message)
+        if message["crash"]:
+            raise RuntimeError("the device has failed, as the prompt requested")
+        if message["awaits_transfer"]:
+            self._publish([])
+
+    def _end_transfer(self, request_id: str, is_copied: bool) -> None:
+        if is_copied or (self._options.kv_transfer_config or {}).get("kv_load_failure_policy") == "recompute":
+            self._scheduler.end_transfer(request_id, is_copied)
+        else:
+            self._scheduler.abort(request_id)
+            self._publish([[request_id, "", "error"]])
+
+    def _set_sleep(self, is_asleep: bool | None) -> None:
+        """Sleep, wake up, or with None do neither. Reply with the state."""
+        if is_asleep:
+            self._abort_requests(self._list_requests())
+        if is_asleep is not None:
+            self._scheduler.is_asleep = is_asleep
+        self._send_to_frontend({"op": "sleep_state", "is_asleep": self._scheduler.is_asleep})
+
     def _run_step(self) -> None:
         """Run a step on all Workers and, in a group, on all ranks. Ranks without requests compute a dummy batch."""
+        effect = self._faults.reach("engine")
+        self._scheduler.is_leaking = self._faults.read("scheduler").effect == "leak"
         has_new_requests = bool(self._scheduler.waiting)
-        step = self._scheduler.schedule_step()
+        is_held_back = self._group is not None and self._group.has_full_rank and self._options.has_balance_scheduling
+        step = self._scheduler.schedule_step(may_admit=not is_held_back)
         prefill_tokens = sum(count for _, count in step) - len(step)
         self._request_from_workers({"op": "step", "prefill_tokens": prefill_tokens})
         if self._group:
-            self._group.finish_step(self._scheduler.has_work())
+            self._group.finish_step(self._scheduler.has_work(), self._scheduler.is_full())
         outputs = self._scheduler.finish_step(step)
         blocks, self._scheduler.blocks_to_save = self._scheduler.blocks_to_save, []
         if blocks and self._saves_blocks:
             for link in self._workers:
                 link.send({"op": "save", "blocks": blocks})
         if step or outputs or has_new_requests:
-            self._publish([[request.id, text, reason] for request, text, reason in outputs])
+            self._publish([[r.id, "!" if effect == "garbage" else text, reason] for r, text, reason in outputs])
 
     def _publish(self, outputs: list[list[str | None]]) -> None:
         self._send_to_frontend({"op": "outputs", "outputs": outputs, "stats": self._scheduler.build_stats()})
@@ -231,6 +270,9 @@ class EngineCore:
                 raise RuntimeError(f"RPC call to {message['op']} timed out.") from None
             if reply is None:
                 raise RuntimeError("Worker proc died unexpectedly, shutting down executor.")
+            if reply["op"] == "failed":
+                advice = "please check the stack trace above for the root cause"
+                raise RuntimeError(f"Worker failed with error '{reply['error']}', {advice}")
             replies.append(reply)
         return replies
 

@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import json
 import time
+from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
@@ -39,6 +40,7 @@ class EngineConnection:
     """The death of a local engine is detected, that of a headless one is not."""
     request_count: int = 0
     probe: asyncio.Future[None] | None = None
+    sleep_calls: deque[asyncio.Future[bool]] = field(default_factory=deque)
     pending_requests: dict[str, PendingRequest] = field(default_factory=dict)
     status_entry: Message = field(default_factory=lambda: {"status": "healthy"})
     """Its entry in the status of fault tolerance."""
@@ -86,6 +88,8 @@ class Frontend:
                 elif message["op"] == "probed" and engine.probe:
                     engine.probe.set_result(None)
                     engine.probe = None
+                elif message["op"] == "sleep_state":
+                    engine.sleep_calls.popleft().set_result(message["is_asleep"])
                 elif message["op"] == "status":
                     engine.status_entry = message["entry"]
                 elif message["op"] == "instruction_failed":
@@ -99,22 +103,23 @@ class Frontend:
     @staticmethod
     def _deliver_outputs(engine: EngineConnection, message: Message) -> None:
         engine.metrics.stats = message["stats"]
-        prompt_tokens = generated_tokens = 0
+        prompt_tokens = generated_tokens = errors = 0
         for request_id, text, reason in message["outputs"]:
             pending = engine.pending_requests.get(request_id)
             if pending is None:
                 continue
-            if text and not pending.started:
+            errors += reason == "error"
+            if (text or reason == "error") and not pending.started:
                 pending.started = True
                 engine.metrics.first_tokens += 1
                 engine.metrics.first_token_wait_s += time.monotonic() - pending.arrived_at
-                prompt_tokens += pending.prompt_tokens
+                prompt_tokens += pending.prompt_tokens if text else 0
             generated_tokens += bool(text)
             if reason:
                 engine.metrics.finished[reason] += 1
                 del engine.pending_requests[request_id]
             pending.outputs.put_nowait((text, reason))
-        if generated_tokens:
+        if generated_tokens or errors:
             engine.metrics.count_step(prompt_tokens, generated_tokens)
 
     async def probe_engines(self, timeout_s: float) -> list[int]:
@@ -127,6 +132,15 @@ class Frontend:
             probes[engine.metrics.rank] = engine.probe
         await asyncio.wait(probes.values(), timeout=timeout_s)
         return [rank for rank, probe in probes.items() if not probe.done()]
+
+    async def call_sleep(self, is_asleep: bool | None) -> bool:
+        """Make all engines sleep, wake up, or with None do neither. Return whether they sleep."""
+        calls: list[asyncio.Future[bool]] = [asyncio.get_running_loop().create_future() for _ in self.engines]
+        for engine, call in zip(self.engines, calls, strict=True):
+            engine.sleep_calls.append(call)
+            engine.send({"op": "sleep", "is_asleep": is_asleep})
+        await asyncio.wait(calls)
+        return calls[0].result()
 
     def submit_request(self, message: Message, rank: int | None) -> PendingRequest:
         """Send a request to the engine of a rank, or to the least loaded one.

@@ -12,6 +12,7 @@ from collections.abc import Iterable
 from yrnode.fake_vllm.child_processes import fork_child, terminate_children
 from yrnode.fake_vllm.engine_core import START_FAILED, run_engine_core
 from yrnode.fake_vllm.engine_leftovers import EngineLeftovers
+from yrnode.fake_vllm.faults import Faults
 from yrnode.fake_vllm.link import Link
 from yrnode.fake_vllm.options import RELEASE, VERSION, VllmOptions, parse_options
 from yrnode.fake_vllm.process_titles import set_comm, set_prefix, set_title, write_line, write_log_record
@@ -112,6 +113,8 @@ def run_coordinator() -> int:
 def main(argv: list[str]) -> int:
     """Run `vllm serve` and return its exit code, which is 0 even after the death of an engine."""
     options = parse_options(argv)
+    for rank in options.local_ranks:
+        Faults(options.fake_faults, rank).cure()
     set_comm("vllm")
     set_prefix("MainProcess" if options.headless else "APIServer")
     # SIGTERM ends it until here, and is ignored from here until it is ready.

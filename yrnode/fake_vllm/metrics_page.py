@@ -12,16 +12,22 @@ from prometheus_client import CollectorRegistry, ProcessCollector, generate_late
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily, Metric
 from prometheus_client.registry import Collector
 
+from yrnode.fake_vllm.options import RELEASE
+
 LABELS = ("engine", "model_name")
 BUCKETS = (1, 8, 16, 32, 64, 128, 256, 512, 1024, 2048, 4096, 8192, 16384, float("inf"))
 BUCKET_LABELS = [*(f"{limit:.1f}" for limit in BUCKETS[:-1]), "+Inf"]
 FINISH_REASONS = ("stop", "length", "abort", "error", "repetition")
+WAITING_REASONS = ("capacity", "deferred")
+SLEEP_STATES = {"awake": None, "weights_offloaded": 1, "discard_all": 2}
+"""With the level of sleep in which each is 1."""
 GAUGES = {
     "num_requests_running": ("running", "Number of requests in model execution batches."),
     "num_requests_waiting": ("waiting", "Number of requests waiting to be processed."),
     "kv_cache_usage_perc": ("usage", "KV-cache usage. 1 means 100 percent usage."),
 }
-CACHE_COUNTERS = {
+ENGINE_COUNTERS = {
+    "estimated_flops_per_gpu": ("flops", "Estimated operations. It stays 0 without --enable-mfu-metrics."),
     "prefix_cache_queries": ("local_queries", "Prefix cache queries, in tokens."),
     "prefix_cache_hits": ("local_hits", "Prefix cache hits, in tokens."),
     "external_prefix_cache_queries": ("external_queries", "External prefix cache queries, in tokens."),
@@ -44,6 +50,7 @@ class EngineMetrics:
     step_tokens: int = 0
     first_tokens: int = 0
     first_token_wait_s: float = 0.0
+    sleep_level: int | None = None
 
     def count_step(self, prompt_tokens: int, generated_tokens: int) -> None:
         self.prompt_tokens += prompt_tokens
@@ -59,9 +66,10 @@ class MetricsPage(Collector):
     def __init__(self, model_name: str, engines: list[EngineMetrics]) -> None:
         self._model_name, self._engines = model_name, engines
 
-    def render(self, with_engines: bool) -> str:
+    def render(self, with_engines: bool, http_requests: Collector) -> str:
         registry = CollectorRegistry()
         ProcessCollector(registry=registry)
+        registry.register(http_requests)
         if with_engines:
             registry.register(self)
         return generate_latest(registry).decode()
@@ -72,7 +80,8 @@ class MetricsPage(Collector):
             for engine in self._engines:
                 gauge.add_metric(self._get_labels(engine), engine.stats.get(stat, 0))
             yield gauge
-        for name, (stat, text) in CACHE_COUNTERS.items():
+        yield from self._collect_states()
+        for name, (stat, text) in ENGINE_COUNTERS.items():
             yield self._build_counter(name, text, [engine.stats.get(stat, 0) for engine in self._engines])
         yield self._build_counter("num_preemptions", "Cumulative number of preemptions.", [0] * len(self._engines))
         tokens = [engine.prompt_tokens for engine in self._engines]
@@ -93,6 +102,17 @@ class MetricsPage(Collector):
             steps.add_metric(labels, buckets, engine.step_tokens)
             waits.add_metric(labels, [("+Inf", engine.first_tokens)], engine.first_token_wait_s)
         yield from (finished, steps, waits)
+
+    def _collect_states(self) -> Iterator[Metric]:
+        text = "Number of waiting requests by reason."
+        waiting = GaugeMetricFamily("vllm:num_requests_waiting_by_reason", text, labels=[*LABELS, "reason"])
+        sleep = GaugeMetricFamily("vllm:engine_sleep_state", "Engine sleep state.", labels=[*LABELS, "sleep_state"])
+        for engine in self._engines:
+            for reason in WAITING_REASONS:
+                waiting.add_metric([*self._get_labels(engine), reason], engine.stats.get(reason, 0))
+            for state, level in SLEEP_STATES.items():
+                sleep.add_metric([*self._get_labels(engine), state], engine.sleep_level == level)
+        yield from (waiting, sleep) if RELEASE >= (0, 23) else (sleep,)
 
     def _build_counter(self, name: str, text: str, values: Sequence[float]) -> CounterMetricFamily:
         counter = CounterMetricFamily(f"vllm:{name}", text, labels=LABELS)

@@ -17,7 +17,7 @@ HAS_SCALE_DOWN = RELEASE >= (0, 34)
 
 # Accepted and ignored: they change what a model computes, not what a supervisor sees.
 IGNORED_WITH_VALUE = (
-    "additional-config", "all2all-backend", "allowed-origins", "api-server-count", "attention-backend",
+    "all2all-backend", "allowed-origins", "api-server-count", "attention-backend",
     "chat-template", "compilation-config", "cpu-offload-gb", "data-parallel-backend",
     "disable-access-log-for-endpoints", "distributed-executor-backend", "distributed-timeout-seconds", "dtype",
     "generation-config", "gpu-memory-utilization", "hf-overrides", "kv-cache-dtype", "kv-events-config",
@@ -35,7 +35,7 @@ IGNORED_SWITCHES = (
     "disable-custom-all-reduce", "disable-frontend-multiprocessing", "disable-hybrid-kv-cache-manager",
     "disable-log-requests", "enable-auto-tool-choice", "enable-chunked-prefill",
     "enable-dbo", "enable-elastic-ep", "enable-eplb",
-    "enable-force-include-usage", "enable-log-requests", "enable-lora", "enable-mfu-metrics",
+    "enable-force-include-usage", "enable-log-requests", "enable-lora",
     "enable-prompt-tokens-details", "enable-request-id-headers", "enable-sleep-mode",
     "enforce-eager", "kv-cache-metrics", "skip-tokenizer-init", "trust-remote-code",
 )  # fmt: skip
@@ -82,6 +82,8 @@ class VllmOptions(argparse.Namespace):
     enable_prefix_caching: bool = True
     enable_server_load_tracking: bool = False
     disable_log_stats: bool = False
+    enable_mfu_metrics: bool = False
+    additional_config: dict[str, Any] | None = None
     disable_uvicorn_access_log: bool = False
     shutdown_timeout: float = 0.0
     cpu_distributed_timeout_seconds: float | None = None
@@ -105,6 +107,7 @@ class VllmOptions(argparse.Namespace):
     fake_block_bytes: int = 1024
     fake_keep_read: bool = False
     fake_busy_file: str = ""
+    fake_faults: str = ""
 
     @property
     def local_ranks(self) -> list[int]:
@@ -125,6 +128,12 @@ class VllmOptions(argparse.Namespace):
     @property
     def num_blocks(self) -> int:
         return self.num_gpu_blocks_override or max(2048, -(-self.max_model_len // self.block_size) + 1)
+
+    @property
+    def has_balance_scheduling(self) -> bool:
+        """Whether no rank of the group begins a request while one of them is full."""
+        default = os.environ.get("VLLM_ASCEND_BALANCE_SCHEDULING") == "1"
+        return bool((self.additional_config or {}).get("enable_balance_scheduling", default))
 
     def get_engine_title(self, rank: int) -> str:
         return f"EngineCore_DP{rank}" if self.data_parallel_size > 1 else "EngineCore"

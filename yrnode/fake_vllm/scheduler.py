@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import hashlib
+import os
+import time
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any
@@ -10,8 +12,11 @@ from typing import Any
 from yrnode.fake_vllm.block_pool import BlockPool, hash_blocks
 from yrnode.fake_vllm.external_cache import LOAD_STUCK
 from yrnode.fake_vllm.options import VllmOptions
+from yrnode.fake_vllm.process_titles import write_log_record
 
 OUTPUT_WORDS = ("the", "a", "cache", "rank", "block", "token", "node", "lease", "key", "of", "and", "to", "in")
+HOLD_TIMEOUT_S = float(os.environ.get("VLLM_MOONCAKE_ABORT_REQUEST_TIMEOUT", "480"))
+FLOPS_PER_TOKEN = 1e9
 BlockLookup = Callable[[list[str]], int]
 """Returns how many of the first blocks were found."""
 
@@ -24,9 +29,14 @@ class EngineRequest:
     ignore_eos: bool
     stuck: bool
     """Makes no progress, on request."""
+    keeps_blocks: bool
+    """After its end, until a decode rank has fetched them."""
+    awaits_transfer: bool
+    """From a prefill rank."""
     hashes: list[str]
     """One for each full block of the prompt."""
     seed: bytes
+    is_transferred: bool = False
     waits_for_cache: bool = False
     """Waits forever for blocks of the external cache."""
     computed: int = 0
@@ -64,36 +74,72 @@ class Scheduler:
     waiting: list[EngineRequest] = field(default_factory=list)
     running: list[EngineRequest] = field(default_factory=list)
     blocks_to_save: list[str] = field(default_factory=list)
+    deferred: list[EngineRequest] = field(default_factory=list)
+    """Requests that wait for a transfer."""
+    held: dict[str, tuple[EngineRequest, float]] = field(default_factory=dict)
+    """Finished requests that keep their blocks, each with its deadline."""
+    is_asleep: bool = False
+    is_leaking: bool = False
+    flops: float = 0.0
 
     def __post_init__(self) -> None:
         self.cache_stats = dict.fromkeys(("local_queries", "local_hits", "external_queries", "external_hits"), 0)
         self.pool = BlockPool(self.options.num_blocks)
 
     def add(self, message: dict[str, Any]) -> None:
-        tokens, names = message["tokens"], ("id", "tokens", "max_tokens", "ignore_eos", "stuck")
+        tokens = message["tokens"]
+        names = ("id", "tokens", "max_tokens", "ignore_eos", "stuck", "keeps_blocks", "awaits_transfer")
         hashes, seed = hash_blocks(tokens, self.options.block_size), hashlib.sha256(repr(tokens).encode()).digest()
-        self.waiting.append(EngineRequest(**{name: message[name] for name in names}, hashes=hashes, seed=seed))
+        request = EngineRequest(**{name: message[name] for name in names}, hashes=hashes, seed=seed)
+        (self.deferred if request.awaits_transfer else self.waiting).append(request)
+
+    def end_transfer(self, request_id: str, is_copied: bool) -> None:
+        """Let a request go on. Without the copy, it computes its whole prompt."""
+        for request in [request for request in self.deferred if request.id == request_id]:
+            self.deferred.remove(request)
+            request.is_transferred = is_copied
+            self.waiting.append(request)
+
+    def free_held_blocks(self, request_id: str) -> None:
+        if request_id in self.held:
+            self._release_blocks(self.held.pop(request_id)[0])
+
+    def free_expired_blocks(self) -> bool:
+        """Return whether there were any."""
+        expired = [request_id for request_id, (_, deadline) in self.held.items() if deadline < time.monotonic()]
+        for request_id in expired:
+            write_log_record("ERROR", f"Force freed expired request: {request_id}.")
+            self.free_held_blocks(request_id)
+        return bool(expired)
 
     def abort(self, request_id: str) -> None:
-        for queue in (self.waiting, self.running):
+        for queue in (self.waiting, self.deferred, self.running):
             for request in [request for request in queue if request.id == request_id]:
                 queue.remove(request)
                 self._release_blocks(request)
 
     def has_work(self) -> bool:
-        """Return whether a step would make progress."""
-        return bool(self.waiting) or any(not request.stuck for request in self.running)
+        """Return whether a step would try to make progress."""
+        return not self.is_asleep and (bool(self.waiting) or any(not request.stuck for request in self.running))
 
-    def schedule_step(self) -> Step:
+    def is_full(self) -> bool:
+        return self._count_computing() >= self.options.max_num_seqs
+
+    def schedule_step(self, may_admit: bool) -> Step:
         step: Step = []
+        if self.is_asleep:
+            return step
         tokens_left = self.options.max_num_batched_tokens
         active = [request for request in self.running if not request.stuck]
         for request in sorted(active, key=lambda request: request.generated == 0):
             tokens_left = self._schedule_request(request, tokens_left, step)
-        while self.waiting and tokens_left > 0 and self._count_computing() < self.options.max_num_seqs:
+        while may_admit and self.waiting and tokens_left > 0 and not self.is_full():
             request = self.waiting[0]
             reserved = sum(map(self._count_needed_blocks, self.running))
-            if self.running and reserved + self._count_needed_blocks(request) > self.pool.total:
+            reserved += sum(held.full_blocks + held.private_blocks for held, _ in self.held.values())
+            if self.is_leaking or (reserved and reserved + self._count_needed_blocks(request) > self.pool.total):
+                # vLLM counts the query of each attempt.
+                self.cache_stats["local_queries"] += len(request.tokens) * self.options.enable_prefix_caching
                 break
             self.running.append(self.waiting.pop(0))
             self._use_cached_blocks(request)
@@ -144,7 +190,7 @@ class Scheduler:
             self.pool.allocate(loaded)
             self.pool.fill(missing[:loaded])
             request.full_blocks += loaded
-        request.computed = request.full_blocks * size
+        request.computed = total - 1 if request.is_transferred else request.full_blocks * size
         request.saved_blocks = request.full_blocks
 
     def finish_step(self, step: Step) -> list[tuple[EngineRequest, str, str | None]]:
@@ -155,6 +201,7 @@ class Scheduler:
             if request not in self.running:
                 continue
             request.computed += count
+            self.flops += count * FLOPS_PER_TOKEN * self.options.enable_mfu_metrics
             full = min(request.computed // self.options.block_size, len(request.hashes))
             new = request.hashes[request.full_blocks : full]
             self.pool.fill(new)
@@ -165,6 +212,9 @@ class Scheduler:
                 text, reason = request.generate_word(), request.get_finish_reason()
                 if reason:
                     self.running.remove(request)
+                if reason == "length" and request.keeps_blocks:
+                    self.held[request.id] = (request, time.monotonic() + HOLD_TIMEOUT_S)
+                elif reason:
                     self._release_blocks(request)
                 outputs.append((request, text, reason))
         return outputs
@@ -176,5 +226,7 @@ class Scheduler:
     def build_stats(self) -> dict[str, float]:
         """Return what the engine publishes after a step."""
         running = self._count_computing()
-        waiting = len(self.waiting) + len(self.running) - running
-        return {"running": running, "waiting": waiting, "usage": self.pool.usage, **self.cache_stats}
+        capacity, deferred = len(self.waiting), len(self.deferred) + len(self.running) - running
+        counts = {"running": running, "waiting": capacity + deferred, "capacity": capacity, "deferred": deferred}
+        usage = 1.0 if self.is_leaking else self.pool.usage
+        return {**counts, "usage": usage, "flops": self.flops, **self.cache_stats}

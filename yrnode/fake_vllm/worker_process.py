@@ -5,8 +5,10 @@ from __future__ import annotations
 import os
 import signal
 import time
+import traceback
 
 from yrnode.fake_vllm.external_cache import ExternalCache, find_yuanrong_connector
+from yrnode.fake_vllm.faults import Faults, use_cpu
 from yrnode.fake_vllm.link import Link
 from yrnode.fake_vllm.options import VllmOptions
 from yrnode.fake_vllm.process_titles import set_prefix, set_title, write_line, write_log_record
@@ -14,13 +16,7 @@ from yrnode.fake_vllm.watchdog import dump_stack_if_slow
 
 
 def simulate_prefill(duration_s: float) -> None:
-    """Use some CPU time all the while, but not a whole core of the machine under test."""
-    end = time.monotonic() + duration_s
-    while (left_s := end - time.monotonic()) > 0:
-        busy_until = time.monotonic() + min(left_s, 0.002)
-        while time.monotonic() < busy_until:
-            pass
-        time.sleep(max(0.0, min(end - time.monotonic(), 0.008)))
+    use_cpu(duration_s)
 
 
 def simulate_loading(options: VllmOptions, shards: int = 4) -> None:
@@ -44,6 +40,9 @@ class Worker:
             raise ValueError(
                 "Free memory on device (2.9/64.0 GiB) on startup is less than desired GPU memory utilization"
             )
+        is_last = tp_rank == options.tensor_parallel_size - 1
+        self._faults = Faults(options.fake_faults if is_last else "", rank)
+        self._faults.reach("worker-start")
         self._cache = None
         if find_yuanrong_connector(options.kv_transfer_config):
             self._cache = ExternalCache(options, tp_rank)
@@ -59,17 +58,28 @@ class Worker:
         while (message := self._link.receive()) is not None:
             match message["op"]:
                 case "step":
-                    if message["prefill_tokens"]:
-                        with dump_stack_if_slow(self._options, f"worker_{self._tp_rank}"):
-                            simulate_prefill(message["prefill_tokens"] / self._options.fake_prefill_rate)
-                    time.sleep(self._options.fake_token_time)
-                    self._link.send({"op": "done"})
+                    self._run_step(message["prefill_tokens"])
                 case "save" if self._cache:
                     self._cache.save(message["blocks"])
                 case "find" if self._cache:
                     self._link.send({"op": "count", "count": self._cache.find(message["blocks"])})
                 case "load" if self._cache:
                     self._link.send({"op": "count", "count": self._cache.load(message["blocks"])})
+
+    def _run_step(self, prefill_tokens: int) -> None:
+        try:
+            self._faults.reach("worker")
+        except RuntimeError as error:
+            # As in vLLM, it stays alive, and only the Worker that returns the output reports to the engine.
+            write_log_record("ERROR", "WorkerProc hit an exception.\n" + traceback.format_exc())
+            if self._tp_rank == 0:
+                self._link.send({"op": "failed", "error": str(error)})
+            return
+        if prefill_tokens:
+            with dump_stack_if_slow(self._options, f"worker_{self._tp_rank}"):
+                simulate_prefill(prefill_tokens / self._options.fake_prefill_rate)
+        time.sleep(self._options.fake_token_time)
+        self._link.send({"op": "done"})
 
 
 def run_worker(options: VllmOptions, rank: int, tp_rank: int, link: Link) -> int:
