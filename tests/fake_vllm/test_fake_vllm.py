@@ -71,9 +71,10 @@ def test_a_socket_path_that_is_too_long(vllm_lab, tmp_path):
 def test_a_root_path_and_a_pooling_model(vllm_lab):
     server = vllm_lab.start(*FAST, "--root-path", "/engine/one", "--runner", "pooling").ready()
     assert server.get("/engine/one/health")[0] == 200
-    status, answer = server.complete()
-    assert status == 400
-    assert "does not support" in answer["error"]["message"]
+    assert server.complete()[0] == 404
+    assert server.request("POST", "/engine/one/v1/embeddings", {"input": "hello"})[0] == 200
+    assert server.metric("vllm:request_success_total", finished_reason="stop") == 1
+    assert server.metric("vllm:generation_tokens_total") == 0
 
 
 def test_the_api_key_can_come_from_the_environment(vllm_lab):

@@ -25,7 +25,7 @@ case "$CASE" in
 esac
 exec {sys.executable} -m yrnode.fake_vllm "$@"
 """
-REJECTED = {"hidden": "HTTP 401", "unnamed": "HTTP 404", "pooling": "HTTP 400"}
+REJECTED = {"hidden": "HTTP 401", "unnamed": "HTTP 404", "pooling": "HTTP 404"}
 """By group: the status of the answer to a canary."""
 
 

@@ -25,6 +25,8 @@ Its own options, with times in seconds:
   --fake-death-linger       time between the death of the engine and the exit, with status 503
   --fake-busy-file          while this file exists, the device's memory is in use, and the start fails
   --fake-dense              a model without experts, whose engines work independently of each other
+  --fake-task               what the model does: generate, chat (no text completions), embed, score, classify,
+                            token_classify or transcription. `--runner pooling` alone means embed
   --fake-decode-only        a consumer dies of a prompt that no prefill rank has computed, as quantized models do
   --fake-hang-on-term       after SIGTERM, wait for clients that get no answer, as vLLM sometimes does
   --fake-block-bytes        size of a block in the external cache

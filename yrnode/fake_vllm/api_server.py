@@ -21,6 +21,7 @@ from yrnode.fake_vllm.faults import Faults
 from yrnode.fake_vllm.frontend import EngineDeadError, Frontend
 from yrnode.fake_vllm.metrics_page import MetricsPage
 from yrnode.fake_vllm.options import RELEASE, VERSION
+from yrnode.fake_vllm.other_tasks import OtherTasks
 from yrnode.fake_vllm.process_titles import write_access_line, write_log_record
 from yrnode.fake_vllm.transfers import Transfers
 
@@ -47,6 +48,11 @@ class VllmApiServer:
         self._credentials = {f"Bearer {key}" for key in api_keys}
         self._app = web.Application(middlewares=[self._count_response, self._guard_request], client_max_size=1 << 28)
         add_get, add_post = self._app.router.add_get, self._app.router.add_post
+        routes = OtherTasks(self._options, self._frontend).list_routes()
+        if self._options.task == "generate":
+            routes["/v1/completions"] = completions.complete_text
+        if self._options.task in ("generate", "chat"):
+            routes["/v1/chat/completions"] = completions.complete_chat
         for prefix in {"", self._options.root_path}:
             add_get(f"{prefix}/health", self._get_health)
             if RELEASE >= (0, 35):
@@ -57,8 +63,8 @@ class VllmApiServer:
             add_get(f"{prefix}/load", self._get_load)
             add_get(f"{prefix}/metrics", self._get_metrics)
             add_get(f"{prefix}/v1/models", self._get_models)
-            add_post(f"{prefix}/v1/completions", self._count_requests(completions.complete_text))
-            add_post(f"{prefix}/v1/chat/completions", self._count_requests(completions.complete_chat))
+            for path, handler in routes.items():
+                add_post(f"{prefix}{path}", self._count_requests(handler))
             if os.environ.get("VLLM_SERVER_DEV_MODE") == "1":
                 add_post(f"{prefix}/sleep", self._sleep)
                 add_post(f"{prefix}/wake_up", self._wake_up)
@@ -186,7 +192,8 @@ class VllmApiServer:
         site = web.SockSite(runner, http_socket, ssl_context=context)
         await site.start()
         scheme = "https" if context else "http"
-        write_log_record("INFO", f"Starting vLLM server on {scheme}://{options.host}:{options.port}")
+        address = f"unix:{options.uds}" if options.uds else f"{scheme}://{options.host}:{options.port}"
+        write_log_record("INFO", f"Starting vLLM server on {address}")
         write_access_line("Application startup complete.")
         await self._ended.wait()
         write_access_line("Shutting down")

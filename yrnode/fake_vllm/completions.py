@@ -46,7 +46,7 @@ class Completions:
         self._options, self._frontend, self._transfers = options, frontend, transfers
 
     async def complete_text(self, request: web.Request) -> web.StreamResponse:
-        body = await self._read_body(request)
+        body = await read_body(self._options, request)
         prompt, max_tokens = body.get("prompt"), body.get("max_tokens")
         if isinstance(prompt, list) and len(prompt) == 1 and isinstance(prompt[0], str | list):
             prompt = prompt[0]
@@ -57,7 +57,7 @@ class Completions:
         return await self._respond(request, body, prompt, 16 if max_tokens is None else max_tokens, is_chat=False)
 
     async def complete_chat(self, request: web.Request) -> web.StreamResponse:
-        body = await self._read_body(request)
+        body = await read_body(self._options, request)
         messages = body.get("messages")
         if not isinstance(messages, list) or not all(isinstance(message, dict) for message in messages):
             raise BadRequest("messages must be a list of messages")
@@ -66,21 +66,6 @@ class Completions:
         if max_tokens is None:
             max_tokens = max(1, self._options.max_model_len - len(tokens))
         return await self._respond(request, body, tokens, max_tokens, is_chat=True)
-
-    async def _read_body(self, request: web.Request) -> dict[str, Any]:
-        try:
-            body = json.loads(await request.read())
-        except ValueError as error:
-            raise BadRequest(f"JSON decode error: {error}") from None
-        if not isinstance(body, dict):
-            raise BadRequest("the body must be a JSON object")
-        if body.get("model") is None:
-            body["model"] = self._options.served_model_name[0]
-        if body["model"] not in self._options.served_model_name:
-            raise BadRequest(f"The model `{body['model']}` does not exist.", "NotFoundError", 404, "model")
-        if self._options.runner == "pooling":
-            raise BadRequest("The model does not support Completions API")
-        return body
 
     async def _respond(
         self, request: web.Request, body: dict[str, Any], tokens: list[int], max_tokens: Any, is_chat: bool
@@ -102,7 +87,7 @@ class Completions:
         message = {
             "id": request_id,
             "tokens": tokens,
-            "max_tokens": max_tokens,
+            "max_tokens": max_tokens if self._options.samples_tokens else 1,
             "ignore_eos": bool(body.get("ignore_eos")),
             "stuck": STUCK_MARK in prompt,
             "crash": CRASH_MARK in prompt or is_fatal(self._options, transfer),
@@ -124,7 +109,7 @@ class Completions:
                 return await self._stream(request, pending, reply, with_usage)
             texts, reason = [], None
             while reason is None:
-                text, reason = await _read_output(pending)
+                text, reason = await read_output(pending)
                 texts.append(text)
             if reason == "error":
                 raise BadRequest("Internal server error", "InternalServerError", 500)
@@ -140,7 +125,7 @@ class Completions:
         self, request: web.Request, pending: PendingRequest, reply: _ReplyFormat, with_usage: bool
     ) -> web.StreamResponse:
         # If the engine dies before the first token, the client still gets status 500.
-        text, reason = await _read_output(pending)
+        text, reason = await read_output(pending)
         response = web.StreamResponse(headers={"Content-Type": "text/event-stream; charset=utf-8"})
         await response.prepare(request)
 
@@ -152,7 +137,7 @@ class Completions:
             if reason != "error":
                 await send_event(json.dumps(reply.build_chunk(text, reason)))
             while not reason:
-                text, reason = await _read_output(pending)
+                text, reason = await read_output(pending)
                 count += bool(text)
                 await send_event(json.dumps(reply.build_chunk(text, reason)))
             if with_usage:
@@ -199,7 +184,21 @@ class _ReplyFormat:
         return reply
 
 
-async def _read_output(pending: PendingRequest) -> tuple[str, str | None]:
+async def read_body(options: VllmOptions, request: web.Request) -> dict[str, Any]:
+    try:
+        body = json.loads(await request.read())
+    except ValueError as error:
+        raise BadRequest(f"JSON decode error: {error}") from None
+    if not isinstance(body, dict):
+        raise BadRequest("the body must be a JSON object")
+    if body.get("model") is None:
+        body["model"] = options.served_model_name[0]
+    if body["model"] not in options.served_model_name:
+        raise BadRequest(f"The model `{body['model']}` does not exist.", "NotFoundError", 404, "model")
+    return body
+
+
+async def read_output(pending: PendingRequest) -> tuple[str, str | None]:
     output = await pending.outputs.get()
     if isinstance(output, Exception):
         raise output

@@ -100,8 +100,7 @@ class Frontend:
             self.end_requests(EngineDeadError())
             self._on_engine_death()
 
-    @staticmethod
-    def _deliver_outputs(engine: EngineConnection, message: Message) -> None:
+    def _deliver_outputs(self, engine: EngineConnection, message: Message) -> None:
         engine.metrics.stats = message["stats"]
         prompt_tokens = generated_tokens = errors = 0
         for request_id, text, reason in message["outputs"]:
@@ -114,12 +113,13 @@ class Frontend:
                 engine.metrics.first_tokens += 1
                 engine.metrics.first_token_wait_s += time.monotonic() - pending.arrived_at
                 prompt_tokens += pending.prompt_tokens if text else 0
-            generated_tokens += bool(text)
-            if reason:
-                engine.metrics.finished[reason] += 1
+            token, finish_reason = ("", "stop") if text and not self._options.samples_tokens else (text, reason)
+            generated_tokens += bool(token)
+            if finish_reason:
+                engine.metrics.finished[finish_reason] += 1
                 del engine.pending_requests[request_id]
-            pending.outputs.put_nowait((text, reason))
-        if generated_tokens or errors:
+            pending.outputs.put_nowait((token, finish_reason))
+        if prompt_tokens or generated_tokens or errors:
             engine.metrics.count_step(prompt_tokens, generated_tokens)
 
     async def probe_engines(self, timeout_s: float) -> list[int]:

@@ -41,6 +41,11 @@ class Leader:
 
     def bind_http_port(self) -> socket.socket:
         """Reserve the port. Connections are refused until the engines are ready."""
+        if self.options.uds:
+            # As in vLLM, the file is never removed, and one that exists prevents the start.
+            self._http_socket = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
+            self._http_socket.bind(self.options.uds)
+            return self._http_socket
         family = socket.AF_INET6 if ":" in self.options.host else socket.AF_INET
         self._http_socket = socket.socket(family, socket.SOCK_STREAM)
         self._http_socket.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)

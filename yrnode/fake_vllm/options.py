@@ -63,7 +63,10 @@ class VllmOptions(argparse.Namespace):
     root_path: str = ""
     ssl_certfile: str | None = None
     ssl_keyfile: str | None = None
+    uds: str | None = None
     runner: str = "auto"
+    mm_encoder_only: bool = False
+    ec_transfer_config: dict[str, Any] | None = None
     tensor_parallel_size: int = 1
     data_parallel_size: int = 1
     data_parallel_rank: int | None = None
@@ -108,6 +111,17 @@ class VllmOptions(argparse.Namespace):
     fake_keep_read: bool = False
     fake_busy_file: str = ""
     fake_faults: str = ""
+    fake_task: str = ""
+
+    @property
+    def task(self) -> str:
+        return self.fake_task or ("embed" if self.runner == "pooling" else "generate")
+
+    @property
+    def samples_tokens(self) -> bool:
+        """Otherwise a request ends with the reason `stop` as soon as its prompt is computed."""
+        is_encoder = self.mm_encoder_only or (self.ec_transfer_config or {}).get("ec_role") == "ec_producer"
+        return self.task in ("generate", "chat", "transcription") and not is_encoder
 
     @property
     def local_ranks(self) -> list[int]:
