@@ -28,7 +28,7 @@ from yrnode.checks.completion import (
     request_completion,
 )
 from yrnode.checks.handshake import NO_HANDSHAKE, send_test_request
-from yrnode.checks.http import SKIP_TLS_VERIFICATION, describe_request_error
+from yrnode.checks.http import SKIP_TLS_VERIFICATION, ServerConnector, describe_request_error
 from yrnode.model.check_result import CheckResult, CheckStatus
 from yrnode.policy.status.cache_stats import CacheCounts, sum_counts
 from yrnode.store.http_responses import open_session
@@ -144,7 +144,7 @@ Reports = dict[RankTarget, RankReport]
 
 async def verify_ranks(targets: Sequence[RankTarget], router: ModelServer | None = None) -> VerificationReport:
     """Check every rank and the router. Their errors are part of the report."""
-    async with open_session(timeout_s=TIMEOUT_S) as http:
+    async with open_session(ServerConnector(), TIMEOUT_S) as http:
         reports = {target: await _check_rank(http, target) for target in targets}
         for group in dict.fromkeys(target.group for target in targets):
             members = [t for t in targets if t.group == group and reports[t].passed and not t.server.is_decode]

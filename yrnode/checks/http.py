@@ -1,4 +1,4 @@
-"""GET requests, which must return 200, and the classification of failed requests."""
+"""Connections to servers, GET requests, which must return 200, and the classification of failed requests."""
 
 from __future__ import annotations
 
@@ -6,8 +6,11 @@ import asyncio
 import errno
 import os
 import ssl
+from typing import Any
+from urllib.parse import unquote_to_bytes
 
 import aiohttp
+from aiohttp.client_proto import ResponseHandler
 
 from yrnode.checks.check_context import Check, CheckTarget
 from yrnode.model.check_result import CheckResult, fail, ok, unknown
@@ -19,6 +22,32 @@ SKIP_TLS_VERIFICATION = False
 _LOCAL_ERRORS = frozenset(
     {errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM, errno.EADDRNOTAVAIL, errno.EPERM, errno.EACCES}
 )
+
+
+class ServerConnector(aiohttp.TCPConnector):
+    """Connects to the TCP port or the Unix socket that a URL names (`get_server_url`), anew for each request."""
+
+    allowed_protocol_schema_set = aiohttp.TCPConnector.allowed_protocol_schema_set | {"http+unix", "https+unix"}
+
+    def __init__(self) -> None:
+        super().__init__(limit=0, force_close=True)
+
+    async def _create_connection(
+        self, req: aiohttp.ClientRequest, traces: list[Any], timeout: aiohttp.ClientTimeout
+    ) -> ResponseHandler:
+        if not req.url.scheme.endswith("+unix"):
+            return await super()._create_connection(req, traces, timeout)
+        path, tls = os.fsdecode(unquote_to_bytes(req.url.raw_host or "")), None
+        if req.url.scheme == "https+unix":
+            tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+            tls.check_hostname, tls.verify_mode = False, ssl.CERT_NONE
+        try:
+            _, protocol = await asyncio.get_running_loop().create_unix_connection(
+                self._factory, path, ssl=tls, server_hostname="" if tls else None
+            )
+        except OSError as e:
+            raise aiohttp.ClientConnectorError(req.connection_key, e) from e
+        return protocol
 
 
 class HttpCheck(Check):

@@ -128,10 +128,14 @@ async def _find_port_conflict(spec: ComponentSpec) -> str:
 
 
 async def _remove_stale_files(spec: ComponentSpec, count_removed: CountRemoved) -> str:
+    paths = spec.stale_paths
     try:
-        if user := await asyncio.to_thread(directory_users.find_directory_user, *spec.stale_paths):
+        # vLLM leaves its socket behind, and does not start while the file exists.
+        if spec.api_socket and await asyncio.to_thread(spec.api_socket.is_socket):
+            paths += (spec.api_socket,)
+        if user := await asyncio.to_thread(directory_users.find_directory_user, *paths):
             return f"{user}; end it, {_ADVICE}"
-        count_removed(LeftoverKind.FILE, await asyncio.to_thread(stale_files.remove_stale_files, spec.stale_paths))
+        count_removed(LeftoverKind.FILE, await asyncio.to_thread(stale_files.remove_stale_files, paths))
     except OSError as e:
         return f"cannot remove {e.filename} of an earlier instance: {e.strerror}; remove it, {_ADVICE}"
     return ""

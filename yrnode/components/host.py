@@ -34,7 +34,7 @@ class Host:
         return get_node_directories(self.cluster, self.node)
 
     def get_working_dir(self, component: str) -> Path:
-        return self.directories.state_dir / component.replace("/", "-")
+        return self.directories.get_working_dir(component)
 
     def get_run_dir(self, component: str) -> Path:
         """The directory of a component's sockets. It is short, because a socket's path is limited to 107 bytes."""

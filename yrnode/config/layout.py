@@ -1,9 +1,11 @@
 """Derive ranks, ports, devices, addresses and directories from the cluster file."""
 
+import contextlib
+import re
 import shlex
 from collections.abc import Mapping
 from dataclasses import dataclass
-from ipaddress import IPv4Address
+from ipaddress import IPv4Address, ip_address
 from math import prod
 from pathlib import Path
 
@@ -50,6 +52,9 @@ class NodeDirectories:
     run_dir: Path
     log_dir: Path
     etcd_data_dir: Path
+
+    def get_working_dir(self, component: str) -> Path:
+        return self.state_dir / component.replace("/", "-")
 
 
 def get_data_parallel_size(group: Group) -> int:
@@ -204,11 +209,37 @@ def get_router_health(router: Router) -> str:
 
 
 def get_server_url(cluster: Cluster, server: Server) -> str:
-    """Return the URL of a server that has a port."""
+    """Return the URL of a server that has a port. With a Unix socket, it is `http+unix://` and the encoded path."""
+    args = _select_server_args(cluster, server)
+    scheme, root_path = "https" if "ssl-certfile" in args else "http", args.get("root-path", "")
+    if socket := get_server_socket(cluster, server):
+        # Capital letters are encoded too, because a client converts the host of a URL to lower case.
+        host = re.sub(rb"[^a-z0-9._-]", lambda match: b"%%%02X" % match[0][0], bytes(socket)).decode()
+        return f"{scheme}+unix://{host}{root_path}"
+    address = get_server_address(cluster, server)
+    return f"{scheme}://{f'[{address}]' if ':' in address else address}:{server.port}{root_path}"
+
+
+def get_server_socket(cluster: Cluster, server: Server) -> Path | None:
+    """Return the Unix socket on which a server listens instead of its port, or None."""
+    path = _select_server_args(cluster, server).get("uds")
+    if not path or server.port is None:
+        return None
+    return get_node_directories(cluster, server.node).get_working_dir(server.name) / str(path)
+
+
+def get_server_address(cluster: Cluster, server: Server) -> str:
+    """Return the address of the server's node, unless its flag `host` names another one."""
+    host = str(_select_server_args(cluster, server).get("host"))
+    with contextlib.suppress(ValueError):
+        if not (address := ip_address(LOOPBACK if host == "localhost" else host)).is_unspecified:
+            return str(address)
+    return cluster.nodes[server.node].address
+
+
+def _select_server_args(cluster: Cluster, server: Server) -> dict[str, object]:
     args = merge_node_args(cluster.groups[server.group], server.node)
-    args = {flag: value for flag, value in args.items() if value is not False}
-    scheme = "https" if "ssl-certfile" in args else "http"
-    return f"{scheme}://{cluster.nodes[server.node].address}:{server.port}{args.get('root-path', '')}"
+    return {flag: value for flag, value in args.items() if value is not False}
 
 
 def list_backends(cluster: Cluster) -> tuple[Backend, ...]:

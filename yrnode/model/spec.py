@@ -128,6 +128,8 @@ class ComponentSpec:
     required_ports: tuple[RequiredPort, ...] = ()
     created_dirs: tuple[Path, ...] = ()
     stale_paths: tuple[Path, ...] = ()
+    api_socket: Path | None = None
+    """Where a rank listens instead of a port. The user has chosen the path, so only a socket is removed there."""
     files: Mapping[Path, str] = field(default_factory=dict)
     data_dir: Path | None = None
     required_memory: MemoryRequirement | None = None

@@ -11,12 +11,11 @@ from contextlib import AsyncExitStack
 from dataclasses import replace
 from functools import partial
 
-import aiohttp
-
 from yrnode import threads
 from yrnode.checks.address import needs_address_check
 from yrnode.checks.check_context import CheckContext
 from yrnode.checks.completion import ModelServer
+from yrnode.checks.http import ServerConnector
 from yrnode.config import layout
 from yrnode.config.certificates import list_certificate_files
 from yrnode.config.cluster import Cluster
@@ -109,7 +108,7 @@ def build_node(
     # Connections
     store = connect(cluster, timeout_s=ETCD_TIMEOUT_S)
     stack.push_async_callback(store.close)
-    http = open_session(aiohttp.TCPConnector(limit=0, force_close=True))
+    http = open_session(ServerConnector())
     stack.push_async_callback(http.close)
 
     # Coordination with the other nodes

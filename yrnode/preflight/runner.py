@@ -28,6 +28,7 @@ from yrnode.preflight import (
     ports,
     programs,
     rank_devices,
+    rank_servers,
 )
 from yrnode.preflight.finding import Finding, PreflightContext, Severity
 
@@ -52,6 +53,8 @@ QUICK_CHECKS: Mapping[str, Check] = {
     "HCCL's ports": ports.check_hccl_ports,
     ports.MOONCAKE: ports.check_mooncake_ports,
     rank_devices.NAME: rank_devices.check_rank_devices,
+    rank_servers.ADDRESS: rank_servers.check_listen_addresses,
+    rank_servers.METRICS: rank_servers.check_metrics,
     "network": network.check_network,
     "network timeout": network.check_network_timeout,
     etcd_access.NAME: etcd_access.check_etcd_access,

@@ -9,7 +9,7 @@ from collections.abc import Mapping
 
 from yrnode.checks.http import classify_request_error
 from yrnode.config.cluster import Cluster
-from yrnode.config.layout import list_group_servers
+from yrnode.config.layout import Server, get_server_address, get_server_socket, list_group_servers
 from yrnode.model.check_result import CheckStatus
 from yrnode.model.snapshot import Connection
 from yrnode.node.state import NodeState
@@ -20,9 +20,16 @@ TIMEOUT_S = 2.0
 
 
 def list_group_ports(cluster: Cluster, node: str) -> Mapping[str, list[int]]:
-    """The ports of a node's servers, by group. A headless server has none: the port of the node's worker is used."""
+    """The ports of a node's servers, by group. For one without a port at the node's address, that of its worker."""
     servers = {name: list_group_servers(name, group, node) for name, group in cluster.groups.items()}
-    return {name: [s.port or cluster.datasystem.port for s in found] for name, found in servers.items() if found}
+    return {name: [_get_open_port(cluster, s) for s in found] for name, found in servers.items() if found}
+
+
+def _get_open_port(cluster: Cluster, server: Server) -> int:
+    is_elsewhere = get_server_address(cluster, server) != cluster.nodes[server.node].address
+    if server.port is None or is_elsewhere or get_server_socket(cluster, server):
+        return cluster.datasystem.port
+    return server.port
 
 
 async def probe_absent_nodes(node_state: NodeState, cluster: Cluster) -> None:
