@@ -1,6 +1,7 @@
 """The fake vLLM: a small program that looks like `vllm serve` to a supervisor.
 
-It generates nonsense, but its processes, ports, metrics, exit codes, failures and leftovers are those of vLLM 0.32.
+It generates nonsense, except for the simple prompts of `text_model.py`. Its processes, ports, metrics, exit codes,
+failures and leftovers are those of vLLM 0.32.
 It does not import the rest of yrnode. It can also fail on request:
 
 - SIGUSR2 to an EngineCore starts a busy loop (CPU in use, no progress, /health 200), another SIGUSR2 ends it.

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import re
 import time
 import uuid
 import zlib
@@ -15,6 +14,7 @@ from aiohttp import web
 from yrnode.fake_vllm.frontend import Frontend, PendingRequest
 from yrnode.fake_vllm.handshake import describe_blocks, has_mooncake, is_fatal
 from yrnode.fake_vllm.options import HAS_SCALE_DOWN, VllmOptions
+from yrnode.fake_vllm.text_model import continue_text, split_tokens
 from yrnode.fake_vllm.transfers import Transfers
 
 CRASH_MARK = "[fake:crash]"
@@ -38,7 +38,7 @@ class BadRequest(Exception):
 
 def tokenize(text: str) -> list[int]:
     """Return about one token per word, the same in every process."""
-    return [zlib.crc32(piece.encode()) for piece in re.findall(r"\s*\S{1,8}|\s+$", text)] or [0]
+    return [zlib.crc32(piece.encode()) for piece in split_tokens(text)] or [0]
 
 
 class Completions:
@@ -88,6 +88,7 @@ class Completions:
             "id": request_id,
             "tokens": tokens,
             "max_tokens": max_tokens if self._options.samples_tokens else 1,
+            "answer": continue_text(_get_last_text(body, is_chat))[:max_tokens],
             "ignore_eos": bool(body.get("ignore_eos")),
             "stuck": STUCK_MARK in prompt,
             "crash": CRASH_MARK in prompt or is_fatal(self._options, transfer),
@@ -203,6 +204,14 @@ async def read_output(pending: PendingRequest) -> tuple[str, str | None]:
     if isinstance(output, Exception):
         raise output
     return output
+
+
+def _get_last_text(body: dict[str, Any], is_chat: bool) -> str:
+    """Return the text that the answer continues, which is empty for a prompt of token IDs."""
+    if is_chat:
+        return _get_text(body["messages"][-1].get("content")) if body["messages"] else ""
+    prompt = body["prompt"][0] if isinstance(body["prompt"], list) else body["prompt"]
+    return prompt if isinstance(prompt, str) else ""
 
 
 def _get_text(content: Any) -> str:

@@ -233,7 +233,8 @@ class EngineCore:
     def _run_step(self) -> None:
         """Run a step on all Workers and, in a group, on all ranks. Ranks without requests compute a dummy batch."""
         effect = self._faults.reach("engine")
-        self._scheduler.is_leaking = self._faults.read("scheduler").effect == "leak"
+        fault = self._faults.read("scheduler").effect
+        self._scheduler.is_leaking, self._scheduler.has_wrong_blocks = fault == "leak", fault == "wrong-blocks"
         has_new_requests = bool(self._scheduler.waiting)
         is_held_back = self._group is not None and self._group.has_full_rank and self._options.has_balance_scheduling
         step = self._scheduler.schedule_step(may_admit=not is_held_back)

@@ -21,7 +21,8 @@ It ends when its file is removed, which a start of the rank does unless it is `l
   place         other effects
   api           `silence`: requests wait, and all other routes answer; `empty`: status 200 without a body
   engine        `garbage`: each token is "!"
-  scheduler     `leak`: the KV cache is full, and no request begins; `lose`: new requests are forgotten
+  scheduler     `leak`: the KV cache is full, and no request begins; `lose`: new requests are forgotten;
+                `wrong-blocks`: a prompt with a cache hit gets nonsense
   transfer      on a decode rank: `raise`; `hang`; `stale`: it fails for each prefill engine that is new to the rank
 """
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import hashlib
 import os
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -36,6 +36,8 @@ class EngineRequest:
     hashes: list[str]
     """One for each full block of the prompt."""
     seed: bytes
+    answer: Sequence[str] = ()
+    """The first output tokens, if the prompt has an evident continuation."""
     is_transferred: bool = False
     waits_for_cache: bool = False
     """Waits forever for blocks of the external cache."""
@@ -52,6 +54,8 @@ class EngineRequest:
         """Return the next output token, which depends on the prompt only."""
         digest = hashlib.sha256(self.seed + self.generated.to_bytes(4, "big")).digest()
         self.generated += 1
+        if self.generated <= len(self.answer):
+            return self.answer[self.generated - 1]
         return " " + OUTPUT_WORDS[digest[0] % len(OUTPUT_WORDS)]
 
     def get_finish_reason(self) -> str | None:
@@ -80,6 +84,7 @@ class Scheduler:
     """Finished requests that keep their blocks, each with its deadline."""
     is_asleep: bool = False
     is_leaking: bool = False
+    has_wrong_blocks: bool = False
     flops: float = 0.0
 
     def __post_init__(self) -> None:
@@ -91,6 +96,7 @@ class Scheduler:
         names = ("id", "tokens", "max_tokens", "ignore_eos", "stuck", "keeps_blocks", "awaits_transfer")
         hashes, seed = hash_blocks(tokens, self.options.block_size), hashlib.sha256(repr(tokens).encode()).digest()
         request = EngineRequest(**{name: message[name] for name in names}, hashes=hashes, seed=seed)
+        request.answer = message.get("answer", ())
         (self.deferred if request.awaits_transfer else self.waiting).append(request)
 
     def end_transfer(self, request_id: str, is_copied: bool) -> None:
@@ -192,6 +198,8 @@ class Scheduler:
             request.full_blocks += loaded
         request.computed = total - 1 if request.is_transferred else request.full_blocks * size
         request.saved_blocks = request.full_blocks
+        if request.full_blocks and self.has_wrong_blocks:
+            request.answer = ()
 
     def finish_step(self, step: Step) -> list[tuple[EngineRequest, str, str | None]]:
         """Account for a computed step. Return the requests that got a token, with its text and a finish reason."""
