@@ -24,6 +24,7 @@ from yrnode.deprecated import names as deprecated
 from yrnode.model.cause import COUNTED_REASONS, Reason
 from yrnode.model.event import EventType
 from yrnode.model.group import GroupState
+from yrnode.model.known_errors import KNOWN_ERRORS
 from yrnode.model.lifecycle import ComponentState, Tier
 from yrnode.model.rank_start import StartPhase
 from yrnode.model.rendered import RecoverySettings
@@ -94,6 +95,10 @@ EVENT_NOTES = {
     EventType.EVENTS_SKIPPED: "only in the output of `yrnode events -f`, if it was too slow",
 }
 """For events whose line does not say enough."""
+ERROR_WORDS = (
+    (("name", "codes", "meaning", "the rank is", "prevents a start", "what to do"), ("culprit", "victim"), "yes"),
+    (("名称", "错误码", "含义", "该 rank 是", "重启无法解决", "处理方法"), ("故障源", "受影响方"), "是"),
+)
 EXAMPLE_CLUSTER = b"""
 cluster: example
 nodes: {n0: {address: 127.0.0.1}, n1: {address: 127.0.0.2}, n2: {address: 127.0.0.3}}
@@ -256,6 +261,16 @@ def format_delays(max_delay_s: float) -> str:
     return f"at once, then after {', '.join(delays)} s and so on, up to {max_delay_s / 60:g} min"
 
 
+def format_errors(language: int) -> str:
+    """`language`: 0 for English, 1 for Chinese."""
+    columns, roles, yes = ERROR_WORDS[language]
+    rows = (
+        (f"`{e.name}`", e.codes, e.meaning[language], roles[e.is_victim], yes * e.prevents_start, e.cure[language])
+        for e in KNOWN_ERRORS.values()
+    )
+    return format_table(columns, rows)
+
+
 def format_deprecated_commands() -> str:
     rows = [(old, new, "command") for old, new in deprecated.COMMANDS.items()]
     rows += [(old, new, f"option of {', '.join(names)}") for old, (new, names) in deprecated.OPTIONS.items()]
@@ -325,6 +340,8 @@ PARTS: dict[str, Callable[[], str]] = {
     "states": format_states,
     "checks": format_checks,
     "restarts": format_restarts,
+    "errors": lambda: format_errors(0),
+    "errors-zh": lambda: format_errors(1),
     **api_reference.PARTS,
     "deprecated-commands": format_deprecated_commands,
     "deprecated-settings": format_deprecated_settings,

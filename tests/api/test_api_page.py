@@ -25,7 +25,7 @@ from yrnode.model.group import Phase
 from yrnode.model.incident import Certainty
 from yrnode.model.lifecycle import ComponentState, Tier
 from yrnode.model.rank_start import StartPhase
-from yrnode.policy.incidents.advice import ADVICE
+from yrnode.policy.incidents.advice import ADVICE, ERROR_ADVICE
 from yrnode.policy.incidents.service import Condition, ServiceState
 from yrnode.policy.status.cache_stats import CacheCounts, CacheHistory, CacheUse
 from yrnode.policy.status.operation_progress import ACTIVITIES
@@ -153,6 +153,11 @@ def test_every_advice_has_a_chinese_translation_with_the_same_urgency_and_values
         assert find_placeholders(chinese) == find_placeholders(advice.text), kind
         assert chinese.startswith("需要处理") == advice.action_needed, kind
         assert chinese.startswith("无需处理") == advice.text.startswith("no action needed"), kind
+
+
+def test_the_advice_for_an_error_has_a_chinese_translation_with_the_same_values():
+    chinese = {form: find_placeholders(text) for form, text in read_translations("ERROR_ADVICE_ZH").items()}
+    assert chinese == {form: find_placeholders(text) for form, text in ERROR_ADVICE.items()}
 
 
 def test_every_notice_has_a_chinese_translation_with_the_same_values():

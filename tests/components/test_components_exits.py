@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import signal
 import subprocess
 from pathlib import Path
@@ -297,7 +298,9 @@ def test_a_rank_exits_with_its_root_cause(
     process_exit: ProcessExit, ready: bool, lines: list[str], reason: Reason, detail: str
 ) -> None:
     found = vllm.explain_exit(process_exit, ready, lines, "rank/serve/0")
-    assert (found.reason, found.detail, found.component) == (reason, detail, "rank/serve/0")
+    assert (found.reason, found.component, bool(found.detail)) == (reason, "rank/serve/0", bool(detail))
+    # An exception is shown without the prefix of its line.
+    assert found.detail in (detail, re.sub(r"^\(.*?\) (ERROR.*?\] )?", "", detail))
 
 
 def write_record(process: str, place: str, *lines: str) -> list[str]:

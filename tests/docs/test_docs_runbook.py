@@ -7,11 +7,11 @@ from pathlib import Path
 
 import pytest
 
-from yrnode.model.cause import Reason
-from yrnode.policy.incidents.advice import ADVICE
+from yrnode.policy.incidents.advice import ADVICE, CANNOT_START, AdviceTemplate
 
 ROOT = Path(__file__).resolve().parents[2]
 RUNBOOK = (ROOT / "docs/runbook.md").read_text("utf-8")
+TEMPLATES = (*ADVICE.values(), CANNOT_START)
 ALERTS = (ROOT / "packaging/prometheus/alerts.yaml").read_text("utf-8")
 
 
@@ -20,9 +20,8 @@ def test_every_alert_has_a_section_and_every_section_an_alert() -> None:
     assert sorted(sections) == sorted(re.findall(r"^ *- alert: (\w+)", ALERTS, re.MULTILINE))
 
 
-@pytest.mark.parametrize("kind", ADVICE, ids=lambda kind: kind.value)
-def test_the_section_of_an_advice_exists_and_has_its_commands(kind: Reason) -> None:
-    advice = ADVICE[kind]
+@pytest.mark.parametrize("advice", TEMPLATES, ids=lambda advice: advice.runbook)
+def test_the_section_of_an_advice_exists_and_has_its_commands(advice: AdviceTemplate) -> None:
     section = RUNBOOK.partition(f"\n## {advice.runbook}\n")[2].partition("\n#")[0]
     assert section
     assert [command for command in advice.commands if command.partition(" {")[0] not in section] == []
@@ -30,7 +29,7 @@ def test_the_section_of_an_advice_exists_and_has_its_commands(kind: Reason) -> N
 
 def test_the_chinese_runbook_has_every_heading_that_an_alert_or_an_advice_names() -> None:
     chinese = (ROOT / "docs/runbook.zh.md").read_text("utf-8")
-    headings = {*re.findall(r"- alert: (\w+)", ALERTS), *(advice.runbook for advice in ADVICE.values())}
+    headings = {*re.findall(r"- alert: (\w+)", ALERTS), *(advice.runbook for advice in TEMPLATES)}
     assert [name for name in headings if f"## {name}\n" not in chinese and f"runbook: {name}`" not in chinese] == []
 
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import os
 from collections.abc import AsyncIterator
 from dataclasses import replace
 from pathlib import Path
@@ -128,22 +127,6 @@ def test_the_detail_of_an_exit_is_redacted_before_it_is_cut(host: Host) -> None:
     assert cause is not None
     assert "x *** y" in cause.detail
     assert len(cause.detail) <= 300
-
-
-async def test_a_failed_check_gets_the_exception_of_the_engine(host: Host) -> None:
-    prefix = "(Worker pid=7) ERROR 01-01 00:00:00 [executor.py:1]"
-    (host.root / "log").write_text(f"{prefix} WorkerProc hit an exception.\n{prefix} {LONG_ERROR}\n")
-    host.fail_check("health")
-    await host.details.sample()
-    await until("the exception", lambda: "x *** y" in host.details.explain_failure(CHECK_FAILED).detail)
-
-
-async def test_a_log_that_hangs_delays_nothing(host: Host) -> None:
-    os.mkfifo(host.root / "log")
-    host.fail_check("health")
-    await host.details.sample()
-    assert host.details.explain_failure(CHECK_FAILED) == CHECK_FAILED
-    (host.root / "log").write_text("")
 
 
 async def test_findings_are_events_and_kernel_lines_are_not_repeated(reporting: Host) -> None:

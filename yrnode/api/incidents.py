@@ -121,6 +121,7 @@ def _build_cause(cause: Cause) -> CulpritJson:
         "detail": cause.detail,
         "exit_code": cause.exit_code,
         "signal": cause.signal,
+        "error": cause.error,
     }
 
 

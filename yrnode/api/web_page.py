@@ -14,6 +14,7 @@ from typing import Any
 
 from yrnode.api.timestamps import format_timestamp
 from yrnode.model.event import Event, EventType
+from yrnode.model.known_errors import KNOWN_ERRORS
 from yrnode.model.units import format_time_span
 
 Json = Mapping[str, Any]
@@ -46,8 +47,9 @@ def _read_asset(name: str) -> str:
 @functools.cache
 def _build_script() -> str:
     phrases = json.dumps({event_type.value: event_type.phrase for event_type in EventType})
+    errors = json.dumps({name: {"meaning": e.meaning[1], "cure": e.cure[1]} for name, e in KNOWN_ERRORS.items()})
     scripts = "".join(map(_read_asset, _SCRIPTS))
-    return f'(() => {{\n"use strict";\nconst PHRASES = {phrases};\n{scripts}}})();'
+    return f'(() => {{\n"use strict";\nconst PHRASES = {phrases};\nconst ERRORS_ZH = {errors};\n{scripts}}})();'
 
 
 @functools.cache

@@ -54,5 +54,6 @@ RECORD_KEYS: dict[type, dict[str, Doc]] = {
         "signal": Doc("the signal that ended the process"),
         "is_symptom": Doc("a fault of any other rank of the group has the same effect"),
         "still_answers": Doc("the ranks still answer requests that do not need the external cache"),
+        "error": Doc("the name of the error in the output of a rank; `other` for an unknown one"),
     },
 }

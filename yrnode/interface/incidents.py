@@ -27,6 +27,7 @@ class CulpritJson(TypedDict):
     detail: Annotated[str, Doc("what was seen, such as the last line of a log")]
     exit_code: Annotated[int | None, Doc("the exit code of the process")]
     signal: Annotated[int | None, Doc("the signal that ended the process")]
+    error: Annotated[str, Doc("the name of the error in the output of a rank; `other` for an unknown one")]
 
 
 class FailedAttemptJson(CulpritJson):

@@ -24,7 +24,7 @@ class Reason(OpenEnum):
     OUT_OF_MEMORY = "out-of-memory"  # killed by the kernel; only in reports, no decision depends on it
     CHECK_FAILED = "check-failed"  # a check failed as often as its threshold allows
     HUNG = "hung"  # the process runs, but two checks show that it does not work
-    ENGINE_FAULT = "engine-fault"  # an engine with fault tolerance reports an exception, or does not recover
+    ENGINE_FAULT = "engine-fault"  # an engine reports an exception and stays alive, or does not recover
     START_TIMEOUT = "start-timeout"  # not ready within the start timeout
     START_FAILED = "start-failed"  # exited before it was ready, or could not be launched
     CONFIGURATION = "configuration"  # the configuration cannot work, so there is no retry
@@ -109,6 +109,7 @@ class Cause(Extensible):
     `stalled_s`: only for a hang that may have been long work, the limit that it has reached.
     `is_symptom`: a fault of any other rank of the group has the same effect, such as a timeout.
     `still_answers`: the ranks still answer requests that do not need the external cache.
+    `error`: the name of the error that a rank's output shows (`known_errors.py`).
     """
 
     reason: Reason
@@ -121,6 +122,7 @@ class Cause(Extensible):
     signal: Count | None = None
     is_symptom: bool = False
     still_answers: bool = False
+    error: Name = ""
 
     def __post_init__(self) -> None:
         truncate_fields(self, "message", "detail")

@@ -19,7 +19,7 @@ from yrnode.model.cluster import (
 )
 from yrnode.model.engine_recovery import EnginePoll
 from yrnode.model.group import GroupKind, GroupOperation, GroupRecord
-from yrnode.model.incident import Incident, NodeTime
+from yrnode.model.incident import FaultReport, Incident, NodeTime
 from yrnode.model.layout import GroupLayout, RouterLayout
 from yrnode.model.lifecycle import ComponentOperation, ComponentState
 from yrnode.model.memory import MemoryStatus
@@ -183,6 +183,12 @@ class NodeState:
         if len(cause.detail) > MAX_DETAIL_LENGTH:
             cause = replace(cause, detail=shorten_text(self.redact(cause.detail), MAX_DETAIL_LENGTH))
         self._set(replace(self.components[name], exit_cause=self.redact_cause(cause), exited_at=at))
+
+    def record_fault(self, name: str, fault: FaultReport | None, replaced: FaultReport | None = None) -> None:
+        """Report the fault of a component that is being stopped."""
+        view = self._set(replace(self.components[name], last_fault=fault))
+        if fault is not None and view.spec.group is not None:
+            self._set_group(fault_reports.replace_report(self.groups[view.spec.group], replaced, fault))
 
     def record_cleanup(self, name: str, blocker: Cause | None) -> None:
         """The clean-up before a start has ended. `blocker`: why the component cannot start."""
@@ -371,14 +377,8 @@ class NodeState:
             if before.spec.group is not None and not (group := self.groups[before.spec.group]).should_run:
                 self._set_group(replace(group, stopped_on_purpose=action.cause.reason is Reason.OPERATOR))
             with self.catch(f"fault report of {before.name}"):
-                self._record_fault(before, action.cause, now)
-
-    def _record_fault(self, before: ComponentView, stop_cause: Cause, now: float) -> None:
-        fault = fault_reports.find_fault(before, stop_cause, self.create_snapshot(now))
-        fault = fault and replace(fault, cause=self.explain_failure(fault.cause))
-        self._set(replace(self.components[before.name], last_fault=fault))
-        if fault is not None and before.spec.group is not None:
-            self._set_group(fault_reports.add_reports(self.groups[before.spec.group], fault))
+                fault = fault_reports.find_fault(before, action.cause, self.create_snapshot(now))
+                self.record_fault(before.name, fault and replace(fault, cause=self.explain_failure(fault.cause)))
 
     def _set(self, view: ComponentView) -> ComponentView:
         self.components = {**self.components, view.name: view}

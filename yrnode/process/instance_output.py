@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
+from collections.abc import Iterator
 from pathlib import Path
 
 from yrnode.process.log_rotation import list_rotated_files
 from yrnode.process.paths import open_regular
 
 MAX_OUTPUT_BYTES = 128 * 1024
+BLOCK_BYTES = 256 * 1024
 
 
 def format_header(name: str, instance: str, generation: int) -> bytes:
@@ -26,6 +29,27 @@ def read_instance_output(path: Path, instance: str) -> list[str]:
             break
     _, found, lines = output.decode("utf-8", "replace").rpartition(marker)
     return lines.splitlines()[1 if found else 0 :]
+
+
+def read_blocks_backwards(path: Path, instance: str) -> Iterator[str]:
+    """All that this instance wrote, in blocks of whole lines, the last block first."""
+    rest, marker = b"", f" instance {instance} generation ".encode()
+    for block in _read_files_backwards(path):
+        _, header, lines = (block + rest).rpartition(marker)
+        rest, newline, lines = lines.partition(b"\n")
+        # The rest of a line is dropped if it is longer than a block.
+        rest = (rest + newline)[:BLOCK_BYTES]
+        yield lines.decode("utf-8", "replace")
+        if header:
+            return
+    yield rest.decode("utf-8", "replace")
+
+
+def _read_files_backwards(path: Path) -> Iterator[bytes]:
+    for name in (path, *reversed(list_rotated_files(path))):
+        with contextlib.suppress(OSError), open_regular(name) as file:
+            for end in range(os.fstat(file.fileno()).st_size, 0, -BLOCK_BYTES):
+                yield file.read(end - file.seek(max(0, end - BLOCK_BYTES)))
 
 
 class OutputReader:

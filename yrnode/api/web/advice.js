@@ -43,6 +43,13 @@ const ADVICE_ZH = {
   "operator": "将保持停止，直到在 {node} 上手动启动。",
 };
 
+/* The same for ERROR_ADVICE. The meanings and cures are those of model/known_errors.py. */
+const ERROR_ADVICE_ZH = {
+  "cannot-start": "需要处理：无法在 {node} 上启动：{meaning}；请{cure}。yrnode 会继续重试，间隔逐渐加长。",
+  "act": "{advice}{meaning}；请{cure}。",
+  "wait": "{advice}{meaning}；若反复出现，请{cure}。",
+};
+
 /* The same for api/config_notices.py. */
 const NOTICES_ZH = {
   "rejected": "修订版本 {current} 未通过 {nodes} 的校验；请在相应节点上排除问题，或应用修正后的文件。",
@@ -67,6 +74,8 @@ const PLACES_ZH = new Map([["any node", "任一节点"], ["the hosts", "主机"]
 function describeAdvice(advice, templates = ADVICE_ZH) {
   const template = lang === "zh" && templates[advice.kind];
   if (!template) return advice.text;
-  const text = template.replace(/\{(\w+)\}/g, (_, name) => PLACES_ZH.get(advice.values[name]) ?? advice.values[name]);
+  const error = ERRORS_ZH[advice.values.error], values = {...advice.values, ...error};
+  const whole = error ? ERROR_ADVICE_ZH[values.error_form].replace("{advice}", template) : template;
+  const text = whole.replace(/\{(\w+)\}/g, (_, name) => PLACES_ZH.get(values[name]) ?? values[name]);
   return text.replace(/(\p{Script=Han}) (?=\p{Script=Han})/gu, "$1");
 }

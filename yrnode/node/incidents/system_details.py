@@ -16,20 +16,17 @@ import signal
 import time
 from collections import deque
 from collections.abc import Callable
-from concurrent.futures import Future
 from dataclasses import replace
 
-from yrnode import threads
-from yrnode.checks.engine_errors import find_fatal_exception, names_own_error
 from yrnode.model.cause import MAX_DETAIL_LENGTH, Cause, Reason
 from yrnode.model.event import EventType
-from yrnode.model.lifecycle import ComponentState, Tier
+from yrnode.model.known_errors import PROCESS_DIED, name_error
+from yrnode.model.lifecycle import Tier
 from yrnode.model.redaction import shorten_text
 from yrnode.model.snapshot import ComponentView
 from yrnode.node.incidents import system_tools
 from yrnode.node.state import NodeState
 from yrnode.process.control_group import ControlGroup
-from yrnode.process.instance_output import read_instance_output
 from yrnode.telemetry.events import EventLog
 
 SAMPLE_PERIOD_S = 1.0
@@ -65,23 +62,13 @@ class SystemDetails:
         self._rejected_tasks = CounterHistory(control_group.count_rejected_tasks)
         self._explained_exits: dict[str, float | None] = {}
         """The time of the last exit that was explained, by component."""
-        self._exceptions: dict[str, str] = {}
-        """From the logs of ranks with a failing check, by instance."""
-        self._reading_logs: Future[None] | None = None
         self._unreported: dict[str, Cause] = {}
         self._has_unreported = asyncio.Event()
 
     async def sample(self) -> None:
-        """Called periodically. Logs are read in advance, because a stop cannot wait for their mount."""
+        """Called periodically."""
         self._oom_kills.update()
         self._rejected_tasks.update()
-        ranks = [view for view in self._node_state.components.values() if _is_failing_rank(view)]
-        if ranks and (self._reading_logs is None or self._reading_logs.done()):
-            self._reading_logs = threads.POOL.submit(self._read_exceptions, ranks)
-
-    def _read_exceptions(self, ranks: list[ComponentView]) -> None:
-        outputs = {rank.instance: read_instance_output(rank.spec.log_file, rank.instance) for rank in ranks}
-        self._exceptions = {instance: self._shorten(find_fatal_exception(o)) for instance, o in outputs.items()}
 
     def _shorten(self, text: str) -> str:
         return shorten_text(self._node_state.redact(text), MAX_DETAIL_LENGTH)
@@ -102,8 +89,6 @@ class SystemDetails:
         self._oom_kills.update()
         self._rejected_tasks.update()
         failed_at = _get_exit_time(view) or time.monotonic()
-        if (exception := self._exceptions.get(view.instance, "")) not in cause.detail and view.exit_cause is None:
-            cause = _prepend_detail(cause, exception)
         if message := self._assign_oom_kill(view, cause, failed_at):
             cause = replace(cause, reason=Reason.OUT_OF_MEMORY, message=message, is_symptom=False)
             cause = _prepend_detail(cause, self._describe_memory())
@@ -195,11 +180,6 @@ def _is_near(at: float, failed_at: float) -> bool:
     return failed_at - BEFORE_FAILURE_S <= at <= failed_at + AFTER_FAILURE_S
 
 
-def _is_failing_rank(view: ComponentView) -> bool:
-    is_running = view.tier is Tier.ENGINE and view.state in (ComponentState.READY, ComponentState.UNHEALTHY)
-    return is_running and view.exit_cause is None and any(h.consecutive_failures for h in view.checks.values())
-
-
 def _get_exit_time(view: ComponentView) -> float | None:
     """When the main process or an engine process has exited, whichever was first."""
     engines = view.checks.get("processes")
@@ -209,7 +189,7 @@ def _get_exit_time(view: ComponentView) -> float | None:
 def _may_have_been_killed(view: ComponentView, cause: Cause) -> bool:
     """Whether a process has ended whose signal yrnode cannot read: an adopted one, or a child of a rank."""
     is_exit = cause.reason in (Reason.EXITED, Reason.START_FAILED, Reason.CHECK_FAILED) and _get_exit_time(view)
-    if not is_exit or cause.signal or names_own_error(cause.detail):
+    if not is_exit or cause.signal or name_error(cause.detail) not in ("", PROCESS_DIED.name):
         return False
     return view.tier is Tier.ENGINE or cause.exit_code is None
 

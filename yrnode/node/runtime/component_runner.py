@@ -28,6 +28,7 @@ from functools import partial
 
 from yrnode import threads
 from yrnode.checks.check_context import CheckContext
+from yrnode.checks.engine_errors import find_fatal_exception, find_last_exception, read_failure_output
 from yrnode.cleanup import component_cleanup
 from yrnode.cleanup.component_cleanup import LeftoverKind, remove_instance_leftovers
 from yrnode.components.exit_causes import create_exit_cause
@@ -46,6 +47,7 @@ from yrnode.node.runtime.start_preparation import StartPreparation
 from yrnode.node.state import NodeState
 from yrnode.policy import mounts
 from yrnode.policy.group.serving import is_stopping_after_failure
+from yrnode.policy.incidents.fault_reports import add_logged_error, answers_with_errors
 from yrnode.process import process_table, termination
 from yrnode.process.adoption import adopt_instance
 from yrnode.process.exit import ProcessExit
@@ -222,7 +224,8 @@ class ComponentRunner:
         was_ready, pid = view.ready_at is not None, instance.record.main.pid if instance.record.main else None
 
         def read_cause() -> Cause:
-            lines = read_instance_output(view.spec.log_file, instance.id)
+            read = read_failure_output if view.spec.group else read_instance_output
+            lines = read(view.spec.log_file, instance.id)
             return explain_exit(view.spec, process_exit, was_ready, lines, pid)
 
         async def explain() -> None:
@@ -270,16 +273,38 @@ class ComponentRunner:
         self._node_state.record_full_stop(self.name)
 
     async def _stop_instance(self, instance: Instance) -> None:
-        must_kill = False
+        must_kill, reading = False, None
+        with background.continue_after_error(f"{self.name} log"):
+            reading = self._begin_reading_error(instance)
         with background.continue_after_error(f"{self.name} pre-stop"):
             in_lockstep = self._lockstep.done() and not self._lockstep.exception() and self._lockstep.result()
             must_kill = in_lockstep and is_stopping_after_failure(self.view, self._node_state.groups)
             await self._pre_stop_hook(self.name, must_kill)
         while remaining := await self._end_processes(instance, must_kill):
             await self._wait_for_remaining(remaining)
+        if reading is not None:
+            # The group may start, and so name its culprit, as soon as all ranks have stopped.
+            await asyncio.wait([reading])
         with background.continue_after_error(f"{self.name} leftovers"):
             instance.close()
             await asyncio.to_thread(remove_instance_leftovers, instance, self.owner, self._count_removed)
+
+    def _begin_reading_error(self, instance: Instance) -> asyncio.Task[None] | None:
+        """The log of each rank of a failed group may show the culprit. The stop adds errors, so it is read first."""
+        view, state = self.view, self._node_state
+        if not view.spec.group or not (view.last_fault or state.groups[view.spec.group].record.needs_reports):
+            return None
+        if mounts.list_outages(view, state.create_snapshot(time.monotonic())):
+            return None
+        find = find_last_exception if answers_with_errors(view) else find_fatal_exception
+        reading = threads.POOL.submit(lambda: find(read_failure_output(view.spec.log_file, instance.id)))
+
+        async def record() -> None:
+            if await threads.wait_until_done(reading, EXPLAIN_TIMEOUT_S) and reading.result():
+                error, snapshot = state.redact(reading.result()), state.create_snapshot(time.monotonic())
+                state.record_fault(self.name, add_logged_error(view, error, snapshot), view.last_fault)
+
+        return background.start_once(f"{self.name} log", record())
 
     async def _end_processes(self, instance: Instance, must_kill: bool) -> list[ProcessInfo]:
         """Return the processes that remain."""

@@ -128,3 +128,12 @@ ADVICE = {
     ),
 }
 """`RECOVERED` is for an incident whose lost node has returned or was removed."""
+
+ERROR_ADVICE = {
+    "cannot-start": "action needed: it cannot start on {node}: {meaning}; {cure}; yrnode keeps trying, with growing "
+    "delays",
+    "act": "{advice}; {meaning}; {cure}",
+    "wait": "{advice}; {meaning}; if this repeats, {cure}",
+}
+"""For a cause with an error of `model/known_errors.py`. `advice` is that for its reason."""
+CANNOT_START = AdviceTemplate(True, ERROR_ADVICE["cannot-start"], "A rank cannot start", (_LOGS, _RESTART))

@@ -2,10 +2,12 @@
 
 The node that notices a fault first often sees only a victim, because the ranks of a group fail together. So:
 
-1. Symptoms, such as timeouts, count only if nothing else was reported.
-2. The candidates are the faults that may have been the first, after a correction of the clocks.
-3. A node is preferred to a component, and a fault that no other rank can cause, such as a kill, to an exit.
-4. If several candidates remain, all are named.
+1. Symptoms, such as a timeout or a lost peer in the log, count only if nothing else was reported.
+2. A failed check counts only if no rank has an error of its own in its log.
+3. The candidates are the faults that may have been the first, after a correction of the clocks.
+4. A node is preferred to a component, a fault that no other rank can cause, such as a kill, to an error in the log,
+   and that to an exit without one.
+5. If several candidates remain, all are named.
 """
 
 from __future__ import annotations
@@ -13,7 +15,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
 
-from yrnode.model.cause import HOST_PROBLEMS, Cause, Reason
+from yrnode.model.cause import Reason
 from yrnode.model.group import GroupRecord
 from yrnode.model.incident import Certainty, FaultReport, Incident
 from yrnode.model.snapshot import GroupView, Snapshot
@@ -23,7 +25,6 @@ from yrnode.policy.operator_requests import get_group_record
 SIMULTANEOUS_S = 0.5
 """The order of faults on different nodes is not known if they are closer than this."""
 MAX_CULPRITS = 4
-_INDEPENDENT = HOST_PROBLEMS | {Reason.KILLED, Reason.OUT_OF_MEMORY, Reason.HUNG, Reason.CONFIGURATION}
 
 
 def finalize_incident(group: GroupView, snapshot: Snapshot) -> Incident | None:
@@ -65,10 +66,11 @@ def apply_reports(incident: Incident, reports: Sequence[FaultReport], snapshot: 
     """Return the incident with the culprits and the beginning that these reports show."""
     if not reports:
         return incident
-    candidates = _select_first([r for r in reports if not r.cause.is_symptom] or reports, snapshot)
+    candidates = _select_first(_select_by_error(reports), snapshot)
     nodes = [report for report in candidates if not report.cause.component]
-    independent = [report for report in candidates if _is_independent(report.cause)]
-    chosen = nodes or independent or candidates
+    independent = [report for report in candidates if fault_reports.is_independent(report.cause)]
+    with_error = [report for report in candidates if report.cause.error and not report.cause.is_symptom]
+    chosen = nodes or independent or with_error or candidates
     # Of the reports about a node, its own one counts. A lost machine also refuses connections while it boots.
     chosen = sorted(chosen, key=lambda r: (r.at.node == r.cause.node, r.cause.reason is Reason.NODE_LOST))
     by_culprit = {report.cause.culprit: report.cause for report in chosen}
@@ -79,7 +81,7 @@ def apply_reports(incident: Incident, reports: Sequence[FaultReport], snapshot: 
     elif culprits[0].is_symptom:
         culprits = culprits[:1]
         certainty = Certainty.CERTAIN if layout and layout.rank_count == 1 else Certainty.UNKNOWN
-    elif not (nodes or independent or snapshot.cluster_synced) and layout and len(layout.nodes) > 1:
+    elif not (nodes or independent or with_error or snapshot.cluster_synced) and layout and len(layout.nodes) > 1:
         # The reports of the other nodes cannot be read.
         certainty = Certainty.UNKNOWN
     elif nodes or independent or len(culprits) == 1:
@@ -90,8 +92,12 @@ def apply_reports(incident: Incident, reports: Sequence[FaultReport], snapshot: 
     return replace(incident, began_at=began_at, culprits=culprits, certainty=certainty)
 
 
-def _is_independent(cause: Cause) -> bool:
-    return not cause.is_symptom and (cause.reason in _INDEPENDENT or cause.signal == fault_reports.SIGKILL)
+def _select_by_error(reports: Sequence[FaultReport]) -> Sequence[FaultReport]:
+    """Return the reports that may be the cause, whatever their order in time."""
+    suspects = [report for report in reports if not report.cause.is_symptom]
+    if any(report.cause.error for report in suspects):
+        return [r for r in suspects if r.cause.error or r.cause.reason not in fault_reports.FAILED_CHECKS]
+    return suspects or reports
 
 
 def _select_first(reports: Sequence[FaultReport], snapshot: Snapshot) -> list[FaultReport]:

@@ -5,14 +5,16 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import replace
 
-from yrnode.model.cause import Cause, Reason
+from yrnode.model.cause import HOST_PROBLEMS, Cause, Reason
 from yrnode.model.group import GroupKind, GroupRecord, GroupState
 from yrnode.model.incident import FaultReport
+from yrnode.model.known_errors import is_victim
 from yrnode.model.lifecycle import IN_SERVICE, RUNNING, ComponentState
 from yrnode.model.limits import DAY_S
 from yrnode.model.redaction import shorten_text
 from yrnode.model.snapshot import ComponentView, Connection, GroupView, NodeAbsence, Snapshot
 from yrnode.policy.cluster_sync import LEASE_TTL_S
+from yrnode.policy.error_causes import classify_rank_error
 
 MAX_REPORTS, MAX_TEXT_LENGTH = 4, 300
 UNKNOWN_TIME_S = DAY_S
@@ -20,6 +22,8 @@ UNKNOWN_TIME_S = DAY_S
 SIGKILL = 9
 HOST_KILL_S = 1.0
 """Independent components that are killed within this time have a common cause."""
+FAILED_CHECKS = (Reason.CHECK_FAILED,)
+_INDEPENDENT = HOST_PROBLEMS | {Reason.KILLED, Reason.OUT_OF_MEMORY, Reason.CONFIGURATION}
 
 
 def find_fault(component: ComponentView, stop_cause: Cause, snapshot: Snapshot) -> FaultReport | None:
@@ -56,7 +60,46 @@ def find_fault(component: ComponentView, stop_cause: Cause, snapshot: Snapshot) 
     for check in local if cause is component.exit_cause else local or failing:
         if (since := component.checks[check.name].failing_since) < at:
             at, uncertainty_s = since, min(check.period_s + check.timeout_s, DAY_S)
-    return FaultReport(prepare_cause(cause, component.name, snapshot), snapshot.to_node_time(at), uncertainty_s)
+    cause = prepare_cause(_mark_victim(cause), component.name, snapshot)
+    return FaultReport(cause, snapshot.to_node_time(at), uncertainty_s)
+
+
+def is_independent(cause: Cause) -> bool:
+    """Whether no other rank can cause the fault. A rank that hangs after an exception is judged by that."""
+    is_frozen = cause.reason is Reason.HUNG and not cause.error
+    return not cause.is_symptom and (is_frozen or cause.reason in _INDEPENDENT or cause.signal == SIGKILL)
+
+
+def _mark_victim(cause: Cause) -> Cause:
+    return replace(cause, is_symptom=True) if is_victim(cause.error) and not is_independent(cause) else cause
+
+
+def answers_with_errors(rank: ComponentView) -> bool:
+    """Whether an exception that has ended only a request may explain the fault of this rank."""
+    cause = rank.last_fault.cause if rank.last_fault else None
+    return cause is not None and cause.reason in FAILED_CHECKS and not cause.is_symptom
+
+
+def add_logged_error(rank: ComponentView, text: str, snapshot: Snapshot) -> FaultReport | None:
+    """Return the report of a rank that stops with its failed group, with the error that its log had at that time.
+
+    A worker may stay alive after its exception, so that its rank only hangs, or even seems healthy.
+    """
+    fault = rank.last_fault
+    if fault is not None and (fault.cause.error or not fault.cause.component):
+        return fault
+    reason = Reason.START_FAILED if rank.ready_at is None else Reason.ENGINE_FAULT
+    logged = classify_rank_error(Cause(reason, "logged an error", text, rank.name))
+    is_unrelated = fault is None or is_independent(fault.cause)
+    is_killed = fault is not None and is_independent(fault.cause) and fault.cause.reason is not Reason.HUNG
+    if not logged.error or is_killed or (is_unrelated and is_victim(logged.error)):
+        return fault
+    if fault is not None:
+        detail = "; ".join(filter(None, (text, fault.cause.detail)))
+        logged = replace(fault.cause, detail=detail, error=logged.error)
+    cause = prepare_cause(replace(logged, is_symptom=is_victim(logged.error)), rank.name, snapshot)
+    # The error may be much older than its first effect.
+    return FaultReport(cause, fault.at if fault else snapshot.to_node_time(rank.since), UNKNOWN_TIME_S)
 
 
 def prepare_cause(cause: Cause, component: str, snapshot: Snapshot) -> Cause:
@@ -94,8 +137,18 @@ def add_reports(group: GroupView, *reports: FaultReport) -> GroupView:
     recovery = group.record.recovery
     known = {*recovery.lost_ranks, *recovery.vacated_nodes}
     reports = tuple(report for report in reports if (report.cause.component or report.cause.node) not in known)
-    ended = sorted((*group.ended, *reports), key=lambda report: (report.cause.is_symptom, report.at.wall))
+    ended = sorted(
+        (*group.ended, *reports), key=lambda r: (r.cause.is_symptom, not _is_explained(r.cause), r.at.wall)
+    )
     return replace(group, ended=tuple(ended[:MAX_REPORTS]))
+
+
+def _is_explained(cause: Cause) -> bool:
+    return bool(cause.error) or not cause.component or is_independent(cause)
+
+
+def replace_report(group: GroupView, old: FaultReport | None, new: FaultReport) -> GroupView:
+    return add_reports(replace(group, ended=tuple(report for report in group.ended if report != old)), new)
 
 
 def are_reports_obsolete(group: GroupView, new: GroupRecord) -> bool:

@@ -8,11 +8,12 @@ from dataclasses import dataclass, replace
 from yrnode.model.cause import HOST_PROBLEMS, Cause, Reason
 from yrnode.model.group import GroupRecord, GroupState, Phase
 from yrnode.model.incident import Affected, IncidentSummary, NodeTime, Problem
+from yrnode.model.known_errors import KNOWN_ERRORS, is_victim
 from yrnode.model.layout import ETCD_COMPONENT
 from yrnode.model.lifecycle import ComponentState
 from yrnode.model.snapshot import Snapshot
 from yrnode.policy.incidents import node_health
-from yrnode.policy.incidents.advice import ADVICE
+from yrnode.policy.incidents.advice import ADVICE, CANNOT_START, ERROR_ADVICE
 from yrnode.policy.operator_requests import get_group_record
 from yrnode.policy.status.operation_progress import SLOW_START_FACTOR, OperationProgress
 
@@ -60,9 +61,36 @@ def build_outlook(summary: IncidentSummary, problems: Sequence[Problem], snapsho
     advice = create_advice(cause, snapshot, target.name)
     if obstacle is not None and cause.reason is Reason.OPERATOR:
         advice = replace(advice, action_needed=True)
+    if record is not None and (obstacle is None or cause.reason in (Reason.REPEATED_FAILURES, Reason.RESTART_LIMIT)):
+        failure = _select_explaining_cause(last_attempt, incident.culprits[0])
+        # An operator's restart and a rollout reset the count, and may have brought the cure.
+        is_retried = record.failures > 0 and record.state is not GroupState.FAILED
+        advice = _explain_error(advice, failure, is_retried)
     estimates = [p.typical_s - p.elapsed_s for p in progress if p.typical_s is not None]
     is_known = obstacle is None and not advice.action_needed and len(estimates) == len(progress)
     return Outlook(advice, obstacle, last_attempt, max(estimates) if is_known and max(estimates) > 0 else None)
+
+
+def _select_explaining_cause(last_attempt: Cause | None, culprit: Cause) -> Cause:
+    """Only the first failure of an incident is compared with the logs of all ranks."""
+    if last_attempt is None:
+        return culprit
+    is_symptom = last_attempt.is_symptom or is_victim(last_attempt.error)
+    return culprit if is_symptom and culprit.error else last_attempt
+
+
+def _explain_error(advice: Advice, failure: Cause, is_retried: bool) -> Advice:
+    """Add the meaning and the cure of a known error. If no restart can cure it, ask for the operator at once."""
+    error = KNOWN_ERRORS.get(failure.error)
+    if error is None:
+        return advice
+    form, values = "act" if advice.action_needed else "wait", advice.values
+    if is_retried and error.prevents_start and failure.reason in (Reason.START_FAILED, Reason.START_TIMEOUT):
+        form, values = "cannot-start", values | {"node": failure.node or "any node", "component": failure.component}
+        commands = tuple(command.format(**values) for command in CANNOT_START.commands)
+        advice = replace(advice, action_needed=True, commands=commands, runbook=CANNOT_START.runbook)
+    text = ERROR_ADVICE[form].format(**values, advice=advice.text, meaning=error.meaning[0], cure=error.cure[0])
+    return replace(advice, text=text, values=values | {"error": error.name, "error_form": form})
 
 
 def _mark_as_past(cause: Cause, is_first_start: bool) -> Cause:
