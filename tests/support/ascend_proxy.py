@@ -9,12 +9,15 @@ from __future__ import annotations
 import argparse
 import asyncio
 import contextlib
+import json
 from dataclasses import dataclass, field
+from pathlib import Path
 
 import aiohttp
 from aiohttp import web
 
 ISOLATED = 1e15
+TRANSFER = "kv_transfer_params"
 
 
 def key_of(server: str) -> str:
@@ -122,9 +125,14 @@ class Proxy:
         body = await request.json()
         self.requests += 1
         try:
-            first = await self._send("prefill", request.path, {**body, "max_tokens": 1, "stream": False})
+            if self.options.fake_hang_file and self.options.fake_hang_file.exists():
+                await asyncio.Event().wait()
+            prefill = {"max_tokens": 1, "stream": False, TRANSFER: {"do_remote_decode": True}}
+            first = await self._send("prefill", request.path, body | prefill)
             if first is None:
                 return web.Response(status=500, text="Internal Server Error")
+            if place := json.loads(first or "{}").get(TRANSFER):
+                body[TRANSFER] = place
             # Errors after the first byte of the response are ignored.
             return web.Response(body=await self._send("decode", request.path, body) or b"")
         finally:
@@ -160,7 +168,10 @@ def main() -> None:
     parser.add_argument("--waiting-retry-interval", type=float, default=10)
     parser.add_argument("--fake-remove-waits", action="store_true", help="answer a removal when all are idle")
     parser.add_argument("--fake-v018", action="store_true", help="poll at once, and cancel a pending removal")
+    parser.add_argument("--fake-hang-file", type=Path, help="pass nothing on while it exists; a start removes it")
     options = parser.parse_args()
+    if options.fake_hang_file:
+        options.fake_hang_file.unlink(missing_ok=True)
     proxy = Proxy(options)
 
     async def run(_: web.Application) -> None:
