@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-import asyncio
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 
 import aiohttp
 import pytest
@@ -11,7 +10,7 @@ import pytest_asyncio
 from aiohttp import web
 
 from tests.checks.conftest import Clock, Serve, create_context
-from yrnode.checks import cache_counters, engine_progress
+from yrnode.checks import cache_counters
 from yrnode.checks.cache_counters import parse_cache_counters
 from yrnode.checks.check_context import CheckTarget
 from yrnode.checks.engine_progress import EngineProgressCheck
@@ -71,22 +70,19 @@ def test_a_page_without_counters_has_none() -> None:
 
 @dataclass
 class Server:
-    """`reads`: how often its metrics were read. `released`: until it is set, they are not sent."""
+    """`reads`: how often its metrics were read."""
 
     url: str = ""
     load: int = 0
     engines: list[EngineMetrics] = field(default_factory=list)
     reads: int = 0
     broken: bool = False
-    released: asyncio.Event | None = None
 
     async def get_load(self, _: web.Request) -> web.Response:
         return web.json_response({"server_load": self.load})
 
     async def get_metrics(self, _: web.Request) -> web.Response:
         self.reads += 1
-        if self.released is not None:
-            await self.released.wait()
         return web.Response(status=500) if self.broken else web.Response(body=render_page(*self.engines))
 
 
@@ -155,24 +151,12 @@ async def test_an_error_in_the_cache_counters_does_not_change_the_result(
     assert await check.probe() is CheckStatus.OK
 
 
-async def test_the_cache_counters_are_read_within_the_timeout_of_the_check(
-    http: aiohttp.ClientSession, server: Server, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(engine_progress, "CACHE_COUNTER_TIMEOUT_S", 3600.0)
-    check = ProgressCheck(http, server)
-    timeout_s = engine_progress.CACHE_COUNTER_MARGIN_S + 0.1
-    check.check = EngineProgressCheck(replace(check.check.spec, timeout_s=timeout_s), check.context)
-    server.released = asyncio.Event()
-    assert await asyncio.wait_for(check.probe(), 60) is CheckStatus.OK
-    server.released.set()
-
-
 async def test_outdated_gauges_do_not_make_an_idle_rank_busy(http: aiohttp.ClientSession, server: Server) -> None:
     check = ProgressCheck(http, server, ranks=(0, 1))
     server.engines = [create_engine(0, running=1, local_queries=5), create_engine(1, local_queries=7)]
     for _ in range(3):
         assert await check.probe(11.0) is CheckStatus.OK
-    assert not check.check.get_activity(CheckTarget("rank/serve/0", "i1", 1, 0)).in_flight
+    assert not check.check.get_activity(CheckTarget("rank/serve/0", "i1", 1, 0)).client_requests
     assert [check.get_counts(f"rank/serve/{n}").local_queries for n in (0, 1)] == [5, 7]
 
 

@@ -118,7 +118,7 @@ async def test_a_rank_with_a_dead_link_fails_and_gets_prompts_less_often(checks:
     for _ in range(3):
         assert (await a.probe()).status is OK
         lost = await b.probe()
-    assert (lost.status, b.activity.missed_canaries, b.activity.canaries_in_flight) == (FAIL, 0, 0)
+    assert (lost.status, b.activity.missed_canaries, b.activity.tests_in_flight) == (FAIL, 0, 0)
     assert "external cache hits" in lost.detail
     assert " UTC" in lost.detail
     assert lost.measurements["lost"] >= 1

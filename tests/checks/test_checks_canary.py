@@ -16,36 +16,20 @@ from tests.checks.conftest import COMPLETION, RANK, Clock, Serve, create_context
 from tests.process.process_lab import until
 from tests.support.etcd import free_port
 from yrnode.checks.engine_activity import EngineActivity
-from yrnode.checks.engine_progress import EngineProgressCheck, EngineReading, distribute_load, parse_engine_metrics
+from yrnode.checks.engine_progress import EngineProgressCheck
 from yrnode.checks.registry import create_check
 from yrnode.model.check_result import CheckResult, CheckStatus
 from yrnode.model.spec import CheckSpec
 
 OK, FAIL, UNKNOWN = CheckStatus.OK, CheckStatus.FAIL, CheckStatus.UNKNOWN
 
-PAGE = b"""# TYPE vllm:num_requests_running gauge
-process_cpu_seconds_total %d
-vllm:num_requests_running{engine="0"} 2.0
-vllm:num_requests_waiting{engine="0"} 3.0
-vllm:kv_cache_usage_perc{engine="0"} 0.%d
-vllm:generation_tokens_total{engine="0"} %d
-vllm:request_success_total{engine="0",finished_reason="abort"} %d
+PAGE = """vllm:num_requests_running{{engine="0"}} {0.running}
+vllm:num_requests_waiting{{engine="0"}} {0.waiting}
+vllm:kv_cache_usage_perc{{engine="0"}} {0.usage}
+vllm:generation_tokens_total{{engine="0"}} {0.tokens}
+vllm:request_success_total{{engine="0",finished_reason="stop"}} {0.successes}
+vllm:request_success_total{{engine="0",finished_reason="error"}} {0.errors}
 """
-
-
-def test_only_metrics_of_the_engine_are_progress() -> None:
-    reading = parse_engine_metrics(PAGE % (1, 1, 1, 1))
-    base = reading.fingerprint
-    assert reading.unfinished == 5
-    assert parse_engine_metrics(PAGE % (2, 1, 1, 2)).fingerprint == base, "the server's CPU time and aborted requests"
-    prefill = parse_engine_metrics(PAGE % (1, 2, 1, 1)).fingerprint
-    tokens = parse_engine_metrics(PAGE % (1, 1, 2, 1)).fingerprint
-    assert base is not None
-    assert prefill is not None
-    assert tokens is not None
-    assert (prefill.all != base.all, prefill.tokens == base.tokens) == (True, True)
-    assert tokens.tokens != base.tokens
-    assert parse_engine_metrics(b"process_cpu_seconds_total 1\n") == EngineReading(None, 0, 0, 0.0)
 
 
 class Checks:
@@ -53,9 +37,10 @@ class Checks:
 
     def __init__(self, http: aiohttp.ClientSession, url: str, **params: Any) -> None:
         self.clock = Clock()
-        self.context = create_context(http, clock=self.clock)
+        self.group_urls = [url]
+        self.context = replace(create_context(http, clock=self.clock), list_group_urls=lambda _: self.group_urls)
         params |= {"url": url, "model": "m", "key": "", "group": "serve", "idle_s": 30.0, "answer_s": 0.2}
-        params |= {"load": True, "stall_timeout_s": 180.0}
+        params |= {"load": True, "stall_timeout_s": 180.0, "seats": 2}
         self.canary_spec = CheckSpec("canary", "canary", 1.0, 35.0, params=params)
         self.canary = create_check(self.canary_spec, self.context)
         self.progress = create_check(CheckSpec("progress", "engine-progress", 2.0, 5.0, params=params), self.context)
@@ -79,8 +64,17 @@ class Rank:
 
     load: int = 0
     tokens: int = 0
+    successes: int = 0
+    errors: int = 0
+    running: int = 2
+    waiting: int = 3
+    usage: float = 0.1
     status: int = 200
+    body: Any = field(default_factory=lambda: COMPLETION)
     answers: bool = True
+    has_metrics: bool = True
+    is_sleeping: bool = False
+    released: asyncio.Event = field(default_factory=asyncio.Event)
     completions: int = 0
     url: str = ""
     checks: Checks = field(init=False)
@@ -88,28 +82,38 @@ class Rank:
     async def complete(self, _: web.Request) -> web.Response:
         self.completions += 1
         if not self.answers:
-            await asyncio.Event().wait()
-        return web.json_response(COMPLETION if self.status == 200 else {"error": "Unauthorized"}, status=self.status)
+            await self.released.wait()
+        return web.json_response(self.body if self.status == 200 else {"error": "it failed"}, status=self.status)
+
+    async def get_sleep(self, _: web.Request) -> web.Response:
+        return web.json_response({"is_sleeping": self.is_sleeping})
 
     async def get_load(self, _: web.Request) -> web.Response:
         return web.json_response({"server_load": self.load})
 
     async def get_metrics(self, _: web.Request) -> web.Response:
-        return web.Response(body=PAGE % (1, 1, self.tokens, 1))
+        return web.Response(text=PAGE.format(self) if self.has_metrics else "")
+
+
+async def start_rank(http: aiohttp.ClientSession, serve: Serve, **fields: Any) -> Rank:
+    rank = Rank(**fields)
+    rank.url = await serve(
+        web.post("/v1/completions", rank.complete),
+        web.get("/load", rank.get_load),
+        web.get("/metrics", rank.get_metrics),
+        web.get("/is_sleeping", rank.get_sleep),
+    )
+    rank.checks = Checks(http, rank.url)
+    return rank
 
 
 @pytest_asyncio.fixture
 async def rank(http: aiohttp.ClientSession, serve: Serve) -> Rank:
     """A rank that has started: one canary was answered."""
-    rank = Rank()
-    rank.url = await serve(
-        web.post("/v1/completions", rank.complete),
-        web.get("/load", rank.get_load),
-        web.get("/metrics", rank.get_metrics),
-    )
-    rank.checks = Checks(http, rank.url)
+    rank = await start_rank(http, serve, tokens=1, successes=1)
     assert (await rank.checks.probe_canary()).status is OK
-    assert (await rank.checks.probe_progress()).status is OK
+    for _ in range(2):
+        assert (await rank.checks.probe_progress(1.0)).status is OK
     return rank
 
 
@@ -146,7 +150,7 @@ async def test_an_idle_rank_gets_no_canary_while_another_rank_is_not_ready(rank:
     assert rank.completions == 3
 
 
-async def test_a_busy_rank_that_makes_progress_gets_no_canary(rank: Rank) -> None:
+async def test_a_rank_that_works_off_a_queue_gets_no_canary(rank: Rank) -> None:
     rank.answers = False
     for _ in range(30):
         rank.load, rank.tokens = 9, rank.tokens + 1
@@ -160,7 +164,7 @@ async def test_a_stalled_rank_gets_two_canaries_at_once_and_then_periodic_ones(r
     rank.answers = False
     rank.load = 1
     await checks.probe_progress()
-    result = await checks.probe_progress(9.0)
+    result = await checks.probe_progress(11.0)
     assert (result.status, result.measurements["stall_limit_s"]) == (FAIL, 180.0)
     for missed in (1, 2):
         result = await checks.probe_canary(0.01)
@@ -172,7 +176,7 @@ async def test_a_stalled_rank_gets_two_canaries_at_once_and_then_periodic_ones(r
     assert result.measurements["stalled_s"] > 12
     assert re.search(r"\b1\d s \(1 in flight\)", result.detail)
     # Now its engine makes progress for others: a late canary would only show a busy rank.
-    rank.tokens += 1
+    rank.tokens += 9
     rank.load = 5
     assert (await checks.probe_progress()).status is OK
     assert (await checks.probe_canary()).status is OK
@@ -185,7 +189,7 @@ async def test_a_late_canary_is_no_miss_if_the_engine_makes_progress_for_others(
     await checks.probe_progress()
     await checks.probe_progress(9.0)
     probe = asyncio.create_task(checks.probe_canary())
-    await until(lambda: checks.activity.canaries_in_flight)
+    await until(lambda: checks.activity.tests_in_flight)
     rank.tokens += 1
     await checks.probe_progress(0.0)
     assert (await probe).status is UNKNOWN
@@ -207,11 +211,128 @@ async def test_requests_that_are_stuck_while_canaries_are_answered(rank: Rank) -
     assert (await rank.checks.probe_canary()).status is OK
     rank.tokens += 1
     result = await rank.checks.probe_progress()
-    assert (result.status, result.measurements) == (
-        FAIL,
-        {"requests_stalled_s": 14.0, "backlog_s": 12.0, "stall_limit_s": 180.0},
-    )
-    assert "14 s (2 in flight)" in result.detail
+    assert (result.status, "stalled_s" in result.measurements) == (FAIL, False)
+    assert (result.measurements["requests_stalled_s"], result.measurements["backlog_s"]) == (12, 12)
+    assert "12 s (2 in flight)" in result.detail
+
+
+async def test_a_queue_that_changes_behind_held_blocks_is_a_stall(rank: Rank) -> None:
+    rank.running, rank.usage = 0, 0.99
+    for count in range(10):
+        rank.load = rank.waiting = 2 + count % 3
+        result = await rank.checks.probe_progress()
+    assert (result.measurements["stalled_s"], result.measurements["cache_usage"]) == (18, 0.99)
+
+
+@pytest.mark.parametrize(
+    ("own", "other", "works", "is_queueing"),
+    [
+        ({}, {}, True, True),
+        ({}, {}, False, False),
+        ({}, {"running": 1}, True, False),
+        ({"usage": 0.99}, {}, True, False),
+        ({"running": 1}, {}, True, False),
+        ({"waiting": 0}, {}, True, False),
+    ],
+)
+async def test_a_rank_with_a_free_cache_may_wait_for_a_full_one(http, serve, own, other, works, is_queueing) -> None:
+    rank = await start_rank(http, serve, **{"load": 1, "running": 0, "waiting": 1, **own})
+    full = await start_rank(http, serve, **other)
+    rank.checks.group_urls += [f"http://127.0.0.1:{free_port()}", full.url]
+    results = []
+    for _ in range(30):
+        full.tokens += works
+        results.append((await rank.checks.probe_progress()).status)
+    assert (FAIL not in results) is is_queueing
+
+
+async def test_errors_are_repeated_until_a_client_succeeds(rank: Rank) -> None:
+    rank.status = 500
+    results = [await rank.checks.probe_canary(after_s) for after_s in (30.0, 0.01, 0.05)]
+    assert [(result.status, result.measurements) for result in results] == [(FAIL, {})] * 3
+    assert rank.completions == 3
+    rank.successes += 5
+    await rank.checks.probe_progress()
+    assert (await rank.checks.probe_canary()).status is OK
+    rank.errors += 5
+    await rank.checks.probe_progress(10.0)
+    assert (await rank.checks.probe_canary()).measurements == {"clients_succeed": 1}
+
+
+async def test_invalid_bodies_are_found_although_the_server_counts_successes(rank: Rank) -> None:
+    rank.body, rank.waiting, rank.load = "", 0, 2
+    for _ in range(20):
+        rank.tokens, rank.successes = rank.tokens + 50, rank.successes + 5
+        await rank.checks.probe_progress()
+        result = await rank.checks.probe_canary()
+    assert (result.status, result.measurements) == (FAIL, {"invalid_body": 1})
+
+
+@pytest.mark.parametrize("were_served", [True, False])
+async def test_clients_that_get_only_errors_while_canaries_pass(rank: Rank, were_served: bool) -> None:
+    rank.successes += 5 * were_served
+    for _ in range(12):
+        await rank.checks.probe_progress()
+        rank.errors += rank.checks.clock.now > 1012
+    for _ in range(5):
+        rank.errors += 2
+        result = await rank.checks.probe_progress()
+    assert (result.status, "succeeded_before" in result.measurements) == (FAIL, were_served)
+    assert result.measurements["failing_s"] >= 10
+    rank.successes += 1
+    assert (await rank.checks.probe_progress()).status is OK
+
+
+async def test_a_starting_rank_that_works_for_clients_passes_without_its_canary(http, serve) -> None:
+    rank = await start_rank(http, serve, answers=False, load=40)
+    probe = asyncio.create_task(rank.checks.probe_canary())
+    await until(lambda: rank.completions)
+    for tokens in (0, 50):
+        rank.tokens = tokens
+        await rank.checks.probe_progress()
+    assert "not tested yet" in (await probe).detail
+    assert probe.result().passes_gate
+
+
+async def test_without_metrics_a_late_answer_is_work(rank: Rank) -> None:
+    rank.has_metrics, rank.answers, rank.load = False, False, 40
+    await rank.checks.probe_progress()
+    assert (await rank.checks.probe_progress(20.0)).status is UNKNOWN
+    assert (await rank.checks.probe_canary()).measurements == {"missed": 1}
+    assert (await rank.checks.probe_progress()).measurements["stalled_s"] == 22
+    rank.released.set()
+    await until(lambda: not rank.checks.activity.missed_canaries)
+    assert "stalled_s" not in (await rank.checks.probe_progress()).measurements
+
+
+async def test_an_api_server_that_answers_late_is_silent_until_then(http, serve) -> None:
+    rank = Rank(load=3)
+
+    async def get_load(request: web.Request) -> web.Response:
+        await rank.released.wait()
+        return await rank.get_load(request)
+
+    checks = Checks(http, await serve(web.get("/load", get_load), web.get("/metrics", rank.get_metrics)))
+    spec, checks.progress.spec = checks.progress.spec, replace(checks.progress.spec, timeout_s=0.01)
+    assert (await checks.probe_progress()).status is UNKNOWN
+    assert (await checks.probe_progress(20.0)).measurements["stalled_s"] == 20
+    checks.progress.spec = spec
+    rank.released.set()
+    await checks.probe_progress()
+    rank.tokens += 9
+    assert (await checks.probe_progress()).status is OK
+
+
+async def test_a_sleeping_rank_gets_no_canary(rank: Rank) -> None:
+    sleep = create_check(CheckSpec("sleep", "sleep", 1.0, 60.0, params={"url": rank.url}), rank.checks.context)
+    rank.is_sleeping, rank.load = True, 2
+    assert (await sleep.probe(RANK)).measurements == {"asleep": 1}
+    for _ in range(3):
+        assert (await rank.checks.probe_progress(100.0)).status is OK
+        assert (await rank.checks.probe_canary()).status is UNKNOWN
+    rank.is_sleeping = False
+    assert ((await sleep.probe(RANK)).detail, rank.completions) == ("awake", 1)
+    assert (await rank.checks.probe_canary(30.0)).status is OK
 
 
 @pytest.mark.parametrize("status", [401, 404])
@@ -293,7 +414,7 @@ async def test_one_hung_idle_engine_of_two_is_found(head: Head) -> None:
     await head.checks.probe_progress()
     stalled = await head.checks.probe_progress(60.0)
     assert stalled.detail.startswith("engine 1: ")
-    assert stalled.measurements["stalled_s"] == pytest.approx(93, abs=1)
+    assert stalled.measurements["stalled_s"] == 60
 
 
 async def test_one_stalled_busy_engine_of_two_is_found(head: Head) -> None:
@@ -302,7 +423,7 @@ async def test_one_stalled_busy_engine_of_two_is_found(head: Head) -> None:
     for _ in range(6):
         head.tokens[0] += 5
         result = await head.checks.probe_progress()
-    assert (result.status, result.measurements["stalled_s"]) == (FAIL, 14.0)
+    assert (result.status, result.measurements["stalled_s"]) == (FAIL, 12.0)
     assert result.detail.startswith("engine 1: ")
     assert [(await head.checks.probe_canary(0.1)).measurements for _ in range(2)] == [{"missed": 1}, {"missed": 2}]
     assert set(head.completions) == {1}, "the other one makes progress"
@@ -316,7 +437,7 @@ async def test_a_request_that_no_engine_reports_is_expected_at_those_that_report
         head.tokens[0] += 5
         result = await head.checks.probe_progress()
     assert result.detail.startswith("engine 1: ")
-    assert "14 s (1 in flight)" in result.detail
+    assert "12 s (1 in flight)" in result.detail
     assert (await head.checks.probe_canary()).measurements == {"missed": 1}
     assert head.completions == [1]
 
@@ -326,11 +447,3 @@ async def test_every_engine_gets_a_canary_if_a_process_is_stopped(head: Head) ->
     head.checks.activity.process_stopped = True
     assert (await head.checks.probe_canary(1.0)).measurements == {"missed": 1}
     assert sorted(head.completions) == [0, 1]
-
-
-def test_the_load_of_a_server_is_distributed_to_its_engines() -> None:
-    assert distribute_load(7, [2]) == [7], "one engine: the server's number"
-    assert distribute_load(None, [2]) == [2]
-    assert distribute_load(None, [2, 0]) == [2, 0]
-    assert distribute_load(5, [2, 0, 1]) == [2, 2, 1]
-    assert distribute_load(2, [2, 1]) == [2, 1]

@@ -150,7 +150,7 @@ async def test_canaries_that_decode_does_not_answer_are_missed_until_prefill_is_
 @pytest.mark.parametrize(("in_flight", "missed"), [(0, None), (3, 1)])
 async def test_a_full_prefill_rank_does_not_hide_a_stall(pair: Pair, in_flight: int, missed: int | None) -> None:
     await pair.probe()
-    pair.activity.add_reading(in_flight, None, pair.clock.now)
+    pair.activity.record_demand(in_flight, in_flight, pair.clock.now)
     for server in pair.prefill:
         server.statuses = [None]
     assert (await pair.probe()).measurements.get("missed") == missed

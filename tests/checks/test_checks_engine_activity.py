@@ -1,145 +1,204 @@
-"""Whether an engine makes progress, calculated from its metrics and from the canaries that it gets."""
+"""What an engine delivers, calculated from its metrics and from the tests that it gets."""
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 
-from yrnode.checks.engine_activity import STUCK_REQUEST_COUNT, EngineActivities, EngineActivity, MetricsFingerprint
+from yrnode.checks.engine_activity import BACKLOG_REQUESTS, EngineActivities, EngineActivity
+from yrnode.checks.engine_metrics import EngineReading, distribute_load, parse_engine_metrics, parse_metrics_by_engine
+
+PAGE = b"""# TYPE vllm:num_requests_running gauge
+process_cpu_seconds_total 1
+vllm:num_requests_running{engine="0"} 2.0
+vllm:num_requests_waiting{engine="0"} 3.0
+vllm:num_requests_waiting_by_reason{engine="0",reason="capacity"} 2.0
+vllm:num_requests_waiting_by_reason{engine="0",reason="deferred"} 1.0
+vllm:kv_cache_usage_perc{engine="0"} 0.5
+vllm:prefix_cache_queries_total{engine="0"} 100.0
+vllm:iteration_tokens_total_count{engine="0"} 100.0
+vllm:generation_tokens_total{engine="0"} 70.0
+vllm:estimated_flops_per_gpu_total{engine="0"} 1.5e+12
+vllm:request_success_total{engine="0",finished_reason="stop"} 4.0
+vllm:request_success_total{engine="0",finished_reason="length"} 5.0
+vllm:request_success_total{engine="0",finished_reason="abort"} 100.0
+vllm:request_success_total{engine="0",finished_reason="error"} 1.0
+http_requests_total{handler="/v1/completions",method="POST",status="2xx"} 11.0
+http_requests_total{handler="/v1/completions",method="POST",status="4xx"} 100.0
+http_requests_total{handler="/v1/completions",method="POST",status="5xx"} 2.0
+http_requests_total{handler="/v1/models",method="GET",status="2xx"} 100.0
+"""
+STILL = EngineReading(True, flops=1.0)
 
 
-def fingerprint(value: int, tokens: int = 0) -> MetricsFingerprint:
-    return MetricsFingerprint(value, tokens)
+def test_the_metrics_of_a_page() -> None:
+    assert parse_engine_metrics(PAGE) == EngineReading(True, 70, 1.5e12, 9, 3, 11, 0, 2, 3, 1, 0.5)
+    assert parse_engine_metrics(b"process_cpu_seconds_total 1\n") == EngineReading()
+    own, other = parse_metrics_by_engine(PAGE, (0, 1))
+    assert (own.errors, own.answers) == (1, None), "the API server's counters belong to no engine"
+    assert not other.has_metrics
 
 
-def answer_canary(activity: EngineActivity, now: float) -> None:
-    activity.record_canary_sent()
-    activity.record_canary_answered(now)
-    activity.record_canary_ended()
+@pytest.mark.parametrize(
+    ("old", "new", "is_work"),
+    [
+        (b"} 70.0", b"} 71.0", True),
+        (b"1.5e+12", b"1.6e+12", True),
+        (b'"stop"} 4', b'"stop"} 5', True),
+        (b"} 100.0", b"} 200.0", False),
+        (b'"error"} 1', b'"error"} 2', False),
+        (b'waiting{engine="0"} 3', b'waiting{engine="0"} 4', False),
+        (b"} 0.5", b"} 0.6", False),
+    ],
+)
+def test_only_a_few_counters_are_work(old: bytes, new: bytes, is_work: bool) -> None:
+    assert parse_engine_metrics(PAGE.replace(old, new)).has_computed_since(parse_engine_metrics(PAGE)) is is_work
 
 
-def test_an_engine_without_requests_does_not_stall() -> None:
+@pytest.mark.parametrize(("running", "usage", "is_work"), [(1, 0.6, True), (0, 0.6, False), (1, 0.4, False)])
+def test_without_flops_a_running_request_that_fills_the_cache_is_work(running, usage, is_work) -> None:
+    before = EngineReading(True, running=running, cache_usage=0.5)
+    assert replace(before, cache_usage=usage).has_computed_since(before) is is_work
+
+
+def test_the_load_of_a_server_is_distributed_to_its_engines() -> None:
+    assert distribute_load(7, [2]) == [7], "one engine: the server's number"
+    assert distribute_load(None, [2]) == [2]
+    assert distribute_load(None, [2, 0]) == [2, 0]
+    assert distribute_load(5, [2, 0, 1]) == [2, 2, 1]
+    assert distribute_load(2, [2, 1]) == [2, 1]
+
+
+def read(activity: EngineActivity, now: float, load: int, unfinished: int | None = None, **counters: float) -> None:
+    activity.record_reading(replace(STILL, **counters), now)
+    activity.record_demand(load, load if unfinished is None else unfinished, now)
+
+
+def answer_test(activity: EngineActivity, now: float, tokens: int = 1) -> None:
+    with activity.count_test(tokens):
+        activity.record_answer(now)
+
+
+def test_an_engine_without_demand_does_not_stall() -> None:
     activity = EngineActivity()
     for now in range(100):
-        activity.add_reading(0, None, float(now))
-    assert activity.get_stalled_s(99.0) == 0.0
+        read(activity, now, 0)
+    assert activity.get_stalled_s(99) == 0
 
 
-def test_a_stall_lasts_from_the_last_change_to_the_next() -> None:
+def test_a_stall_lasts_from_the_last_work_to_the_next() -> None:
     activity = EngineActivity()
-    activity.add_reading(0, None, 0.0)
-    for now, value in ((1.0, 1), (2.0, 2), (3.0, 2), (9.0, 2)):
-        activity.add_reading(3, fingerprint(value), now)
-    assert activity.get_stalled_s(9.0) == 7.0
-    activity.add_reading(3, None, 10.0)
-    assert activity.get_stalled_s(10.0) == 8.0, "metrics that could not be read are no progress"
-    activity.add_reading(3, fingerprint(3), 11.0)
-    assert activity.get_stalled_s(11.0) == 0.0
+    for now, tokens in ((1, 1), (2, 2), (3, 2), (9, 2)):
+        read(activity, now, 3, tokens=tokens)
+    assert activity.get_stalled_s(9) == 7
+    read(activity, 11, 3, tokens=3)
+    assert activity.get_stalled_s(11) == 0
 
 
-def test_an_idle_engine_stalls_after_a_missed_canary() -> None:
+def test_a_missed_canary_keeps_the_stall_between_clients_that_give_up() -> None:
     activity = EngineActivity()
-    activity.add_reading(0, None, 0.0)
-    activity.missed_canaries += 1
-    activity.add_reading(0, fingerprint(1), 5.0)
-    activity.add_reading(0, fingerprint(1), 9.0)
-    assert activity.get_stalled_s(9.0) == 9.0
-    activity.record_canary_answered(10.0)
-    activity.add_reading(0, None, 11.0)
-    assert (activity.get_stalled_s(11.0), activity.missed_canaries) == (0.0, 0)
+    read(activity, 0, 1)
+    activity.missed_canaries = 1
+    read(activity, 9, 0)
+    assert activity.get_stalled_s(9) == 9
+    answer_test(activity, 10)
+    read(activity, 11, 0)
+    assert (activity.get_stalled_s(50), activity.missed_canaries) == (0, 0)
 
 
-def test_an_answered_canary_is_progress_of_the_engine_but_not_of_the_clients() -> None:
+def test_sleep_is_no_stall() -> None:
+    activity = EngineActivity(is_asleep=True)
+    read(activity, 0, 5)
+    read(activity, 500, 5)
+    activity.is_asleep = False
+    read(activity, 502, 5)
+    assert (activity.get_stalled_s(504), activity.get_backlog_s(504)) == (2, 2)
+
+
+def test_the_chunks_of_a_long_prompt_are_work_for_clients_while_a_test_waits_behind_it() -> None:
     activity = EngineActivity()
-    activity.add_reading(0, None, 0.0)
-    activity.add_reading(1, fingerprint(1), 1.0)
-    activity.record_canary_sent()
-    activity.record_canary_answered(20.0)
-    activity.add_reading(1, fingerprint(2, 1), 21.0)
-    assert activity.get_stalled_s(22.0) == 1.0
-    assert activity.get_requests_stalled_s(21.0) == 21.0
+    with activity.count_test():
+        for now in range(1, 30):
+            read(activity, now, 2, flops=now)
+    assert (activity.get_stalled_s(29), activity.get_requests_stalled_s(29)) == (0, 0)
 
 
-def test_the_gauges_that_a_canary_changes_are_no_progress() -> None:
+@pytest.mark.parametrize(("tokens", "stalled_s"), [(0, 20), (5, 20), (6, 0)])
+def test_only_tokens_beyond_those_of_tests_are_work_for_clients(tokens: int, stalled_s: float) -> None:
     activity = EngineActivity()
-    activity.add_reading(0, None, 0.0)
-    activity.add_reading(1, fingerprint(1), 1.0)
-    activity.record_canary_sent()
-    activity.add_reading(2, fingerprint(2), 5.0)
-    activity.record_canary_ended()
-    activity.add_reading(1, fingerprint(3), 11.0)
-    assert activity.get_stalled_s(11.0) == 11.0
-    activity.record_canary_sent()
-    activity.add_reading(2, fingerprint(4, 1), 12.0)
-    assert activity.get_stalled_s(12.0) == 0.0, "tokens that are generated while a canary waits belong to others"
-
-
-def test_the_chunks_of_a_long_prompt_are_progress_while_a_canary_waits_behind_it() -> None:
-    activity = EngineActivity()
-    activity.add_reading(0, None, 0.0)
-    activity.record_canary_sent()
-    for now in range(1, 10):
-        activity.add_reading(2, fingerprint(now), now)
-    assert (activity.get_stalled_s(9.0), activity.get_requests_stalled_s(9.0)) == (0.0, 0.0)
-
-
-@pytest.mark.parametrize(("tokens", "stalled"), [(0, True), (1, True), (2, False), (3, False)])
-def test_only_tokens_beyond_those_of_canaries_are_progress_of_clients(tokens: int, stalled: bool) -> None:
-    """One canary is answered before each reading, and the engine counts `tokens` more."""
-    activity = EngineActivity()
-    activity.add_reading(8, MetricsFingerprint(0, 0, 0), 0.0, 8)
+    read(activity, 0, 8)
     for i in range(1, 11):
-        answer_canary(activity, 2.0 * i - 0.5)
-        activity.add_reading(8, MetricsFingerprint(i, i, tokens * i), 2.0 * i, 8)
-        assert activity.get_stalled_s(2.0 * i) <= 0.5
-    assert activity.get_requests_stalled_s(20.0) == (20.0 if stalled else 0.0)
+        answer_test(activity, 2 * i - 0.5, tokens=5)
+        read(activity, 2 * i, 8, tokens=tokens * i, successes=i, flops=1 + i)
+        assert activity.get_stalled_s(2 * i) == 0
+    assert activity.get_requests_stalled_s(20) == stalled_s
+    assert not activity.do_clients_succeed(20)
 
 
-def test_the_tokens_of_two_canaries_may_be_counted_in_one_reading() -> None:
+def test_a_test_may_be_counted_one_reading_later() -> None:
     activity = EngineActivity()
-    activity.add_reading(8, MetricsFingerprint(0, 0, 0), 0.0, 8)
-    for i in range(1, 6):
-        answer_canary(activity, 4.0 * i - 3.0)
-        activity.add_reading(8, MetricsFingerprint(0, 2 * i - 1, 2 * i - 2), 4.0 * i - 2.0, 8)
-        answer_canary(activity, 4.0 * i - 1.0)
-        activity.add_reading(8, MetricsFingerprint(0, 2 * i, 2 * i), 4.0 * i, 8)
-    assert activity.get_requests_stalled_s(20.0) == 20.0
-
-
-def test_the_token_of_a_canary_may_be_counted_one_reading_later() -> None:
-    activity = EngineActivity()
-    activity.add_reading(8, MetricsFingerprint(0, 0, 0), 0.0, 8)
+    read(activity, 0, 8)
     for i in range(1, 51):
-        answer_canary(activity, 4.0 * i - 3.0)
-        activity.add_reading(8, MetricsFingerprint(0, i - 1, i - 1), 4.0 * i - 2.0, 8)
-        activity.add_reading(8, MetricsFingerprint(0, i, i), 4.0 * i, 8)
-    assert activity.get_requests_stalled_s(200.0) == 200.0
+        answer_test(activity, 4 * i - 3)
+        read(activity, 4 * i - 2, 8, tokens=i - 1, successes=i - 1, flops=i)
+        read(activity, 4 * i, 8, tokens=i, successes=i, flops=i + 1)
+    assert activity.get_requests_stalled_s(200) == 200
+
+
+def test_tests_that_were_never_counted_do_not_hide_later_clients() -> None:
+    activity = EngineActivity()
+    for now in range(50):
+        with activity.count_test():
+            pass
+        read(activity, now, 0)
+    read(activity, 50, 0)
+    read(activity, 51, 0, successes=1)
+    assert activity.do_clients_succeed(51)
+
+
+def test_a_success_of_the_engine_is_none_if_the_api_server_fails() -> None:
+    activity = EngineActivity()
+    for now in range(8):
+        read(activity, now, 1, tokens=now, successes=now, errors=now, answers=3)
+    assert (activity.client_errors, activity.do_clients_succeed(8)) == (7, False)
+    read(activity, 8, 1, tokens=8, successes=8, errors=8, answers=4)
+    assert (activity.client_errors, activity.do_clients_succeed(8)) == (0, True)
+
+
+def test_errors_of_tests_are_not_those_of_clients_and_old_ones_are_forgotten() -> None:
+    activity = EngineActivity()
+    read(activity, 0, 0)
+    with activity.count_test():
+        pass
+    read(activity, 1, 0, errors=3)
+    assert activity.client_errors == 2
+    read(activity, 22, 0, errors=3)
+    assert activity.client_errors == 0
 
 
 def test_a_new_instance_keeps_the_longest_stall_that_ended_by_itself() -> None:
     activities = EngineActivities()
     activity = activities.get_activity("rank", "i1")
-    activity.add_reading(0, None, 0.0)
-    activity.add_reading(1, fingerprint(1), 1.0)
-    activity.add_reading(1, fingerprint(2), 71.0)
-    activity.add_reading(1, fingerprint(3), 75.0)
-    assert activity.longest_stall_s == 71.0, "a short pause is not a stall"
+    for now, tokens in ((0, 0), (71, 1), (75, 2)):
+        read(activity, now, 1, tokens=tokens)
+    assert activity.longest_stall_s == 71, "a short pause is not a stall"
     assert activities.get_activity("rank", "i1") is activity
-    assert activities.get_activity("rank", "i2").longest_stall_s == 71.0
-    assert activities.get_activity("other", "i1").longest_stall_s == 0.0
+    assert activities.get_activity("rank", "i2").longest_stall_s == 71
+    assert activities.get_activity("other", "i1").longest_stall_s == 0
 
 
 def test_the_backlog_lasts_while_several_requests_are_unfinished() -> None:
     activity = EngineActivity()
-    activity.add_reading(0, None, 0.0)
-    for now, in_flight, unfinished in ((1, 9, 9), (5, 2, 2), (9, 4, 3)):
-        activity.add_reading(in_flight, fingerprint(now, now), float(now), unfinished)
-    assert activity.get_backlog_s(9.0) == 8.0
-    activity.add_reading(9, fingerprint(0), 10.0, STUCK_REQUEST_COUNT - 1)
-    assert activity.get_backlog_s(10.0) == 0.0, "requests whose clients do not read the answer are finished"
-    activity.add_reading(9, fingerprint(0), 11.0, STUCK_REQUEST_COUNT)
-    activity.record_canary_sent()
-    activity.add_reading(1, fingerprint(0), 15.0, 0)
-    activity.record_canary_ended()
-    assert activity.get_backlog_s(15.0) == 4.0, "readings with a canary in flight do not count"
-    activity.add_reading(0, None, 16.0)
-    assert activity.get_backlog_s(16.0) == 0.0
+    for now, load, unfinished in ((1, 9, 9), (5, 2, 2), (9, 4, 3)):
+        read(activity, now, load, unfinished)
+    assert activity.get_backlog_s(9) == 8
+    read(activity, 10, 9, BACKLOG_REQUESTS - 1)
+    assert activity.get_backlog_s(10) == 0, "requests whose clients do not read the answer are finished"
+    with activity.count_test():
+        read(activity, 11, BACKLOG_REQUESTS)
+    assert activity.get_backlog_s(12) == 0, "one of them may be the test"
+    read(activity, 12, BACKLOG_REQUESTS)
+    with activity.count_test():
+        read(activity, 15, BACKLOG_REQUESTS)
+    assert activity.get_backlog_s(15) == 3, "the test may not have arrived yet"

@@ -17,7 +17,7 @@ import pytest
 from tests.support.ascend import RELEASES
 from yrnode.checks.cache_counters import parse_cache_counters
 from yrnode.checks.engine_errors import find_fatal_exception
-from yrnode.checks.engine_progress import parse_engine_metrics
+from yrnode.checks.engine_metrics import parse_engine_metrics
 from yrnode.components.vllm import explain_exit
 from yrnode.components.vllm_start_log import find_start_markers
 from yrnode.model.cause import Reason
@@ -113,7 +113,7 @@ def test_yrnode_reads_progress_and_cache_counters_from_the_metrics(shared_engine
     shared_engine.complete(vllm_helpers.unique(10), max_tokens=3, ignore_eos=True)
     after = read_page()
     old, new = parse_engine_metrics(before), parse_engine_metrics(after)
-    assert new.fingerprint.generated_tokens == old.fingerprint.generated_tokens + 3
+    assert (new.tokens, new.successes) == (old.tokens + 3, old.successes + 1)
     assert new.answered_wait_s > old.answered_wait_s
     ((old_start, old_counts),), ((new_start, new_counts),) = parse_cache_counters(before), parse_cache_counters(after)
     assert len(new_start) == 3
@@ -244,7 +244,7 @@ def test_without_statistics_and_load_tracking_it_shows_no_requests(vllm_lab):
         assert server.hangs()
         assert server.load() == 0
     assert server.serves()
-    assert parse_engine_metrics(server.get("/metrics")[1].encode()).fingerprint is None
+    assert not parse_engine_metrics(server.get("/metrics")[1].encode()).has_metrics
 
 
 # starts that fail

@@ -21,7 +21,7 @@ from tests.support.keys import reset_failures
 from tests.support.node import RunningNode
 from tests.support.rank_client import Watched
 from tests.support.vllm import READY_S, RealNode, ask, check, generation, member, paths_mapped
-from yrnode.checks.engine_progress import parse_engine_metrics
+from yrnode.checks.engine_metrics import parse_engine_metrics
 from yrnode.process import instance_record, process_table
 from yrnode.process.instance import list_instance_processes
 
@@ -144,7 +144,7 @@ def test_long_requests_make_measurable_progress(
             for name in list_changed_metrics(page, now):
                 names[name] = names.get(name, 0) + 1
             longest = max(longest, time.monotonic() - stood_since)
-            if parse_engine_metrics(now).fingerprint != parse_engine_metrics(page).fingerprint:
+            if parse_engine_metrics(now).has_computed_since(parse_engine_metrics(page)):
                 stood_since = time.monotonic()
             page = now
         took = time.monotonic() - began

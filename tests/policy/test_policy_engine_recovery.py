@@ -23,8 +23,8 @@ from yrnode.model.lifecycle import ComponentOperation, ComponentState
 from yrnode.model.snapshot import ComponentView, Snapshot
 from yrnode.node.transitions import apply_operation
 from yrnode.policy import plan
+from yrnode.policy.delivery import find_fault
 from yrnode.policy.group import decision
-from yrnode.policy.hang import find_hang
 
 PLACES = {f"rank/serve/{number}": NODES[number // 2] for number in range(6)}
 HEALTHY, WAITING = EngineStatus(EngineState.HEALTHY), EngineStatus(EngineState.UNHEALTHY, "RuntimeError")
@@ -173,7 +173,7 @@ HANGS = {
 @pytest.mark.parametrize("name", HANGS)
 def test_a_recovery_explains_a_stall_but_hides_no_hang(name: str) -> None:
     s, hangs = HANGS[name]
-    assert (find_hang(s.components[RANKS[0]], s) is not None) == hangs
+    assert (find_fault(s.components[RANKS[0]], s) is not None) == hangs
 
 
 def test_a_drill_that_has_passed_without_a_restart_no_longer_counts() -> None:

@@ -1,4 +1,4 @@
-"""A component hangs only if two checks show it. Each check alone may fail for a harmless reason."""
+"""When a component hangs, and when a rank does not deliver. Each check alone may fail for a harmless reason."""
 
 from __future__ import annotations
 
@@ -19,8 +19,11 @@ from yrnode.model.lifecycle import ComponentOperation, ComponentState
 from yrnode.model.snapshot import ComponentView
 from yrnode.model.spec import CheckSpec
 from yrnode.policy import component, stall_limit
+from yrnode.policy.component import find_failure
+from yrnode.policy.delivery import UNTESTED_FROZEN_S
+from yrnode.policy.excuses import SETTLED_S
 from yrnode.policy.group import decision
-from yrnode.policy.hang import CACHE_SETTLED_S, CORROBORATING_CHECKS, REJECTED_CANARY_STALL_S, find_hang
+from yrnode.policy.hang import CORROBORATING_CHECKS, find_hang
 
 CHECKS = {
     "etcd": ("process", "read"),
@@ -28,6 +31,7 @@ CHECKS = {
     "rank": ("process", "health", "engine", "progress", "canary"),
     "router": ("process", "health"),
 }
+PARAMS = {"stall_timeout_s": 180.0, "abort_timeout_s": 480.0, "kv_source": None, "kv_targets": ()}
 PASSED = CheckHistory(ok("fine"), consecutive_successes=1, passed=True)
 FROZEN = fail("frozen: core (pid 9, state T) for 3 s")
 STALE = fail("liveness has not changed for 3.2 s", stale_s=3.2)
@@ -42,8 +46,8 @@ def missed(n: int) -> CheckResult:
     return fail("canary: no token within 10 s", missed=n)
 
 
-def stalled(seconds: float, limit_s: float = 180.0) -> CheckResult:
-    return fail(f"1 in flight, nothing has moved for {seconds:g} s", stalled_s=seconds, stall_limit_s=limit_s)
+def stalled(seconds: float, limit_s: float = 180.0, **facts: float) -> CheckResult:
+    return fail(f"nothing has moved for {seconds:g} s", stalled_s=seconds, stall_limit_s=limit_s, **facts)
 
 
 def create_history(result: CheckResult, failing: bool | None = None) -> CheckHistory:
@@ -56,11 +60,14 @@ def create_history(result: CheckResult, failing: bool | None = None) -> CheckHis
 def create(name: str, observing: tuple[str, ...] = (), uses_cache: bool = False, **results: Any) -> ComponentView:
     """A component with these results of its checks. All others have passed."""
     base = view(name)
-    names = CHECKS[base.spec.kind] + tuple(check for check in ("cache", "generate") if check in results)
+    names = CHECKS[base.spec.kind] + tuple(
+        check for check in ("cache", "generate", "sleep", "processes") if check in results
+    )
     checks = tuple(
         CheckSpec(check, check, 1.0, 1.0, needs_corroboration=True, triggers_restart=check not in observing)
         for check in names
     )
+    checks = tuple(replace(check, params=PARAMS) for check in checks)
     histories = {check: r if isinstance(r, CheckHistory) else create_history(r) for check, r in results.items()}
     spec = replace(base.spec, checks=checks, uses_external_cache=uses_cache)
     return replace(base, spec=spec, checks=dict.fromkeys(names, PASSED) | histories)
@@ -69,7 +76,7 @@ def create(name: str, observing: tuple[str, ...] = (), uses_cache: bool = False,
 def find(component: ComponentView, *others: ComponentView) -> str | None:
     """Return the message and the detail, or None if the component does not hang."""
     s = snapshot(*(create(name) for name in RANKS if name != component.name), component, *others)
-    cause = find_hang(component, s)
+    cause = find_failure(component, s)
     if cause is None:
         return None
     assert (cause.reason, cause.component) == (Reason.HUNG, component.name)
@@ -127,24 +134,22 @@ def test_a_check_that_only_reports_proves_no_hang(observing: str) -> None:
         ({"canary": missed(9), "progress": stalled(179)}, None),
         ({"canary": missed(9), "progress": stalled(180)}, "180 s"),
         ({"canary": missed(9), "progress": stalled(300, limit_s=360.0)}, None),
-        ({"canary": missed(1), "progress": stalled(300)}, None),
+        ({"canary": missed(1), "progress": stalled(300)}, "300 s"),
         # The test request is answered: a request is stuck, not the rank.
         ({"progress": stalled(600)}, None),
         ({"engine": FROZEN, "progress": stalled(600)}, None),
         # A rank that makes progress is busy.
         ({"canary": missed(9), "progress": ok("9 in flight, moving")}, None),
         ({"canary": missed(9), "progress": unknown("no series")}, None),
-        # A wrong answer is no hang.
-        ({"canary": fail("completion: HTTP 500"), "progress": stalled(600)}, None),
         # The server rejects test requests.
         ({"canary": REJECTED}, None),
-        ({"canary": REJECTED, "engine": FROZEN, "progress": stalled(REJECTED_CANARY_STALL_S - 1)}, None),
-        ({"canary": REJECTED, "engine": FROZEN, "progress": stalled(REJECTED_CANARY_STALL_S)}, "frozen"),
-        ({"canary": REJECTED, "progress": stalled(600)}, None),
+        ({"canary": REJECTED, "engine": FROZEN, "progress": stalled(UNTESTED_FROZEN_S - 1)}, None),
+        ({"canary": REJECTED, "engine": FROZEN, "progress": stalled(UNTESTED_FROZEN_S)}, "frozen"),
+        ({"canary": REJECTED, "progress": stalled(179)}, None),
+        ({"canary": REJECTED, "progress": stalled(180)}, "180 s"),
         # Then vLLM's own test takes their place. Its success proves nothing.
         ({"canary": REJECTED, "generate": LATE_TWICE}, None),
         ({"canary": REJECTED, "generate": LATE, "engine": FROZEN}, "frozen"),
-        ({"canary": REJECTED, "generate": LATE, "progress": stalled(180)}, None),
         ({"canary": REJECTED, "generate": LATE_TWICE, "progress": stalled(179)}, None),
         ({"canary": REJECTED, "generate": LATE_TWICE, "progress": stalled(180)}, "180 s"),
         ({"generate": LATE_TWICE, "progress": stalled(600)}, None),
@@ -203,7 +208,7 @@ def test_the_next_record_keeps_the_longest_stall(
 
 WAITING = {"canary": missed(9), "progress": stalled(200)}
 KV_FAILS = create("worker", kv=create_history(LATE, failing=False))
-RETURNED = replace(create("worker"), ready_at=100.0 - CACHE_SETTLED_S + 1)
+RETURNED = replace(create("worker"), ready_at=100.0 - SETTLED_S + 1)
 
 
 @pytest.mark.parametrize(
@@ -214,7 +219,7 @@ RETURNED = replace(create("worker"), ready_at=100.0 - CACHE_SETTLED_S + 1)
         (create("worker", liveness=STALE), True),
         (replace(create("worker"), state=ComponentState.STARTING), True),
         (RETURNED, True),
-        (replace(create("worker"), ready_at=100.0 - CACHE_SETTLED_S), False),
+        (replace(create("worker"), ready_at=100.0 - SETTLED_S), False),
     ],
 )
 def test_a_rank_that_waits_for_its_cache_does_not_hang(worker: ComponentView, waits: bool) -> None:
@@ -258,7 +263,7 @@ def create_cached(name: str, **results: Any) -> ComponentView:
         # Several are stuck beyond the limit, and prompts from the cache are lost or nothing else moves.
         ({"cache": lost(3), "progress": backlog(180)}, "external cache hits"),
         ({"cache": lost(3), "progress": backlog(180, stalled_s=180)}, "external cache hits"),
-        ({"cache": FOUND, "progress": backlog(200, stalled_s=180)}, "200 s"),
+        ({"cache": FOUND, "progress": backlog(200, stalled_s=180)}, "180 s"),
         # A busy rank always has several unfinished requests.
         ({"cache": FOUND, "progress": backlog(900)}, None),
         ({"cache": lost(2), "progress": backlog(900)}, None),
@@ -272,8 +277,6 @@ def create_cached(name: str, **results: Any) -> ComponentView:
 def test_a_rank_loses_its_connection_to_the_cache(results: dict[str, Any], text: str | None) -> None:
     found = find(create_cached(RANKS[0], **results), create_cached(RANKS[1]))
     assert (found is None) if text is None else (found is not None and text in found)
-    without_check = {name: result for name, result in results.items() if name != "cache"}
-    assert find(create(RANKS[0], uses_cache=True, **without_check)) is None
 
 
 def test_the_worker_is_the_culprit_if_all_ranks_lose_their_connection() -> None:
@@ -286,7 +289,7 @@ def test_the_worker_is_the_culprit_if_all_ranks_lose_their_connection() -> None:
     assert action is not None
     assert (action.operation, action.cause.component) == (GroupOperation.RESTART, "worker")
     s = snapshot(ranks[0])
-    alone = find_hang(ranks[0], replace(s, components={n: c for n, c in s.components.items() if n != RANKS[1]}))
+    alone = find_failure(ranks[0], replace(s, components={n: c for n, c in s.components.items() if n != RANKS[1]}))
     assert alone is not None
     assert alone.component == RANKS[0]
 
@@ -342,7 +345,7 @@ def test_a_starting_component_has_until_its_timeout() -> None:
 
 def test_an_exit_is_reported_as_an_exit_and_not_as_a_hang() -> None:
     exited = replace(create(RANKS[0], process=FROZEN, health=LATE), exit_cause=DEATH)
-    assert find_hang(exited, snapshot(exited)) is not None
+    assert find_hang(exited) is not None
     assert component.find_health_problem(exited, snapshot(exited)) == DEATH
 
 
@@ -355,7 +358,9 @@ RESULTS = st.sampled_from(
 def test_one_check_alone_never_proves_a_hang(data: st.DataObject) -> None:
     name = data.draw(st.sampled_from(["etcd", "worker", RANKS[0], "router"]))
     check = data.draw(st.sampled_from(CHECKS[name.split("/", maxsplit=1)[0]]))
-    assert find(create(name, **{check: data.draw(RESULTS)})) is None
+    view = create(name, **{check: data.draw(RESULTS)})
+    cause = find_failure(view, snapshot(view))
+    assert cause is None or cause.reason is not Reason.HUNG
 
 
 @given(st.dictionaries(st.sampled_from(CHECKS["rank"][2:]), RESULTS))
@@ -364,10 +369,15 @@ def test_a_rank_that_answers_test_requests_never_hangs(results: dict[str, Any]) 
     assert find(create(RANKS[0], **results)) is None
 
 
-@pytest.mark.parametrize(
-    ("stopped_s", "hangs"), [(REJECTED_CANARY_STALL_S - 1, False), (REJECTED_CANARY_STALL_S, True)]
-)
+@pytest.mark.parametrize(("stopped_s", "hangs"), [(UNTESTED_FROZEN_S - 1, False), (UNTESTED_FROZEN_S, True)])
 def test_a_headless_rank_without_canaries_hangs_if_it_stays_stopped(stopped_s: float, hangs: bool) -> None:
     rank = create(RANKS[0], engine=fail("frozen", stopped_s=stopped_s), canary=ok("not used", refused=1))
     checks = tuple(check for check in rank.spec.checks if check.name != "progress")
-    assert (find(replace(rank, spec=replace(rank.spec, checks=checks))) is not None) is hangs
+    assert (
+        find(
+            replace(
+                rank, spec=replace(rank.spec, checks=checks), checks={c.name: rank.checks[c.name] for c in checks}
+            )
+        )
+        is not None
+    ) is hangs

@@ -17,7 +17,8 @@ from aiohttp.test_utils import TestServer
 
 from tests.checks.conftest import TARGET, create_context
 from yrnode.checks.completion import CompletionCheck
-from yrnode.checks.engine_progress import EngineProgressCheck, count_unfinished_requests
+from yrnode.checks.engine_metrics import count_unfinished_requests
+from yrnode.checks.engine_progress import EngineProgressCheck
 from yrnode.checks.http import HttpCheck
 from yrnode.cli.client import DaemonClient, DaemonLocation, DaemonUnreachable
 from yrnode.components.routers.base import RouterError, request_router

@@ -15,16 +15,12 @@ from dataclasses import replace
 
 from yrnode.checks.cache_counters import read_cache_counts
 from yrnode.checks.check_context import CheckContext, CheckTarget
-from yrnode.checks.completion import (
-    LONG_PROMPT_WORDS,
-    PeriodicCompletionCheck,
-    Prompt,
-    create_long_prompts,
-    create_short_prompt,
-)
+from yrnode.checks.completion import LONG_PROMPT_WORDS, Prompt, create_long_prompts, create_short_prompt
 from yrnode.checks.engine_activity import EngineActivity
+from yrnode.checks.periodic_completion import PeriodicCompletionCheck
 from yrnode.model.check_result import CheckResult, CheckStatus, fail, unknown
 from yrnode.model.spec import CheckSpec
+from yrnode.store.http_transport import run_with_timeout
 
 FIRST_PROMPT_TIMEOUT_S = 30.0
 """The first long prompt after a start may include a compilation."""
@@ -49,17 +45,17 @@ class CacheRetrievalCheck(PeriodicCompletionCheck):
         super().__init__(spec, context)
         self._words: int = self.params.get("words", LONG_PROMPT_WORDS)
 
-    async def probe(self, target: CheckTarget) -> CheckResult:
-        activity = self.get_activity(target)
-        if not self._has_passed:
-            result = await self._store_prompt(target, activity, FIRST_PROMPT_TIMEOUT_S)
-            return await self._retrieve_prompt(target, activity) if result.status is CheckStatus.OK else result
+    async def probe_starting(self, target: CheckTarget, activity: EngineActivity) -> CheckResult:
+        result = await self._store_prompt(target, activity, FIRST_PROMPT_TIMEOUT_S)
+        return await self._retrieve_prompt(target, activity) if result.status is CheckStatus.OK else result
+
+    async def probe_running(self, target: CheckTarget, activity: EngineActivity) -> CheckResult:
         elapsed_s = self.get_time() - self._sent_at
         group = self.params["group"]
         lock = self.context.activities.canary_locks[group]
         period_s = self.params["idle_s"] * min(MAX_PERIOD_FACTOR, 2 ** max(0, activity.lost_retrievals - 1))
         # The canary check detects engines that do not answer short prompts either.
-        if elapsed_s < period_s or activity.missed_canaries or activity.process_stopped or lock.locked():
+        if elapsed_s < period_s or not activity.may_be_probed or lock.locked():
             return self.repeat_result(f", {elapsed_s:.0f} s ago")
         if activity.lost_retrievals:
             # A newly stored prompt would not test the link. Without the lock, because this may take long.
@@ -98,22 +94,18 @@ class CacheRetrievalCheck(PeriodicCompletionCheck):
 
     async def _send(self, activity: EngineActivity, prompt: str, timeout_s: float) -> CheckResult:
         hits_before, answer, short_answered = await self._read_hits(), None, False
-        activity.record_canary_sent()
-        request = asyncio.ensure_future(self.complete(Prompt(prompt)))
+        request = asyncio.create_task(self.send_test(activity, Prompt(prompt)))
         try:
             await asyncio.wait({request}, timeout=timeout_s)
             if not request.done():
                 with contextlib.suppress(asyncio.TimeoutError):
-                    short = await self.send_canary(activity, create_short_prompt(), self.params["answer_s"])
+                    test = self.send_test(activity, create_short_prompt())
+                    short = await run_with_timeout(test, self.params["answer_s"])
                     short_answered = short.status is CheckStatus.OK
             if request.done():
                 answer = request.result()
         finally:
             request.cancel()
-            activity.record_canary_ended()
-        if answer is not None and answer.status is CheckStatus.OK:
-            # Before anything is awaited: the next reading would count the token as progress of a client.
-            activity.record_canary_answered(self.get_time())
         hits_after = await self._read_hits()
         hits = None if hits_before is None or hits_after is None else max(0, hits_after - hits_before)
         timed_out = unknown("long and short test prompts both timed out")

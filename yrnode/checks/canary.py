@@ -1,61 +1,90 @@
-"""Request a completion of one token whenever nothing else proves that the engine generates.
+"""Send a test request: no metric shows whether an answer is valid.
 
-An idle rank gets a canary at long intervals, one rank of a group at a time, and only while the whole group is ready.
-A busy rank gets one only if its engine makes no progress: otherwise a late answer would prove nothing. A rank with a
-stopped engine process, or with one missed canary, gets the next one at once.
+A rank gets a canary periodically, one rank of a group at a time, and only while the whole group is ready. One that
+works for clients gets fewer, and none while it has a queue. After a sign of a fault, the next one follows soon.
 """
 
 from __future__ import annotations
 
 import asyncio
 import time
+from collections import deque
 from dataclasses import replace
 from pathlib import Path
 
-from yrnode.checks.check_context import CheckTarget
-from yrnode.checks.completion import PeriodicCompletionCheck, Prompt, create_short_prompt
+from yrnode.checks.check_context import CheckContext, CheckTarget
+from yrnode.checks.completion import Prompt, create_short_prompt
 from yrnode.checks.engine_activity import EngineActivity
+from yrnode.checks.periodic_completion import PeriodicCompletionCheck
 from yrnode.checks.stack_dumps import describe_dumps
 from yrnode.model.check_result import CheckResult, CheckStatus, fail, ok, unknown
+from yrnode.model.spec import CheckSpec
+from yrnode.store.http_transport import run_with_timeout
 
 FIRST_CANARY_TIMEOUT_S = 30.0
 """The first completion after a start may include a compilation."""
 STOPPED_TIMEOUT_FACTOR = 0.3
 """The timeout is shorter while an engine process is stopped."""
+BUSY_PERIOD_S = 15.0
+"""The shortest period for a rank that works for clients."""
+RETRY_FACTOR = 0.2
+"""The pause after an error, as a share of the timeout."""
 MAX_TIMER_DELAY_S = 0.5
 """A timeout that fires later than this shows a stall of the event loop, not of the engine."""
 READ_DUMPS_TIMEOUT_S = 1.0
+MAX_LATE_CANARIES, LATE_ANSWER_S = 40, 720.0
+"""Without metrics, only a late answer distinguishes a long queue from a hang, so missed canaries stay in it."""
 
 
 class CanaryCheck(PeriodicCompletionCheck):
     """params: those of `CompletionCheck`, `group`, `idle_s` (interval for idle ranks), `answer_s` (timeout),
     `stack_dir` (may be empty).
 
-    measurements: `missed`, the number of consecutive timeouts, the only result that is a sign of a hang. `refused`:
-    the server rejects canaries, and therefore works.
+    measurements: `missed`, the number of consecutive timeouts. `refused`: the server rejects canaries. A failure
+    without `missed` is an error. `clients_succeed`: only with a failure.
     """
 
     _unanswered_since = 0.0
     """Wall time at which the first of the missed canaries was sent."""
     _reading_dumps: asyncio.Task[str] | None = None
 
+    def __init__(self, spec: CheckSpec, context: CheckContext) -> None:
+        super().__init__(spec, context)
+        self._late: deque[asyncio.Task[CheckResult]] = deque()
+
     async def probe(self, target: CheckTarget) -> CheckResult:
-        activity, now = self.get_activity(target), self.get_time()
-        if not self._has_passed or activity.process_stopped:
-            return await self._test_engine(target, activity)
+        result, activity = await super().probe(target), self.get_activity(target)
+        activity.canary_fails = result.status is CheckStatus.FAIL
+        if activity.canary_fails and self._is_refutable and activity.do_clients_succeed(self.get_time()):
+            return replace(result, measurements={**result.measurements, "clients_succeed": 1})
+        return result
+
+    @property
+    def _is_refutable(self) -> bool:
+        """Whether the success of a client outweighs the last failure. The server counts an invalid body as one."""
+        return not (self._was_answered and "invalid_body" in self._last.measurements)
+
+    async def probe_starting(self, target: CheckTarget, activity: EngineActivity) -> CheckResult:
+        return await self._test_engine(target, activity)
+
+    async def probe_running(self, target: CheckTarget, activity: EngineActivity) -> CheckResult:
+        now, suspicious_s = self.get_time(), activity.stall_threshold_s / 2
         elapsed_s = now - self._sent_at
-        stalled = activity.get_stalled_s(now) >= activity.stall_threshold_s
-        if activity.missed_canaries or self._last.status is CheckStatus.FAIL:
-            if activity.in_flight and not activity.missed_canaries and not stalled:
-                self._last = _skip(activity)
-            elif activity.missed_canaries == 1 or elapsed_s >= self.params["answer_s"]:
-                return await self._test_engine(target, activity)
-            return self._last
-        if stalled:
+        if activity.process_stopped or activity.missed_canaries == 1:
+            return await self._test_engine(target, activity)
+        if self._last.status is CheckStatus.FAIL:
+            is_missed = "missed" in self._last.measurements
+            has_success = self._is_refutable and activity.client_success_at > self._sent_at
+            if has_success or (is_missed and not activity.missed_canaries):
+                return self.save_result(ok("no canary needed: other requests are answered"))
+            is_due = elapsed_s >= self.params["answer_s"] * (1 if is_missed else RETRY_FACTOR)
+            return await self._test_engine(target, activity) if is_due else self._last
+        if elapsed_s >= suspicious_s and (activity.client_errors or activity.get_stalled_s(now) >= suspicious_s):
             return await self._test_engine(target, activity)
         if elapsed_s >= self.params["idle_s"]:
-            if activity.in_flight and activity.get_requests_stalled_s(now) < activity.stall_threshold_s:
-                return _skip(activity)
+            has_queue = activity.reading is not None and activity.reading.waiting > 0
+            if now - activity.worked_for_clients_at < suspicious_s and (has_queue or elapsed_s < BUSY_PERIOD_S):
+                return ok(f"no canary needed: {activity.client_requests} in flight, making progress")
             group = self.params["group"]
             if unready := self.context.describe_other_unready_nodes(group):
                 return self.repeat_result(f"; next canary postponed: {unready}")
@@ -72,25 +101,44 @@ class CanaryCheck(PeriodicCompletionCheck):
         timeout_s: float = self.params["answer_s"]
         if activity.process_stopped:
             timeout_s *= STOPPED_TIMEOUT_FACTOR
-        elif not self._was_answered:
+        elif not self._has_passed:
             timeout_s = max(timeout_s, FIRST_CANARY_TIMEOUT_S)
-        started_at, progress_count = time.monotonic(), activity.progress_count
+        started_at, worked_at = time.monotonic(), activity.worked_at
         if not activity.missed_canaries:
             self._unanswered_since = time.time()
+        if (result := await self._await_answer(activity, prompt, timeout_s)) is not None:
+            return result
+        delay_s = time.monotonic() - started_at - timeout_s
+        if delay_s > MAX_TIMER_DELAY_S:
+            return unknown(f"event loop stalled for {delay_s:.1f} s; canary discarded")
+        if activity.worked_at > worked_at:
+            detail = f"canary: no token within {timeout_s:g} s, but other requests make progress"
+            return unknown(detail, passes_gate=True)
+        activity.missed_canaries += 1
+        result = fail(f"canary: no token within {timeout_s:g} s", missed=activity.missed_canaries)
+        stacks = await self._describe_stacks(target)
+        return replace(result, detail=f"{result.detail}; {stacks}") if stacks else result
+
+    async def _await_answer(self, activity: EngineActivity, prompt: Prompt, timeout_s: float) -> CheckResult | None:
+        """None if there is no answer in time."""
+        request = asyncio.create_task(run_with_timeout(self.send_test(activity, prompt), timeout_s + LATE_ANSWER_S))
+        request.add_done_callback(lambda task: task.cancelled() or task.exception())
+        self._late = deque((*(task for task in self._late if not task.done()), request))
         try:
-            result = await self.send_canary(activity, prompt, timeout_s)
-        except asyncio.TimeoutError:
-            delay_s = time.monotonic() - started_at - timeout_s
-            if delay_s > MAX_TIMER_DELAY_S:
-                result = unknown(f"event loop stalled for {delay_s:.1f} s; canary discarded")
-            elif activity.progress_count > progress_count:
-                result = unknown(f"canary: no token within {timeout_s:g} s, but other requests make progress")
-            else:
-                activity.missed_canaries += 1
-                result = fail(f"canary: no token within {timeout_s:g} s", missed=activity.missed_canaries)
-                if stacks := await self._describe_stacks(target):
-                    result = replace(result, detail=f"{result.detail}; {stacks}")
-        return result
+            await asyncio.wait([request], timeout=timeout_s)
+            if request.done():
+                # Even an error ends the silence.
+                activity.missed_canaries = 0
+                return request.result()
+            return None
+        finally:
+            has_metrics = activity.reading is None or activity.reading.has_metrics
+            while len(self._late) > (0 if has_metrics else MAX_LATE_CANARIES):
+                self._late.popleft().cancel()
+
+    async def close(self) -> None:
+        for request in self._late:
+            request.cancel()
 
     async def _describe_stacks(self, target: CheckTarget) -> str:
         """Where the engine is, by its stack dumps. A mount that does not answer blocks one thread at most."""
@@ -103,7 +151,3 @@ class CanaryCheck(PeriodicCompletionCheck):
         self._reading_dumps = asyncio.create_task(asyncio.to_thread(describe_dumps, Path(directory), pids, since))
         done, _ = await asyncio.wait([self._reading_dumps], timeout=READ_DUMPS_TIMEOUT_S)
         return self._reading_dumps.result() if done else ""
-
-
-def _skip(activity: EngineActivity) -> CheckResult:
-    return ok(f"no canary needed: {activity.in_flight} in flight, making progress")

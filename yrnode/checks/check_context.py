@@ -28,13 +28,15 @@ if TYPE_CHECKING:
 class CheckTarget:
     """The instance that is probed. `pid` is None until its main process is known.
 
-    `engine`: the data-parallel rank of one engine, where one server has several.
+    `engine`: the data-parallel rank of one engine, where one server has several. `is_ready`: its startup checks have
+    passed.
     """
 
     component: str
     instance: str
     pid: int | None
     engine: int | None = None
+    is_ready: bool = True
 
     @property
     def activity_key(self) -> str:
@@ -49,6 +51,7 @@ class CheckContext:
     `describe_other_unready_nodes(group)`: empty if the group's ranks are ready on all nodes. Otherwise idle ranks get
     no canary: after the death of one vLLM rank, the next request kills the others.
     `get_longest_stall_s(group)`: from the group record.
+    `list_group_urls(group)`: of its servers on all nodes.
     `list_prefill_servers(group)`: those through which a rank of the decode group can be tested now.
     `local_store` and `member_client` reach this node's own etcd member; None if it has none.
     """
@@ -60,6 +63,7 @@ class CheckContext:
     activities: EngineActivities = field(default_factory=EngineActivities)
     describe_other_unready_nodes: Callable[[str], str] = lambda _: ""
     get_longest_stall_s: Callable[[str], float] = lambda _: 0.0
+    list_group_urls: Callable[[str], Sequence[str]] = lambda _: ()
     list_prefill_servers: Callable[[str], Sequence[ModelServer]] = lambda _: ()
     local_store: Store | None = None
     member_client: EtcdMemberClient | None = None

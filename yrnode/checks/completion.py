@@ -15,12 +15,10 @@ from typing import Any
 import aiohttp
 
 from yrnode.checks.check_context import Check, CheckTarget
-from yrnode.checks.engine_activity import EngineActivity
 from yrnode.checks.http import SKIP_TLS_VERIFICATION, classify_request_error, describe_request_error
-from yrnode.model.check_result import CheckResult, CheckStatus, fail, ok, unknown
+from yrnode.model.check_result import CheckResult, fail, ok, unknown
 from yrnode.model.redaction import shorten_text
 from yrnode.store.http_responses import parse_json, read_at_most
-from yrnode.store.http_transport import run_with_timeout
 
 LONG_PROMPT_WORDS = 320
 """Each word is at least one token, so the prompt fills more than two blocks of 128 tokens."""
@@ -82,35 +80,6 @@ class CompletionCheck(Check):
             return classify_request_error(e, f"completion: {describe_request_error(e)}")
 
 
-class PeriodicCompletionCheck(CompletionCheck):
-    """A check that does not send a request in every probe, and otherwise repeats its last result."""
-
-    _last = unknown("no request sent yet")
-    _sent_at = 0.0
-    _has_passed = False
-    _was_answered = False
-
-    def save_result(self, result: CheckResult) -> CheckResult:
-        self._last, self._sent_at = result, self.get_time()
-        self._was_answered = self._was_answered or result.status is CheckStatus.OK
-        self._has_passed = self._has_passed or self._was_answered or result.passes_gate
-        return result
-
-    def repeat_result(self, reason: str) -> CheckResult:
-        return replace(self._last, detail=f"{self._last.detail}{reason}")
-
-    async def send_canary(self, activity: EngineActivity, prompt: Prompt, timeout_s: float) -> CheckResult:
-        """Send a short prompt. asyncio.TimeoutError if it is not answered in time."""
-        activity.record_canary_sent()
-        try:
-            result = await run_with_timeout(self.complete(prompt), timeout_s)
-        finally:
-            activity.record_canary_ended()
-        if result.status is CheckStatus.OK:
-            activity.record_canary_answered(self.get_time())
-        return result
-
-
 async def request_token(http: aiohttp.ClientSession, server: ModelServer, prompt: Prompt) -> CheckResult:
     """Raises aiohttp.ClientError."""
     return evaluate_completion(*await request_completion(http, server, prompt, 1))
@@ -166,7 +135,7 @@ def evaluate_completion(status: int, body: Any, *, by_router: bool = False) -> C
         finish_reason = body["choices"][0]["finish_reason"]
         tokens = int(body["usage"]["completion_tokens"]) if body.get("usage") or not by_router else 1
     except (KeyError, IndexError, TypeError, ValueError, AttributeError):
-        return fail(f"completion: HTTP 200 without a completion: {describe_error(body)}")
+        return fail(f"completion: HTTP 200 without a completion: {describe_error(body)}", invalid_body=1)
     if finish_reason not in ("length", "stop", "tool_calls") or tokens < 1:
         return fail(f"completion: finish_reason {finish_reason}, {tokens} tokens")
     return ok(f"completion: {tokens} token, finish_reason {finish_reason}")

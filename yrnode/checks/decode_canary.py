@@ -46,7 +46,7 @@ class DecodeCanaryCheck(CanaryCheck):
 
     def _evaluate_untested(self, error: NotTested, activity: EngineActivity) -> CheckResult:
         is_stalled = activity.get_stalled_s(self.get_time()) >= activity.stall_threshold_s
-        if isinstance(error, PrefillTimeout) and activity.in_flight and is_stalled:
+        if isinstance(error, PrefillTimeout) and activity.client_requests and is_stalled:
             # A decode rank that hangs fills the cache of prefill, which must not hide the hang.
             activity.missed_canaries += 1
             detail = f"canary: this rank's requests do not move, which may have filled the cache of {error}"
@@ -60,4 +60,4 @@ class DecodeCanaryCheck(CanaryCheck):
             self._retry_delay_s = 0.0
             return
         self._retry_at = self.get_time() + self._retry_delay_s
-        self._retry_delay_s = min(2 * self._retry_delay_s + 1, self.params["idle_s"], MAX_RETRY_DELAY_S)
+        self._retry_delay_s = min(2 * self._retry_delay_s + 1, MAX_RETRY_DELAY_S)

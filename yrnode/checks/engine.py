@@ -2,47 +2,71 @@
 
 from __future__ import annotations
 
+from collections import deque
 from dataclasses import replace
 
-from yrnode.checks.check_context import CheckTarget
+from yrnode.checks.check_context import CheckContext, CheckTarget
 from yrnode.checks.process import ProcessStateCheck
-from yrnode.model.check_result import CheckResult, fail, ok, unknown
+from yrnode.model.check_result import CheckResult, Measurements, fail, ok, unknown
+from yrnode.model.spec import CheckSpec
 from yrnode.process import process_table
 
 STOPPED_PERIOD_LIMIT = 3
 BLOCKED_PERIOD_LIMIT = 10
 """In periods of the check: how long a process may be stopped, or blocked or without CPU time."""
+BUSY_PERIODS, BUSY_SHARE = 5, 0.2
+"""An API server that has used this share of a core in so many periods does more than answer yrnode's checks."""
+API_SERVER_TITLE = "VLLM::API"
 
 
 class EngineCheck(ProcessStateCheck):
-    """params: `alone`, whether all ranks of the group are on this node.
+    """params: `alone`, whether all ranks of the group are on this node. `ranks`: as for `progress`.
 
     measurements: `no_cpu`, 1 if the engine processes together have used no CPU time for ten periods. This is not a
-    failure, because an idle engine uses none. It is omitted if a rank on another node may be the one that computes.
+    failure, because an idle engine uses none. It is omitted if a rank on another node may be the one that computes,
+    or with `server_busy`.
     """
 
     _cpu_ticks = -1
     _cpu_used_at = 0.0
 
+    def __init__(self, spec: CheckSpec, context: CheckContext) -> None:
+        super().__init__(spec, context)
+        self._server_ticks: deque[int] = deque(maxlen=BUSY_PERIODS + 1)
+
     async def probe(self, target: CheckTarget) -> CheckResult:
         activity, now = self.get_activity(target), self.get_time()
         known = activity.engine_processes
         engines = [p for k in known if (p := process_table.read_process(k.pid)) and p.start_ticks == k.start_ticks]
-        if not engines:
-            return unknown("engine processes not known yet")
+        main = [process] if target.pid and (process := process_table.read_process(target.pid)) else []
+        is_busy = self._is_server_busy([*main, *(p for p in engines if p.comm.startswith(API_SERVER_TITLE))], target)
+        # Once it is ready, a stopped API server fails `process` and `health`.
+        engines += () if target.is_ready else main
         activity.process_stopped = any(p.state == "T" for p in engines)
         blocked = [(p, s) for p in engines if (s := self.get_blocked_s(p)) >= self._get_limit_s(p)]
-        stopped = [self.get_blocked_s(p) for p in engines if p.state == "T"]
-        result = (
-            fail(_describe_processes([f"{p} for {s:.0f} s" for p, s in blocked]))
-            if blocked
-            else self._check_cpu(engines, now)
-        )
-        return replace(result, measurements={**result.measurements, "stopped_s": max(stopped)}) if stopped else result
+        if not engines:
+            result = unknown("engine processes not known yet")
+        elif blocked:
+            result = fail(_describe_processes([f"{p} for {s:.0f} s" for p, s in blocked]))
+        else:
+            result = self._check_cpu(engines, is_busy, now)
+        measurements = result.measurements | (Measurements(server_busy=1) if is_busy else Measurements())
+        if stopped := [self.get_blocked_s(p) for p in engines if p.state == "T"]:
+            measurements["stopped_s"] = max(stopped)
+        return replace(result, measurements=measurements)
 
-    def _check_cpu(self, engines: list[process_table.ProcessInfo], now: float) -> CheckResult:
+    def _is_server_busy(self, servers: list[process_table.ProcessInfo], target: CheckTarget) -> bool:
+        """One that answers nothing is busy if it uses any CPU time, because the host may have little of it."""
+        self._server_ticks.append(sum(process.cpu_ticks for process in servers))
+        used_s = (self._server_ticks[-1] - self._server_ticks[0]) / process_table.TICKS_PER_S
+        engines = self.params.get("ranks") or (None,)
+        if self.get_activity(replace(target, engine=engines[0])).is_silent:
+            return used_s > 0
+        return used_s >= BUSY_SHARE * BUSY_PERIODS * self.spec.period_s
+
+    def _check_cpu(self, engines: list[process_table.ProcessInfo], is_server_busy: bool, now: float) -> CheckResult:
         cpu_ticks = sum(p.cpu_ticks for p in engines)
-        if cpu_ticks != self._cpu_ticks:
+        if cpu_ticks != self._cpu_ticks or is_server_busy:
             self._cpu_ticks, self._cpu_used_at = cpu_ticks, now
         unused_s = now - self._cpu_used_at
         if unused_s < BLOCKED_PERIOD_LIMIT * self.spec.period_s:

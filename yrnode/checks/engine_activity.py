@@ -1,136 +1,171 @@
-"""Track whether the engine of a rank makes progress, and what the checks have sent to it.
-
-An engine makes progress when any of its metrics changes. Generated tokens alone are not enough: a long prompt is
-computed in chunks, which change the cache usage but generate nothing.
-"""
+"""Track what is asked of an engine and what it delivers, separately for clients and for yrnode's own tests."""
 
 from __future__ import annotations
 
 import asyncio
+import math
 from collections import defaultdict
+from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass, field
+from typing import TYPE_CHECKING
 
 from yrnode.checks.overtaken_requests import OvertakenRequests
 from yrnode.process.process_table import ProcessInfo
 
-STUCK_REQUEST_COUNT = 2
+if TYPE_CHECKING:
+    from yrnode.checks.engine_metrics import EngineReading
+
+BACKLOG_REQUESTS = 2
 """Fewer unfinished requests are no backlog: a single one may be faulty itself."""
-CANARY_EFFECT_READINGS = 2
-"""For so many readings after the begin or end of a canary, only token counts are progress."""
+SUCCESS_FACTOR = 3
+"""For so many stall thresholds after the success of a client's request, clients count as served."""
+READINGS_AFTER_TEST = 2
+"""The first reading after a test may have been requested before its end."""
 
 
-@dataclass(frozen=True)
-class MetricsFingerprint:
-    """Hashes of an engine's metrics: `all` of them, and `tokens`, those that count tokens."""
+@dataclass
+class _Test:
+    """What one of yrnode's own requests may still add to the counters, and in how many more readings."""
 
-    all: int
-    tokens: int
-    generated_tokens: int = 0
+    tokens: float
+    outcomes: float = 1
+    readings: float = math.inf
 
 
 @dataclass
 class EngineActivity:
     """One engine of one instance. Times are seconds of `LoopMonitor.get_time`.
 
-    `in_flight`: requests in the latest reading. `missed_canaries`, `lost_retrievals`: consecutive ones without an
-    answer in time. `progress_count`: how often progress was seen. `longest_stall_s`: the longest stall that ended by
-    itself, over all instances of the component. `_canary_tokens`: tokens of canaries that the engine may still count.
+    `client_requests`: in flight, without tests. `missed_canaries`, `lost_retrievals`: consecutive ones without an
+    answer in time. `client_errors`: since the last success of a client. `longest_stall_s`: the longest stall that
+    ended by itself, over all instances of the component. `is_silent`: the API server has not answered in time.
     """
 
     instance: str = ""
     engine_processes: list[ProcessInfo] = field(default_factory=list)
     process_stopped: bool = False
-    in_flight: int = 0
+    is_asleep: bool = False
+    is_silent: bool = False
+    reading: EngineReading | None = None
     client_requests: int = 0
-    """In flight at the latest reading that cannot include a canary."""
     missed_canaries: int = 0
-    canaries_in_flight: int = 0
+    canary_fails: bool = False
     lost_retrievals: int = 0
-    progress_count: int = 0
     longest_stall_s: float = 0.0
     stall_threshold_s: float = 10.0
     overtaken: OvertakenRequests = field(default_factory=OvertakenRequests)
-    _fingerprint: MetricsFingerprint | None = None
-    _progress_at: float | None = None
-    _client_progress_at: float | None = None
-    _backlog_since: float | None = None
-    _canary_effect_readings: int = 0
-    _canary_tokens: int = 0
-    _answered_canaries: int = 0
+    worked_at: float = -math.inf
+    worked_for_clients_at: float = -math.inf
+    client_success_at: float = -math.inf
+    client_errors: float = 0
+    first_error_at: float = -math.inf
+    last_error_at: float = -math.inf
+    _demand_since: float = math.inf
+    _clients_since: float = math.inf
+    _backlog_since: float = math.inf
+    _tests: list[_Test] = field(default_factory=list)
 
-    def add_reading(
-        self, in_flight: int, fingerprint: MetricsFingerprint | None, now: float, unfinished: int = 0
-    ) -> None:
-        """Add the server's requests in flight, the engine's metrics and its number of unfinished requests.
+    @property
+    def tests_in_flight(self) -> int:
+        return sum(test.readings == math.inf for test in self._tests)
 
-        The two numbers differ: a request whose client does not read the answer is in flight, but finished.
-        """
-        self.in_flight = in_flight
-        if self._progress_at is None or (in_flight == 0 and not self.missed_canaries):
-            # Without requests there is no progress to expect.
-            self._fingerprint = None
-            self._progress_at = self._client_progress_at = now
-        elif fingerprint is not None:
-            previous, self._fingerprint = self._fingerprint, fingerprint
-            generated = max(0, fingerprint.generated_tokens - previous.generated_tokens) if previous else 0
-            if previous is not None and self._has_progress(previous, fingerprint):
-                self._record_progress(now)
-                # The token of a canary changes the metrics too.
-                if generated > self._canary_tokens or not (generated or self._canary_effect_readings):
-                    self._client_progress_at = now
-            self._canary_tokens = max(0, self._canary_tokens - generated)
-        self._canary_effect_readings = max(0, self._canary_effect_readings - 1)
-        if not self.canaries_in_flight:
-            if not self._canary_effect_readings:
-                self.client_requests = in_flight
-            if min(in_flight, unfinished) < STUCK_REQUEST_COUNT:
-                self._backlog_since = None
-            elif self._backlog_since is None:
-                self._backlog_since = now
-        # The token of a canary that was just answered may be counted in the next reading, but not later.
-        self._canary_tokens = min(self._canary_tokens, self.canaries_in_flight + self._answered_canaries)
-        self._answered_canaries = 0
+    @property
+    def may_be_probed(self) -> bool:
+        """Whether a test other than the canary can expect an answer."""
+        has_fault = self.is_silent or self.process_stopped or self.canary_fails or self.missed_canaries
+        return not (self.is_asleep or has_fault)
 
-    def _has_progress(self, before: MetricsFingerprint, after: MetricsFingerprint) -> bool:
-        # The begin and end of a canary change gauges even if the engine does nothing else.
-        return before.tokens != after.tokens if self._canary_effect_readings else before != after
+    @contextmanager
+    def count_test(self, max_tokens: int = 1) -> Iterator[None]:
+        """Encloses each request that yrnode sends to the engine, so that it is not taken for that of a client."""
+        test = _Test(max_tokens)
+        # Without readings, nothing else would remove the ended ones.
+        self._tests = [*(t for t in self._tests if self.reading or t.readings == math.inf), test]
+        try:
+            yield
+        finally:
+            test.readings = READINGS_AFTER_TEST
 
-    def record_canary_sent(self) -> None:
-        """A canary is a request for one token."""
-        self.canaries_in_flight += 1
-        self._canary_tokens += 1
-        self._canary_effect_readings = CANARY_EFFECT_READINGS
-
-    def record_canary_ended(self) -> None:
-        """To be called for every canary, answered or not."""
-        self.canaries_in_flight -= 1
-        self._canary_effect_readings = CANARY_EFFECT_READINGS
-
-    def record_canary_answered(self, now: float) -> None:
-        self._record_progress(now)
-        self._answered_canaries += 1
-
-    def _record_progress(self, now: float) -> None:
-        self.progress_count += 1
-        stalled_s = self.get_stalled_s(now)
-        if stalled_s >= self.stall_threshold_s:
+    def record_answer(self, now: float) -> None:
+        """A test request has got a valid answer."""
+        if (stalled_s := self.get_stalled_s(now)) >= self.stall_threshold_s:
             self.longest_stall_s = max(self.longest_stall_s, stalled_s)
-        self._progress_at = now
-        self.missed_canaries = 0
+        self.worked_at, self.missed_canaries = now, 0
+
+    def record_client_work(self, now: float) -> None:
+        self.record_answer(now)
+        self.worked_for_clients_at = now
+
+    def record_demand(self, in_flight: int, unfinished: int, now: float) -> None:
+        """`in_flight`: at the API server. `unfinished`: in the engine, which is done with a request before a slow
+        client has read the answer."""
+        tests = self.tests_in_flight
+        self.client_requests = max(0, in_flight - tests)
+        has_demand = bool(in_flight or tests or self.missed_canaries or self.is_silent)
+        backlog = min(in_flight, unfinished)
+        # The server may not have counted a test yet, so a test neither begins nor ends a period.
+        self._demand_since = self._update_period(self._demand_since, has_demand, has_demand, now)
+        self._clients_since = self._update_period(self._clients_since, in_flight > tests, in_flight > 0, now)
+        self._backlog_since = self._update_period(
+            self._backlog_since, backlog - tests >= BACKLOG_REQUESTS, backlog >= BACKLOG_REQUESTS, now
+        )
+
+    def _update_period(self, since: float, begins: bool, continues: bool, now: float) -> float:
+        if self.is_asleep or not continues:
+            return math.inf
+        return min(since, now) if begins else since
+
+    def record_reading(self, reading: EngineReading, now: float) -> None:
+        before, self.reading = self.reading or reading, reading
+        tokens, successes = reading.tokens - before.tokens, reading.successes - before.successes
+        if reading.answers is not None:
+            # The API server may fail after the engine has finished.
+            successes = min(successes, reading.answers - (before.answers or 0))
+        has_output = reading.tokens > before.tokens or reading.successes > before.successes
+        # A test is too short for chunks, so work without output is that of a client, even while a test waits.
+        is_chunk = not has_output and all(test.readings == math.inf for test in self._tests)
+        tokens, successes, errors = self._subtract_tests(tokens, successes, reading.errors - before.errors)
+        if reading.has_computed_since(before):
+            is_for_clients = tokens > 0 or successes > 0 or is_chunk
+            (self.record_client_work if is_for_clients else self.record_answer)(now)
+        if successes > 0:
+            self.client_success_at, self.client_errors = now, 0
+        elif errors > 0:
+            self.first_error_at = self.first_error_at if self.client_errors else now
+            self.client_errors, self.last_error_at = self.client_errors + errors, now
+        elif now - self.last_error_at > 2 * self.stall_threshold_s:
+            self.client_errors = 0
+
+    def _subtract_tests(self, tokens: float, successes: float, errors: float) -> tuple[float, float, float]:
+        for test in self._tests:
+            tokens, test.tokens = _cancel_out(tokens, test.tokens)
+            successes, test.outcomes = _cancel_out(successes, test.outcomes)
+            errors, test.outcomes = _cancel_out(errors, test.outcomes)
+            test.readings -= 1
+        self._tests = [test for test in self._tests if test.readings and (test.outcomes or test.readings == math.inf)]
+        return tokens, successes, errors
+
+    def do_clients_succeed(self, at: float) -> bool:
+        return at - self.client_success_at < SUCCESS_FACTOR * self.stall_threshold_s
 
     def get_stalled_s(self, now: float) -> float:
-        """For how long the engine has made no progress although it has requests."""
-        if self._progress_at is None or not (self.in_flight or self.missed_canaries):
-            return 0.0
-        return now - self._progress_at
+        """For how long the engine has had demand, and has done no work."""
+        return max(0.0, now - max(self.worked_at, self._demand_since))
 
     def get_requests_stalled_s(self, now: float) -> float:
-        """For how long only canaries have made progress, and no requests of clients."""
-        return 0.0 if self._client_progress_at is None else now - self._client_progress_at
+        """For how long it has had requests of clients, and has worked at most for tests."""
+        return max(0.0, now - max(self.worked_for_clients_at, self._clients_since))
 
     def get_backlog_s(self, now: float) -> float:
         """For how long several requests of clients have been unfinished at all times."""
-        return 0.0 if self._backlog_since is None else now - self._backlog_since
+        return max(0.0, now - self._backlog_since)
+
+
+def _cancel_out(rise: float, share: float) -> tuple[float, float]:
+    """Return what remains of a counter's rise, and of the share in it that a test may have."""
+    common = max(0.0, min(rise, share))
+    return rise - common, share - common
 
 
 class EngineActivities:

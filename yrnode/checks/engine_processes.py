@@ -1,53 +1,56 @@
 """Check whether all engine processes of a rank exist.
 
-`vllm serve` still answers for seconds after its engine core has died, and then exits with code 0. The number of
-processes depends on the executor and the version of vLLM, so they are recorded after the rank's first token. Direct
-children of the server count at once. Other processes with the title of an engine count after a delay, because
-short-lived children of an engine have its title too.
+`vllm serve` may outlive its engine: for seconds while it serves, and for ever while it starts. The number of
+processes depends on the executor and the version of vLLM, so they are collected by title until the rank is ready.
 """
 
 from __future__ import annotations
 
 import asyncio
-import math
-import time
-from collections.abc import Iterable, Sequence
+import os
+from collections.abc import Iterable
 from pathlib import Path
 
-from yrnode.checks.check_context import Check, CheckTarget
+from yrnode.checks.check_context import Check, CheckContext, CheckTarget
 from yrnode.checks.engine_errors import find_fatal_exception
 from yrnode.model.cause import MAX_DETAIL_LENGTH
 from yrnode.model.check_result import CheckResult, fail, ok, unknown
 from yrnode.model.redaction import shorten_text
+from yrnode.model.spec import CheckSpec
 from yrnode.process import process_table
 from yrnode.process.instance_output import read_instance_output
 from yrnode.process.process_table import ProcessInfo
 
 TITLE = "VLLM::"
-DISCOVERY_PERIOD_S = 10.0
+WORKER_TITLE = "VLLM::Worker"
+ROLE_LENGTH = len("VLLM::Eng")
 
 
 class EngineProcessesCheck(Check):
     """params: `log_file`, in which an engine that has exited may have left its exception."""
 
     _reading_log: asyncio.Task[list[str]] | None = None
-    _children: Sequence[ProcessInfo] = ()
-    _descendants: Sequence[ProcessInfo] = ()
-    _discovery_ends_at = math.inf
+    _is_complete = False
+
+    def __init__(self, spec: CheckSpec, context: CheckContext) -> None:
+        super().__init__(spec, context)
+        self._expected: dict[int, ProcessInfo] = {}
+        self._ended_in_start: set[int] = set()
+        self._foreign_pids: set[int] = set()
 
     async def probe(self, target: CheckTarget) -> CheckResult:
-        if time.monotonic() < self._discovery_ends_at:
+        if not self._is_complete:
             await self._discover(target)
-        expected = [*self._children, *(self._descendants if time.monotonic() >= self._discovery_ends_at else ())]
-        if not expected:
+        if not self._expected:
             return unknown(f"no process of the rank has a title that begins with {TITLE}")
-        current = {known: process_table.read_process(known.pid) for known in expected}
-        exited = [k for k, p in current.items() if p is None or p.start_ticks != k.start_ticks or p.state in "ZX"]
+        current = {known: process_table.read_process(known.pid) for known in self._expected.values()}
+        exited = [k for k, p in current.items() if p is None or p.start_ticks != k.start_ticks or p.has_exited]
         if exited:
+            self._ended_in_start = set() if target.is_ready else {process.pid for process in exited}
             exception = await self._read_exception(target)
             return fail(f"{exception and f'{exception}; '}exited: {_describe(exited)}")
         stopped = [p for p in current.values() if p is not None and p.state in "tT"]
-        return unknown(f"stopped: {_describe(stopped)}") if stopped else ok(f"running: {_describe(expected)}")
+        return unknown(f"stopped: {_describe(stopped)}") if stopped else ok(f"running: {_describe(current)}")
 
     async def _read_exception(self, target: CheckTarget) -> str:
         """Empty if the log's mount does not answer in time."""
@@ -59,20 +62,28 @@ class EngineProcessesCheck(Check):
         return shorten_text(self.context.redact(find_fatal_exception(lines)), MAX_DETAIL_LENGTH)
 
     async def _discover(self, target: CheckTarget) -> None:
-        engines = await asyncio.to_thread(_list_engines, target.pid)
-        if self._discovery_ends_at == math.inf:
-            self._discovery_ends_at = time.monotonic() + DISCOVERY_PERIOD_S
-            self._children = [p for p in engines if p.ppid == target.pid]
-            self._descendants = [p for p in engines if p.ppid != target.pid]
-        else:
-            found = {(p.pid, p.start_ticks) for p in engines}
-            self._descendants = [p for p in self._descendants if (p.pid, p.start_ticks) in found]
-        self.get_activity(target).engine_processes = [*self._children, *self._descendants]
+        session = await asyncio.to_thread(self._list_session, target.pid)
+        self._expected |= {p.pid: p for p in session.values() if _is_engine_process(p, session.get(p.ppid))}
+        if target.is_ready:
+            # The rank has answered without them.
+            self._expected = {pid: p for pid, p in self._expected.items() if pid not in self._ended_in_start}
+            self._is_complete, self._reading_log = True, None
+        self.get_activity(target).engine_processes = list(self._expected.values())
+
+    def _list_session(self, session_id: int | None) -> dict[int, ProcessInfo]:
+        """No process can join a session later, so each foreign one is read only once."""
+        pids = {int(name) for name in os.listdir("/proc") if name.isdigit()}
+        found = filter(None, map(process_table.read_process, pids - self._foreign_pids))
+        session = {process.pid: process for process in found if process.session_id == session_id}
+        self._foreign_pids = pids - session.keys()
+        return session
 
 
-def _list_engines(session_id: int | None) -> list[ProcessInfo]:
-    processes = process_table.list_processes()
-    return [p for p in processes if p.session_id == session_id and p.comm.startswith(TITLE) and p.state not in "ZX"]
+def _is_engine_process(process: ProcessInfo, parent: ProcessInfo | None) -> bool:
+    """A short-lived child has the title of its parent. Those of a worker are never needed."""
+    if parent is None or process.has_exited or not process.comm.startswith(TITLE):
+        return False
+    return not parent.comm.startswith((WORKER_TITLE, process.comm[:ROLE_LENGTH]))
 
 
 def _describe(processes: Iterable[ProcessInfo]) -> str:

@@ -35,6 +35,10 @@ class PerEngineCheck(Check):
         failures = [(r.measurements.get("missed", 0), r.measurements.get("lost", 0)) for r in results]
         return select_worst_result(tuple(self._checks), results, failures)
 
+    async def close(self) -> None:
+        for check in self._checks.values():
+            await check.close()
+
 
 def select_worst_result(
     ranks: Sequence[int], results: Sequence[CheckResult], weights: Sequence[tuple[float, float]]

@@ -5,7 +5,7 @@ from __future__ import annotations
 from yrnode.checks.cache_retrieval import CacheRetrievalCheck
 from yrnode.checks.canary import CanaryCheck
 from yrnode.checks.check_context import Check, CheckContext
-from yrnode.checks.completion import CompletionCheck, PeriodicCompletionCheck
+from yrnode.checks.completion import CompletionCheck
 from yrnode.checks.decode_canary import DecodeCanaryCheck
 from yrnode.checks.engine import EngineCheck
 from yrnode.checks.engine_processes import EngineProcessesCheck
@@ -14,7 +14,9 @@ from yrnode.checks.etcd import EtcdAlarmCheck, EtcdQuorumCheck, EtcdReadCheck, E
 from yrnode.checks.health_generate import HealthGenerateCheck
 from yrnode.checks.http import HttpCheck
 from yrnode.checks.per_engine import PerEngineCheck
+from yrnode.checks.periodic_completion import PeriodicCompletionCheck
 from yrnode.checks.process import ProcessCheck
+from yrnode.checks.sleep import SleepCheck
 from yrnode.checks.switched_off import SwitchedOffCheck
 from yrnode.checks.worker_kv import WorkerKvCheck
 from yrnode.checks.worker_liveness import WorkerLivenessCheck
@@ -34,6 +36,7 @@ CHECK_CLASSES: dict[str, type[Check]] = {
     "cache-retrieval": CacheRetrievalCheck,
     "engine-cpu": EngineCheck,
     "engine-progress": EngineProgressCheck,
+    "sleep": SleepCheck,
     "health-generate": HealthGenerateCheck,
     "etcd-quorum": EtcdQuorumCheck,
     "etcd-read": EtcdReadCheck,

@@ -18,7 +18,7 @@ PROCESS_CHECK = CheckSpec("process", "process", 1.0, 1.0, needs_corroboration=Tr
 CHECKS_BY_KIND: dict[str, tuple[str, ...]] = {
     "etcd": ("process", "quorum", "read", "write", "alarms"),
     "worker": ("process", "liveness", "registration", "ring", "kv", "sockets", "peers"),
-    "rank": ("process", "processes", "health", "engine", "progress", "generate", "canary", "cache"),
+    "rank": ("process", "processes", "health", "engine", "progress", "generate", "sleep", "canary", "cache"),
     "router": ("process", "health", "completion"),
 }
 """Also of components that this node does not run."""

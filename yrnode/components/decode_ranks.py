@@ -31,6 +31,13 @@ def find_prefill_group(cluster: Cluster, name: str) -> str | None:
     return next(peers, router.prefill if router is not None and router.decode == name else None)
 
 
+def list_decode_groups(cluster: Cluster, name: str) -> tuple[str, ...]:
+    """The groups that fetch the blocks of a prefill group."""
+    if cluster.groups[name].role != "producer" and not (cluster.router and cluster.router.prefill == name):
+        return ()
+    return tuple(other for other in cluster.groups if find_prefill_group(cluster, other) == name)
+
+
 def find_handshake_group(cluster: Cluster, name: str) -> str | None:
     """The prefill group of a decode group, if the connectors of both have the handshake."""
     prefill = find_prefill_group(cluster, name)

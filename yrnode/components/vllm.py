@@ -37,7 +37,7 @@ from yrnode.model.routing import Backend
 from yrnode.model.spec import RPC_PORT_PLACEHOLDER, CheckSpec, ComponentSpec, EarlierCommand, RequiredPort
 from yrnode.model.versions import COMMAND_CHANGES, SECOND_VERSION
 from yrnode.model.weights import WeightSource
-from yrnode.policy.kv_connectors import uses_external_cache
+from yrnode.policy.kv_connectors import has_store, uses_external_cache
 from yrnode.process.exit import ProcessExit
 
 SHUTDOWN_TIMEOUT_S = 10
@@ -47,6 +47,12 @@ HASH_SEED = "0"
 """The same for all ranks, so that they compute the same keys for cached blocks."""
 STALL_TIMEOUT_S = 180.0
 """An engine that uses CPU without progress may be compiling for this long."""
+ABORT_TIMEOUT_S = 480
+"""vLLM's default for how long prefill keeps the blocks that no decode rank fetches."""
+DEFAULT_SEATS = 128
+"""The lowest of vLLM's defaults for `max-num-seqs`."""
+MIN_CANARY_PERIOD_S, MAX_CANARY_PERIOD_S = 5.0, 30.0
+"""Between them, an idle group gets one canary a second."""
 
 
 def build_rank_specs(host: Host) -> list[ComponentSpec]:
@@ -81,6 +87,7 @@ def _build_spec(host: Host, server: Server, group: Group) -> ComponentSpec:
         rank=server.first_rank,
         unset_env=group.unset,
         uses_external_cache=uses_external_cache(argv),
+        needs_worker=has_store(argv) or "DS_WORKER_ADDR" in env,
         program_length=len(program),
         standby=group.standby,
         start_timeout_s=group.start_timeout,
@@ -156,6 +163,8 @@ def _derive_arguments(host: Host, server: Server, group: Group) -> dict[str, Any
         # Several nodes on one host use the same port, each on its own loopback address.
         address = host.address if host.address.startswith("127.") else "0.0.0.0"  # noqa: S104  as in the guides
         args |= {"host": address, "port": str(server.port), "enable-server-load-tracking": True}
+    if SECOND_VERSION not in host.left_out:
+        args["enable-mfu-metrics"] = True
     size = layout.get_data_parallel_size(group)
     if size > 1:
         args |= {
@@ -193,19 +202,29 @@ def _build_checks(
     tracks_load = has_one_server and "enable-server-load-tracking" in args
     load = {"url": url, "load": tracks_load, "stall_timeout_s": STALL_TIMEOUT_S, **by_rank}
     load |= {"group": server.group, "kv_source": decode_ranks.find_prefill_group(host.cluster, server.group)}
+    load["kv_targets"] = decode_ranks.list_decode_groups(host.cluster, server.group)
+    load["seats"] = _get_seats(args, spec.env)
+    load["abort_timeout_s"] = _get_number(spec.env, "VLLM_MOONCAKE_ABORT_REQUEST_TIMEOUT", 0) or ABORT_TIMEOUT_S
     # All ranks of a group wait for the slowest one, which may run on another node.
-    alone = layout.get_data_parallel_size(group) == 1 or set(layout.list_group_nodes(group)) == {host.node}
-    # None of these signals is reliable alone. `policy.hang` combines them.
-    signal = partial(CheckSpec, failure_threshold=1, needs_corroboration=True, depends_on=("canary",))
+    size = layout.get_data_parallel_size(group)
+    alone = size == 1 or set(layout.list_group_nodes(group)) == {host.node}
+    # None of these signals is reliable alone. `policy.delivery` combines them.
+    signal = partial(CheckSpec, failure_threshold=1, needs_corroboration=True)
     test = partial(CheckSpec, period_s=30.0, timeout_s=10.0, failure_threshold=2, gate=True, needs_corroboration=True)
     log = {"log_file": str(spec.log_file)}
     yield signal("processes", "engine-processes", 0.5, 1.0, needs_corroboration=False, host_only=True, params=log)
-    yield CheckSpec("health", "http", 5.0, 5.0, gate=True, runs_when_ready=is_head, params={"url": f"{url}/health"})
-    yield signal("engine", "engine-cpu", 1.0, 1.0, host_only=True, params={"alone": alone})
+    health = {"url": f"{url}/health"}
+    yield signal("health", "http", 5.0, 5.0, failure_threshold=3, gate=True, runs_when_ready=is_head, params=health)
+    yield signal("engine", "engine-cpu", 1.0, 1.0, host_only=True, params={"alone": alone, **by_rank})
     if is_head:
-        yield signal("progress", "engine-progress", 2.0, 5.0, params=load)
-        yield signal("generate", "health-generate", 30.0, 25.0, failure_threshold=2, params={"url": url})
+        yield signal("progress", "engine-progress", 2.0, 5.0, depends_on=("health",), params=load)
+        generate = signal("generate", "health-generate", 30.0, 25.0, failure_threshold=2, params={"url": url})
+        yield replace(generate, depends_on=("canary",))
+    if "enable-sleep-mode" in args or spec.env.get("VLLM_SERVER_DEV_MODE", "0") != "0":
+        sleep = {"url": url, **by_rank}
+        yield CheckSpec("sleep", "sleep", 1.0, 5.0, triggers_restart=False, depends_on=("health",), params=sleep)
     canary = test("canary", "decode-canary" if is_decode else "canary", depends_on=("health",), params=prompts)
+    canary = replace(canary, period_s=min(max(MIN_CANARY_PERIOD_S, size), MAX_CANARY_PERIOD_S))
     can_be_tested = not is_decode or decode_ranks.find_handshake_group(host.cluster, server.group)
     yield canary if can_be_tested else switch_off(canary, NO_HANDSHAKE)
     if is_head and spec.uses_external_cache:
@@ -213,6 +232,14 @@ def _build_checks(
         params = {**prompts, "words": max(LONG_PROMPT_WORDS, 3 * _get_number(args, "block-size", 0))}
         cache = test("cache", "cache-retrieval", depends_on=("canary",), gate_period_s=0.1, params=params)
         yield switch_off(cache, "a decode rank must not get a prompt") if is_decode else cache
+
+
+def _get_seats(args: Mapping[str, Any], env: Mapping[str, str]) -> int:
+    """With how many running requests a rank may keep the others from admitting any."""
+    by_variable = env.get("VLLM_ASCEND_BALANCE_SCHEDULING", "0") != "0"
+    if by_variable or "balance_scheduling" in str(args.get("additional-config")):
+        return 1
+    return _get_number(args, "max-num-seqs", 0) or DEFAULT_SEATS
 
 
 def list_engine_ranks(server: Server, group: Group) -> tuple[int, ...]:

@@ -13,7 +13,7 @@ if TYPE_CHECKING:
 
 CheckName = Literal[
     "cache", "canary", "completion", "engine", "generate", "health", "kv", "liveness", "peers", "process",
-    "processes", "progress", "quorum", "read", "ring",
+    "processes", "progress", "quorum", "read", "ring", "sleep",
 ]  # fmt: skip
 """Names of the checks that decisions refer to. `yrnode/components` defines the checks."""
 
@@ -34,16 +34,26 @@ class Measurements(TypedDict, total=False):
     waits: float  # flag of `quorum`: the member works and waits for the others, so its start timeout is extended
     foreign_members: float  # `quorum`: how many other nodes belong to another etcd cluster, if they are its majority
     stale_s: float  # `liveness`: since when the file has not changed, although it can be written
+    timed_out: float  # flag of any check: its probe was ended at the timeout
     missed: float  # `canary`: test requests in a row without an answer
     refused: float  # flag of `canary`: the server rejects the test request, but answers
+    invalid_body: float  # flag of `canary`: the status is 200, but the body is no answer
+    asleep: float  # flag of `sleep`
     stopped_s: float  # `engine`: for how long one of its processes has been seen stopped
     no_cpu: float  # flag of `engine`: its processes use no CPU time, and it waits for no rank of another node
-    stalled_s: float  # `progress`: how long nothing has moved in the engine
-    requests_stalled_s: float  # `progress`: how long nothing but test requests has moved
+    server_busy: float  # flag of `engine`: the API server computes
+    works: float  # flag of `progress`: the engine has just done work
+    clients_succeed: float  # flag of `progress`, `canary`: a request that this node did not send has just succeeded
+    stalled_s: float  # `progress`: how long there has been demand without work
+    requests_stalled_s: float  # `progress`: how long clients have waited while only test requests were answered
     backlog_s: float  # `progress`: how long there have always been several unfinished requests
-    stall_limit_s: float  # `progress`: from when on no progress is a hang, although the processes use CPU time
-    next_stall_limit_s: float  # `progress`: the limit after a restart for this stall
-    in_flight: float  # `progress`: the requests of clients during a stall
+    failing_s: float  # `progress`: how long all requests of clients have failed
+    succeeded_before: float  # flag of `progress`: until shortly before that, they succeeded
+    stall_limit_s: float  # `progress`: from when on no work is a hang, although the processes use CPU time
+    in_flight: float  # `progress`: the requests of clients
+    running: float  # `progress`: the engine's gauges, as of its last step
+    waiting: float
+    cache_usage: float
     lost: float  # `cache`: prompts in a row that the external cache holds and that were not answered
 
 

@@ -6,9 +6,10 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from enum import Enum
 from functools import cached_property
+from typing import Any
 
 from yrnode.model.cause import Cause
-from yrnode.model.check_result import CheckHistory
+from yrnode.model.check_result import CheckHistory, CheckName, CheckResult, CheckStatus
 from yrnode.model.cluster import PROTOCOL_VERSION, ClusterState, KnownNames, OperatorRequest
 from yrnode.model.engine_recovery import EnginePoll
 from yrnode.model.group import GroupKind, GroupRecord, GroupState
@@ -24,6 +25,8 @@ from yrnode.model.spec import ComponentSpec
 from yrnode.model.standby import StandbyStatus
 from yrnode.model.versions import ClusterVersion
 from yrnode.model.weights import WeightStatus
+
+_NO_HISTORY = CheckHistory()
 
 
 @dataclass(frozen=True)
@@ -104,6 +107,24 @@ class ComponentView:
     def missing_gates(self) -> list[str]:
         """The startup checks that have not passed yet."""
         return [check.name for check in self.spec.gates if not self.checks[check.name].passed]
+
+    def get_result(self, check: CheckName) -> CheckResult:
+        """The last one. It is unknown if the component has no such check."""
+        return self.checks.get(check, _NO_HISTORY).last_result
+
+    def get_params(self, check: CheckName) -> Mapping[str, Any]:
+        return next((spec.params for spec in self.spec.checks if spec.name == check), {})
+
+    def fails_now(self, check: CheckName) -> bool:
+        return self.get_result(check).status is CheckStatus.FAIL
+
+    def has_failed(self, check: CheckName) -> bool:
+        """Whether the check fails now, and has reached its threshold."""
+        return self.fails_now(check) and self.checks[check].failing
+
+    def may_restart_for(self, *checks: CheckName) -> bool:
+        """Whether none of these checks only reports."""
+        return all(spec.triggers_restart for spec in self.spec.checks if spec.name in checks)
 
 
 @dataclass(frozen=True)

@@ -39,7 +39,7 @@ class CheckSpec:
     """One check of a component. Thresholds are consecutive results.
 
     `gate`: must pass before the component is ready; runs every `gate_period_s` until then. `triggers_restart`: False
-    only reports. `needs_corroboration`: triggers a restart only together with another check (`policy/hang.py`).
+    only reports. `needs_corroboration`: triggers a restart only together with another check.
     `host_only`: reads only from this host, so a timeout means a busy host, and the result is unknown. `depends_on`:
     checks of the component that must pass before this one runs. `params`: for the check of this `kind`.
     `postponed`: stricter limits of the current revision, which the check has not passed yet.
@@ -121,6 +121,8 @@ class ComponentSpec:
     unset_env: tuple[str, ...] = ()
     uses_launcher: bool = False
     uses_external_cache: bool = False
+    needs_worker: bool = True
+    """False if it does not connect to the datasystem worker, and so starts without it."""
     standby: bool = False
     start_timeout_s: float = 60.0
     stop_grace_s: float = 10.0

@@ -3,9 +3,12 @@
 from collections.abc import Mapping
 from enum import Enum
 
+from yrnode.model.cause import Reason
 from yrnode.model.event import EventType
 
 SUBSTITUTES: Mapping[Enum, Enum] = {
+    Reason.NOT_ANSWERING: Reason.CHECK_WARNING,
+    Reason.ASLEEP: Reason.CHECK_WARNING,
     EventType.VERSION_REACHED: EventType.PROTOCOL_MISMATCH_RESOLVED,
 }
 """Each new member of a stored enum needs one that leads to the same decisions. The real name is stored too."""

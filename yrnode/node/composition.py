@@ -170,10 +170,13 @@ def build_node(
     def list_prefill_servers(group: str) -> list[ModelServer]:
         return list_ready_prefill_servers(node_state, get_cluster(), group)
 
+    def list_group_urls(group: str) -> list[str]:
+        return [backend.url for backend in layout.list_group_backends(get_cluster(), group)]
+
     context = CheckContext(http, store, etcd_monitor.get_available_s, cache_history=metrics.cache_history)
     context = replace(context, describe_other_unready_nodes=describe_unready_nodes, redact=redact)
     context = replace(context, get_longest_stall_s=lambda group: node_state.groups[group].record.longest_stall_s)
-    context = replace(context, list_prefill_servers=list_prefill_servers)
+    context = replace(context, list_group_urls=list_group_urls, list_prefill_servers=list_prefill_servers)
     owner = InstanceOwner(f"{cluster.cluster}/{node}", directories.state_dir, directories.run_dir)
     turns, devices, offsets = asyncio.Lock(), DeviceMonitor(), iter(spread_offsets())
     standbys = Standbys(node_state, owner)

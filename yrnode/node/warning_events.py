@@ -12,7 +12,7 @@ from yrnode.model.lifecycle import ComponentState
 from yrnode.model.snapshot import ComponentView, Connection, Snapshot
 from yrnode.policy import protocol
 from yrnode.policy.component import get_loss
-from yrnode.policy.hang import is_explained_by_recovery
+from yrnode.policy.excuses import is_explained_by_recovery
 from yrnode.policy.status import operation_progress, readiness
 from yrnode.telemetry.events import EventLog
 

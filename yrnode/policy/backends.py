@@ -21,6 +21,8 @@ from yrnode.policy.group import phase
 READD_DELAY_S = 3.0
 """A backend that was removed by its own node or an operator is not added again before: the node may be about to
 stop."""
+NOT_DELIVERING = frozenset({Reason.NOT_ANSWERING, Reason.ASLEEP, Reason.HUNG, Reason.CHECK_FAILED})
+"""A group with such a rank leaves the router, if another replica serves."""
 REQUIRED_IDLE_POLLS = 2
 """A drain is complete after this many consecutive polls without a request."""
 
@@ -64,8 +66,39 @@ def _evaluate_group(backend: Backend, snapshot: Snapshot) -> GroupReadiness:
     for name, restart in operator_requests.find_pending_restarts(snapshot).items():
         if backend.group in (name, *restart.coupled_groups):
             stop_reason = stop_reason or f"group {name} is being drained: {restart.reason}"
+    stop_reason = stop_reason or _find_interruption(backend.group, snapshot)
     reports, generation = snapshot.cluster.phase_reports(backend.group), record.generation if record else 0
     return GroupReadiness(record, stop_reason, phase.describe_unready_nodes(nodes, reports, generation))
+
+
+def _find_interruption(group: str, snapshot: Snapshot) -> str:
+    """Return why the group leaves the router before any restart: it does not deliver, and another replica does."""
+    replicas = snapshot.router_layout.replicas
+    faults = _list_faults(snapshot) if group in replicas else {}
+    if group not in faults or not any(_is_ready(name, snapshot) for name in replicas if name not in faults):
+        return ""
+    return faults[group].describe()
+
+
+def _list_faults(snapshot: Snapshot) -> dict[str, Cause]:
+    """By group: a rank that does not deliver. This node's own ones are known without etcd."""
+    nodes = snapshot.cluster.nodes if snapshot.cluster_synced else {}
+    published = (p for name, node in nodes.items() if name != snapshot.node_name for p in node.health.problems)
+    faults = {problem.interrupts: problem.cause for problem in published}
+    unhealthy = (rank for rank in snapshot.components.values() if rank.state is ComponentState.UNHEALTHY)
+    faults |= {rank.restart_target: rank.cause for rank in unhealthy if rank.cause}
+    return {group: cause for group, cause in faults.items() if cause.reason in NOT_DELIVERING}
+
+
+def _is_ready(group: str, snapshot: Snapshot) -> bool:
+    record, reports = operator_requests.get_group_record(group, snapshot), snapshot.cluster.phase_reports(group)
+    if record is None or record.state is not GroupState.RUNNING or record.recovery.is_active:
+        return False
+    nodes = record.recovery.list_remaining_nodes(record.nodes)
+    is_leaving = _find_stop_reason(group, nodes, snapshot) or group in operator_requests.find_pending_restarts(
+        snapshot
+    )
+    return not is_leaving and not phase.describe_unready_nodes(nodes, reports, record.generation)
 
 
 def _evaluate_backend(backend: Backend, group: GroupReadiness, snapshot: Snapshot) -> DesiredBackend:

@@ -13,7 +13,7 @@ from yrnode.model.group import GroupKind, GroupState
 from yrnode.model.lifecycle import RUNNING, WITH_PROCESS, ComponentOperation, ComponentState, Tier
 from yrnode.model.revision import name_revision
 from yrnode.model.snapshot import ComponentView, GroupView, Snapshot
-from yrnode.policy import cache, etcd_member, mounts, operator_requests, restart
+from yrnode.policy import cache, delivery, etcd_member, mounts, operator_requests, restart
 from yrnode.policy.hang import find_hang
 from yrnode.policy.revisions.start_blockers import find_revision_blocker
 
@@ -87,12 +87,18 @@ def get_member_cause(component: ComponentView, group: GroupView, snapshot: Snaps
     return Cause(Reason.GROUP, f"group restart{incident}") if cause.culprit or cause.is_failure else cause
 
 
+def is_dependency(lower: ComponentView, component: ComponentView) -> bool:
+    """Only ranks that connect to the worker wait for it. The router waits for those ranks."""
+    return lower.tier is not Tier.CACHE or component.spec.needs_worker
+
+
 def find_unready_dependencies(component: ComponentView, snapshot: Snapshot) -> list[str]:
     """Return what must be ready before the component may start, but is not. Example: `worker (starting)`."""
     unready = [
         f"{other.name} ({other.state.value})"
         for other in snapshot.list_lower_components(component.tier)
         if (other.state is not ComponentState.READY or other.restart_request is not None)
+        and is_dependency(other, component)
         and not etcd_member.has_working_replicas(other, snapshot)
         and not snapshot.router_layout.can_start_without(other.spec.group)
         and not get_loss(other, snapshot)
@@ -129,21 +135,25 @@ def find_failure(component: ComponentView, snapshot: Snapshot) -> Cause | None:
     if component.state is ComponentState.STARTING:
         # Checks that pass at the last moment count.
         is_late = component.deadline is not None and snapshot.now >= component.deadline
-        if not is_late or _is_start_complete(component):
+        if _is_start_complete(component):
             return None
+        if not is_late:
+            return delivery.find_start_failure(component, snapshot) if component.tier is Tier.ENGINE else None
         message = f"did not become ready within {component.spec.start_timeout_s:g} s"
         missing = [f"{name}: {component.checks[name].last_result.detail}" for name in component.missing_gates]
         detail = missing[0] if missing else "its main process was not found"
         return Cause(Reason.START_TIMEOUT, message, detail, component.name, is_symptom=bool(component.spec.group))
     cause = find_health_problem(component, snapshot)
-    return cause if cause is not None and _may_restart(component, cause, snapshot) else None
+    return cause if cause is not None and cause.is_failure and _may_restart(component, cause, snapshot) else None
 
 
 def find_health_problem(component: ComponentView, snapshot: Snapshot) -> Cause | None:
     """Return what is wrong with a component that was ready, even if it may not be restarted for that now."""
     if component.exit_cause is not None:
         return component.exit_cause
-    cause = find_hang(component, snapshot) or _find_failed_check(component)
+    cause = find_hang(component) or _find_failed_check(component)
+    if cause is None and component.tier is Tier.ENGINE:
+        cause = delivery.find_fault(component, snapshot)
     return cause and (mounts.find_blocking_mount(component, snapshot) or cause)
 
 

@@ -29,6 +29,17 @@ def config_uses_external_cache(text: str) -> bool:
         return True
 
 
+def has_store(argv: Sequence[str]) -> bool:
+    """Whether the rank with this command line may connect to an external cache, if only to write."""
+    if KV_TRANSFER_FLAG not in argv[:-1]:
+        return "--config" in argv
+    try:
+        connectors = list(list_connectors(json.loads(argv[list(argv).index(KV_TRANSFER_FLAG) + 1])))
+        return any(connector.get("kv_connector") not in _TRANSFER_CONNECTORS for connector in connectors)
+    except (ValueError, AttributeError, TypeError):
+        return True
+
+
 def list_connectors(config: dict[str, Any]) -> Iterator[dict[str, Any]]:
     """The connector itself, or those inside a MultiConnector."""
     parts = (config.get("kv_connector_extra_config") or {}).get("connectors")

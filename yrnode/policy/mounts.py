@@ -14,6 +14,8 @@ from yrnode.model.snapshot import ComponentView, MountOutage, Snapshot
 
 MAX_RECOVERY_S = 30.0
 """After an outage, checks may fail for as long as it has lasted, but at most for this long."""
+MAX_EXCUSED_S = 1800.0
+"""After this time the component is restarted: it may have another fault, which the outage hides."""
 KILL_MARGIN_S = 2.0
 
 
@@ -31,8 +33,10 @@ def find_blocking_mount(component: ComponentView, snapshot: Snapshot) -> Cause |
     """Return a cause if a present or recent outage explains that the component does not work."""
     for outage in snapshot.mount_outages.values():
         is_recent = outage.ended_at is None or snapshot.now < outage.recovered_by
-        if is_recent and component.name in outage.components:
-            return Cause(Reason.MOUNT_UNRESPONSIVE, f"waits for {outage}; not restarted", "", component.name)
+        is_overdue = outage.ended_at is None and snapshot.now - outage.since >= MAX_EXCUSED_S
+        if is_recent and not is_overdue and component.name in outage.components:
+            detail = f"restart after {MAX_EXCUSED_S:.0f} s"
+            return Cause(Reason.MOUNT_UNRESPONSIVE, f"waits for {outage}; not restarted", detail, component.name)
     return None
 
 

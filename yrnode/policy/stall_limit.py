@@ -12,6 +12,8 @@ from yrnode.model.group import GroupRecord
 
 STALL_PERIODS = 5
 """Periods of the progress check without progress that count as a stall."""
+FULL_CACHE = 0.8
+"""From this usage on, a KV cache may have no room for the next prompt."""
 MAX_FACTOR = 4
 """Times `stall_timeout`. A hung device may use CPU for ever, and nothing is served until the limit is reached."""
 

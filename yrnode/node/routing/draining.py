@@ -11,7 +11,7 @@ import time
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
-from yrnode.checks.engine_progress import count_unfinished_requests
+from yrnode.checks.engine_metrics import count_unfinished_requests
 from yrnode.components.routers.base import RouterError, RouterUnreachable
 from yrnode.config.layout import list_group_backends, list_node_groups
 from yrnode.model.cause import Cause, Reason

@@ -87,7 +87,9 @@ class Prober:
         return self._instance.pid is not None and all(histories[name].passed for name in spec.depends_on)
 
     async def _probe(self, check: Check, spec: CheckSpec) -> CheckResult:
-        target = CheckTarget(self._instance.spec.name, self._instance.id, self._instance.pid)
+        histories = self._get_histories()
+        is_ready = all(histories[other.name].passed for other in self._checks if other.gate)
+        target = CheckTarget(self._instance.spec.name, self._instance.id, self._instance.pid, is_ready=is_ready)
         started_at = time.monotonic()
         try:
             async with timeout(spec.timeout_s):
@@ -99,7 +101,7 @@ class Prober:
             elif spec.host_only:
                 result = unknown(f"reading this host's processes or files took more than {spec.timeout_s:g} s")
             else:
-                result = fail(f"no answer within {spec.timeout_s:g} s")
+                result = fail(f"no answer within {spec.timeout_s:g} s", timed_out=1)
         except Exception as e:
             # An error of the check says nothing about the component.
             result = unknown(f"the check itself failed: {e!r}")

@@ -64,6 +64,12 @@ ADVICE = {
     Reason.CHECK_WARNING: _watch(
         "read the log on {node}; this check alone restarts nothing", "YrnodeCheckFails", _LOGS
     ),
+    Reason.NOT_ANSWERING: _watch(
+        "read the log on {node}; the detail says when {target} restarts by itself", "YrnodeNotServing", _LOGS
+    ),
+    Reason.ASLEEP: AdviceTemplate(
+        False, "it gets no test requests and no restart until you wake it", "YrnodeNotServing"
+    ),
     Reason.CHECK_POSTPONED: _watch(
         "correct the settings in the cluster file and apply it", "YrnodeCheckFails", "yrnode config diff"
     ),

@@ -13,9 +13,9 @@ from yrnode.model.lifecycle import IN_SERVICE, RUNNING, ComponentState
 from yrnode.model.routing import RouterStatus
 from yrnode.model.snapshot import ComponentView, Snapshot
 from yrnode.policy import etcd_member, operator_requests
-from yrnode.policy.component import describe_start_blockers
+from yrnode.policy.component import describe_start_blockers, find_health_problem, is_dependency
+from yrnode.policy.excuses import is_explained_by_recovery
 from yrnode.policy.group.engine_recovery import find_engine_fault
-from yrnode.policy.hang import is_explained_by_recovery
 from yrnode.policy.incidents.fault_reports import prepare_cause
 from yrnode.policy.revisions.report import build_revision_report
 from yrnode.policy.revisions.start_blockers import find_revision_blocker
@@ -100,9 +100,11 @@ def _find_component_problem(component: ComponentView, snapshot: Snapshot) -> Pro
     if blocker := _find_blocker(component, snapshot):
         is_needed = not etcd_member.has_working_replicas(component, snapshot)
         is_needed = is_needed and not snapshot.router_layout.can_start_without(component.spec.group)
-        targets = _list_targets(component, *(snapshot.list_higher_components(component.tier) if is_needed else ()))
+        higher = snapshot.list_higher_components(component.tier) if is_needed else ()
+        targets = _list_targets(component, *(other for other in higher if is_dependency(component, other)))
         return _create_problem(blocker, component.name, component.since, snapshot, *targets)
-    cause = component.cause if component.state is ComponentState.UNHEALTHY else None
+    is_unhealthy = component.state is ComponentState.UNHEALTHY
+    cause = (find_health_problem(component, snapshot) or component.cause) if is_unhealthy else None
     if component.exit_cause and component.state in RUNNING:
         cause = component.exit_cause if operator_requests.is_component_paused(component, snapshot) else cause
     if cause is None:
