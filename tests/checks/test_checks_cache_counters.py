@@ -8,6 +8,7 @@ import aiohttp
 import pytest
 import pytest_asyncio
 from aiohttp import web
+from prometheus_client import CollectorRegistry
 
 from tests.checks.conftest import Clock, Serve, create_context
 from yrnode.checks import cache_counters
@@ -27,7 +28,7 @@ def create_engine(rank: int, created: float = 1.5, **stats: float) -> EngineMetr
 
 
 def render_page(*engines: EngineMetrics) -> bytes:
-    return MetricsPage("m", list(engines)).render(with_engines=True).encode()
+    return MetricsPage("m", list(engines)).render(True, CollectorRegistry()).encode()
 
 
 A = create_engine(0, local_queries=100, local_hits=40, external_queries=60, external_hits=20)

@@ -128,8 +128,12 @@ time.sleep(60)
 
 
 async def test_a_rank_fails_when_one_of_its_engine_processes_has_exited(tmp_path: Path) -> None:
-    log, prefix, secret = tmp_path / "log", "(EngineCore pid=7) ERROR [core.py:1]", "secret that is cut in the middle"
-    log.write_text(f"{prefix} EngineCore failed\n{prefix} ValueError: {'x ' * 135}{secret} {'y ' * 50}\n")
+    log, prefix, secret = (
+        tmp_path / "log",
+        "(EngineCore pid=7) ERROR 01-01 00:00:00 [core.py:1]",
+        "secret that is cut in the middle",
+    )
+    log.write_text(f"{prefix} EngineCore failed to start.\n{prefix} ValueError: {'x ' * 135}{secret} {'y ' * 50}\n")
     argv = [sys.executable, "-S", "-c", SERVER, "VLLM::EngineCore", "VLLM::Worker", "resource_tracker"]
     server = subprocess.Popen(argv, stdout=subprocess.PIPE, start_new_session=True)
     spec = CheckSpec("processes", "engine-processes", 1.0, 60.0, params={"log_file": str(log)})

@@ -99,8 +99,8 @@ def distribute_load(load: int | None, reported: Sequence[int]) -> list[int]:
 
     Requests that no engine reports may be at any engine that reports none: a hung one reports old numbers.
     """
-    if load is not None and len(reported) == 1:
-        return [load]
+    if load is not None and (load == 0 or len(reported) == 1):
+        return [load] * len(reported)
     unreported = max(0, (load or 0) - sum(reported))
     return [unfinished or unreported for unfinished in reported]
 
