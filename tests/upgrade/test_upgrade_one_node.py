@@ -46,6 +46,9 @@ def list_lost_keys(old, new, path):
     """Keys that are gone or have another type. Null and empty values depend on the state, and hide what is below."""
     if old is None or new is None:
         return []
+    if path.endswith(".values"):
+        # These fill the placeholders of a text, so they depend on which notice or advice is shown at that moment.
+        return []
     if isinstance(old, dict) and isinstance(new, dict):
         lost = [f"{path}.{key}" for key in old.keys() - new.keys()]
         return lost + [
@@ -130,7 +133,11 @@ def test_an_upgrade_under_load():
             node.wait_ready()
             old_checks = old_values["/status"]["node_checks"].keys()
             node.wait("the checks of the node", lambda: node.status()["node_checks"].keys() >= old_checks)
-            codes, values = read_answers(node)
+            # Parts of an answer exist only after the first result of a check.
+            for _ in range(5):
+                codes, values = read_answers(node)
+                if codes == old_codes and not list_lost_keys(old_values, values, ""):
+                    break
             assert read_revisions(node) == revisions
             assert "seed: 2" in revisions[1]
         client.assert_nothing_lost()
