@@ -45,6 +45,7 @@ MAX_DISTANCE_LINES = 2000
 _REJECTION = re.compile(r"(\S+ pid=\S+ )?vllm[\w ]*: error: ")
 _OF_DEVICE = re.compile(r"inner error|function error|error code|HCCL|\bACL|aclnn", re.IGNORECASE)
 _HAS_DETAIL_BELOW = re.compile(r":$|validation errors? for \w+$|^terminate called after|Segfault")
+_FRAME_OF_MESSAGE = re.compile(r"\(PID:\d+, Device|[-=*]{5}")
 _NOISE = re.compile(
     # Places in the source of torch_npu and CANN.
     r"^\[[EF]\d+ [^\]]*\] |(?<!\S)[\w()]+:\S+\.(?:ts|cpp):\d+ |\[(?:FUNC|FILE|LINE):[^\]]*\]|c10_npu::(?:acl::)?"
@@ -150,7 +151,7 @@ def _find_other_error(errors: list[ErrorRecord]) -> ErrorRecord | None:
             if (e.kind is Kind.UNCAUGHT and is_start) or ("EngineCore" in e.process and not e.has_continued)
         ]
     else:
-        own = [e for e in own if not e.has_continued]
+        own = [e for e in own if e.kind is Kind.UNCAUGHT] or [e for e in own if not e.has_continued]
     return next(iter([*own[-1:], *consequences]), None)
 
 
@@ -179,10 +180,10 @@ def _describe(error: ErrorRecord, others: list[ErrorRecord]) -> str:
     """Example: "RuntimeError: ... error code is 207001; EL0004: Failed to allocate memory. (device 3)"."""
     chain = [text for text in _list_exceptions(error) if not is_consequence(text)] or error.exceptions[-1:]
     first, last, notes = chain[0], chain[-1], error.notes
-    if _HAS_DETAIL_BELOW.search(last) and notes and not notes[0].startswith("[ERROR]"):
-        last = f"{last} {notes[0]}"
+    if _HAS_DETAIL_BELOW.search(last):
+        last = f"{last} {next((note for note in notes if not _FRAME_OF_MESSAGE.search(note)), '')}"
     text = _remove_noise(last)
-    if len(chain) > 1 and first.partition(" ")[2] not in last:
+    if len(chain) > 1 and first.partition(" ")[2] not in last.partition(" ")[2]:
         # The end of a long line is cut off.
         is_root_first = find_known_error(first) and not find_known_error(last)
         text = f"{_remove_noise(first)}; then {text}" if is_root_first else f"{text}; after {_remove_noise(first)}"

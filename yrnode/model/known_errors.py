@@ -67,7 +67,8 @@ NATIVE_CRASH = KnownError(
 START_REJECTED = KnownError(
     "start-rejected",
     "",
-    r"\b(?:Value|Key|Type|Index|Attribute|Assertion|NotImplemented|Validation|Syntax|Name|ZeroDivision)Error\b",
+    r"\b(?:Value|Key|Type|Index|Attribute|Assertion|NotImplemented|Validation|Syntax|Name|ZeroDivision)Error\b"
+    r"|CompilationError|torch\._dynamo\.exc\.",
     ("vLLM cannot start with this model and these arguments", "vLLM 无法以当前模型和参数启动"),
     (
         "correct what the exception names, or install a release that supports the model",
@@ -250,7 +251,7 @@ _TABLE = (
     KnownError(
         "library",
         "",
-        "shared object file|undefined symbol|Could not load this library|static TLS block|ImportError"
+        "shared object|undefined symbol|Could not load this library|static TLS block|ImportError"
         "|ModuleNotFoundError|Failed to infer device type",
         ("a library or a Python package is missing, or has the wrong version", "缺少库或 Python 包，或其版本不配套"),
         (
@@ -304,6 +305,17 @@ _TABLE = (
         (
             "read the logs of the other ranks, and check the network between the nodes",
             "查看其他 rank 的日志，并检查节点间的网络",
+        ),
+        is_victim=True,
+    ),
+    KnownError(
+        "engine-timeout",
+        "",
+        "Timed out waiting for (?:new )?engine",
+        ("the engines did not start in time, or waited for another rank", "引擎未能按时启动，或在等待其他 rank"),
+        (
+            "check that all ranks start; for a large model, raise VLLM_ENGINE_READY_TIMEOUT_S",
+            "确认所有 rank 均已启动；若模型较大，调大 VLLM_ENGINE_READY_TIMEOUT_S",
         ),
         is_victim=True,
     ),
