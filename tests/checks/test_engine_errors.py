@@ -66,7 +66,8 @@ ENDING = log(FIRST, "Parent process exited, terminating worker", level="INFO")
 TRANSFER = log(FIRST, "A transfer failed.", *FRAMES, "RuntimeError: no blocks were read", place="connector.py:4")
 NO_START = [*uncaught(API, "RuntimeError: Engine core initialization failed. See root cause above."), LAST_WORDS]
 ABORT = ["terminate called after throwing an instance of 'c10::Error'", "  what():  a queue is closed"]
-TIMEOUT = "[rank0]:[E101 10:00:00.1 depend.ts:1] HCCL watchdog thread terminated with exception: collective operation timeout"  # fmt: skip  # noqa: E501
+NATIVE = "[rank0]:[E101 10:00:00.1 depend.ts:1] "
+TIMEOUT = f"{NATIVE}HCCL watchdog thread terminated with exception: collective operation timeout"
 CHAINED = ("", "The above exception was the direct cause of the following exception:", "", *FRAMES)
 
 FATAL = {
@@ -81,7 +82,10 @@ FATAL = {
     "no message": (engine("AssertionError"), "AssertionError"),
     "a message below": (engine("a.CompileError:", "-------", "no kernel"), "a.CompileError: no kernel"),
     "a chain": (engine("OSError: a", *CHAINED, "ValueError: b"), "ValueError: b; after OSError: a"),
-    "a chain with a known root": (engine("ImportError: a", *CHAINED, "OSError: b"), "ImportError: a; then OSError: b"),
+    "a chain with a known root": (
+        engine("ImportError: a", *CHAINED, "OSError: b"),
+        "ImportError: a; then OSError: b",
+    ),
     "a reason below": (
         step(FIRST, DEVICE.format(507013), STAMP, "[Error]: A copy failed.", NO_MEMORY),
         f"{SHORT.format(507013)}; EL0004: No memory is left. (device 5)",
@@ -91,18 +95,27 @@ FATAL = {
         f"{SHORT.format(507013)}; EL0004: No memory is left.",
     ),
     "a reason above": (
-        ["[rank0]:[E101 10:00:00.1 depend.ts:1] NPU function error: x, error code is 207001", NO_MEMORY, *step(FIRST, INNER)],
+        [f"{NATIVE}NPU function error: x, error code is 207001", NO_MEMORY, *step(FIRST, INNER)],
         "RuntimeError: inner error in operator aclnnAdd; error code is 207001; EL0004: No memory is left.",
     ),
     "the known one of several reasons": (
-        step(FIRST, DEVICE.format(507011), "EE9999: Inner Error!", "  a task failed[FUNC:A]", "  notify wait timeout[FUNC:B]"),
+        step(
+            FIRST,
+            DEVICE.format(507011),
+            "EE9999: Inner Error!",
+            "  a task failed[FUNC:A]",
+            "  notify wait timeout[FUNC:B]",
+        ),
         f"{SHORT.format(507011)}; notify wait timeout",
     ),
     "the reason of another worker": (
         mix(step(FIRST, OWN, "a note"), step(SECOND, DEVICE.format(507013), NO_MEMORY)),
         OWN,
     ),
-    "an abort": ([*ABORT, *DIED, *CANCELLED], "terminate called after throwing an instance of 'c10::Error' a queue is closed"),
+    "an abort": (
+        [*ABORT, *DIED, *CANCELLED],
+        "terminate called after throwing an instance of 'c10::Error' a queue is closed",
+    ),
     "a segmentation fault": (
         ["Fatal Python error: Segmentation fault", *DIED, *CANCELLED, *DEAD],
         "Fatal Python error: Segmentation fault",
@@ -115,7 +128,10 @@ FATAL = {
     "the lost peer is another worker": ([*step(FIRST, GLOO), *step(SECOND, OWN), *engine(GLOO)], OWN),
     "the lost peer is a dead worker": ([*step(FIRST, GLOO), *DIED, *engine(GLOO)], DIED_TEXT),
     "a peer that is lost while it ends": ([*ENDING, *step(SECOND, GLOO), *DEAD], ""),
-    "an exception before a timeout": ([*step(FIRST, OWN), *engine("TimeoutError: RPC call to a timed out.", at="11:00:00")], OWN),
+    "an exception before a timeout": (
+        [*step(FIRST, OWN), *engine("TimeoutError: RPC call to a timed out.", at="11:00:00")],
+        OWN,
+    ),
     "survived, since it has worked": ([*step(FIRST, "KeyError: 1"), *report(3.0), *report(0.1), *engine(OWN)], OWN),
     "one report of each engine": ([*step(FIRST, OWN), *report(3.0), *report(3.0, 1)], OWN),
     "survived for long": ([*step(FIRST, "KeyError: 1"), *engine(OWN, at="10:05:00")], OWN),
@@ -125,7 +141,7 @@ FATAL = {
     "a thread": ([f"{FIRST}Exception in thread Thread-1:", *uncaught(FIRST, OWN), *DEAD], ""),
     "a warning": (log(FIRST, "WorkerProc hit an exception.", *FRAMES, OWN, level="WARNING"), ""),
     "a prompt": (log(CORE, "WorkerProc hit an exception.", OWN, place="dump_input.py:1"), ""),
-}  # fmt: skip
+}
 
 
 @pytest.mark.parametrize(("output", "expected"), FATAL.values(), ids=FATAL)
@@ -145,9 +161,12 @@ EXITS = {
     "a worker that could not be imported": ([*uncaught("", OWN), *WORK, *NO_START], OWN),
     "an engine that was killed": ([*TRANSFER, *NO_START], NO_START[-2].removeprefix(API)),
     "helpers that end too": ([*engine(OWN), "Process ForkServerProcess-1:", *uncaught("", "OSError: a")], OWN),
-    "the loader": (["vllm: error while loading shared libraries: a.so"], "vllm: error while loading shared libraries: a.so"),
+    "the loader": (
+        ["vllm: error while loading shared libraries: a.so"],
+        "vllm: error while loading shared libraries: a.so",
+    ),
     "no exception": (["the license is missing", LAST_WORDS], "the license is missing"),
-}  # fmt: skip
+}
 
 
 @pytest.mark.parametrize(("output", "expected"), EXITS.values(), ids=EXITS)

@@ -12,13 +12,12 @@ from collections.abc import Iterable
 from pathlib import Path
 
 from yrnode.checks.check_context import Check, CheckContext, CheckTarget
-from yrnode.checks.engine_errors import find_fatal_exception
+from yrnode.checks.engine_errors import find_fatal_exception, read_failure_output
 from yrnode.model.cause import MAX_DETAIL_LENGTH
 from yrnode.model.check_result import CheckResult, fail, ok, unknown
 from yrnode.model.redaction import shorten_text
 from yrnode.model.spec import CheckSpec
 from yrnode.process import process_table
-from yrnode.process.instance_output import read_instance_output
 from yrnode.process.process_table import ProcessInfo
 
 TITLE = "VLLM::"
@@ -29,7 +28,7 @@ ROLE_LENGTH = len("VLLM::Eng")
 class EngineProcessesCheck(Check):
     """params: `log_file`, in which an engine that has exited may have left its exception."""
 
-    _reading_log: asyncio.Task[list[str]] | None = None
+    _reading_log: asyncio.Task[str] | None = None
     _is_complete = False
 
     def __init__(self, spec: CheckSpec, context: CheckContext) -> None:
@@ -56,10 +55,11 @@ class EngineProcessesCheck(Check):
         """Empty if the log's mount does not answer in time."""
         if self._reading_log is None:
             path = Path(self.params["log_file"])
-            self._reading_log = asyncio.create_task(asyncio.to_thread(read_instance_output, path, target.instance))
+            reading = asyncio.to_thread(lambda: find_fatal_exception(read_failure_output(path, target.instance)))
+            self._reading_log = asyncio.create_task(reading)
             await asyncio.wait([self._reading_log], timeout=self.spec.timeout_s / 2)
-        lines = self._reading_log.result() if self._reading_log.done() else []
-        return shorten_text(self.context.redact(find_fatal_exception(lines)), MAX_DETAIL_LENGTH)
+        exception = self._reading_log.result() if self._reading_log.done() else ""
+        return shorten_text(self.context.redact(exception), MAX_DETAIL_LENGTH)
 
     async def _discover(self, target: CheckTarget) -> None:
         session = await asyncio.to_thread(self._list_session, target.pid)

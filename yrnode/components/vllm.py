@@ -21,7 +21,7 @@ from yrnode.components import (
 )
 from yrnode.components.account import build_login_variables, find_account
 from yrnode.components.check_settings import switch_off
-from yrnode.components.exit_causes import create_exit_cause, list_messages
+from yrnode.components.exit_causes import create_exit_cause
 from yrnode.components.host import Host
 from yrnode.components.network import build_network_variables
 from yrnode.config import layout
@@ -37,6 +37,7 @@ from yrnode.model.routing import Backend
 from yrnode.model.spec import RPC_PORT_PLACEHOLDER, CheckSpec, ComponentSpec, EarlierCommand, RequiredPort
 from yrnode.model.versions import COMMAND_CHANGES, SECOND_VERSION
 from yrnode.model.weights import WeightSource
+from yrnode.policy.error_causes import classify_rank_error
 from yrnode.policy.kv_connectors import has_store, uses_external_cache
 from yrnode.process.exit import ProcessExit
 
@@ -305,10 +306,9 @@ def _get_number(args: Mapping[str, Any], name: str, default: int) -> int:
 
 def explain_exit(process_exit: ProcessExit, ready: bool, lines: list[str], name: str) -> Cause:
     """The cause of an unexpected exit."""
-    detail = find_root_cause(list_messages(lines), process_exit)
-    cause = create_exit_cause(process_exit, ready, detail, name)
+    cause = create_exit_cause(process_exit, ready, find_root_cause(lines, process_exit), name)
     if process_exit.code == 2 and not ready:
         return replace(cause, reason=Reason.CONFIGURATION, message="rejected its command line (exit code 2)")
     if process_exit.code == 0 and ready:
-        return replace(cause, message="exited with code 0, as vLLM does after its engine has failed")
-    return cause
+        cause = replace(cause, message="exited with code 0, as vLLM does after its engine has failed")
+    return classify_rank_error(cause)

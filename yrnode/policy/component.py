@@ -14,6 +14,7 @@ from yrnode.model.lifecycle import RUNNING, WITH_PROCESS, ComponentOperation, Co
 from yrnode.model.revision import name_revision
 from yrnode.model.snapshot import ComponentView, GroupView, Snapshot
 from yrnode.policy import cache, delivery, etcd_member, mounts, operator_requests, restart
+from yrnode.policy.error_causes import classify_rank_error
 from yrnode.policy.hang import find_hang
 from yrnode.policy.revisions.start_blockers import find_revision_blocker
 
@@ -164,7 +165,9 @@ def _find_failed_check(component: ComponentView) -> Cause | None:
         if restarts_alone and check.runs_when_ready and history.failing:
             detail = history.last_result.detail
             if check.name == PROCESSES_CHECK:
-                return Cause(Reason.EXITED, "lost a process of its engine", detail, component.name)
+                return classify_rank_error(
+                    Cause(Reason.EXITED, "lost a process of its engine", detail, component.name)
+                )
             return Cause(Reason.CHECK_FAILED, f"failed check {check.name}", detail, component.name)
     return None
 

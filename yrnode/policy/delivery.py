@@ -17,6 +17,7 @@ from yrnode.model.lifecycle import Tier
 from yrnode.model.limits import DAY_S
 from yrnode.model.snapshot import ComponentView, Snapshot
 from yrnode.policy import excuses
+from yrnode.policy.error_causes import classify_rank_error
 from yrnode.policy.stall_limit import FULL_CACHE, compute_limit
 
 MISSED_CANARIES = 2
@@ -62,7 +63,7 @@ def find_start_failure(rank: ComponentView, snapshot: Snapshot) -> Cause | None:
     has_lost_process = processes and processes.failing and snapshot.now - processes.failing_since >= START_FAULT_S
     if has_lost_process and rank.may_restart_for("processes"):
         detail = rank.get_result("processes").detail
-        return Cause(Reason.START_FAILED, "lost a process of its engine", detail, rank.name)
+        return classify_rank_error(Cause(Reason.START_FAILED, "lost a process of its engine", detail, rank.name))
     if engine.measurements.get("stopped_s", 0.0) >= START_FAULT_S and rank.may_restart_for("engine"):
         return Cause(Reason.HUNG, "hangs: it is frozen in its start", engine.detail, rank.name)
     symptom = _find_errors(rank, snapshot)

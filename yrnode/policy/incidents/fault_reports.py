@@ -22,7 +22,7 @@ UNKNOWN_TIME_S = DAY_S
 SIGKILL = 9
 HOST_KILL_S = 1.0
 """Independent components that are killed within this time have a common cause."""
-FAILED_CHECKS = (Reason.CHECK_FAILED,)
+FAILED_CHECKS = (Reason.CHECK_FAILED, Reason.NOT_ANSWERING)
 _INDEPENDENT = HOST_PROBLEMS | {Reason.KILLED, Reason.OUT_OF_MEMORY, Reason.CONFIGURATION}
 
 
