@@ -30,6 +30,7 @@ from yrnode.model.rank_start import StartPhase
 from yrnode.model.rendered import RecoverySettings
 from yrnode.model.snapshot import Snapshot
 from yrnode.model.spec import CheckSpec
+from yrnode.model.units import format_time_span
 from yrnode.policy import restart
 from yrnode.policy.incidents.service import ServiceState
 from yrnode.policy.status import recovery
@@ -250,7 +251,8 @@ def format_restarts() -> str:
     settings, reset = RecoverySettings(), f"ready for {restart.FAILURE_RESET_S / 60:g} min"
     limits = {
         "etcd, worker, router: each alone": settings.max_delay_s,
-        "a group of ranks": settings.group_max_delay_s,
+        "a group of ranks that was ready on all its nodes": restart.MAX_DELAY_AFTER_SERVING_S,
+        "a group of ranks whose start has failed": settings.group_max_delay_s,
     }
     rows = ((what, format_delays(max_delay_s), reset) for what, max_delay_s in limits.items())
     return format_table(("what", "restarts", "the count is reset when it was"), rows)
@@ -258,7 +260,7 @@ def format_restarts() -> str:
 
 def format_delays(max_delay_s: float) -> str:
     delays = (f"{restart.compute_backoff(count, 0.0, max_delay_s):g}" for count in range(2, 6))
-    return f"at once, then after {', '.join(delays)} s and so on, up to {max_delay_s / 60:g} min"
+    return f"at once, then after {', '.join(delays)} s and so on, up to {format_time_span(max_delay_s)}"
 
 
 def format_errors(language: int) -> str:

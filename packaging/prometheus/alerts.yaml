@@ -278,6 +278,17 @@ groups:
             directory, and its mount or the component that fills it.
           runbook: docs/runbook.md#yrnodedisktrouble
 
+      - alert: YrnodeResourceLow
+        expr: yrnode_resource_low == 1
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: '{{ $labels.resource }} on {{ $labels.node }} is nearly used up'
+          description: >-
+            A component on {{ $labels.node }} may fail when the limit of {{ $labels.resource }} is reached. yrnode status
+            shows the process, its use, the limit, and how to raise it.
+          runbook: docs/runbook.md#yrnoderesourcelow
+
       - alert: YrnodeNodeConflict
         expr: yrnode_node_check_status{check=~"address|name"} == 0
         for: 1m

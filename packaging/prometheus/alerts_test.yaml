@@ -435,6 +435,18 @@ tests:
           - {labels: '{alertname="YrnodeRolloutReturned", target="blue"}', value: 1}
           - {labels: '{alertname="YrnodeRolloutPendingForLong", target="green"}', value: 1}
 
+  - name: YrnodeResourceLow, only for the resource that stays nearly used up
+    interval: 1m
+    input_series:
+      - {series: 'up{job="yrnode", node="a"}', values: 1x20}
+      - {series: 'yrnode_resource_low{node="a", component="worker", resource="open-files"}', values: '0x9 1x10'}
+      - {series: 'yrnode_resource_low{node="a", resource="host-memory"}', values: '0x4 1 0x15'}
+    promql_expr_test:
+      - {expr: 'count_over_time(ALERTS{alertstate="firing"}[10m])', eval_time: 10m, exp_samples: []}
+      - expr: 'count by (alertname, component, resource) (ALERTS{alertstate="firing"})'
+        eval_time: 12m
+        exp_samples: [{labels: '{alertname="YrnodeResourceLow", component="worker", resource="open-files"}', value: 1}]
+
   - name: YrnodeCertificateExpires, 30 days before and not earlier
     interval: 1m
     input_series:

@@ -26,6 +26,7 @@ from yrnode.model.incident import Certainty
 from yrnode.model.lifecycle import ComponentState, Tier
 from yrnode.model.rank_start import StartPhase
 from yrnode.policy.incidents.advice import ADVICE, ERROR_ADVICE
+from yrnode.policy.incidents.repetition_advice import PATTERN_ADVICE, PATTERN_TEXTS
 from yrnode.policy.incidents.service import Condition, ServiceState
 from yrnode.policy.status.cache_stats import CacheCounts, CacheHistory, CacheUse
 from yrnode.policy.status.operation_progress import ACTIVITIES
@@ -160,12 +161,22 @@ def test_the_advice_for_an_error_has_a_chinese_translation_with_the_same_values(
     assert chinese == {form: find_placeholders(text) for form, text in ERROR_ADVICE.items()}
 
 
+def test_every_pattern_has_chinese_words_and_advice_with_the_same_values():
+    words = {kind: find_placeholders(text) for kind, text in read_translations("PATTERNS_ZH").items()}
+    assert words == {kind.value: find_placeholders(text) for kind, text in PATTERN_TEXTS.items()}
+    chinese = read_translations("PATTERN_ADVICE_ZH")
+    found = {kind: (find_placeholders(text), text.startswith("需要处理")) for kind, text in chinese.items()}
+    assert found == {kind.value: (find_placeholders(a.text), a.action_needed) for kind, a in PATTERN_ADVICE.items()}
+
+
 def test_every_notice_has_a_chinese_translation_with_the_same_values():
     chinese = {kind: find_placeholders(text) for kind, text in read_translations("NOTICES_ZH").items()}
     assert chinese == {kind: find_placeholders(text) for kind, (text, *_) in NOTICES.items()}
 
 
-@pytest.mark.parametrize("table", ["ZH", "CERTAINTY_ZH", "ADVICE_ZH", "NOTICES_ZH"])
+@pytest.mark.parametrize(
+    "table", ["ZH", "CERTAINTY_ZH", "ADVICE_ZH", "NOTICES_ZH", "PATTERNS_ZH", "PATTERN_ADVICE_ZH"]
+)
 def test_chinese_texts_have_full_width_punctuation(table):
     assert [text for text in read_translations(table).values() if re.search(r"[,;:()!?]|\.$", text)] == []
 

@@ -8,10 +8,11 @@ from pathlib import Path
 import pytest
 
 from yrnode.policy.incidents.advice import ADVICE, CANNOT_START, AdviceTemplate
+from yrnode.policy.incidents.repetition_advice import PATTERN_ADVICE
 
 ROOT = Path(__file__).resolve().parents[2]
 RUNBOOK = (ROOT / "docs/runbook.md").read_text("utf-8")
-TEMPLATES = (*ADVICE.values(), CANNOT_START)
+TEMPLATES = (*ADVICE.values(), *PATTERN_ADVICE.values(), CANNOT_START)
 ALERTS = (ROOT / "packaging/prometheus/alerts.yaml").read_text("utf-8")
 
 

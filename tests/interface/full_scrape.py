@@ -10,6 +10,7 @@ from tests.api.incident_states import PORT_IN_USE, create_restart
 from tests.revisions.two_revisions import TwoRevisions
 from tests.support.certs import make_certs
 from yrnode.model.rank_start import RankStart, StartMarker, StartPhase
+from yrnode.model.resources import Resource, ResourceUse
 from yrnode.model.snapshot import StartTimes
 from yrnode.model.standby import StandbyState, StandbyStatus
 from yrnode.model.weights import WeightStatus
@@ -23,6 +24,7 @@ def list_snapshots():
         rank(R0),
         node_checks={"log_dir": BAD},
         standbys={R0: StandbyStatus(next(iter(StandbyState)), 7, 1024)},
+        resources=(ResourceUse(Resource.HOST_TASKS, 10, 100, "the host"),),
         weights={"serve": WeightStatus(1024, 512)},
         start_times=StartTimes(ranks={R0: (RankStart("r1", position=StartMarker(StartPhase.WEIGHTS, 50)),)}),
     )

@@ -24,7 +24,8 @@ from yrnode.model.lifecycle import ComponentOperation, ComponentState
 from yrnode.model.spec import ComponentSpec
 from yrnode.node.operations import drill, operator_requests
 from yrnode.node.operations.drill import FaultInjector
-from yrnode.node.state import NodeState, is_fully_stopped
+from yrnode.node.state import NodeState
+from yrnode.policy.status.readiness import is_fully_stopped
 from yrnode.process import process_table
 from yrnode.process.instance import Instance
 from yrnode.telemetry.events import EventLog

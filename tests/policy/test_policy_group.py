@@ -226,6 +226,19 @@ def test_the_next_reconcile_is_at_the_nearest_deadline() -> None:
     assert plan.get_next_deadline(replace(s, groups={"serve": stopping})) == 130.0
 
 
+@pytest.mark.parametrize(
+    ("ready_since", "previous_s", "limit_s", "backoff_s"),
+    [(99.0, 600.0, 600, 10.0), (99.0, 0.0, 2, 2.0), (None, 10.0, 600, 20.0), (None, 400.0, 600, 600.0)],
+)
+def test_long_delays_are_only_for_starts_that_fail(
+    ready_since: float | None, previous_s: float, limit_s: float, backoff_s: float
+) -> None:
+    group = serve(record(failures=30, backoff_s=previous_s), ready_since=ready_since)
+    found = decide(group, view(RANKS[0], exit_cause=DEATH), settings=RecoverySettings(group_max_delay_s=limit_s))
+    assert found is not None
+    assert (found[1].failures, found[1].backoff_s) == (31, backoff_s)
+
+
 @pytest.mark.parametrize(("previous_s", "backoff_s"), [(0.0, 3.0), (3.0, 6.0), (48.0, 60.0)])
 def test_a_lasting_problem_of_the_host_makes_the_delay_longer(previous_s: float, backoff_s: float) -> None:
     busy = Cause(Reason.DEVICE_BUSY, "did not start")

@@ -23,9 +23,9 @@ from yrnode.model.group import GroupOperation, GroupState, Phase
 from yrnode.model.lifecycle import RUNNING, TRANSITIONS, WITH_PROCESS, ComponentOperation, ComponentState, Tier
 from yrnode.model.rendered import RecoverySettings
 from yrnode.model.snapshot import ComponentView, Snapshot
-from yrnode.node import state
 from yrnode.node.operations import operator_requests
 from yrnode.policy import component, plan
+from yrnode.policy.status.readiness import is_fully_stopped
 
 PORT = Cause(Reason.LEFTOVERS, "port 1 is not free")
 NAMES = st.sampled_from(list(TIERS))
@@ -158,7 +158,7 @@ class NodeHistory(RuleBasedStateMachine):
         for _ in range(40):
             self.now += 20.0
             self.advance("gate")
-        assert state.is_fully_stopped(self.snapshot())
+        assert is_fully_stopped(self.snapshot())
         assert not self.processes
 
     def advance(self, *checks: str) -> None:

@@ -11,6 +11,7 @@ from yrnode.api.timestamps import WallClock, format_timestamp
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.event import Event, EventType
 from yrnode.model.incident import IncidentSummary, Problem
+from yrnode.model.repetition import Repetition
 from yrnode.model.revision import get_number
 from yrnode.model.snapshot import Snapshot
 from yrnode.model.units import format_time_span
@@ -18,6 +19,8 @@ from yrnode.policy.incidents import history, outlook
 from yrnode.policy.incidents.culprit import describe_culprits
 from yrnode.policy.incidents.overview import Overview, build_overview
 from yrnode.policy.incidents.problems import describe_problem
+from yrnode.policy.incidents.repetition import list_recent_repetitions
+from yrnode.policy.incidents.repetition_advice import describe_pattern
 from yrnode.policy.incidents.service import ServiceState, list_phases
 from yrnode.policy.operator_requests import get_group_record
 from yrnode.policy.status.operation_progress import estimate_remaining_time
@@ -32,6 +35,7 @@ if TYPE_CHECKING:
         ObstacleJson,
         OpenIncidentJson,
         PastIncidentJson,
+        RepetitionJson,
     )
     from yrnode.interface.status import ClusterGroupJson, ClusterStatusJson, NodeJson, ServiceJson
 
@@ -47,6 +51,7 @@ def build_cluster_status(overview: Overview, snapshot: Snapshot, clock: WallCloc
             }
             for problem in overview.problems
         ],
+        "repetitions": [_build_repetition(repetition) for repetition in list_recent_repetitions(snapshot)],
         "cluster_groups": {name: _build_group(name, overview, snapshot) for name in overview.groups},
         "nodes": _build_nodes(overview, snapshot),
     }
@@ -65,7 +70,8 @@ def list_incidents(
     for name, event in reversed(history.find_last_events(events).items()):
         if name not in found and event.incident is not None and event.type is not EventType.INCIDENT_MERGED:
             state = "closed" if event.type is EventType.INCIDENT_CLOSED else "unknown"
-            facts = _build_incident(event.incident, state, format_timestamp(event.at - event.incident.duration_s))
+            began_at = format_timestamp(event.at - event.incident.duration_s)
+            facts = _build_incident(event.incident, state, began_at, snapshot)
             past: PastIncidentJson = {**facts, "starts": list_incident_starts(event.incident, snapshot)}
             found[name] = past
     return list(found.values())
@@ -145,8 +151,28 @@ def _build_problem(problem: Problem, snapshot: Snapshot, clock: WallClock) -> Ob
     return {**_build_cause(problem.cause), "text": describe_problem(problem.cause), "since": since}
 
 
-def _build_incident(summary: IncidentSummary, state: str, began_at: str) -> IncidentFactsJson:
-    incident = summary.incident
+def _build_repetition(repetition: Repetition) -> RepetitionJson:
+    return {
+        "target": repetition.target,
+        "incidents": list(repetition.incidents),
+        "first_at": format_timestamp(repetition.first_at),
+        "last_at": format_timestamp(repetition.last_at),
+        "patterns": [
+            {
+                "kind": pattern.kind.value,
+                "neighbour": pattern.neighbour.value if pattern.neighbour else None,
+                "value": pattern.value,
+                "count": pattern.count,
+                "text": describe_pattern(pattern),
+            }
+            for pattern in repetition.patterns
+        ],
+        "advice": _build_advice(outlook.advise_on_repetition(repetition)),
+    }
+
+
+def _build_incident(summary: IncidentSummary, state: str, began_at: str, snapshot: Snapshot) -> IncidentFactsJson:
+    incident, repetition = summary.incident, snapshot.repetitions.get(summary.incident.name)
     return {
         "name": incident.name,
         "kind": incident.culprits[0].reason.value,
@@ -158,6 +184,7 @@ def _build_incident(summary: IncidentSummary, state: str, began_at: str) -> Inci
         "phases": summary.phases,
         "state": state,
         "began_at": began_at,
+        "repetition": _build_repetition(repetition) if repetition else None,
     }
 
 
@@ -166,7 +193,7 @@ def _build_open_incident(
 ) -> OpenIncidentJson:
     found = outlook.build_outlook(summary, overview.problems, snapshot)
     return {
-        **_build_incident(summary, "open", clock.format(snapshot.now - summary.duration_s)),
+        **_build_incident(summary, "open", clock.format(snapshot.now - summary.duration_s), snapshot),
         "obstacle": _build_problem(found.obstacle, snapshot, clock) if found.obstacle else None,
         "last_attempt": _build_attempt(found.last_attempt) if found.last_attempt else None,
         "remaining_s": found.remaining_s and round(found.remaining_s, 1),

@@ -91,6 +91,7 @@ def _render_snapshot(status: Json, incidents: Sequence[Json], events: Sequence[E
         f'<p class="soft">as of {_format_time(status["at"])}, yrnode {escape(status["version"])}</p>',
         *map(_render_incident, status["incidents"]),
         *(_render_problem(problem) for problem in status["problems"] if problem["text"] not in obstacles),
+        *map(_render_repetition, status["repetitions"]),
         *map(_render_notice, status["config"]["notices"]),
         _render_table("Groups", status["cluster_groups"], "state", "generation", "revision", "incident"),
         _render_table("Nodes", _group_nodes(status["nodes"]), "state", "phases", "problems"),
@@ -127,6 +128,12 @@ def _render_incident(incident: Json) -> str:
 def _render_problem(problem: Json) -> str:
     lines = (problem["detail"], f"since {_format_time(problem['since'])}")
     return _render_card(problem["text"], lines, problem["advice"])
+
+
+def _render_repetition(repetition: Json) -> str:
+    total, since = len(repetition["incidents"]), _format_time(repetition["first_at"])
+    lines = [f"{p['count']} of {total} incidents since {since}: {p['text']}" for p in repetition["patterns"]]
+    return _render_card(f"{repetition['target']} has failed repeatedly", lines, repetition["advice"])
 
 
 def _render_notice(notice: Json) -> str:

@@ -47,14 +47,14 @@ def read_available_memory(huge: bool, root: Path = Path("/")) -> MemoryStatus | 
         total = info.get("HugePages_Total", 0) + surplus
         return MemoryStatus(free * page_bytes, total * page_bytes, "huge pages")
     status = MemoryStatus(info["MemAvailable"] * _KIB, info.get("MemTotal", 0) * _KIB, "MemAvailable")
-    for group, limit, used in _read_memory_limits(root):
+    for group, limit, used in read_memory_limits(root):
         status = replace(status, total_bytes=min(status.total_bytes, limit))
         if limit - used < status.free_bytes:
             status = replace(status, free_bytes=limit - used, source=f"memory limit of the control group {group}")
     return status
 
 
-def _read_memory_limits(root: Path) -> Iterator[tuple[Path, int, int]]:
+def read_memory_limits(root: Path) -> Iterator[tuple[Path, int, int]]:
     """The control groups of this process that limit memory, each with its limit and its usage in bytes."""
     for limit in ControlGroup(root).read_limits("memory"):
         statistics = read_numbers(limit.directory / "memory.stat")

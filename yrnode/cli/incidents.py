@@ -8,7 +8,7 @@ from urllib.parse import quote
 from yrnode.cli.argument_types import parse_count
 from yrnode.cli.client import DaemonClient, locate_daemon
 from yrnode.cli.events import format_event
-from yrnode.cli.status_summary import Json, describe_incident, format_incident_length
+from yrnode.cli.status_summary import Json, describe_incident, describe_patterns, format_incident_length
 from yrnode.cli.table import format_local_time, format_seconds, format_table, print_result, sanitize_text
 
 _STEPS = {
@@ -67,8 +67,14 @@ def describe_steps(incident: Json) -> list[str]:
 
 def _format_list(incidents: list[Json]) -> list[str]:
     rows, now = [], datetime.now(timezone.utc).isoformat()
+    compared: set[str] = set()
     for incident in incidents:
         began, length = format_local_time(incident["began_at"], now), format_incident_length(incident)
         rows.append((incident["name"], incident["state"], began, length, incident["cause"]))
-        rows += [(" ", " ", " ", " ", line) for line in describe_steps(incident)]
+        lines = describe_steps(incident)
+        # The newest incident of a series has its patterns.
+        if (repetition := incident.get("repetition")) and incident["name"] not in compared:
+            compared.update(repetition["incidents"])
+            lines += [*describe_patterns(repetition, now), repetition["advice"]["text"]]
+        rows += [(" ", " ", " ", " ", line) for line in lines]
     return format_table(("incident", "state", "began", "length", "cause"), rows)

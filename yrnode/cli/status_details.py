@@ -3,7 +3,7 @@
 from dataclasses import dataclass
 
 from yrnode.cli import status_tables as tables
-from yrnode.cli.status_summary import Json, format_findings, format_notices
+from yrnode.cli.status_summary import Json, format_findings, format_notices, format_repetitions
 from yrnode.cli.table import format_age, format_local_time, sanitize_text
 
 
@@ -65,6 +65,7 @@ def _describe_group(name: str, status: Json) -> Details:
     lines = [
         *_format_facts(f"group {name}: {group['state']}", facts),
         *format_findings(incidents, problems, status["at"]),
+        *format_repetitions(status, name),
         *_format_notices_of(status, name, nodes),
         *tables.format_tables(
             tables.build_node_table(status, nodes), members, tables.build_backend_table(status, name)

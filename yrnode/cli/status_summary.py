@@ -27,6 +27,7 @@ _OLD_DAEMON = "this node's daemon is still yrnode 0.1.0; restart yrnode to upgra
 def format_summary(status: Json) -> list[str]:
     lines = [sanitize_text(f"cluster {status['cluster']}: {status['service']['headline']}")]
     lines += format_findings(status["incidents"], status["problems"], status["at"])
+    lines += format_repetitions(status)
     lines += format_notices(status["config"]["notices"])
     # A daemon of version 0.1.0 has no such key.
     versions = describe_versions(status["versions"]) if "versions" in status else [_OLD_DAEMON]
@@ -45,6 +46,24 @@ def format_findings(incidents: Sequence[Json], problems: Sequence[Json], now: st
         more = _describe_others([" on ".join(filter(None, (p["component"], p["node"]))) for p in others])
         lines += _format_block("problem", [*_describe_problem(problem, now), *more])
     return lines
+
+
+def format_repetitions(status: Json, target: str = "") -> list[str]:
+    """Those of open incidents are shown there. A daemon of version 0.1.0 has none."""
+    open_names, lines = {incident["name"] for incident in status["incidents"]}, []
+    listed = [r for r in status.get("repetitions", ()) if target in ("", r["target"])]
+    for repetition in [r for r in listed if r["incidents"][-1] not in open_names][:MAX_OF_ONE_KIND]:
+        age = format_age(repetition["last_at"], status["at"])
+        title = f"{repetition['target']} has failed repeatedly, last {age} ago"
+        facts = (*describe_patterns(repetition, status["at"]), *_describe_advice(repetition["advice"]))
+        lines += _format_block("repeats", [title, *facts])
+    return lines
+
+
+def describe_patterns(repetition: Json, now: str) -> Iterator[str]:
+    """Example: "3 of 4 incidents since 06:26:00: the same rank: rank/serve/1 on b"."""
+    total, since = len(repetition["incidents"]), format_local_time(repetition["first_at"], now)
+    return (f"{p['count']} of {total} incidents since {since}: {p['text']}" for p in repetition["patterns"])
 
 
 def format_notices(notices: Iterable[Json]) -> list[str]:
@@ -76,6 +95,10 @@ def describe_incident(incident: Json, now: str) -> Iterator[str]:
     details = list(dict.fromkeys(cause["detail"] for cause in incident["culprits"] if cause["detail"]))
     if details:
         yield f"detail: {'; '.join(details)}"
+    if repetition := incident.get("repetition"):
+        yield from describe_patterns(repetition, now)
+        if repetition["advice"] != incident.get("advice"):
+            yield from _describe_advice(repetition["advice"])
     if is_open:
         for label, cause in (("last attempt", incident["last_attempt"]), ("obstacle", incident["obstacle"])):
             if cause:

@@ -8,6 +8,7 @@ from yrnode.interface.doc import Doc
 from yrnode.interface.starts import StartJson
 from yrnode.model.event import Event
 from yrnode.model.incident import Certainty
+from yrnode.model.repetition import NeighbourKind, PatternKind
 
 
 class AdviceJson(TypedDict):
@@ -42,6 +43,23 @@ class ProblemJson(ObstacleJson):
     advice: Annotated[AdviceJson, Doc("what to do")]
 
 
+class PatternJson(TypedDict):
+    kind: Annotated[str, Doc("what the incidents share", PatternKind)]
+    neighbour: Annotated[str | None, Doc("the kind of the event before them", NeighbourKind)]
+    value: Annotated[str, Doc("the exception, rank, device, node or time, or the subject of that event")]
+    count: Annotated[int, Doc("how many of the incidents share it")]
+    text: Annotated[str, Doc("the whole in one line")]
+
+
+class RepetitionJson(TypedDict):
+    target: Annotated[str, Doc("the group or component that the last incident has interrupted")]
+    incidents: Annotated[list[str], Doc("the incidents that were compared, oldest first")]
+    first_at: Annotated[str, Doc("when the first one began")]
+    last_at: Annotated[str, Doc("when the last one began")]
+    patterns: Annotated[list[PatternJson], Doc("what they share; the advice is for the first")]
+    advice: Annotated[AdviceJson, Doc("how to prevent the next one")]
+
+
 class IncidentFactsJson(TypedDict):
     name: Annotated[str, Doc("`GROUP/GENERATION`, or `NODE/NUMBER` for a single component")]
     kind: Annotated[str, Doc("the reason of the first culprit")]
@@ -53,6 +71,7 @@ class IncidentFactsJson(TypedDict):
     phases: Annotated[dict[str, float], Doc("seconds from its beginning to each step of the recovery")]
     state: Annotated[str, Doc("unknown if this node did not see its end", ("open", "closed", "unknown"))]
     began_at: Annotated[str, Doc("when it began")]
+    repetition: Annotated[RepetitionJson | None, Doc("what it has in common with earlier incidents")]
 
 
 class OpenIncidentJson(IncidentFactsJson):

@@ -5,7 +5,7 @@ from typing import Annotated
 from typing_extensions import TypedDict
 
 from yrnode.interface.doc import Doc
-from yrnode.interface.incidents import OpenIncidentJson, ProblemJson
+from yrnode.interface.incidents import OpenIncidentJson, ProblemJson, RepetitionJson
 from yrnode.interface.revisions import ConfigJson
 from yrnode.model.check_result import CheckStatus
 from yrnode.model.group import GroupState
@@ -46,6 +46,7 @@ class ClusterStatusJson(TypedDict):
     service: Annotated[ServiceJson, Doc("whether the cluster serves")]
     incidents: Annotated[list[OpenIncidentJson], Doc("the open incidents")]
     problems: Annotated[list[ProblemJson], Doc("what else is wrong now")]
+    repetitions: Annotated[list[RepetitionJson], Doc("faults that have returned in the last 24 hours, newest first")]
     cluster_groups: Annotated[dict[str, ClusterGroupJson], Doc("all groups of the cluster")]
     nodes: Annotated[dict[str, NodeJson], Doc("all nodes of the cluster")]
 

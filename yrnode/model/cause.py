@@ -65,6 +65,7 @@ class Reason(OpenEnum):
     RESTART_LIMIT = "restart-limit"  # there are no more restarts until an operator requests one
     RECOVERING = "recovering"  # the engines of a group recover without a restart
     SCALED_DOWN = "scaled-down"  # a group serves without the ranks that it has lost
+    RESOURCE_LOW = "resource-low"  # open files, threads, memory or another resource is nearly used up
     SLOW_RECOVERY = "slow-recovery"  # a stop or a start takes much longer than usual
 
 

@@ -20,6 +20,8 @@ from yrnode.model.limits import END
 from yrnode.model.memory import MemoryStatus
 from yrnode.model.rank_start import RankStart
 from yrnode.model.rendered import RecoverySettings, RevisionView
+from yrnode.model.repetition import Repetition
+from yrnode.model.resources import ResourceUse
 from yrnode.model.routing import DrainStatus, RouterStatus
 from yrnode.model.spec import ComponentSpec
 from yrnode.model.standby import StandbyStatus
@@ -342,6 +344,9 @@ class Snapshot:
     """Since when the router has lacked a group that is ready."""
     component_incidents: Mapping[str, Incident] = field(default_factory=dict)
     """The open ones of this node, by component."""
+    repetitions: Mapping[str, Repetition] = field(default_factory=dict)
+    resources: tuple[ResourceUse, ...] = ()
+    """Both are only shown. Repetitions are by incident, oldest first."""
     wall_offset_s: float = 0.0
     """The wall clock minus the monotonic clock."""
     converted_times: Mapping[NodeTime, float] = field(default_factory=dict)

@@ -10,5 +10,6 @@ SUBSTITUTES: Mapping[Enum, Enum] = {
     Reason.NOT_ANSWERING: Reason.CHECK_WARNING,
     Reason.ASLEEP: Reason.CHECK_WARNING,
     EventType.VERSION_REACHED: EventType.PROTOCOL_MISMATCH_RESOLVED,
+    Reason.RESOURCE_LOW: Reason.CHECK_WARNING,
 }
 """Each new member of a stored enum needs one that leads to the same decisions. The real name is stored too."""

@@ -38,6 +38,7 @@ from yrnode.node.coordination.prefill_servers import list_ready_prefill_servers
 from yrnode.node.etcd.availability import ALARM_PERIOD_S, EtcdMonitor
 from yrnode.node.etcd.etcd_member import EtcdMembership
 from yrnode.node.incidents.incident_tracker import IncidentTracker
+from yrnode.node.incidents.resource_monitor import ResourceMonitor
 from yrnode.node.incidents.system_details import SAMPLE_PERIOD_S, SystemDetails
 from yrnode.node.node_service import LocalNodeService
 from yrnode.node.operations.drill import FaultInjector
@@ -252,10 +253,12 @@ def _collect_node_facts(context: PreflightContext) -> NodeFacts:
 
 
 def _start_system_details(node_state: NodeState, events: EventLog, stack: AsyncExitStack) -> None:
-    details = SystemDetails(node_state, events, ControlGroup())
+    control_group = ControlGroup()
+    details = SystemDetails(node_state, events, control_group)
     node_state.explain_failure = details.explain_failure
     stack.push_async_callback(
         background.cancel_tasks,
         background.start_periodic_task("system counters", details.sample, SAMPLE_PERIOD_S),
         background.start_task("system findings", details.report_findings),
+        background.start_task("resources", ResourceMonitor(node_state, events, control_group).run),
     )

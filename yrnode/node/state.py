@@ -25,6 +25,8 @@ from yrnode.model.lifecycle import ComponentOperation, ComponentState
 from yrnode.model.memory import MemoryStatus
 from yrnode.model.redaction import Redactor, shorten_text
 from yrnode.model.rendered import RecoverySettings, RevisionView
+from yrnode.model.repetition import Repetition
+from yrnode.model.resources import ResourceUse
 from yrnode.model.routing import DrainStatus, RouterStatus
 from yrnode.model.snapshot import (
     ComponentView,
@@ -133,6 +135,9 @@ class NodeState:
     component_incidents: Mapping[str, Incident] = field(default_factory=dict)
     converted_times: Mapping[NodeTime, float] = field(default_factory=dict)
     unrouted_since: float | None = None
+    repetitions: Mapping[str, Repetition] = field(default_factory=dict)
+    # ResourceMonitor
+    resources: tuple[ResourceUse, ...] = ()
     # ClockMonitor
     wall_offset_s: float = 0.0
     clock_changes: int = 0
@@ -390,7 +395,3 @@ class NodeState:
 
 SHUTDOWN_CAUSE = Cause(Reason.SHUTDOWN, "yrnode is shutting down")
 _SNAPSHOT_FIELDS = {f.name for f in fields(Snapshot)} & {f.name for f in fields(NodeState)}
-
-
-def is_fully_stopped(snapshot: Snapshot) -> bool:
-    return all(component.state is ComponentState.STOPPED for component in snapshot.components.values())

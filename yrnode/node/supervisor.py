@@ -26,11 +26,12 @@ from yrnode.node.routing.routing import Routing
 from yrnode.node.runtime.runner_set import RunnerSet
 from yrnode.node.runtime.start_tracker import StartTracker
 from yrnode.node.scheduling import compute_delay
-from yrnode.node.state import NodeState, is_fully_stopped
+from yrnode.node.state import NodeState
 from yrnode.node.step_errors import StepErrors
 from yrnode.node.warning_events import WarningEvents
 from yrnode.policy.incidents.node_health import build_health
 from yrnode.policy.plan import decide_actions, get_next_deadline
+from yrnode.policy.status.readiness import is_fully_stopped
 from yrnode.telemetry.events import EventLog
 from yrnode.telemetry.metrics import Metrics
 

@@ -1,7 +1,8 @@
 """Decide when a failed component or group restarts.
 
 The first restart is immediate. The next ones wait 1, 2, 4 s and so on, up to a maximum. They end only if the
-configuration cannot work, if data is damaged, or if the cluster file sets a limit.
+configuration cannot work, if data is damaged, or if the cluster file sets a limit. Long delays are for starts that
+fail: a group that has served comes back soon, because a single client can make it fail again and again.
 """
 
 from __future__ import annotations
@@ -10,9 +11,10 @@ from dataclasses import dataclass, replace
 
 from yrnode.model.cause import COUNTED_REASONS, HOST_PROBLEMS, Cause, Reason
 from yrnode.model.limits import END
-from yrnode.model.snapshot import Snapshot
+from yrnode.model.snapshot import GroupView, Snapshot
 
 FIRST_DELAY_S = 1.0
+MAX_DELAY_AFTER_SERVING_S = 10.0
 MAX_JITTER = 0.1
 """The largest random share that is added to a delay."""
 RETRY_DELAY_S = 3.0
@@ -38,6 +40,15 @@ def compute_backoff(failure_count: int, jitter: float, max_delay_s: float) -> fl
         return 0.0
     # Limited before the power is computed, which could overflow.
     return min(FIRST_DELAY_S * 2.0 ** min(failure_count - 2, 64) * (1 + MAX_JITTER * jitter), max_delay_s)
+
+
+def limit_group_delay(group: GroupView, max_delay_s: float) -> float:
+    """Return the longest delay after a failure of the group's present generation."""
+    if group.ready_since is not None:
+        return min(max_delay_s, MAX_DELAY_AFTER_SERVING_S)
+    # The failure count may be high after many good starts, so the delay grows from the last one.
+    previous_s = group.record.backoff_s
+    return min(max_delay_s, max(2 * previous_s, MAX_DELAY_AFTER_SERVING_S)) if previous_s else max_delay_s
 
 
 def decide_restart(

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import contextlib
 import errno
 import json
 import logging
 import os
+import re
 import threading
 from collections import deque
+from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
 
@@ -24,6 +27,10 @@ log = logging.getLogger("yrnode.events")
 EVENTS_FILE = "events.jsonl"
 """The file's name in state_dir."""
 _EVENT = TypeAdapter(Event)
+_TARGET_AND_TYPE = re.compile(rb'"target": "([^"]*)", "type": "([^"]*)"')
+
+EventFilter = Callable[[str, str], bool]
+"""Selects events by their target and their type."""
 
 
 def parse_event(line: bytes | str) -> Event:
@@ -61,6 +68,16 @@ def read_events(path: Path, count: int) -> list[Event]:
             continue
         events.extend(filter(None, map(_find_event, lines[-count - 1 :])))
     return list(events)
+
+
+def read_selected_events(path: Path, count: int, is_selected: EventFilter) -> list[Event]:
+    """As `read_events`, however old they are. The other lines are not parsed, which would take seconds."""
+    lines: deque[bytes] = deque(maxlen=count)
+    for part in (get_rotated_path(path), path):
+        with contextlib.suppress(OSError), part.open("rb") as file:
+            found = filter(None, map(_TARGET_AND_TYPE.search, file))
+            lines.extend(m.string for m in found if is_selected(*(g.decode("ascii", "replace") for g in m.groups())))
+    return list(filter(None, map(_find_event, lines)))
 
 
 class EventFile:

@@ -17,7 +17,7 @@ from yrnode.model.event import Event, EventType
 from yrnode.model.incident import IncidentSummary
 from yrnode.model.redaction import Redactor
 from yrnode.model.versions import FIRST_VERSION
-from yrnode.telemetry.event_file import EventFile
+from yrnode.telemetry.event_file import EventFile, EventFilter, read_selected_events
 from yrnode.telemetry.log import JOURNAL_FIELDS
 
 log = logging.getLogger("yrnode.events")
@@ -94,6 +94,12 @@ class EventLog:
     def list_events_after(self, seq: int) -> list[Event]:
         """The events after number `seq` that are still in memory, oldest first."""
         return [*takewhile(lambda event: event.seq > seq, reversed(self._events))][::-1]
+
+    def read_earlier_events(self, count: int, is_selected: EventFilter) -> list[Event]:
+        """The last selected events of the file that are no longer in memory. Only for the start of the daemon."""
+        if self._file is None or len(self._events) != self._events.maxlen:
+            return []
+        return [e for e in read_selected_events(self._file.path, count, is_selected) if e.seq < self._events[0].seq]
 
     def subscribe(self, since: int | None = None) -> AsyncGenerator[Event | None, None]:
         """Yield the events after number `since` (None: only new ones), then each new one, without end. When there is

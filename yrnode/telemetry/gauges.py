@@ -27,6 +27,7 @@ from yrnode.model.snapshot import ComponentView, GroupView, Snapshot
 from yrnode.policy import component
 from yrnode.policy.group import prerequisites
 from yrnode.policy.incidents import outlook
+from yrnode.policy.incidents.low_resources import list_present_uses
 from yrnode.policy.incidents.overview import build_overview
 from yrnode.policy.incidents.service import ServiceState
 from yrnode.policy.revisions.current import choose_current
@@ -58,6 +59,11 @@ GAUGES = {
     "check_status": ("component tier check", "Latest result of the check: 1 passed, 0 failed, -1 unknown."),
     "check_duration_seconds": ("component tier check", "Duration of the latest probe of the check."),
     "node_check_status": ("check", "Latest result of a check of the node itself: 1 passed, 0 failed, -1 unknown."),
+    "resource_usage_ratio": (
+        "component resource",
+        "Used fraction of a limit, for the fullest process of the component. Shared limits have no component.",
+    ),
+    "resource_low": ("component resource", "1 while the resource is nearly used up, otherwise 0."),
     "group_generation": ("group", "Present generation of the group. It increases with each restart."),
     "group_state": ("group state", "1 for the present state of the group, 0 for the other states."),
     "group_lost_ranks": ("group", "Number of ranks without which the group continues until its next restart."),
@@ -133,6 +139,9 @@ class Gauges:
             self.set("node_check_status", STATUS_VALUES[history.last_result.status], name)
         for view in snapshot.components.values():
             self._set_component(view, snapshot)
+        for use in list_present_uses(snapshot):
+            self.set("resource_usage_ratio", use.ratio, use.component, use.resource.value)
+            self.set("resource_low", use.low_since is not None, use.component, use.resource.value)
         for rank, standby in snapshot.standbys.items():
             self.set("standby_resident_bytes", standby.memory_bytes, rank, standby.state.value)
         for group in snapshot.groups.values():

@@ -28,6 +28,7 @@ const ADVICE_ZH = {
   "port-in-use": "需要处理：请在 {node} 上释放该端口，之后启动将自动继续。",
   "leftovers": "需要处理：请在 {node} 上清除该残留，之后启动将自动继续。",
   "task-limit": "需要处理：请在 {node} 上调高 TasksMax 或容器的进程数上限。",
+  "resource-low": "需要处理：请在 {node} 上调高该上限；如用量持续增长，请在耗尽之前择机重启。",
   "disk-full": "需要处理：请清理 {node} 的磁盘空间，之后 yrnode 将自动继续。",
   "mount-unresponsive": "需要处理：请修复 {node} 上的挂载点，之后将自动恢复。",
   "node-lost": "需要处理：请将 {node} 开机或恢复其网络；仅当该节点不再开机时，才将其隔离，并上线不含该节点的修订版本。",
@@ -70,11 +71,42 @@ const NOTICES_ZH = {
   "unused": "{nodes} 可以关机：修订版本 {current} 和各组均已不再使用；以下命令只能在相应节点上执行。",
 };
 
+/* The same for policy/incidents/repetition_advice.py. */
+const PATTERNS_ZH = {
+  "time-of-day": "均发生在不同日期的 {value} 前后",
+  "device": "同一设备出错：{value}",
+  "exhaustion": "同一种资源耗尽：{value}",
+  "uptime": "均发生在启动后约 {value}",
+  "exception": "每次都是正常启动后出现同一异常：{value}",
+  "rank": "同一个 rank：{value}",
+  "node": "同一个节点：{value}",
+  "fault": "同一种故障：{value}",
+  "restart": "均紧随 {value} 的重启",
+  "etcd-outage": "均紧随 etcd 中断",
+  "mount-outage": "均紧随挂载点 {value} 无响应",
+  "node-outage": "均紧随节点 {value} 不可达",
+  "node-check": "均紧随节点的 {value} 检查失败",
+  "resource-warning": "均紧随资源即将耗尽的告警",
+  "clock-change": "均紧随时钟变更或主机停顿",
+  "operator-command": "均紧随命令 yrnode {value}",
+};
+const PATTERN_ADVICE_ZH = {
+  "neighbour": "为避免再次发生，请消除此前事件的根因，它很可能是诱因。",
+  "time-of-day": "为避免再次发生，请查找在该时刻运行的定时任务或客户端。",
+  "device": "需要处理：很可能是硬件故障；请在 {node} 上检测该 NPU，并将其更换或停用。",
+  "exhaustion": "为避免再次发生，请在 {node} 上调高上限，或查明用量持续增长的原因。",
+  "uptime": "为避免再次发生，请排查资源泄漏或到期失效；在此之前可提前择机重启。",
+  "exception": "需要处理：每次启动均正常，很可能由某个请求触发；请在 {node} 的日志中找到该请求，并停止发送它的客户端。",
+  "rank": "为避免再次发生，请在 {node} 上排查该 rank 的特殊之处：设备、链路或其他程序。",
+  "node": "为避免再次发生，请检查 {node} 的硬件、网络和其他程序。",
+  "fault": "为避免再次发生，请在 {node} 上查明原因；重启无法根除该故障。",
+};
+
 /* Values that stand for an unknown place. */
 const PLACES_ZH = new Map([["any node", "任一节点"], ["the hosts", "主机"]]);
 
 function describeAdvice(advice, templates = ADVICE_ZH) {
-  const template = lang === "zh" && templates[advice.kind];
+  const template = lang === "zh" && (PATTERN_ADVICE_ZH[advice.values.pattern] ?? templates[advice.kind]);
   if (!template) return advice.text;
   const error = ERRORS_ZH[advice.values.error], values = {...advice.values, ...error};
   const whole = error ? ERROR_ADVICE_ZH[values.error_form].replace("{advice}", template) : template;

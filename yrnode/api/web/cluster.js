@@ -72,6 +72,22 @@ function describeAffected({affected}) {
   return lang === "zh" ? affected.map((name) => name.replace(/(.+) on (.+)/, "$2 上的 $1")).join("、") : affected.join(", ");
 }
 
+function drawPatterns({incidents, patterns}) {
+  return patterns.map((pattern) => {
+    const text = lang === "zh" ? PATTERNS_ZH[pattern.neighbour ?? pattern.kind].replace("{value}", () => pattern.value) : pattern.text;
+    return h("p", {}, t("{0} of {1} incidents", pattern.count, incidents.length) + colon() + text);
+  });
+}
+
+function drawRepetitions({repetitions}, now) {
+  return drawCards("Repeated faults", repetitions.map((repetition) =>
+    h("li", {class: "card repetition " + (repetition.advice.action_needed ? "bad" : "warn")},
+      h("h3", {}, t("{0} has failed repeatedly", repetition.target)), drawPatterns(repetition),
+      h("dl", {}, drawField("since", drawTime(repetition.first_at)),
+        drawField("last failure", repetition.incidents.at(-1), " · ", drawAge(repetition.last_at, now))),
+      drawAdvice(repetition.advice))));
+}
+
 function drawIncident(incident, now) {
   const {name, advice, obstacle, last_attempt: attempt} = incident;
   const estimate = describeEstimate(incident.remaining_s);
@@ -184,7 +200,7 @@ function drawPastIncident(incident, timeline, now) {
   return h("li", {"data-key": incident.name}, h("details", {class: "past", "data-incident": incident.name},
     h("summary", {}, h("span", {class: "tag mono"}, incident.name), drawTime(incident.began_at),
       h("span", {class: "cause"}, describeCulprits(incident)), drawOutcome(incident, now)),
-    drawDetails(incident.culprits),
+    drawDetails(incident.culprits), incident.repetition && drawPatterns(incident.repetition),
     h("dl", {}, drawField("affects", describeAffected(incident)), drawField("recovery", steps.join(" → ")),
       drawField("start", describeStart(incident.starts[0]))),
     h("ol", {class: "timeline"}, timeline ? timeline.map(drawEvent) : h("li", {class: "soft"}, t("loading")))));

@@ -14,7 +14,9 @@ const ZH = {
   "over after {0}": "已结束，历时 {0}", "end not recorded": "未记录结束时间", "no incidents yet": "暂无故障记录",
   "detected": "发现故障", "recovery-ended": "引擎内恢复结束", "cleaned-up": "清理完成", "started": "开始启动", "routed": "加入路由",
   "incident-opened": "故障发生", "incident-corrected": "故障源已更正", "incident-merged": "故障已合并", "incident-closed": "故障结束",
+  "Repeated faults": "重复故障", "{0} has failed repeatedly": "{0} 反复发生故障", "{0} of {1} incidents": "{1} 次故障中有 {0} 次",
   // headings of the runbook
+  "The same fault returns": "同一故障反复出现",
   "Why did it restart?": "为什么重启了？", "How do I take a node out?": "如何将节点下线？", "A node is lost": "节点丢失",
   "How do I replace an etcd member?": "如何更换 etcd 成员？",
   // states of components and groups, phases
@@ -36,6 +38,7 @@ const ZH = {
   "daemon-absent": "yrnode 未上报状态", "node-conflict": "节点名称或地址冲突", "nodes-differ": "节点间协议版本不一致",
   "etcd-full": "etcd 拒绝写入", "not-routed": "未转发请求", "paused": "自愈已暂停", "repeated-failures": "反复失败",
   "not-answering": "无法应答", "asleep": "休眠中",
+  "resource-low": "资源即将耗尽",
   "restart-limit": "重启次数已达上限", "slow-recovery": "恢复缓慢", "revision-blocked": "暂时无法运行该修订版本",
   // events of components
   "backing-off": "回退后重新启动", "adopted": "已接管", "starting-slowly": "启动缓慢", "check-passed": "检查恢复通过",

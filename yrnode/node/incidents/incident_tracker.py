@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Sequence
 from dataclasses import replace
 
@@ -13,9 +14,14 @@ from yrnode.model.units import format_time_span
 from yrnode.node.state import NodeState
 from yrnode.policy.incidents import history, open_incidents, service
 from yrnode.policy.incidents.culprit import describe_culprits
+from yrnode.policy.incidents.neighbours import is_needed_for_repetitions
+from yrnode.policy.incidents.repetition import find_repetitions
 from yrnode.policy.operator_requests import get_group_record
 from yrnode.policy.status import recovery
 from yrnode.telemetry.events import EventLog
+
+MAX_KEPT_EVENTS = 1000
+"""For the search for repetitions. An incident has about five."""
 
 
 class IncidentTracker:
@@ -30,6 +36,8 @@ class IncidentTracker:
         self._recoveries = recovery.RecoveryState()
         self._phases: dict[str, dict[str, float]] = {}
         """By incident and phase: when it was reached, in monotonic seconds."""
+        self._kept = deque(events.read_earlier_events(MAX_KEPT_EVENTS, is_needed_for_repetitions), MAX_KEPT_EVENTS)
+        self._last_seq = 0
         node_state.component_incidents = {
             affected.name: summary.incident
             for summary in self._open.values()
@@ -59,7 +67,18 @@ class IncidentTracker:
             self._merged.clear()
         beginnings = (summary.incident.began_at for summary in self._open.values())
         state.converted_times = {time: snapshot.to_monotonic(time) for time in beginnings}
+        self._update_repetitions(snapshot)
         return steps
+
+    def _update_repetitions(self, snapshot: Snapshot) -> None:
+        """Only an event about an incident can change them, so the status has nothing to compute."""
+        new = [
+            e for e in self._events.list_events_after(self._last_seq) if is_needed_for_repetitions(e.target, e.type)
+        ]
+        self._kept.extend(new)
+        is_first, self._last_seq = not self._last_seq, self._events.last_seq
+        if is_first or any(event.incident or event.type is EventType.SYSTEM_DETAIL for event in new):
+            self._node_state.repetitions = find_repetitions(list(self._kept), snapshot)
 
     def _record_open(self, name: str, summary: IncidentSummary, snapshot: Snapshot) -> None:
         known = self._open.get(name)

@@ -203,7 +203,9 @@ def _record_stability(group: GroupView, snapshot: Snapshot) -> Action | None:
 def _restart_or_fail_group(group: GroupView, cause: Cause, snapshot: Snapshot) -> Action:
     """Restart the group, or mark it as failed if the cause is permanent or the restart limit is reached."""
     settings, members = snapshot.settings, snapshot.list_members(group)
-    max_delay_s = settings.group_max_delay_s if group.kind is GroupKind.SERVING else settings.max_delay_s
+    max_delay_s = settings.max_delay_s
+    if group.kind is GroupKind.SERVING:
+        max_delay_s = restart.limit_group_delay(group, settings.group_max_delay_s)
     exemption = next(filter(None, (component.find_exemption(member, snapshot) for member in members)), "")
     decision = restart.decide_restart(cause, group.record.failures, max_delay_s, snapshot, exemption)
     if cause.reason in HOST_PROBLEMS and cause.reason is group.record.cause.reason:

@@ -82,6 +82,10 @@ ADVICE = {
     Reason.PORT_IN_USE: _act("free the port on {node}; the start then continues", _HELD),
     Reason.LEFTOVERS: _act("remove this obstacle on {node}; the start then continues", _HELD),
     Reason.TASK_LIMIT: _act("raise TasksMax or the container's limit of processes on {node}", _HELD),
+    Reason.RESOURCE_LOW: _act(
+        "raise the limit on {node}; if the use keeps growing, plan a restart before it is reached",
+        "YrnodeResourceLow",
+    ),
     Reason.DISK_FULL: _act("free space on {node}; yrnode then continues", "The disk is full"),
     Reason.MOUNT_UNRESPONSIVE: _act(
         "repair the mount on {node}; everything then continues", "A mount does not answer"

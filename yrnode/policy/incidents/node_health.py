@@ -17,6 +17,7 @@ from yrnode.policy.component import describe_start_blockers, find_health_problem
 from yrnode.policy.excuses import is_explained_by_recovery
 from yrnode.policy.group.engine_recovery import find_engine_fault
 from yrnode.policy.incidents.fault_reports import prepare_cause
+from yrnode.policy.incidents.low_resources import explain_low_resource, list_present_uses
 from yrnode.policy.revisions.report import build_revision_report
 from yrnode.policy.revisions.start_blockers import find_revision_blocker
 
@@ -38,7 +39,7 @@ def build_health(snapshot: Snapshot) -> NodeHealth:
     for component in snapshot.components.values():
         problem = _find_component_problem(component, snapshot)
         problems += [problem] if problem else _find_warnings(component, snapshot)
-    problems += [*_find_postponed_checks(snapshot), *_find_waiting_engines(snapshot)]
+    problems += [*_find_postponed_checks(snapshot), *_find_waiting_engines(snapshot), *_find_low_resources(snapshot)]
     problems.sort(key=lambda problem: (not problem.interrupts, not problem.blocks))
     incidents = tuple(ComponentIncident(*item) for item in snapshot.component_incidents.items())
     return NodeHealth(incidents, tuple(problems), _list_routed_groups(snapshot), build_revision_report(snapshot))
@@ -94,6 +95,12 @@ def _find_host_problems(snapshot: Snapshot) -> Iterator[Problem]:
     for name, task in snapshot.failed_tasks.items():
         cause = Cause(Reason.INTERNAL_ERROR, f"task {name!r} of yrnode failed", task.error)
         yield _create_problem(cause, "", task.at, snapshot)
+
+
+def _find_low_resources(snapshot: Snapshot) -> Iterator[Problem]:
+    for use in list_present_uses(snapshot):
+        if use.low_since is not None:
+            yield _create_problem(explain_low_resource(use), use.component, use.low_since, snapshot)
 
 
 def _find_component_problem(component: ComponentView, snapshot: Snapshot) -> Problem | None:

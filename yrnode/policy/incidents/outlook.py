@@ -11,9 +11,11 @@ from yrnode.model.incident import Affected, IncidentSummary, NodeTime, Problem
 from yrnode.model.known_errors import KNOWN_ERRORS, is_victim
 from yrnode.model.layout import ETCD_COMPONENT
 from yrnode.model.lifecycle import ComponentState
+from yrnode.model.repetition import Repetition
 from yrnode.model.snapshot import Snapshot
 from yrnode.policy.incidents import node_health
 from yrnode.policy.incidents.advice import ADVICE, CANNOT_START, ERROR_ADVICE
+from yrnode.policy.incidents.repetition_advice import PATTERN_ADVICE
 from yrnode.policy.operator_requests import get_group_record
 from yrnode.policy.status.operation_progress import SLOW_START_FACTOR, OperationProgress
 
@@ -68,6 +70,8 @@ def build_outlook(summary: IncidentSummary, problems: Sequence[Problem], snapsho
         advice = _explain_error(advice, failure, is_retried)
     estimates = [p.typical_s - p.elapsed_s for p in progress if p.typical_s is not None]
     is_known = obstacle is None and not advice.action_needed and len(estimates) == len(progress)
+    if last_attempt is None and (repetition := snapshot.repetitions.get(incident.name)):
+        advice = _choose_advice(advice, obstacle, advise_on_repetition(repetition))
     return Outlook(advice, obstacle, last_attempt, max(estimates) if is_known and max(estimates) > 0 else None)
 
 
@@ -91,6 +95,25 @@ def _explain_error(advice: Advice, failure: Cause, is_retried: bool) -> Advice:
         advice = replace(advice, action_needed=True, commands=commands, runbook=CANNOT_START.runbook)
     text = ERROR_ADVICE[form].format(**values, advice=advice.text, meaning=error.meaning[0], cure=error.cure[0])
     return replace(advice, text=text, values=values | {"error": error.name, "error_form": form})
+
+
+def _choose_advice(usual: Advice, obstacle: Problem | None, for_repetition: Advice) -> Advice:
+    """What prevents the recovery is more urgent than what prevents the next incident."""
+    is_general = usual.kind is Reason.REPEATED_FAILURES or not (obstacle or usual.action_needed)
+    return for_repetition if is_general and for_repetition.action_needed else usual
+
+
+def advise_on_repetition(repetition: Repetition) -> Advice:
+    cause, pattern = repetition.cause, repetition.patterns[0].kind
+    values = {
+        "node": cause.node or "any node",
+        "component": cause.component or "COMPONENT",
+        "incident": repetition.incidents[-1],
+        "pattern": pattern.value,
+    }
+    template = PATTERN_ADVICE[pattern]
+    text, commands = template.text.format(**values), tuple(c.format(**values) for c in template.commands)
+    return Advice(Reason.REPEATED_FAILURES, template.action_needed, text, commands, template.runbook, values)
 
 
 def _mark_as_past(cause: Cause, is_first_start: bool) -> Cause:

@@ -1,0 +1,57 @@
+"""Read the use of limited resources from time to time, and emit an event when a warning begins and when it ends."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Sequence
+from dataclasses import replace
+
+from yrnode.model.cause import Cause, Reason
+from yrnode.model.event import EventType
+from yrnode.model.lifecycle import RUNNING
+from yrnode.model.resources import ResourceUse
+from yrnode.node.incidents.resource_readings import RunningInstance, read_resources
+from yrnode.node.state import NodeState
+from yrnode.policy.incidents import low_resources
+from yrnode.policy.incidents.neighbours import NODE
+from yrnode.process.control_group import ControlGroup
+from yrnode.telemetry.events import EventLog
+
+MIN_PERIOD_S, MAX_PERIOD_S = 5.0, 60.0
+CPU_SHARE = 0.002
+"""Between these limits, the period is so long that the readings take this share of one core."""
+
+
+class ResourceMonitor:
+    def __init__(self, node_state: NodeState, events: EventLog, control_group: ControlGroup) -> None:
+        self._node_state, self._events, self._control_group = node_state, events, control_group
+
+    async def run(self) -> None:
+        period_s = MIN_PERIOD_S
+        while True:
+            await asyncio.sleep(period_s)
+            instances = [
+                RunningInstance(view.name, view.instance, view.pid, view.spec.required_memory is not None)
+                for view in self._node_state.components.values()
+                if view.pid and view.state in RUNNING and view.exit_cause is None
+            ]
+            uses, cpu_s = await asyncio.to_thread(self._read_resources, instances)
+            self.record_uses(uses)
+            period_s = min(max(cpu_s / CPU_SHARE, MIN_PERIOD_S), MAX_PERIOD_S)
+
+    def _read_resources(self, instances: Sequence[RunningInstance]) -> tuple[list[ResourceUse], float]:
+        began_s = time.thread_time()
+        return read_resources(instances, self._control_group), time.thread_time() - began_s
+
+    def record_uses(self, uses: Sequence[ResourceUse]) -> None:
+        state = self._node_state
+        was_low = {use.key for use in state.resources if use.low_since is not None}
+        redacted = (replace(use, holder=state.redact(use.holder), note=state.redact(use.note)) for use in uses)
+        state.resources = low_resources.mark_low(redacted, state.resources, time.monotonic())
+        for use in state.resources:
+            if use.low_since is not None and use.key not in was_low:
+                self._events.emit(NODE, EventType.CHECK_FAILED, low_resources.explain_low_resource(use))
+            elif use.low_since is None and use.key in was_low:
+                cause = Cause(Reason.RECOVERED, low_resources.describe_use(use))
+                self._events.emit(NODE, EventType.CHECK_PASSED, cause)
