@@ -47,7 +47,7 @@ STATES = {
     ComponentState.CLEANING: "leftovers are removed. Then it may wait for dependencies, its group, or free memory",
     ComponentState.STARTING: "a process runs, but its startup checks have not passed yet",
     ComponentState.READY: "the startup checks have passed. Further checks run continually",
-    ComponentState.UNHEALTHY: "was ready, and a check has failed",
+    ComponentState.UNHEALTHY: "was ready, and a check has failed or it does not deliver",
     ComponentState.STOPPING: "its processes are being ended, until none is left",
     ComponentState.BACKOFF: "waits before the next start",
     ComponentState.FAILED: "is not started again until an operator runs `yrnode restart NAME`",
@@ -69,10 +69,10 @@ CHECKS = {
     "rank.processes": "none of its engine processes has exited",
     "rank.health": "`/health` responds",
     "rank.engine": "its engine processes are not stopped, and use CPU",
-    "rank.progress": "while it has requests, the engine's metrics change, and no request is stuck",
+    "rank.progress": "while it has requests, the engine works, and those of clients are neither stuck nor failing",
     "rank.generate": "`/health_generate` responds, or does not exist (before vLLM 0.35)",
-    "rank.canary": "a request for one token is answered, within 30 s the first time. Sent only if nothing else shows "
-    "that the rank works",
+    "rank.canary": "a request for one token is answered, within 30 s the first time",
+    "rank.sleep": "always. With sleep mode or `VLLM_SERVER_DEV_MODE`, it finds out whether the rank is asleep",
     "rank.cache": "with an external cache: a long prompt that another rank has stored is answered",
     "router.process": "as for etcd",
     "router.health": "its health URL responds",
@@ -104,7 +104,7 @@ EXAMPLE_CLUSTER = b"""
 cluster: example
 nodes: {n0: {address: 127.0.0.1}, n1: {address: 127.0.0.2}, n2: {address: 127.0.0.3}}
 etcd: {nodes: [n0, n1, n2]}
-groups: {serve: {ranks: {n0: 1}, model: m, kv_connector: {ascend_store: {}}}}
+groups: {serve: {ranks: {n0: 1}, model: m, args: {enable-sleep-mode: true}, kv_connector: {ascend_store: {}}}}
 router: {node: n0, kind: command, argv: [r]}
 """
 """Its first node has every check."""

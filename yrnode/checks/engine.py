@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections import deque
 from dataclasses import replace
 
@@ -16,6 +17,8 @@ BLOCKED_PERIOD_LIMIT = 10
 """In periods of the check: how long a process may be stopped, or blocked or without CPU time."""
 BUSY_PERIODS, BUSY_SHARE = 5, 0.2
 """An API server that has used this share of a core in so many periods does more than answer yrnode's checks."""
+BUSY_HOLD_PERIODS = 10
+"""It counts as busy for so much longer, because the last result of `health` is still a timeout."""
 API_SERVER_TITLE = "VLLM::API"
 
 
@@ -29,6 +32,7 @@ class EngineCheck(ProcessStateCheck):
 
     _cpu_ticks = -1
     _cpu_used_at = 0.0
+    _busy_at = -math.inf
 
     def __init__(self, spec: CheckSpec, context: CheckContext) -> None:
         super().__init__(spec, context)
@@ -39,7 +43,9 @@ class EngineCheck(ProcessStateCheck):
         known = activity.engine_processes
         engines = [p for k in known if (p := process_table.read_process(k.pid)) and p.start_ticks == k.start_ticks]
         main = [process] if target.pid and (process := process_table.read_process(target.pid)) else []
-        is_busy = self._is_server_busy([*main, *(p for p in engines if p.comm.startswith(API_SERVER_TITLE))], target)
+        if self._is_server_busy([*main, *(p for p in engines if p.comm.startswith(API_SERVER_TITLE))], target):
+            self._busy_at = now
+        is_busy = now - self._busy_at < BUSY_HOLD_PERIODS * self.spec.period_s
         # Once it is ready, a stopped API server fails `process` and `health`.
         engines += () if target.is_ready else main
         activity.process_stopped = any(p.state == "T" for p in engines)
