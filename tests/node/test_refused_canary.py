@@ -25,7 +25,7 @@ case "$CASE" in
 esac
 exec {sys.executable} -m yrnode.fake_vllm "$@"
 """
-REJECTED = {"hidden": "HTTP 401", "unnamed": "HTTP 404", "pooling": "HTTP 404"}
+REJECTED = {"hidden": "HTTP 401", "unnamed": "HTTP 404"}
 """By group: the status of the answer to a canary."""
 
 
@@ -37,15 +37,14 @@ def text(directory: Path) -> str:
     pair = ["-keyout", f"{directory}/key.pem", "-out", f"{directory}/cert.pem"]
     subprocess.run(["openssl", "req", "-x509", *words, *pair], check=True, capture_output=True)
     tls = f"{{ssl-certfile: {directory}/cert.pem, ssl-keyfile: {directory}/key.pem, root-path: /v}}"
-    etcd, peer, worker, api, *ports = free_ports(10)
-    assert len({etcd, peer, worker, api, *ports}) == 10
+    etcd, peer, worker, api, *ports = free_ports(9)
+    assert len({etcd, peer, worker, api, *ports}) == 9
     groups = {
         "argkey": f"args: {{api-key: {KEY}}}",
         "envkey": f"env: {{VLLM_API_KEY: {KEY}}}",
         "tls": f"args: {tls}",
         "hidden": "env: {CASE: hidden-key}",
         "unnamed": "env: {CASE: hidden-name}",
-        "pooling": "args: {runner: pooling}",
     }
     lines = [
         f"  {name}: {{ranks: {{n0: 1}}, model: demo, port: {port}, devices: {{n0: [{port}]}}, {own}}}"

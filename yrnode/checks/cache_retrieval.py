@@ -18,7 +18,7 @@ from yrnode.checks.check_context import CheckContext, CheckTarget
 from yrnode.checks.completion import LONG_PROMPT_WORDS, Prompt, create_long_prompts, create_short_prompt
 from yrnode.checks.engine_activity import EngineActivity
 from yrnode.checks.periodic_completion import PeriodicCompletionCheck
-from yrnode.model.check_result import CheckResult, CheckStatus, fail, unknown
+from yrnode.model.check_result import CheckResult, CheckStatus, fail, ok, unknown
 from yrnode.model.spec import CheckSpec
 from yrnode.store.http_transport import run_with_timeout
 
@@ -44,6 +44,14 @@ class CacheRetrievalCheck(PeriodicCompletionCheck):
     def __init__(self, spec: CheckSpec, context: CheckContext) -> None:
         super().__init__(spec, context)
         self._words: int = self.params.get("words", LONG_PROMPT_WORDS)
+
+    async def probe(self, target: CheckTarget) -> CheckResult:
+        if self.server.generates:
+            result = await super().probe(target)
+            # Only the first answer shows the kind of the server.
+            if self.server.generates:
+                return result
+        return ok("not tested: this server generates no text")
 
     async def probe_starting(self, target: CheckTarget, activity: EngineActivity) -> CheckResult:
         result = await self._store_prompt(target, activity, FIRST_PROMPT_TIMEOUT_S)

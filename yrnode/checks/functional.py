@@ -1,7 +1,7 @@
 """The functional checks of the deployment guides: health, a completion, and the same prompt again from the cache.
 
-A chat goes through the router, as clients send it. An idle router always selects the same ranks, so every rank also
-gets a completion directly, a decode rank through a prefill rank.
+A chat goes through the router, as clients send it, or else the request that fits the model. An idle router always
+selects the same ranks, so every rank also gets a test request directly, a decode rank through a prefill rank.
 
 For the external cache, one rank gets a prompt of several blocks, and then the others get the same one: a rank that
 has it in its own cache would not query the external one. A rank that is alone in its group gets the prompt twice.
@@ -26,9 +26,11 @@ from yrnode.checks.completion import (
     create_short_prompt,
     evaluate_completion,
     request_completion,
+    request_token,
 )
 from yrnode.checks.handshake import NO_HANDSHAKE, send_test_request
 from yrnode.checks.http import SKIP_TLS_VERIFICATION, ServerConnector, describe_request_error
+from yrnode.checks.server_kinds import CHAT, COMPLETION, ENCODER
 from yrnode.model.check_result import CheckResult, CheckStatus
 from yrnode.policy.status.cache_stats import CacheCounts, sum_counts
 from yrnode.store.http_responses import open_session
@@ -62,7 +64,7 @@ class RankTarget:
 @dataclass(frozen=True)
 class RankReport:
     """The result of one rank. `counts`: tokens, counted while it received the long prompts, which a decode
-    rank does not get."""
+    rank does not get, and neither one that `generates` no text."""
 
     name: str
     health: str
@@ -70,6 +72,11 @@ class RankReport:
     uses_external_cache: bool = False
     counts: CacheCounts = field(default_factory=CacheCounts)
     is_decode: bool = False
+    generates: bool = True
+
+    @property
+    def gets_long_prompts(self) -> bool:
+        return self.generates and not self.is_decode
 
     @property
     def passed(self) -> bool:
@@ -118,7 +125,7 @@ class VerificationReport:
         """The router and every rank work, and the external cache had hits if at least two ranks use it."""
         if self.router not in ("ok", NOT_CONFIGURED) or not all(r.passed for r in self.ranks):
             return False
-        return sum(r.uses_external_cache and not r.is_decode for r in self.ranks) < 2 or self.external_hits != 0
+        return sum(r.uses_external_cache and r.gets_long_prompts for r in self.ranks) < 2 or self.external_hits != 0
 
     def to_dict(self) -> VerificationJson:
         return {
@@ -147,7 +154,7 @@ async def verify_ranks(targets: Sequence[RankTarget], router: ModelServer | None
     async with open_session(ServerConnector(), TIMEOUT_S) as http:
         reports = {target: await _check_rank(http, target) for target in targets}
         for group in dict.fromkeys(target.group for target in targets):
-            members = [t for t in targets if t.group == group and reports[t].passed and not t.server.is_decode]
+            members = [t for t in targets if t.group == group and reports[t].passed and reports[t].gets_long_prompts]
             if members:
                 await _check_cache(http, members, reports)
         router_result = await _check_router(http, router) if router else NOT_CONFIGURED
@@ -155,12 +162,13 @@ async def verify_ranks(targets: Sequence[RankTarget], router: ModelServer | None
 
 
 async def _check_router(http: aiohttp.ClientSession, router: ModelServer) -> str:
-    request = (http, router, create_short_prompt(**MIN_ONE_TOKEN), CHAT_TOKENS)
+    prompt = create_short_prompt(**MIN_ONE_TOKEN)
     try:
-        result = evaluate_completion(*await request_completion(*request, chat=True), by_router=True)
+        answer = await request_completion(http, router, prompt, CHAT_TOKENS, chat=True)
+        result = evaluate_completion(*answer, by_router=True, kind=ENCODER if router.is_encoder else COMPLETION)
         if result.measurements.get("refused"):
-            # The model may have no chat template.
-            result = evaluate_completion(*await request_completion(*request), by_router=True)
+            # The model may have no chat template, or be of another kind.
+            result = await request_token(http, router, prompt, by_router=True)
     except (aiohttp.ClientError, asyncio.TimeoutError) as e:
         return describe_request_error(e)
     return _describe(result)
@@ -181,7 +189,8 @@ async def _check_rank(http: aiohttp.ClientSession, target: RankTarget) -> RankRe
             result = _describe(await send_test_request(http, target.server, prefill_servers, TIMEOUT_S))
     except (aiohttp.ClientError, asyncio.TimeoutError) as e:
         health, result = describe_request_error(e), "not tested"
-    return RankReport(target.name, health, result, target.uses_external_cache, is_decode=target.server.is_decode)
+    report = RankReport(target.name, health, result, target.uses_external_cache, is_decode=target.server.is_decode)
+    return replace(report, generates=target.server.generates)
 
 
 async def _check_cache(http: aiohttp.ClientSession, members: Sequence[RankTarget], reports: Reports) -> None:
@@ -219,9 +228,8 @@ async def _send_prompt(http: aiohttp.ClientSession, target: RankTarget, prompt: 
         return 0
     status, error = 0, ""
     try:
-        status, _ = await run_with_timeout(
-            request_completion(http, target.server, Prompt(prompt), 2), LONG_PROMPT_TIMEOUT_S
-        )
+        request = request_completion(http, target.server, Prompt(prompt), 2, chat=target.server.kind is CHAT)
+        status, _ = await run_with_timeout(request, LONG_PROMPT_TIMEOUT_S)
     except asyncio.TimeoutError:
         error = TIMED_OUT
     except aiohttp.ClientError as e:

@@ -7,7 +7,7 @@ import errno
 import os
 import ssl
 from typing import Any
-from urllib.parse import unquote_to_bytes
+from urllib.parse import unquote, unquote_to_bytes
 
 import aiohttp
 from aiohttp.client_proto import ResponseHandler
@@ -55,12 +55,13 @@ class HttpCheck(Check):
 
     async def probe(self, target: CheckTarget) -> CheckResult:
         url = self.params["url"]
+        shown = unquote(url)
         try:
             async with self.context.http.get(url, allow_redirects=False, ssl=SKIP_TLS_VERIFICATION) as response:
                 await read_at_most(response)
         except aiohttp.ClientError as e:
-            return classify_request_error(e, f"{url}: {describe_request_error(e)}")
-        return ok(f"{url}: HTTP 200") if response.status == 200 else fail(f"{url}: HTTP {response.status}")
+            return classify_request_error(e, f"{shown}: {describe_request_error(e)}")
+        return ok(f"{shown}: HTTP 200") if response.status == 200 else fail(f"{shown}: HTTP {response.status}")
 
 
 async def read_page(http: aiohttp.ClientSession, url: str) -> bytes | None:

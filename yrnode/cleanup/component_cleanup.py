@@ -131,7 +131,7 @@ async def _remove_stale_files(spec: ComponentSpec, count_removed: CountRemoved) 
     paths = spec.stale_paths
     try:
         # vLLM leaves its socket behind, and does not start while the file exists.
-        if spec.api_socket and await asyncio.to_thread(spec.api_socket.is_socket):
+        if spec.api_socket is not None and await asyncio.to_thread(spec.api_socket.is_socket):
             paths += (spec.api_socket,)
         if user := await asyncio.to_thread(directory_users.find_directory_user, *paths):
             return f"{user}; end it, {_ADVICE}"

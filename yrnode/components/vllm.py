@@ -24,6 +24,7 @@ from yrnode.components.check_settings import switch_off
 from yrnode.components.exit_causes import create_exit_cause
 from yrnode.components.host import Host
 from yrnode.components.network import build_network_variables
+from yrnode.components.vllm_arguments import parse_flags
 from yrnode.config import layout
 from yrnode.config.arguments import format_arguments, merge_node_args, merge_node_env
 from yrnode.config.cluster import Cluster
@@ -99,6 +100,7 @@ def _build_spec(host: Host, server: Server, group: Group) -> ComponentSpec:
         compile_dir=cluster.restarts.compile_dir or host.directories.state_dir / "compiled",
         created_dirs=(run_dir,),
         stale_paths=(run_dir,),
+        api_socket=layout.get_server_socket(cluster, server),
         files=datasystem_client.build_client_files(host, name, env) if group.kv_connector.ascend_store else {},
         url=layout.get_server_url(cluster, head),
         account=find_account(group.user),
@@ -148,7 +150,8 @@ def _build_environment(host: Host, server: Server, group: Group, program: tuple[
 
 def _list_required_ports(host: Host, server: Server, group: Group, args: Mapping[str, Any]) -> Iterator[RequiredPort]:
     if server.port is not None:
-        yield RequiredPort(str(args.get("host", host.address)), server.port, f"groups.{server.group}.port")
+        if "uds" not in args:
+            yield RequiredPort(str(args.get("host", host.address)), server.port, f"groups.{server.group}.port")
         if group.rpc_port is not None and server.first_rank == 0 and layout.get_data_parallel_size(group) > 1:
             # Rank 0 listens on it while the group starts.
             yield RequiredPort(host.address, group.rpc_port, f"groups.{server.group}.rpc_port")
@@ -197,7 +200,7 @@ def _build_checks(
     prompts = {"url": url, "model": model, "key": key, "group": server.group, "idle": is_head, **by_rank}
     prompts["stack_dir"] = str(spec.stack_dir or "")
     is_decode = decode_ranks.is_decode_group(group)
-    prompts["is_decode"] = is_decode
+    prompts |= {"is_decode": is_decode, "is_encoder": is_encoder_group(group)}
     # Several API servers count their requests separately. A head without the flag has one server for each rank.
     has_one_server = str(args.get("api-server-count", 0 if ranks else 1)) == "1"
     tracks_load = has_one_server and "enable-server-load-tracking" in args
@@ -265,7 +268,14 @@ def create_model_server(cluster: Cluster, backend: Backend) -> ModelServer:
     group = cluster.groups[backend.group]
     args, env = merge_node_args(group, backend.node), merge_node_env(cluster, group, backend.node)
     key = get_api_key(args, {name: value for name, value in env.items() if "$" not in value})
-    return ModelServer(backend.url, get_served_name(group, args), key)
+    return ModelServer(backend.url, get_served_name(group, args), key, is_encoder=is_encoder_group(group))
+
+
+def is_encoder_group(group: Group) -> bool:
+    """Whether its ranks run only the encoder of a multimodal model."""
+    flags = parse_flags(merge_node_args(group, layout.get_head_node(group)))
+    transfer = flags.get("ec-transfer-config")
+    return "mm-encoder-only" in flags or (isinstance(transfer, dict) and transfer.get("ec_role") == "ec_producer")
 
 
 def get_request_settings(host: Host, group: Group) -> tuple[str, str]:
