@@ -35,7 +35,7 @@ define install
 	@touch $@
 endef
 
-.PHONY: demo test lint unit test-simulation test-long test-incidents test-slow test-seeds test-vllm test-ascend test-versions packages docs surface examples bench soak growth lock clean
+.PHONY: demo test lint unit test-simulation test-long test-incidents test-slow test-seeds test-vllm test-ascend test-versions packages docs surface examples bench outages soak growth lock clean
 demo: $(VENV)/.demo
 	@$(VENV)/bin/yrnode demo $(ARGS)
 
@@ -176,6 +176,10 @@ bench: $(VENV)/.dev
 	@$(MAKE) -s $(PEERS)/.done 1>&2 || echo "bench: other supervisors cannot be installed, and are not measured" 1>&2
 	@YRNODE_BENCH_PEERS=$(CURDIR)/$(PEERS)/bin $(PY) -m bench --only "$(ONLY)" $(ARGS)
 endif
+
+# Faults under yrnode and two simple probers, judged by clients: docs/benchmarks.md. `ARGS=--help` lists the options.
+outages: $(VENV)/.dev
+	@$(PY) -m bench.outages --only "$(ONLY)" $(ARGS)
 
 # Random faults on a real stack for MINUTES, with a report: docs/soak.md.
 MINUTES ?= 20

@@ -63,7 +63,7 @@ class Faults:
     def cure(self) -> None:
         """End the faults that a restart cures."""
         for place in ("api", "engine", "worker", "scheduler", "transfer"):
-            self._end(place)
+            self.end(place)
 
     def reach(self, place: str) -> str:
         """Suffer the fault of a place. Return its effect, because some are left to the caller."""
@@ -71,7 +71,7 @@ class Faults:
         is_wait = fault.effect in ("spin", "hang")
         is_once = place.endswith("-start") or (is_wait and bool(fault.argument))
         if fault.effect and is_once:
-            self._end(place)
+            self.end(place)
         if is_wait:
             end = time.monotonic() + float(fault.argument or "inf")
             while time.monotonic() < end and (is_once or self.read(place) == fault):
@@ -84,7 +84,8 @@ class Faults:
             raise RuntimeError(fault.argument or DEFAULT_ERROR)
         return fault.effect
 
-    def _end(self, place: str) -> None:
+    def end(self, place: str) -> None:
+        """End the fault of a place, unless it is lasting."""
         fault = self.read(place)
         if fault.effect and not fault.is_lasting:
             self._get_path(place).unlink(missing_ok=True)
