@@ -71,7 +71,7 @@ CHECKS = {
     "rank.engine": "its engine processes are not stopped, and use CPU",
     "rank.progress": "while it has requests, the engine works, and those of clients are neither stuck nor failing",
     "rank.generate": "`/health_generate` responds, or does not exist (before vLLM 0.35)",
-    "rank.canary": "a request for one token is answered, within 30 s the first time",
+    "rank.canary": "the smallest request of its [kind](#kinds-of-server) is answered, within 30 s the first time",
     "rank.sleep": "always. With sleep mode or `VLLM_SERVER_DEV_MODE`, it finds out whether the rank is asleep",
     "rank.cache": "with an external cache: a long prompt that another rank has stored is answered",
     "router.process": "as for etcd",

@@ -195,8 +195,8 @@ def evaluate_completion(
     if status in (401, 403):
         return _reject(f"canary not authorised (HTTP {status})")
     if 400 <= status < 500 or status == 501:
-        verdict = "not supported" if status in _OTHER_KIND else "rejected"
-        return _reject(f"canary {verdict} (HTTP {status}: {describe_error(body)})")
+        outcome = "not supported" if status in _OTHER_KIND else "rejected"
+        return _reject(f"canary {outcome} (HTTP {status}: {describe_error(body)})")
     if status != 200:
         return fail(f"{kind.name}: HTTP {status}: {describe_error(body)}")
     try:

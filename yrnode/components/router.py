@@ -189,7 +189,7 @@ def get_completion_target(host: Host, url: str) -> dict[str, Any]:
     groups = [router.decode, router.prefill, *router.groups] if router is not None else []
     group = next(filter(None, groups), next(iter(cluster.groups)))
     model, key = vllm.get_request_settings(host, cluster.groups[group])
-    return {"url": url, "model": model, "key": key}
+    return {"url": url, "model": model, "key": key, "is_encoder": vllm.is_encoder_group(cluster.groups[group])}
 
 
 def explain_exit(process_exit: ProcessExit, ready: bool, lines: list[str]) -> Cause:
