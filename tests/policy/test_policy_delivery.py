@@ -162,7 +162,7 @@ def test_a_worker_that_is_down_excuses_for_a_limited_time(seconds: float, reason
     s = snapshot(rank, replace(create("worker"), state=ComponentState.FAILED))
     cause = component.find_health_problem(rank, s)
     assert cause.reason is reason
-    assert ("restart after 720 s, since it waits for the worker" in cause.detail) is (reason is WAITS)
+    assert ("restart after 720 s, since the worker is down" in cause.detail) is (reason is WAITS)
 
 
 KILLED = Cause(Reason.KILLED, "was killed")

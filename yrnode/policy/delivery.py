@@ -52,7 +52,7 @@ def find_fault(rank: ComponentView, snapshot: Snapshot) -> Cause | None:
     if excuses.waits_for_recovery(rank, snapshot):
         return None
     symptoms = (_find_silence, _find_errors, _find_failed_health, _find_failing_clients, _find_stuck_clients)
-    found = [_judge(symptom, rank, snapshot) for find in symptoms if (symptom := find(rank, snapshot))]
+    found = [_evaluate(symptom, rank, snapshot) for find in symptoms if (symptom := find(rank, snapshot))]
     cause = next((cause for cause in found if cause.is_failure), found[0] if found else None)
     return cause or _find_lost_cache_connection(rank, snapshot)
 
@@ -71,12 +71,12 @@ def find_start_failure(rank: ComponentView, snapshot: Snapshot) -> Cause | None:
         symptom = replace(symptom, limit_s=START_ERRORS_S)
     elif _is_group_idle(rank, snapshot) and (symptom := _find_silence(rank, snapshot)):
         symptom = replace(symptom, limit_s=_get_progress(rank).get("stall_limit_s", math.inf))
-    if symptom is None or not (cause := _judge(symptom, rank, snapshot)).is_failure:
+    if symptom is None or not (cause := _evaluate(symptom, rank, snapshot)).is_failure:
         return None
     return replace(cause, reason=Reason.START_FAILED)
 
 
-def _judge(symptom: Symptom, rank: ComponentView, snapshot: Snapshot) -> Cause:
+def _evaluate(symptom: Symptom, rank: ComponentView, snapshot: Snapshot) -> Cause:
     excuse = excuses.find_excuse(rank, snapshot)
     limit_s = max(symptom.limit_s, excuse.limit_s if excuse else 0.0)
     if not rank.may_restart_for(*symptom.checks):

@@ -37,8 +37,10 @@ def find_excuse(rank: ComponentView, snapshot: Snapshot) -> Excuse | None:
         return None
     found, abort_s = [], params["abort_timeout_s"]
     if _is_worker_down(rank, snapshot):
-        found.append(Excuse("it waits for the worker", MAX_FACTOR * params["stall_timeout_s"]))
-    if (source := params["kv_source"]) and _was_down(source, SETTLED_S, snapshot):
+        found.append(Excuse("the worker is down or has just returned", MAX_FACTOR * params["stall_timeout_s"]))
+    # A canary that fails after the return of prefill shows a fault of the transfer.
+    settled_s = 0.0 if rank.fails_now("canary") else SETTLED_S
+    if (source := params["kv_source"]) and _was_down(source, settled_s, snapshot):
         found.append(Excuse(f"it waits for the prefill group {source}", abort_s + SETTLED_S))
     is_full = rank.get_result("progress").measurements.get("cache_usage", 0.0) >= FULL_CACHE
     for target in params["kv_targets"] if is_full else ():
