@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 
 import aiohttp
 
+from yrnode.checks.answer_records import AnswerRecords
 from yrnode.checks.engine_activity import EngineActivities, EngineActivity
 from yrnode.checks.loop_monitor import LoopMonitor
 from yrnode.model.check_result import CheckResult, CheckStatus, unknown
@@ -53,6 +54,8 @@ class CheckContext:
     `get_longest_stall_s(group)`: from the group record.
     `list_group_urls(group)`: of its servers on all nodes.
     `list_prefill_servers(group)`: those through which a rank of the decode group can be tested now.
+    `list_servers(group)`: those that a router would use. `is_group_ready(group)`: it has become ready on all nodes.
+    `is_on_trial(group)`: its revision is not the good one yet.
     `local_store` and `member_client` reach this node's own etcd member; None if it has none.
     """
 
@@ -65,6 +68,10 @@ class CheckContext:
     get_longest_stall_s: Callable[[str], float] = lambda _: 0.0
     list_group_urls: Callable[[str], Sequence[str]] = lambda _: ()
     list_prefill_servers: Callable[[str], Sequence[ModelServer]] = lambda _: ()
+    list_servers: Callable[[str], Sequence[ModelServer]] = lambda _: ()
+    is_group_ready: Callable[[str], bool] = lambda _: True
+    is_on_trial: Callable[[str], bool] = lambda _: False
+    answer_records: AnswerRecords = field(default_factory=AnswerRecords)
     local_store: Store | None = None
     member_client: EtcdMemberClient | None = None
     cache_history: CacheHistory = field(default_factory=CacheHistory)

@@ -73,7 +73,7 @@ async def send_through_prefill(
     for server in itertools.islice(itertools.cycle(prefill_servers), ATTEMPTS):
         try:
             # A key from a script of `env_from` is known only on this node, and is probably the same on all.
-            prompt = await _prefill_prompt(http, replace(server, key=server.key or decode.key), timeout_s)
+            prompt = await prefill_prompt(http, replace(server, key=server.key or decode.key), timeout_s)
         except NotTested as e:
             outcome = e
             continue
@@ -86,10 +86,21 @@ async def send_through_prefill(
     return outcome
 
 
-async def _prefill_prompt(http: aiohttp.ClientSession, server: ModelServer, timeout_s: float) -> Prompt:
-    prompt = completion.create_short_prompt(**_PREFILL_FIELDS)
+async def prefill_prompt(
+    http: aiohttp.ClientSession,
+    server: ModelServer,
+    timeout_s: float,
+    prompt: Prompt | None = None,
+    *,
+    chat: bool = False,
+) -> Prompt:
+    """Return the prompt, by default a new short one, as a decode rank takes it. Raises NotTested."""
+    prompt = prompt or completion.create_short_prompt()
+    first = Prompt(prompt.text, {**prompt.fields, **_PREFILL_FIELDS})
     try:
-        status, body = await run_with_timeout(completion.request_completion(http, server, prompt, 1), timeout_s)
+        status, body = await run_with_timeout(
+            completion.request_completion(http, server, first, 1, chat=chat), timeout_s
+        )
     except asyncio.TimeoutError:
         raise PrefillTimeout(f"prefill rank {server.url}: no answer within {timeout_s:g} s") from None
     except aiohttp.ClientError as e:
@@ -99,7 +110,7 @@ async def _prefill_prompt(http: aiohttp.ClientSession, server: ModelServer, time
     place = body.get(TRANSFER) if isinstance(body, dict) else None
     if not isinstance(place, dict) or not _is_complete(place):
         raise NotTested(f"prefill rank {server.url}: its answer has no complete {TRANSFER}")
-    return Prompt(prompt.text, {TRANSFER: place})
+    return Prompt(prompt.text, {**prompt.fields, TRANSFER: place})
 
 
 def _is_complete(place: Mapping[str, Any]) -> bool:

@@ -8,12 +8,14 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Sequence
 from dataclasses import replace
+from typing import cast
 
 from yrnode.checks.check_context import Check, CheckContext, CheckTarget
 from yrnode.model.check_result import CheckResult, CheckStatus
 from yrnode.model.spec import CheckSpec
 
 _SEVERITY = {CheckStatus.OK: 0, CheckStatus.UNKNOWN: 2, CheckStatus.FAIL: 3}
+_WEIGHTS = ("missed", "lost", "collapsed")
 
 
 class PerEngineCheck(Check):
@@ -32,7 +34,7 @@ class PerEngineCheck(Check):
             self.get_activity(engine).process_stopped = stopped
             probes.append(check.probe(engine))
         results = await asyncio.gather(*probes)
-        failures = [(r.measurements.get("missed", 0), r.measurements.get("lost", 0)) for r in results]
+        failures = [tuple(cast(float, r.measurements.get(name, 0)) for name in _WEIGHTS) for r in results]
         return select_worst_result(tuple(self._checks), results, failures)
 
     async def close(self) -> None:
@@ -41,13 +43,13 @@ class PerEngineCheck(Check):
 
 
 def select_worst_result(
-    ranks: Sequence[int], results: Sequence[CheckResult], weights: Sequence[tuple[float, float]]
+    ranks: Sequence[int], results: Sequence[CheckResult], weights: Sequence[tuple[float, ...]]
 ) -> CheckResult:
     """The result with the worst status and, among equals, the largest weight. It names its engine."""
     if not ranks:
         return results[0]
 
-    def get_severity(index: int) -> tuple[int, tuple[float, float]]:
+    def get_severity(index: int) -> tuple[int, tuple[float, ...]]:
         return _SEVERITY[results[index].status] - results[index].passes_gate, weights[index]
 
     worst = max(range(len(results)), key=get_severity)

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+from yrnode.checks.answer_requests import ProbingCheck
+from yrnode.checks.answers import AnswersCheck
 from yrnode.checks.cache_retrieval import CacheRetrievalCheck
 from yrnode.checks.canary import CanaryCheck
+from yrnode.checks.chat_template import ChatTemplateCheck
 from yrnode.checks.check_context import Check, CheckContext
 from yrnode.checks.completion import CompletionCheck
 from yrnode.checks.decode_canary import DecodeCanaryCheck
@@ -17,6 +20,7 @@ from yrnode.checks.per_engine import PerEngineCheck
 from yrnode.checks.periodic_completion import PeriodicCompletionCheck
 from yrnode.checks.process import ProcessCheck
 from yrnode.checks.sleep import SleepCheck
+from yrnode.checks.speed import SpeedCheck
 from yrnode.checks.switched_off import SwitchedOffCheck
 from yrnode.checks.worker_kv import WorkerKvCheck
 from yrnode.checks.worker_liveness import WorkerLivenessCheck
@@ -34,6 +38,9 @@ CHECK_CLASSES: dict[str, type[Check]] = {
     "decode-canary": DecodeCanaryCheck,
     SWITCHED_OFF: SwitchedOffCheck,
     "cache-retrieval": CacheRetrievalCheck,
+    "answers": AnswersCheck,
+    "speed": SpeedCheck,
+    "chat-template": ChatTemplateCheck,
     "engine-cpu": EngineCheck,
     "engine-progress": EngineProgressCheck,
     "sleep": SleepCheck,
@@ -53,5 +60,5 @@ CHECK_CLASSES: dict[str, type[Check]] = {
 
 def create_check(spec: CheckSpec, context: CheckContext) -> Check:
     check_class = CHECK_CLASSES[spec.kind]
-    per_engine = issubclass(check_class, PeriodicCompletionCheck) and spec.params.get("ranks")
+    per_engine = issubclass(check_class, PeriodicCompletionCheck | ProbingCheck) and spec.params.get("ranks")
     return PerEngineCheck(spec, context, check_class) if per_engine else check_class(spec, context)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from dataclasses import replace
 
-from yrnode.checks import cache_retrieval, canary, handshake
+from yrnode.checks import answer_requests, cache_retrieval, canary, handshake, speed
 from yrnode.config.cluster import CheckSettings, Cluster
 from yrnode.model.errors import UsageError
 from yrnode.model.spec import SWITCHED_OFF, CheckSpec, ComponentSpec
@@ -15,15 +15,21 @@ TIMEOUT_MARGIN_S = 5.0
 """Checks that send prompts have time limits of their own, which must expire first."""
 PROCESS_CHECK = CheckSpec("process", "process", 1.0, 1.0, needs_corroboration=True, host_only=True)
 """Every component has it."""
+ANSWER_CHECKS = ("answers", "speed", "template")
 CHECKS_BY_KIND: dict[str, tuple[str, ...]] = {
     "etcd": ("process", "quorum", "read", "write", "alarms"),
     "worker": ("process", "liveness", "registration", "ring", "kv", "sockets", "peers"),
-    "rank": ("process", "processes", "health", "engine", "progress", "generate", "sleep", "canary", "cache"),
+    "rank": (
+        "process", "processes", "health", "engine", "progress", "generate", "sleep", "canary", "cache",
+        *ANSWER_CHECKS,
+    ),
     "router": ("process", "health", "completion"),
-}
+}  # fmt: skip
 """Also of components that this node does not run."""
-TEST_REQUEST_CHECKS = ("rank.canary", "rank.cache", "rank.generate", "router.completion")
-"""They make an engine compute, and can be switched off."""
+TEST_REQUEST_CHECKS = (
+    "rank.canary", "rank.cache", "rank.generate", "rank.answers", "rank.speed", "rank.template", "router.completion",
+)  # fmt: skip
+"""They send requests as a client does, and can be switched off."""
 
 
 def reject_unknown_checks(cluster: Cluster) -> None:
@@ -52,8 +58,8 @@ def apply_check_settings(cluster: Cluster, spec: ComponentSpec) -> ComponentSpec
 
 def _configure_check(cluster: Cluster, key: str, check: CheckSpec) -> CheckSpec:
     check = _configure_prompts(_apply_settings(check, cluster.checks.get(key)))
-    # The check of the cache sends canaries too.
-    switches = (key, "rank.canary") if key == "rank.cache" else (key,)
+    # A rank that must get no canary must get no other prompt either.
+    switches = (key, "rank.canary") if check.name in ("cache", *ANSWER_CHECKS) else (key,)
     off = next((name for name in switches if name in cluster.checks and cluster.checks[name].mode == "off"), None)
     return switch_off(check, f"{off} is switched off") if off else check
 
@@ -69,6 +75,8 @@ def switch_off(check: CheckSpec, reason: str) -> CheckSpec:
 def _apply_settings(check: CheckSpec, settings: CheckSettings | None) -> CheckSpec:
     if settings is None:
         return check
+    if check.name == "answers" and "mode" in settings.model_fields_set:
+        check = replace(check, triggers_restart=True)
     if settings.stall_timeout is not None:
         check = replace(check, params={**check.params, "stall_timeout_s": settings.stall_timeout})
     return replace(
@@ -93,13 +101,16 @@ def _configure_prompts(check: CheckSpec) -> CheckSpec:
         # The first or a late long prompt, and a short one after it.
         factor = cache_retrieval.MAX_TIMEOUT_FACTOR + 2
         timeout_s = cache_retrieval.FIRST_PROMPT_TIMEOUT_S + factor * check.timeout_s
+    elif check.name in ANSWER_CHECKS:
+        timeout_s = answer_requests.STEP_TIMEOUT_FACTOR * check.timeout_s
     else:
         return check
     # Without idle prompts, one is still sent when an engine seems to have stopped.
     idle_s = check.period_s if check.params.get("idle", True) else math.inf
+    is_urgent = check.name not in ("speed", "template")
     return replace(
         check,
-        period_s=min(MAX_POLL_PERIOD_S, check.period_s / 10),
+        period_s=min(MAX_POLL_PERIOD_S, check.period_s / 10) if is_urgent else check.period_s / speed.HURRY_FACTOR,
         timeout_s=timeout_s + TIMEOUT_MARGIN_S,
         params={**check.params, "idle_s": idle_s, "answer_s": check.timeout_s},
     )

@@ -20,6 +20,7 @@ from yrnode.components import (
     proxy_variables,
 )
 from yrnode.components.account import build_login_variables, find_account
+from yrnode.components.answer_checks import build_answer_checks
 from yrnode.components.check_settings import switch_off
 from yrnode.components.exit_causes import create_exit_cause
 from yrnode.components.host import Host
@@ -230,12 +231,15 @@ def _build_checks(
     canary = test("canary", "decode-canary" if is_decode else "canary", depends_on=("health",), params=prompts)
     canary = replace(canary, period_s=min(max(MIN_CANARY_PERIOD_S, size), MAX_CANARY_PERIOD_S))
     can_be_tested = not is_decode or decode_ranks.find_handshake_group(host.cluster, server.group)
-    yield canary if can_be_tested else switch_off(canary, NO_HANDSHAKE)
+    canary = canary if can_be_tested else switch_off(canary, NO_HANDSHAKE)
+    yield canary
     if is_head and spec.uses_external_cache:
         # A canary is too short to retrieve anything from the external cache. Each word is at least one token.
         params = {**prompts, "words": max(LONG_PROMPT_WORDS, 3 * _get_number(args, "block-size", 0))}
         cache = test("cache", "cache-retrieval", depends_on=("canary",), gate_period_s=0.1, params=params)
         yield switch_off(cache, "a decode rank must not get a prompt") if is_decode else cache
+    if is_head:
+        yield from build_answer_checks(host.cluster, spec, args, canary, _get_number(args, "block-size", 0))
 
 
 def _get_seats(args: Mapping[str, Any], env: Mapping[str, str]) -> int:

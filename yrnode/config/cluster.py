@@ -92,8 +92,8 @@ class CheckSettings(Model):
     """For rank.progress: how long an engine that uses CPU may make no progress. After a stall the limit grows, up
     to four times this value."""
     mode: Literal["act", "observe", "off"] = "act"
-    """act: restart what has failed. observe: only report it. off: send no test requests, for rank.canary, rank.cache,
-    rank.generate and router.completion."""
+    """act: restart what has failed. observe: only report it. off: send no test requests, for the checks that send
+    some. Without this key, rank.answers only reports."""
 
 
 class Cluster(Model):

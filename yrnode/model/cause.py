@@ -24,6 +24,7 @@ class Reason(OpenEnum):
     OUT_OF_MEMORY = "out-of-memory"  # killed by the kernel; only in reports, no decision depends on it
     CHECK_FAILED = "check-failed"  # a check failed as often as its threshold allows
     HUNG = "hung"  # the process runs, but does no work
+    MODEL_COLLAPSED = "model-collapsed"  # several kinds of probe get wrong answers, and `rank.answers` may act
     ENGINE_FAULT = "engine-fault"  # an engine reports an exception and stays alive, or does not recover
     START_TIMEOUT = "start-timeout"  # not ready within the start timeout
     START_FAILED = "start-failed"  # exited before it was ready, or could not be launched
@@ -52,6 +53,7 @@ class Reason(OpenEnum):
     CHECK_WARNING = "check-warning"  # a check fails that does not restart its component by itself
     NOT_ANSWERING = "not-answering"  # a rank gives no answers or only errors, and is not restarted yet
     ASLEEP = "asleep"  # an operator has put the engines of a rank to sleep, or has paused them
+    WRONG_ANSWERS = "wrong-answers"  # a rank fails probes that its model has passed before
     CHECK_POSTPONED = "check-postponed"  # a check has not passed with its stricter new settings
     DAEMON_ABSENT = "daemon-absent"  # a machine answers, but its yrnode is not registered in etcd
     NODE_CONFLICT = "node-conflict"  # the address or the name of a node is missing or used twice
@@ -76,6 +78,7 @@ COUNTED_REASONS = frozenset(
         Reason.OUT_OF_MEMORY,
         Reason.CHECK_FAILED,
         Reason.HUNG,
+        Reason.MODEL_COLLAPSED,
         Reason.ENGINE_FAULT,
         Reason.START_TIMEOUT,
         Reason.START_FAILED,

@@ -12,7 +12,7 @@ if TYPE_CHECKING:
     from typing_extensions import Unpack
 
 CheckName = Literal[
-    "cache", "canary", "completion", "engine", "generate", "health", "kv", "liveness", "peers", "process",
+    "answers", "cache", "canary", "completion", "engine", "generate", "health", "kv", "liveness", "peers", "process",
     "processes", "progress", "quorum", "read", "ring", "sleep",
 ]  # fmt: skip
 """Names of the checks that decisions refer to. `yrnode/components` defines the checks."""
@@ -54,6 +54,8 @@ class Measurements(TypedDict, total=False):
     running: float  # `progress`: the engine's gauges, as of its last step
     waiting: float
     cache_usage: float
+    broken: float  # `answers`: how many kinds of probe get wrong answers
+    collapsed: float  # flag of `answers`: so many that the model is of no use
     lost: float  # `cache`: prompts in a row that the external cache holds and that were not answered
 
 

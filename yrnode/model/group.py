@@ -90,7 +90,8 @@ class Phase(OpenEnum):
 @dataclass(frozen=True)
 class PhaseReport:
     """The phase that a node has published. `detail`: what it waits for. `ended`: how the last generation ended
-    there, while the record needs reports."""
+    there, while the record needs reports. `awaits_probes`, `fails_probes`: of the check `answers`, until the revision
+    is the good one."""
 
     generation: Count
     phase: Phase
@@ -98,6 +99,8 @@ class PhaseReport:
     detail: Text = ""
     rpc_port: Port | None = None
     ended: tuple[FaultReport, ...] = ()
+    awaits_probes: bool = False
+    fails_probes: bool = False
 
     def __post_init__(self) -> None:
         truncate_fields(self, "detail")

@@ -11,5 +11,7 @@ SUBSTITUTES: Mapping[Enum, Enum] = {
     Reason.ASLEEP: Reason.CHECK_WARNING,
     EventType.VERSION_REACHED: EventType.PROTOCOL_MISMATCH_RESOLVED,
     Reason.RESOURCE_LOW: Reason.CHECK_WARNING,
+    Reason.MODEL_COLLAPSED: Reason.CHECK_FAILED,
+    Reason.WRONG_ANSWERS: Reason.CHECK_WARNING,
 }
 """Each new member of a stored enum needs one that leads to the same decisions. The real name is stored too."""

@@ -13,6 +13,7 @@ from functools import partial
 
 from yrnode import threads
 from yrnode.checks.address import needs_address_check
+from yrnode.checks.answer_records import ANSWERS_FILE, AnswerRecords
 from yrnode.checks.check_context import CheckContext
 from yrnode.checks.completion import ModelServer
 from yrnode.checks.http import ServerConnector
@@ -34,7 +35,7 @@ from yrnode.node.coordination.group_coordinator import (
     choose_rpc_port,
 )
 from yrnode.node.coordination.node_registrar import NodeFacts, NodeRegistrar, collect_facts, compute_owner_id
-from yrnode.node.coordination.prefill_servers import list_ready_prefill_servers
+from yrnode.node.coordination.prefill_servers import list_ready_prefill_servers, list_ready_servers
 from yrnode.node.etcd.availability import ALARM_PERIOD_S, EtcdMonitor
 from yrnode.node.etcd.etcd_member import EtcdMembership
 from yrnode.node.incidents.incident_tracker import IncidentTracker
@@ -178,6 +179,13 @@ def build_node(
     context = replace(context, describe_other_unready_nodes=describe_unready_nodes, redact=redact)
     context = replace(context, get_longest_stall_s=lambda group: node_state.groups[group].record.longest_stall_s)
     context = replace(context, list_group_urls=list_group_urls, list_prefill_servers=list_prefill_servers)
+    context = replace(
+        context,
+        list_servers=lambda group: list_ready_servers(node_state, get_cluster(), group),
+        is_group_ready=lambda group: node_state.groups[group].ready_since is not None,
+        is_on_trial=lambda group: node_state.groups[group].record.rollout.may_return,
+        answer_records=AnswerRecords(directories.state_dir / ANSWERS_FILE),
+    )
     owner = InstanceOwner(f"{cluster.cluster}/{node}", directories.state_dir, directories.run_dir)
     turns, devices, offsets = asyncio.Lock(), DeviceMonitor(), iter(spread_offsets())
     standbys = Standbys(node_state, owner)

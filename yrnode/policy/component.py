@@ -13,7 +13,7 @@ from yrnode.model.group import GroupKind, GroupState
 from yrnode.model.lifecycle import RUNNING, WITH_PROCESS, ComponentOperation, ComponentState, Tier
 from yrnode.model.revision import name_revision
 from yrnode.model.snapshot import ComponentView, GroupView, Snapshot
-from yrnode.policy import cache, delivery, etcd_member, mounts, operator_requests, restart
+from yrnode.policy import cache, delivery, etcd_member, mounts, operator_requests, restart, wrong_answers
 from yrnode.policy.error_causes import classify_rank_error
 from yrnode.policy.hang import find_hang
 from yrnode.policy.revisions.start_blockers import find_revision_blocker
@@ -154,7 +154,7 @@ def find_health_problem(component: ComponentView, snapshot: Snapshot) -> Cause |
         return component.exit_cause
     cause = find_hang(component) or _find_failed_check(component)
     if cause is None and component.tier is Tier.ENGINE:
-        cause = delivery.find_fault(component, snapshot)
+        cause = delivery.find_fault(component, snapshot) or wrong_answers.find_collapse(component)
     return cause and (mounts.find_blocking_mount(component, snapshot) or cause)
 
 
@@ -177,7 +177,9 @@ def _is_start_complete(component: ComponentView) -> bool:
 
 
 def _may_restart(component: ComponentView, cause: Cause, snapshot: Snapshot) -> bool:
-    """Whether etcd allows a restart. A worker cannot start without it, and a failing worker is better than none."""
+    """Whether a restart can help. A worker cannot start without etcd, and a failing worker is better than none."""
+    if cause.reason is Reason.MODEL_COLLAPSED:
+        return not wrong_answers.was_restart_useless(component, snapshot)
     if component.tier is not Tier.CACHE:
         return True
     if not snapshot.etcd_available or snapshot.write_rejection is not None:

@@ -25,6 +25,8 @@ const ADVICE_ZH = {
   "internal-error": "如长时间未恢复，请在 {node} 上收集诊断包并反馈问题。",
   "device-busy": "如长时间未恢复，请在 {node} 上结束该进程，之后启动将自动继续。",
   "insufficient-memory": "如长时间未恢复，请释放 {node} 的内存，或调低 datasystem.shared_memory。",
+  "wrong-answers": "需要处理：请重启 {target}；若回答仍然错误，请检查模型文件、{node} 的设备和缓存。",
+  "model-collapsed": "需要处理：yrnode 只会自动重启一次；请检查模型文件和 {node} 的设备，然后重启 {target}。",
   "port-in-use": "需要处理：请在 {node} 上释放该端口，之后启动将自动继续。",
   "leftovers": "需要处理：请在 {node} 上清除该残留，之后启动将自动继续。",
   "task-limit": "需要处理：请在 {node} 上调高 TasksMax 或容器的进程数上限。",

@@ -37,7 +37,7 @@ const ZH = {
   "killed": "进程被信号终止", "out-of-memory": "进程因内存耗尽被终止", "host-killed": "多个进程同时被终止", "check-warning": "检查告警", "check-postponed": "检查的新设置尚未生效",
   "daemon-absent": "yrnode 未上报状态", "node-conflict": "节点名称或地址冲突", "nodes-differ": "节点间协议版本不一致",
   "etcd-full": "etcd 拒绝写入", "not-routed": "未转发请求", "paused": "自愈已暂停", "repeated-failures": "反复失败",
-  "not-answering": "无法应答", "asleep": "休眠中",
+  "not-answering": "无法应答", "asleep": "休眠中", "wrong-answers": "回答错误", "model-collapsed": "模型输出失效",
   "resource-low": "资源即将耗尽",
   "restart-limit": "重启次数已达上限", "slow-recovery": "恢复缓慢", "revision-blocked": "暂时无法运行该修订版本",
   // events of components

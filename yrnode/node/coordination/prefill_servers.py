@@ -1,20 +1,30 @@
-"""Select the prefill servers that can take part in the test of a decode rank now."""
+"""Select the servers that can take part in the test of another rank now."""
 
 from __future__ import annotations
 
 import time
+from collections.abc import Sequence
 
 from yrnode.checks.completion import ModelServer
 from yrnode.components.decode_ranks import list_prefill_backends
 from yrnode.components.vllm import create_model_server
 from yrnode.config.cluster import Cluster
-from yrnode.model.routing import Desired
+from yrnode.config.layout import list_group_backends
+from yrnode.model.routing import Backend, Desired
 from yrnode.node.state import NodeState
 from yrnode.policy.backends import evaluate_backends
 
 
 def list_ready_prefill_servers(node_state: NodeState, cluster: Cluster, group: str) -> list[ModelServer]:
     """Those that a router would use. `cluster`: each group as in the revision that it runs."""
-    backends = list_prefill_backends(cluster, group)
+    return _select_ready(node_state, cluster, list_prefill_backends(cluster, group))
+
+
+def list_ready_servers(node_state: NodeState, cluster: Cluster, group: str) -> list[ModelServer]:
+    """The same for the group's own servers. A group that was removed has none."""
+    return _select_ready(node_state, cluster, list_group_backends(cluster, group)) if group in cluster.groups else []
+
+
+def _select_ready(node_state: NodeState, cluster: Cluster, backends: Sequence[Backend]) -> list[ModelServer]:
     desired = evaluate_backends(backends, node_state.create_snapshot(time.monotonic()))
     return [create_model_server(cluster, b) for b in backends if desired[b.url].state is not Desired.ABSENT]

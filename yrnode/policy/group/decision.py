@@ -189,6 +189,8 @@ def _record_stability(group: GroupView, snapshot: Snapshot) -> Action | None:
     state, ready_since = group.record.rollout, group.ready_since
     if state.good == state.revision:
         return None
+    if any(report.fails_probes for report in snapshot.cluster.phase_reports(group.name).values()):
+        return None
     if group.kind is GroupKind.CACHE and ready_since is None and is_serving(group.name, snapshot):
         # With a fenced node or a stopped worker, the cache is never ready on all nodes.
         ready_since = group.record_read_at

@@ -10,7 +10,7 @@ from yrnode.model.cluster import ClusterState
 from yrnode.model.group import GroupKind, GroupState, Phase, PhaseReport
 from yrnode.model.lifecycle import IN_SERVICE, WITH_PROCESS, ComponentState
 from yrnode.model.snapshot import ComponentView, GroupView, Snapshot
-from yrnode.policy import component
+from yrnode.policy import component, wrong_answers
 from yrnode.policy.incidents import fault_reports
 
 BEFORE_READY = (Phase.CLEAN, Phase.STARTING)
@@ -21,7 +21,11 @@ def build_report(group: GroupView, snapshot: Snapshot) -> PhaseReport:
     phase, detail = _determine_phase(group, snapshot)
     needs_reports = group.record.needs_reports and snapshot.tracks_incidents
     ended = fault_reports.list_reports(group, snapshot) if needs_reports else ()
-    return PhaseReport(group.record.generation, phase, group.record.rollout.revision, detail, ended=ended)
+    report = PhaseReport(group.record.generation, phase, group.record.rollout.revision, detail, ended=ended)
+    if phase is not Phase.READY or not group.record.rollout.may_return:
+        return report
+    fails_probes = wrong_answers.find_failed_trial(group, snapshot) is not None
+    return replace(report, awaits_probes=wrong_answers.awaits_probes(group, snapshot), fails_probes=fails_probes)
 
 
 def _determine_phase(group: GroupView, snapshot: Snapshot) -> tuple[Phase, str]:

@@ -109,6 +109,16 @@ ADVICE = {
     Reason.ETCD_FULL: _act(
         "free space in etcd or grant the missing rights, or nothing can restart", "YrnodeEtcdRejectsWrites"
     ),
+    Reason.WRONG_ANSWERS: _act(
+        "restart {target}; if the answers stay wrong, check the model's files, the devices of {node} and the cache",
+        "A rank gives wrong answers",
+        _RESTART,
+    ),
+    Reason.MODEL_COLLAPSED: _act(
+        "yrnode restarts it only once; check the model's files and the devices of {node}, then restart {target}",
+        "A rank gives wrong answers",
+        _RESTART,
+    ),
     Reason.NOT_ROUTED: _act("read the router's log on {node}, then restart it", "YrnodeNotServing", _LOGS, _RESTART),
     Reason.CONFIGURATION: _act(
         "correct the cluster file, apply it, and roll it out", _FAILED, "yrnode apply", "yrnode rollout"

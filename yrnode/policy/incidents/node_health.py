@@ -12,7 +12,7 @@ from yrnode.model.layout import ROUTER
 from yrnode.model.lifecycle import IN_SERVICE, RUNNING, ComponentState
 from yrnode.model.routing import RouterStatus
 from yrnode.model.snapshot import ComponentView, Snapshot
-from yrnode.policy import etcd_member, operator_requests
+from yrnode.policy import etcd_member, operator_requests, wrong_answers
 from yrnode.policy.component import describe_start_blockers, find_health_problem, is_dependency
 from yrnode.policy.excuses import is_explained_by_recovery
 from yrnode.policy.group.engine_recovery import find_engine_fault
@@ -37,7 +37,7 @@ def build_health(snapshot: Snapshot) -> NodeHealth:
     """The most serious problems are first."""
     problems = [*_find_host_problems(snapshot)]
     for component in snapshot.components.values():
-        problem = _find_component_problem(component, snapshot)
+        problem = _find_component_problem(component, snapshot) or _find_wrong_answers(component, snapshot)
         problems += [problem] if problem else _find_warnings(component, snapshot)
     problems += [*_find_postponed_checks(snapshot), *_find_waiting_engines(snapshot), *_find_low_resources(snapshot)]
     problems.sort(key=lambda problem: (not problem.interrupts, not problem.blocks))
@@ -146,6 +146,14 @@ def _find_blocker(component: ComponentView, snapshot: Snapshot) -> Cause | None:
         )
         return Cause(Reason.REPEATED_FAILURES, message, last.cause.detail)
     return None
+
+
+def _find_wrong_answers(rank: ComponentView, snapshot: Snapshot) -> Problem | None:
+    cause = wrong_answers.find_wrong_answers(rank) if rank.state is ComponentState.READY else None
+    if cause is None:
+        return None
+    problem = _create_problem(cause, rank.name, rank.checks[wrong_answers.ANSWERS_CHECK].failing_since, snapshot)
+    return replace(problem, interrupts=rank.restart_target) if wrong_answers.has_collapsed(rank) else problem
 
 
 def _find_warnings(component: ComponentView, snapshot: Snapshot) -> list[Problem]:

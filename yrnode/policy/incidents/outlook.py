@@ -122,6 +122,7 @@ def _mark_as_past(cause: Cause, is_first_start: bool) -> Cause:
         return replace(cause, reason=Reason.RECOVERED)
     # A problem of the host that has also ended a later attempt probably lasts.
     is_over = cause.reason in node_health.PERMANENT_REASONS or (cause.reason in HOST_PROBLEMS and is_first_start)
+    is_over = is_over or cause.reason is Reason.MODEL_COLLAPSED
     return replace(cause, reason=Reason.START_FAILED) if is_over else cause
 
 

@@ -99,7 +99,11 @@ def _evaluate_group(name: str, record: GroupRecord, snapshot: Snapshot) -> Rollo
     if operator_requests.is_stopped(name, snapshot):
         return RolloutProgress.STOPPED
     if is_serving(name, snapshot):
-        return RolloutProgress.STARTING if _waits_for_router(name, snapshot) else RolloutProgress.READY
+        reports = snapshot.cluster.phase_reports(name).values()
+        if any(report.fails_probes for report in reports):
+            return RolloutProgress.FAILING
+        is_waiting = any(report.awaits_probes for report in reports) or _waits_for_router(name, snapshot)
+        return RolloutProgress.STARTING if is_waiting else RolloutProgress.READY
     if record.state is GroupState.FAILED or record.failures:
         return RolloutProgress.FAILING
     nodes = snapshot.group_layouts[name].nodes

@@ -1,7 +1,7 @@
 """Decide whether a new revision has failed, or has become the good one.
 
-It has failed with the first failure before it is ready, or with the third one. Only failures that count against the
-restart limit matter. It is good after 10 minutes ready, or at once if there is no good revision yet.
+It has failed with wrong answers, with the first failure before it is ready, or with the third one. Only failures that
+count against the restart limit matter. It is good after 10 minutes ready, or at once if none is good yet.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from yrnode.model.group import GroupKind, GroupState
 from yrnode.model.lifecycle import ComponentState
 from yrnode.model.revision import RolloutState
 from yrnode.model.snapshot import ComponentView, GroupView, Snapshot
-from yrnode.policy import restart
+from yrnode.policy import restart, wrong_answers
 from yrnode.policy.component import find_exemption
 
 MAX_FAILURES = 3
@@ -30,6 +30,8 @@ def has_become_good(state: RolloutState, ready_since: float | None, now: float) 
 
 def find_group_failure(group: GroupView, update: Action | None, snapshot: Snapshot) -> Cause | None:
     """`update`: the restart or failure of the group that is due, if any."""
+    if wrong := wrong_answers.find_failed_trial(group, snapshot):
+        return wrong
     members = snapshot.list_remaining_members(group)
     if update is not None and update.record is not None:
         cause, record = update.cause, update.record

@@ -1,0 +1,71 @@
+"""A real node whose fake vLLM gives wrong answers."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+
+import pytest
+
+from tests.support.node import RunningNode, cluster_text, yrnode
+from tests.support.revisions import apply_edit, remove_datasystem, run_command, wait_for_target
+
+pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
+RANK = "rank/serve/0"
+
+
+def build_cluster(faults: Path, settings: str = "") -> str:
+    checks = f"checks: {{rank.answers: {{period: 1s{settings}}}}}"
+    return remove_datasystem(cluster_text(1, f", fake-faults: {faults}", checks))
+
+
+def wait_for_first_rounds(node: RunningNode) -> None:
+    def has_passed() -> bool:
+        detail = node.component(RANK)["checks"]["answers"]["detail"]
+        found = re.match(r"calibrating \((\d+)", detail)
+        return int(found[1]) >= 3 if found else detail.startswith("calibrated")
+
+    node.wait_ready()
+    node.wait("three rounds of probes", has_passed, 120)
+
+
+def wait_for_problem(node: RunningNode, kind: str, generation: int) -> None:
+    def is_shown() -> bool:
+        status = node.status()
+        problems = [(p["kind"], p["advice"]["action_needed"]) for p in status.get("problems", ())]
+        state = status.get("service", {}).get("state"), status["groups"].get("serve", {}).get("generation")
+        return (kind, True) in problems and state == ("not-serving", generation)
+
+    node.wait(f"problem {kind} in generation {generation}", is_shown, 120)
+
+
+def test_wrong_answers_are_reported_and_fail_a_rollout(tmp_path: Path) -> None:
+    (bad := tmp_path / "bad").mkdir()
+    (bad / "0.engine").write_text("lasting garbage")
+    with yrnode(build_cluster(tmp_path)) as node:
+        wait_for_first_rounds(node)
+        (tmp_path / "0.engine").write_text("garbage")
+        wait_for_problem(node, "wrong-answers", 1)
+        node.kill()
+        node.start()
+        wait_for_problem(node, "wrong-answers", 1)
+        (tmp_path / "0.engine").unlink()
+        node.wait("the service", lambda: node.status()["service"]["state"] == "serving", 120)
+
+        wait_for_target(node, "serve", good=1)
+        node.config.write_text(node.config.read_text().replace("    model: demo", "    model: copy"))
+        apply_edit(node, f"fake-faults: {tmp_path}", f"fake-faults: {bad}")
+        output = run_command(node, "rollout", "--drain", "0s", code=1)
+        assert "revision 2 has failed: rank/serve/0 on n0 gives wrong answers" in output
+        wait_for_target(node, "serve", revision=1, progress="ready")
+
+
+def test_mode_act_restarts_once(tmp_path: Path) -> None:
+    with yrnode(build_cluster(tmp_path, ", mode: act")) as node:
+        wait_for_first_rounds(node)
+        (tmp_path / "0.engine").write_text("lasting garbage")
+        wait_for_problem(node, "model-collapsed", 2)
+        assert "gives wrong answers" in node.get_restart_cause()
+        (tmp_path / "0.engine").unlink()
+        node.wait("the service", lambda: node.status()["service"]["state"] == "serving", 120)
+        assert node.status()["groups"]["serve"]["generation"] == 2

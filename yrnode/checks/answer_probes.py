@@ -1,0 +1,87 @@
+"""Prompts whose right answer is evident, so that no reference answers of the model are needed.
+
+Each prompt is new, because the answer to a known one could come from a cache.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from random import Random
+
+CHAT = "chat"
+CHAT_TOKENS = 16
+_NOUNS = """
+anchor basket bell bird boat book bottle box cake carpet cat chain cheese coat corn cup desk dog door drum duck egg
+fence fire fish flag fork fox gate goat gold hat hill ice key lake lamp leaf lion map milk moon mouse nest oil pen
+piano pig rain rice ring road roof rope salt sand sheep ship shoe snow soap star tea tent tree wall wind wolf wood
+""".split()  # noqa: SIM905
+_CAPITALS = {
+    "Cuba": "Havana", "Denmark": "Copenhagen", "Egypt": "Cairo", "Finland": "Helsinki",
+    "France": "Paris", "Germany": "Berlin", "Greece": "Athens", "Hungary": "Budapest", "Iran": "Tehran",
+    "Iraq": "Baghdad", "Ireland": "Dublin", "Italy": "Rome", "Japan": "Tokyo", "Norway": "Oslo",
+    "Peru": "Lima", "Poland": "Warsaw", "Portugal": "Lisbon", "Russia": "Moscow", "Spain": "Madrid",
+    "Sweden": "Stockholm", "Thailand": "Bangkok",
+}  # fmt: skip
+_FILLER = "Nothing in this sentence has to be kept in mind. "
+
+
+@dataclass(frozen=True)
+class AnswerProbe:
+    """`expected`: how the text continues, or a word that the answer to a chat contains."""
+
+    prompt: str
+    expected: str
+    max_tokens: int
+    is_chat: bool = False
+
+    def accepts(self, text: str) -> bool:
+        """No token is shorter than a character. A model with NaN in its weights may answer with an empty text."""
+        if self.is_chat:
+            return self.expected.lower() in text.lower()
+        return text.startswith(self.expected) or (len(text) >= self.max_tokens and self.expected.startswith(text))
+
+
+def _copy_words(random: Random) -> AnswerProbe:
+    first, *others = random.sample(_NOUNS, 5)
+    start, rest = f"Keywords: {first}", f" {' '.join(others)}\n"
+    return AnswerProbe((start + rest) * 3 + start, rest, 4)
+
+
+def _copy_digits(random: Random) -> AnswerProbe:
+    digits = "".join(random.sample("0123456789", 6))
+    return AnswerProbe(f"PIN {digits}\n" * 3 + f"PIN {digits[:2]}", f"{digits[2:]}\n", 4)
+
+
+def _count(random: Random) -> AnswerProbe:
+    first = random.randrange(100, 900)
+    return AnswerProbe("".join(f"{first + n}; " for n in range(5)).rstrip(), f" {first + 5};", 4)
+
+
+def _name_country(random: Random) -> AnswerProbe:
+    """Copying also works with a wrong tokenizer, because the same table encodes and decodes. Knowledge does not."""
+    *known, wanted = random.sample(sorted(_CAPITALS), 3)
+    examples = "".join(f"{_CAPITALS[country]} is the capital of {country}.\n" for country in known)
+    return AnswerProbe(f"{examples}{_CAPITALS[wanted]} is the capital of", f" {wanted}", 2)
+
+
+def _request_capital(random: Random) -> AnswerProbe:
+    country = random.choice(sorted(_CAPITALS))
+    return AnswerProbe(f"Which city is the capital of {country}?", _CAPITALS[country], CHAT_TOKENS, is_chat=True)
+
+
+PROBES: Mapping[str, Callable[[Random], AnswerProbe]] = {
+    "words": _copy_words,
+    "digits": _copy_digits,
+    "count": _count,
+    "facts": _name_country,
+    CHAT: _request_capital,
+}
+
+
+def create_recall_probe(random: Random, block_size: int) -> AnswerProbe:
+    """The answer is only in the first block of the prompt, so it depends on the cache if the prompt is sent again."""
+    nouns = random.sample(_NOUNS, 6)
+    start, rest = f"Keywords: {nouns[0]} {nouns[1]}", f" {' '.join(nouns[2:])}\n"
+    filler = _FILLER * -(-block_size // len(_FILLER.split()))
+    return AnswerProbe(f"{(start + rest) * 3}{filler.rstrip()}\n{start}", rest, 4)

@@ -1,0 +1,173 @@
+"""Check whether a rank answers rightly, with `answer_probes.py` and the rules of `policy/calibration.py`.
+
+A new instance gets one probe of each kind at once, and then one in each period. Until the model is calibrated, the
+ranks of this node get further rounds. An answer that contradicts the state of its kind begins a confirmation.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Callable, Mapping, Sequence
+from random import Random
+
+from yrnode.checks.answer_probes import CHAT, PROBES, create_recall_probe
+from yrnode.checks.answer_requests import STEP_TIMEOUT_FACTOR, Answer, ProbingCheck
+from yrnode.checks.check_context import CheckContext, CheckTarget
+from yrnode.model.check_result import CheckResult, fail, ok, unknown
+from yrnode.model.spec import CheckSpec
+from yrnode.policy import calibration
+from yrnode.policy.calibration import Calibration, Outcome
+from yrnode.store.http_transport import run_with_timeout
+
+CACHE, SHARED_CACHE = "cache", "shared-cache"
+"""A prompt is sent twice: to the same rank, or first to another rank of the group."""
+COLLAPSE_KINDS = 2
+"""So many broken kinds are a collapse. The cache and the chat do not count, because a restart may not cure them."""
+ROUND_PAUSE_S = 2.0
+"""Between two rounds of a calibration, for each node of the group."""
+FIRST_ROUND_ATTEMPTS = 3
+"""A rollout waits for the first round, which is repeated if a probe gets no answer."""
+STORE_DELAY_S = 1.0
+"""A rank writes to the external cache in the background."""
+
+
+class AnswersCheck(ProbingCheck):
+    """params: those of `ProbingCheck`, `weights` (under which the calibration is saved), `block_size`, `nodes` (how
+    many calibrate the group), `shares_cache`.
+
+    measurements: `broken`, `collapsed`.
+    """
+
+    def __init__(self, spec: CheckSpec, context: CheckContext) -> None:
+        super().__init__(spec, context)
+        self._records, self._model = context.answer_records, self.params["weights"]
+        self._random = Random()  # noqa: S311  protects no secret
+        self._kinds = [kind for kind in PROBES if kind != CHAT or not self.params["is_prefill"]]
+        if not self.server.is_decode:
+            self._kinds += [CACHE, SHARED_CACHE] if self.params["shares_cache"] else [CACHE]
+        self._turn = self._random.randrange(len(self._kinds))
+        self._broken: list[str] = []
+        self._wrong_texts: dict[str, str] = {}
+        self._first_rounds_left = FIRST_ROUND_ATTEMPTS
+        self._is_answering = True
+
+    async def probe(self, target: CheckTarget) -> CheckResult:
+        if self.may_send(target) and (kinds := self._select_kinds()):
+            with contextlib.suppress(asyncio.TimeoutError):
+                await run_with_timeout(self._test_kinds(target, kinds), STEP_TIMEOUT_FACTOR * self.params["answer_s"])
+            is_done = self._is_answering or self._broken
+            self._first_rounds_left = 0 if is_done else max(0, self._first_rounds_left - 1)
+            self.save_result(unknown("a probe got no answer") if self._first_rounds_left else self._build_result())
+            if not self.context.is_on_trial(self.params["group"]):
+                self._records.save_good(self.params["group"], model=self._model)
+        return self._last
+
+    def _get_calibrations(self) -> dict[str, Calibration]:
+        return {kind: self._records.get_calibration(self._model, kind) for kind in self._kinds}
+
+    def _list_kinds(self, is_wanted: Callable[[Calibration], bool]) -> list[str]:
+        """Until a new revision is the good one, it must also pass the kinds of the previous model."""
+        group, get = self.params["group"], self._records.get_calibration
+        good = self._records.get_good(group).model if self.context.is_on_trial(group) else self._model
+        return [kind for kind in self._kinds if is_wanted(get(self._model, kind)) or is_wanted(get(good, kind))]
+
+    def _list_calibrated(self) -> list[str]:
+        return self._list_kinds(lambda found: found.has_passed)
+
+    def _select_kinds(self) -> list[str]:
+        """Return the kinds of which a probe is due."""
+        calibrations, now = self._get_calibrations(), self.get_time()
+        if self._first_rounds_left:
+            # The previous instance may have been damaged.
+            failed = {kind: Calibration() for kind, own in calibrations.items() if own.has_failed}
+            self._records.save_calibrations(self._model, failed)
+            return self._kinds
+        calibrated = self._list_calibrated()
+        in_use = [kind for kind, own in calibrations.items() if kind in calibrated or not own.has_failed]
+        may_calibrate = self._is_answering and not self._broken and now >= self._records.next_round_at[self._model]
+        if may_calibrate and any(own.is_open for own in calibrations.values()):
+            # No other rank begins a round meanwhile.
+            self._records.next_round_at[self._model] = now + self.params["idle_s"]
+            return in_use
+        if not in_use or not self.is_due(self.params["idle_s"]):
+            return []
+        self._turn += 1
+        return [in_use[self._turn % len(in_use)]]
+
+    async def _test_kinds(self, target: CheckTarget, kinds: Sequence[str]) -> None:
+        outcomes = dict(zip(kinds, await self._send_probes(target, kinds), strict=True))
+        self._is_answering = Outcome.UNANSWERED not in outcomes.values()
+        calibrated = self._list_calibrated()
+        witnesses = calibration.list_witnesses(calibrated, self._list_kinds(lambda found: found.is_promising))
+        witnesses += [kind for kind in self._broken if kind not in witnesses]
+        if any(
+            outcomes.get(kind) is (Outcome.RIGHT if kind in self._broken else Outcome.WRONG) for kind in witnesses
+        ):
+            await self._confirm_kinds(target, witnesses, calibrated)
+        if not self._broken:
+            self._continue_calibration(outcomes)
+
+    async def _confirm_kinds(self, target: CheckTarget, kinds: Sequence[str], calibrated: Sequence[str]) -> None:
+        """Send two probes of each kind, and the others only where they can change its state."""
+        outcomes: dict[str, list[Outcome]] = {kind: [] for kind in kinds}
+        first = calibration.ALLOWED_MISSES + 1
+        for count in (first, calibration.CONFIRMATION_PROBES - first):
+            unsettled = [kind for kind in kinds if not calibration.is_settled(outcomes[kind], kind in self._broken)]
+            batch = [kind for kind in unsettled for _ in range(count)]
+            for kind, outcome in zip(batch, await self._send_probes(target, batch), strict=True):
+                outcomes[kind].append(outcome)
+        self._broken = calibration.find_broken_kinds(outcomes, calibrated, self._broken)
+
+    def _continue_calibration(self, outcomes: Mapping[str, Outcome]) -> None:
+        changes = {
+            kind: own.add(outcomes[kind]) for kind, own in self._get_calibrations().items() if kind in outcomes
+        }
+        self._records.save_calibrations(self._model, changes)
+        if len(outcomes) > 1:
+            # The first rounds have no pause, so that an early collapse is noticed.
+            is_early = all(own.right < calibration.EARLY_RIGHT for own in changes.values())
+            pause_s = 0.0 if is_early else min(ROUND_PAUSE_S, self.params["idle_s"]) * self.params["nodes"]
+            self._records.next_round_at[self._model] = self.get_time() + pause_s
+
+    async def _send_probes(self, target: CheckTarget, kinds: Sequence[str]) -> list[Outcome]:
+        answers = await asyncio.gather(*(self.send_kind(target, kind) for kind in kinds))
+        self._wrong_texts |= {k: a.text for k, a in zip(kinds, answers, strict=True) if a.outcome is Outcome.WRONG}
+        return [answer.outcome for answer in answers]
+
+    async def send_kind(self, target: CheckTarget, kind: str) -> Answer:
+        """Send a new probe. One for the cache is wrong only if the same prompt was answered rightly before."""
+        if kind in PROBES:
+            return await self.send_probe(target, PROBES[kind](self._random))
+        servers = self.context.list_servers(self.params["group"]) if kind == SHARED_CACHE else ()
+        others = [server for server in servers if server.url != self.server.url]
+        # Prompts that wait for a lost cache keep their blocks.
+        if self.get_activity(target).lost_retrievals or (kind == SHARED_CACHE and not others):
+            return Answer(Outcome.UNANSWERED)
+        probe = create_recall_probe(self._random, self.params["block_size"])
+        first = await self.send_probe(target, probe, self._random.choice(others) if others else None)
+        if first.outcome is not Outcome.RIGHT:
+            return Answer(Outcome.UNFIT) if first.outcome is Outcome.WRONG else first
+        await asyncio.sleep(min(STORE_DELAY_S, self.params["idle_s"]) if others else 0)
+        return await self.send_probe(target, probe)
+
+    def _build_result(self) -> CheckResult:
+        if self._broken:
+            example = self._wrong_texts.get(self._broken[0], "")[:40]
+            detail = f"wrong answers to probes of kind {', '.join(self._broken)}, such as {example!r}"
+            if set(self._broken) <= {CACHE, SHARED_CACHE}:
+                detail += ", only when the prompt comes from the cache"
+            has_collapsed = len(set(self._broken) - {CHAT, CACHE, SHARED_CACHE}) >= COLLAPSE_KINDS
+            return fail(detail, broken=len(self._broken), collapsed=has_collapsed)
+        calibrations, calibrated = self._get_calibrations(), self._list_calibrated()
+        others = {kind: own for kind, own in calibrations.items() if kind not in calibrated}
+        calibrating = [kind for kind, own in others.items() if own.is_open]
+        done = min((others[kind].right for kind in calibrating), default=0)
+        states = {
+            "calibrated": calibrated,
+            f"calibrating ({done} of {calibration.REQUIRED_RIGHT})": calibrating,
+            "unknown, because the model has not passed them": [kind for kind in others if kind not in calibrating],
+        }
+        detail = "; ".join(f"{state}: {', '.join(kinds)}" for state, kinds in states.items() if kinds)
+        has_right_answers = calibrated or any(others[kind].right for kind in calibrating)
+        return ok(detail) if has_right_answers else unknown(detail, passes_gate=True)
