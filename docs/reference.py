@@ -74,6 +74,9 @@ CHECKS = {
     "rank.canary": "the smallest request of its [kind](#kinds-of-server) is answered, within 30 s the first time",
     "rank.sleep": "always. With sleep mode or `VLLM_SERVER_DEV_MODE`, it finds out whether the rank is asleep",
     "rank.cache": "with an external cache: a long prompt that another rank has stored is answered",
+    "rank.answers": "[probes](answers.md) that the model has passed before get right answers",
+    "rank.speed": "a test request is not [several times slower](answers.md#slow-answers) than usual",
+    "rank.template": "after a rollout, a chat has the same tokens as with the good revision",
     "router.process": "as for etcd",
     "router.health": "its health URL responds",
     "router.completion": "a completion through the router succeeds",
@@ -240,7 +243,7 @@ def list_checks() -> dict[str, CheckSpec]:
 
 
 def describe_effect(check: CheckSpec) -> str:
-    if check.needs_corroboration:
+    if check.needs_corroboration and check.triggers_restart:
         return "corroborate"
     if not check.runs_when_ready:
         return "not ready"

@@ -52,6 +52,7 @@ def test_a_rank_gets_the_command_of_the_lowest_version(create_host, tmp_path, mo
         ("groups:", "checks: {rank.canary: {mode: observe}}\ngroups:", None),
         ("groups:", "checks: {rank.canary: {mode: off}}\ngroups:", "checks.rank.canary.mode: off"),
         ("groups:", "checks: {worker.key: {mode: observe}}\ngroups:", "a deprecated key"),
+        ("groups:", "checks: {rank.answers: {mode: act}}\ngroups:", "checks.rank.answers"),
         ("n1", "local", "the name local"),
         ("mooncake: {}}", "mooncake: {engine_id: a}}", None),
         ("mooncake: {}", "mooncake: {engine_id: a}", "groups.d.kv_connector.mooncake.engine_id"),
