@@ -165,6 +165,12 @@ def test_a_worker_that_is_down_excuses_for_a_limited_time(seconds: float, reason
     assert ("restart after 720 s, since the worker is down" in cause.detail) is (reason is WAITS)
 
 
+def test_a_rank_that_sleeps_on_another_node_excuses_its_group() -> None:
+    rank = create(RANK, progress=stalled(9000), canary=missed(9))
+    s = add_problem(cluster(None, rank), Reason.ASLEEP, interrupts="serve")
+    assert "no restart: another rank of its group is asleep" in component.find_health_problem(rank, s).detail
+
+
 KILLED = Cause(Reason.KILLED, "was killed")
 OTHER_GROUP = {
     "is ready": (record(nodes=("n2",), written_at=99.0), Phase.READY),

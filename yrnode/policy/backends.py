@@ -17,6 +17,7 @@ from yrnode.model.routing import Backend, BackendStatus, Desired, DesiredBackend
 from yrnode.model.snapshot import ComponentView, Snapshot
 from yrnode.policy import component, operator_requests
 from yrnode.policy.group import phase
+from yrnode.policy.rank_faults import list_rank_faults
 
 READD_DELAY_S = 3.0
 """A backend that was removed by its own node or an operator is not added again before: the node may be about to
@@ -76,20 +77,13 @@ def _evaluate_group(backend: Backend, snapshot: Snapshot) -> GroupReadiness:
 def _find_interruption(group: str, snapshot: Snapshot) -> str:
     """Return why the group leaves the router before any restart: it does not deliver, and another replica does."""
     replicas = snapshot.router_layout.replicas
-    faults = _list_faults(snapshot) if group in replicas else {}
-    if group not in faults or not any(_is_ready(name, snapshot) for name in replicas if name not in faults):
-        return ""
-    return faults[group].describe()
+    fault = find_fault(group, snapshot) if group in replicas else None
+    others = (name for name in replicas if _is_ready(name, snapshot) and not find_fault(name, snapshot))
+    return fault.describe() if fault and any(others) else ""
 
 
-def _list_faults(snapshot: Snapshot) -> dict[str, Cause]:
-    """By group: a rank that does not deliver. This node's own ones are known without etcd."""
-    nodes = snapshot.cluster.nodes if snapshot.cluster_synced else {}
-    published = (p for name, node in nodes.items() if name != snapshot.node_name for p in node.health.problems)
-    faults = {problem.interrupts: problem.cause for problem in published}
-    unhealthy = (rank for rank in snapshot.components.values() if rank.state is ComponentState.UNHEALTHY)
-    faults |= {rank.restart_target: rank.cause for rank in unhealthy if rank.cause}
-    return {group: cause for group, cause in faults.items() if cause.reason in NOT_DELIVERING}
+def find_fault(group: str, snapshot: Snapshot) -> Cause | None:
+    return next((cause for cause in list_rank_faults(group, snapshot) if cause.reason in NOT_DELIVERING), None)
 
 
 def _is_ready(group: str, snapshot: Snapshot) -> bool:

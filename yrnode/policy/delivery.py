@@ -82,7 +82,7 @@ def _evaluate(symptom: Symptom, rank: ComponentView, snapshot: Snapshot) -> Caus
     if not rank.may_restart_for(*symptom.checks):
         outlook = "no restart: a check has mode observe"
     elif limit_s == math.inf:
-        outlook = "no restart: the requests may be faulty"
+        outlook = f"no restart: {excuse.reason if excuse else 'the requests may be faulty'}"
     elif symptom.lasted_s < limit_s:
         outlook = f"restart after {limit_s:.0f} s" + (f", since {excuse.reason}" if excuse else "")
     else:

@@ -12,6 +12,7 @@ from yrnode.model.incident import IncidentSummary, NodeHealth, NodeTime, Problem
 from yrnode.model.layout import ROUTER, RouterLayout
 from yrnode.model.snapshot import Connection, Snapshot
 from yrnode.policy import operator_requests
+from yrnode.policy.backends import find_fault
 from yrnode.policy.group import phase
 
 ROUTER_START_S = 20.0
@@ -255,7 +256,7 @@ def _is_ready_for_requests(group: str, snapshot: Snapshot) -> bool:
             return False
         nodes = record.recovery.list_remaining_nodes(nodes)
     is_ready = all(node in reports and reports[node].phase is Phase.READY for node in nodes)
-    return is_ready and _find_requested_stop(group, nodes, snapshot) is None
+    return is_ready and _find_requested_stop(group, nodes, snapshot) is None and not find_fault(group, snapshot)
 
 
 def find_routing_problem(
