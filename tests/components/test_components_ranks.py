@@ -31,6 +31,7 @@ def test_the_ranks_of_the_demo(demo_host: Host) -> None:
         "data-parallel-rpc-port": vllm.RPC_PORT_PLACEHOLDER,
         "tensor-parallel-size": "1",
         "enable-server-load-tracking": "",
+        "enable-mfu-metrics": "",
         "shutdown-timeout": "10",
         "served-model-name": "demo",
     }

@@ -321,8 +321,10 @@ def test_the_list_of_known_checks_is_complete(demo_host: Host, create_host: Host
         by_name(create_host(with_router("kind: command, argv: /bin/sh")))["router"],
     ]
     specs += [by_name(create_host(THREE))[name] for name in ("etcd", "worker")]
+    # Only a rank with sleep mode has that check.
     assert {s.kind: tuple(c.name for c in s.checks) for s in specs} == {
-        k: v for k, v in check_settings.CHECKS_BY_KIND.items() if v
+        kind: tuple(name for name in names if name != "sleep")
+        for kind, names in check_settings.CHECKS_BY_KIND.items()
     }
 
 

@@ -122,6 +122,7 @@ DIFFERENCES = [
     # vllm
     Difference(ALL, RANKS, "--shutdown-timeout", None, "10", "with none a stop kills engines that still hold NPUs"),
     Difference(ALL, f"{RANKS} !{HEADLESS}", "--enable-server-load-tracking", None, True, COUNTING),
+    Difference(ALL, RANKS, "--enable-mfu-metrics", None, True, "no other counter rises in a chunked prefill"),
     Difference((A3,), RANKS, "--data-parallel-size", "1", None, "vLLM's own default: there is no group"),
     Difference((A2,), "n0:rank/*", "--api-server-count", None, "1", "several servers count their requests apart"),
     Difference((A2,), HEADLESS, "--host", "0.0.0.0", None, NO_HTTP),

@@ -22,6 +22,7 @@ class ServeSubcommand:
         for name in ("model", "--host", "--port", "--tensor-parallel-size", "--shutdown-timeout"):
             parser.add_argument(name)
         parser.add_argument("--enable-server-load-tracking", action="store_true")
+        parser.add_argument("--enable-mfu-metrics", action="store_true")
 
     def validate(self, args):
         pass

@@ -24,7 +24,7 @@ ADDED = {
         *("quota-backend-bytes", "logger", "host-whitelist", "cors"),
     },
     "worker": {"-t", "-d", "unix_domain_socket_dir", "max_log_size", "max_log_file_num"},
-    "rank": {"shutdown-timeout", "enable-server-load-tracking", "api-server-count"},
+    "rank": {"shutdown-timeout", "enable-server-load-tracking", "enable-mfu-metrics", "api-server-count"},
     "router": {"waiting-retry-interval"},
 }
 """Flags that yrnode adds."""

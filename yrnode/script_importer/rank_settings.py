@@ -17,7 +17,7 @@ INHERITED_VARIABLES = ("PATH", "HOME", "LD_LIBRARY_PATH", "PYTHONPATH", "LD_PREL
 _REFERENCE = re.compile(r"\$\{[A-Za-z_][A-Za-z0-9_]*\}")
 _RESERVED_PREFIXES = ("YRNODE_", "ETCD_", "ETCDCTL_")
 _ALL_ADDRESSES = "0.0.0.0"  # noqa: S104  vLLM listens on it, with the guides as with yrnode
-_DEFAULT_ARGS = {"enable-server-load-tracking": True, "shutdown-timeout": "10"}
+_DEFAULT_ARGS = {"enable-server-load-tracking": True, "enable-mfu-metrics": True, "shutdown-timeout": "10"}
 _CLIENT_LOGS = "DATASYSTEM_CLIENT_LOG_DIR"
 
 
