@@ -39,6 +39,8 @@ MAX_KEPT_BLOCKS, FOLLOWING_BLOCKS = 8, 3
 """The tracebacks of 16 workers may fill several blocks before the first exception."""
 SURVIVED_S = 60
 """A worker's exception did not cause another exception that comes this much later."""
+MAX_COMPARED, MAX_REASON_LENGTH = 64, 500
+"""Each error, and each reason of CANN, is compared with the whole table of known errors."""
 MAX_DISTANCE_LINES = 2000
 """Between an exception and a separate message of CANN that explains it."""
 
@@ -106,8 +108,6 @@ def find_root_cause(output: list[str], process_exit: ProcessExit) -> str:
 
 def _find_first_error(errors: list[ErrorRecord], has_exited: bool = False) -> ErrorRecord | None:
     fatal = [e for e in errors if e.kind is not Kind.LOGGED and _is_informative(e)]
-    # A rank that ends loses its peers too.
-    fatal = [e for e in fatal if not (e.is_late and (e.kind is Kind.DEATH or _is_victim(e)))]
     has_headline = any(e.kind in (Kind.ENGINE, Kind.WORKER, Kind.STEP) and not _is_death(e) for e in fatal)
     has_ended = has_exited or any(e.kind not in (Kind.LOGGED, Kind.UNCAUGHT) or _is_consequence(e) for e in errors)
     # Programs also print tracebacks of exceptions that they catch.
@@ -115,7 +115,10 @@ def _find_first_error(errors: list[ErrorRecord], has_exited: bool = False) -> Er
         e for e in fatal if e.kind is not Kind.UNCAUGHT or (has_ended and not has_headline and not e.has_continued)
     ]
     first = None
-    for error in fatal:
+    for error in fatal[:MAX_COMPARED]:
+        if error.is_late and (error.kind is Kind.DEATH or _is_victim(error)):
+            # A rank that ends loses its peers too.
+            continue
         if first is None or _replaces(error, first):
             first = error
         if error.kind in (Kind.ENGINE, Kind.CRASH) and not _is_death(first):
@@ -200,23 +203,28 @@ def _find_reason_nearby(error: ErrorRecord, others: list[ErrorRecord]) -> ErrorR
     """The nearest message that CANN has written outside of a log record."""
     native = [e for e in others if e is not error and not e.place and e.process in ("", error.process)]
     native = [e for e in native if abs(e.last_line - error.last_line) <= MAX_DISTANCE_LINES]
-    explaining = [e for e in native if _find_reason("", e.notes) or "error code is" in "".join(e.exceptions)]
+    explaining = [e for e in native if any(map(find_cann_code, e.notes)) or "error code is" in "".join(e.exceptions)]
     return min(explaining, key=lambda e: abs(e.last_line - error.last_line), default=None)
 
 
 def _find_reason(exception: str, notes: list[str]) -> str:
     """The line of CANN that says the most. Its summary after `[Error]:` only translates the number."""
     lines = [line for line in notes if find_cann_code(line) or "[FUNC:" in line or line.startswith("[Error]:")]
-    names = list(KNOWN_ERRORS)
+    lines = [line for line in lines if not line.endswith("Inner Error!")][:MAX_COMPARED]
+    exception_order = _get_table_order(exception) if lines else 0
 
-    def get_order(line: str) -> tuple[int, bool, bool, bool]:
-        known, code = find_known_error(f"{exception} {line}"), find_cann_code(line)
+    def get_order(line: str) -> tuple[int, bool, bool, bool, bool]:
+        order, code = min(exception_order, _get_table_order(line[:MAX_REASON_LENGTH])), find_cann_code(line)
         is_general = not code or code.endswith("9999")
-        return names.index(known.name) if known else len(names), is_general, "errorStr:" not in line, not code
+        return order, is_general, "errorStr:" not in line, not code, line.startswith("[Error]:")
 
-    lines = [line for line in lines if not line.rstrip().endswith("Inner Error!")]
-    best = min(sorted(lines, key=lambda line: line.startswith("[Error]:")), key=get_order, default="")
+    best = min(lines, key=get_order, default="")
     return _remove_noise(best.rpartition("errorStr:")[2].removeprefix("[Error]:"))
+
+
+def _get_table_order(text: str) -> int:
+    known = find_known_error(text)
+    return list(KNOWN_ERRORS).index(known.name) if known else len(KNOWN_ERRORS)
 
 
 def _remove_noise(text: str) -> str:
