@@ -118,6 +118,11 @@ def test_other_errors_need_no_operator(advice: dict[str, Any], words: str) -> No
     assert (advice["action_needed"], words in advice["text"]) == (False, True), advice
 
 
+def test_the_operator_is_asked_before_the_record_is_written() -> None:
+    (found,) = get_status(cluster(ended=(exited(ME, 90, TOO_LARGE, R.START_FAILED),)))["incidents"]
+    assert found["advice"]["runbook"] == "A rank cannot start"
+
+
 @pytest.mark.parametrize("code", ["EJ0003", "EI0019"])
 def test_a_port_of_hccl_is_a_port_in_use(code: str) -> None:
     advice = advise(f"RuntimeError: error code is 11; {code}: it failed")

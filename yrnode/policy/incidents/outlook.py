@@ -65,8 +65,10 @@ def build_outlook(summary: IncidentSummary, problems: Sequence[Problem], snapsho
         advice = replace(advice, action_needed=True)
     if record is not None and (obstacle is None or cause.reason in (Reason.REPEATED_FAILURES, Reason.RESTART_LIMIT)):
         failure = _select_explaining_cause(last_attempt, incident.culprits[0])
-        # An operator's restart and a rollout reset the count, and may have brought the cure.
-        is_retried = record.failures > 0 and record.state is not GroupState.FAILED
+        # An operator's restart and a rollout reset the count, and may have brought the cure. A record without the
+        # incident has not counted it yet.
+        is_counted = record.failures > 0 or record.incident is None
+        is_retried = is_counted and record.state is not GroupState.FAILED
         advice = _explain_error(advice, failure, is_retried)
     estimates = [p.typical_s - p.elapsed_s for p in progress if p.typical_s is not None]
     is_known = obstacle is None and not advice.action_needed and len(estimates) == len(progress)
