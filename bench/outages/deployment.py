@@ -114,12 +114,12 @@ class Supervisor(Protocol):
 class Deployment:
     """The directory and the cluster file of one trial, with ports of its own."""
 
-    def __init__(self, layout: Layout, settings: Settings, timeouts: Timeouts, is_overloaded: bool) -> None:
+    def __init__(self, layout: Layout, settings: Settings, timeouts: Timeouts, load: str) -> None:
         self.layout, self.settings, self.timeouts = layout, settings, timeouts
         # The path is short, because sockets are created in it.
         self.dir = Path(tempfile.mkdtemp(prefix="yro-", dir="/tmp"))
         self.nodes = [f"n{i}" for i in range(layout.nodes)]
-        self.text = self._build_cluster_file(is_overloaded)
+        self.text = self._build_cluster_file(load)
         (self.dir / "cluster.yaml").write_text(self.text)
         cluster = load_cluster_to_run(self.dir / "cluster.yaml")
         hosts = [specs.create_host(cluster, node, os.environ) for node in self.nodes]
@@ -136,13 +136,16 @@ class Deployment:
     def remove(self) -> None:
         shutil.rmtree(self.dir, ignore_errors=True)
 
-    def _build_cluster_file(self, is_overloaded: bool) -> str:
+    def _build_cluster_file(self, load: str) -> str:
         first = free_everywhere(self.layout.nodes, 11)
         groups = "".join(
-            f"\n  {name}: {json.dumps(self._build_group(name, number, first + 5 + 3 * number, is_overloaded))}"
+            f"\n  {name}: {json.dumps(self._build_group(name, number, first + 5 + 3 * number, load))}"
             for number, name in enumerate(self.layout.groups)
         )
-        checks = {"rank.progress": {"stall_timeout": f"{self.timeouts.stall_s:g}s"}, **self.settings.checks}
+        checks: dict[str, Mapping[str, str]] = {"rank.progress": {"stall_timeout": f"{self.timeouts.stall_s:g}s"}}
+        # The calibration of a new model sends requests for minutes, so no rank would be idle.
+        checks |= {"rank.answers": {"mode": "off"}} if load == "idle" else {}
+        checks |= self.settings.checks
         more = f"checks: {json.dumps(checks)}\nnetwork: {{check_addresses: false}}"
         if self.layout.routing:
             router = {"node": "n0", "port": first + 4, "script": str(Path(__file__).with_name("router.py"))}
@@ -152,10 +155,10 @@ class Deployment:
         text = text.replace("bin: {", f"bin: {{python: {sys.executable}, ")
         return text if self.settings.has_cache else re.sub("datasystem: .*", "datasystem: false", text)
 
-    def _build_group(self, name: str, number: int, port: int, is_overloaded: bool) -> dict[str, Any]:
+    def _build_group(self, name: str, number: int, port: int, load: str) -> dict[str, Any]:
         keys, timeouts = self.layout.groups[name], self.timeouts
         args = {"served-model-name": MODEL, "fake-token-time": STEP_S, "fake-faults": str(self.get_faults_dir(name))}
-        args |= {"max-num-seqs": SEATS_IN_OVERLOAD} if is_overloaded else {}
+        args |= {"max-num-seqs": SEATS_IN_OVERLOAD} if load == "overload" else {}
         env = {
             "VLLM_MOONCAKE_ABORT_REQUEST_TIMEOUT": f"{timeouts.held_blocks_s:.0f}",
             "VLLM_EXECUTE_MODEL_TIMEOUT_SECONDS": f"{timeouts.step_s:.0f}",

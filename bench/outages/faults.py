@@ -19,6 +19,8 @@ ROUTED, SPLIT, WITH_CLIENTS = ("replicas", "split"), ("split",), ("steady", "ret
 LONG = 1.4
 """A long state lasts so many stall timeouts."""
 PREFILL_CHUNK = 32
+CALIBRATION_S = 240.0
+"""A new model gets probes in quick succession, which would find wrong answers sooner than usual."""
 CACHE: dict[str, Any] = {"has_cache": True, "args": {"no-enable-prefix-caching": True}}
 """Without a local cache, each request reads from the external one."""
 
@@ -105,7 +107,7 @@ async def engine_raises(trial: Trial) -> None:
     trial.write("engine", "raise")
 
 
-@fault(loads=("idle", "steady", "retrying"))
+@fault(loads=("idle", "steady", "retrying"), lead_s=CALIBRATION_S, checks={"rank.answers": {"mode": "act"}})
 async def engine_answers_nonsense(trial: Trial) -> None:
     trial.write("engine", "garbage")
 

@@ -11,7 +11,7 @@ from bench.outages.trial import Run
 
 
 def plan_runs(seed: int) -> list[Run]:
-    """Return one run for each fault, in a random order. Each gets the layout and the load that are used least."""
+    """Return one run for each fault, the longest first. Each gets the layout and the load that are used least."""
     generator, used, runs = random.Random(seed), Counter[object](), []
     faults = generator.sample(list(FAULTS.values()), len(FAULTS))
     for fault in sorted(faults, key=lambda fault: len(fault.layouts) * len(fault.loads)):
@@ -21,4 +21,4 @@ def plan_runs(seed: int) -> list[Run]:
         used.update([layout, load, (layout, load)])
         runs.append(Run(fault, layout, load, seed))
     generator.shuffle(runs)
-    return runs
+    return sorted(runs, key=lambda run: -run.fault.lead_s)

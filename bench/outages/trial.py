@@ -67,7 +67,7 @@ class Trial:
 
     def __init__(self, run: Run, supervisor: str, timeouts: Timeouts, http: aiohttp.ClientSession) -> None:
         self._run, self.timeouts, self.http = run, timeouts, http
-        self.deployment = Deployment(LAYOUTS[run.layout], run.fault.settings, timeouts, run.load == "overload")
+        self.deployment = Deployment(LAYOUTS[run.layout], run.fault.settings, timeouts, run.load)
         self.judge = Judge(http, self.deployment.urls, f"{run.seed} {run.name}")
         self._supervisor = SUPERVISORS[supervisor](self.deployment, http)
         self._record = Record(run.fault.course, len(self.deployment.urls))

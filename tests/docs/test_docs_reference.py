@@ -21,8 +21,8 @@ def test_the_page_is_up_to_date(name: str) -> None:
 
 def test_every_part_is_on_a_page() -> None:
     parts = {part for text in PAGES.values() for part in re.findall(r"<!-- ([a-z-]+): begin -->", text)}
-    # docs/cluster_file.py writes the other one.
-    assert parts == {*reference.PARTS, "tables"}
+    # docs/cluster_file.py and bench/outages write the others.
+    assert parts == {*reference.PARTS, "tables", "outages"}
 
 
 def test_every_check_is_listed() -> None:
