@@ -24,7 +24,7 @@ from yrnode.model.spec import CheckSpec
 NAMES = ("false-alarms",)
 FASTER = 40
 FOR_S = 3600 / FASTER
-KEEP = ("rank.engine", "rank.progress")
+KEEP = ("rank.engine", "rank.progress", "rank.speed")
 """Their thresholds are numbers of periods, so a shorter period would also shorten their timeouts."""
 BUSY_A_CORE = 4
 REQUESTS = 8
@@ -50,7 +50,8 @@ def faster(own: Mapping[str, tuple[str, CheckSpec]]) -> str:
     # The period of a canary in the cluster file is that of idle ranks. The check itself runs more often.
     periods = {_key(*one): one[1].params.get("idle_s", one[1].period_s) for one in own.values()}
     each = (f"{name}: {{period: {s * 1000 / FASTER:g}ms}}" for name, s in periods.items() if name not in KEEP)
-    return f"checks: {{{', '.join(each)}}}"
+    # A saturated host is slow, so that alarm would be right.
+    return f"checks: {{{', '.join(each)}, rank.speed: {{mode: off}}}}"
 
 
 def _key(kind: str, check: CheckSpec) -> str:

@@ -12,7 +12,7 @@ import pytest
 from aiohttp import web
 from aiohttp.test_utils import TestServer
 
-from yrnode.checks.answer_probes import AnswerProbe
+from yrnode.checks.answer_probes import _PARAPHRASES, AnswerProbe
 from yrnode.checks.answer_records import AnswerRecords, load_answers
 from yrnode.checks.answer_requests import evaluate_answer
 from yrnode.checks.check_context import Check, CheckContext, CheckTarget
@@ -34,6 +34,7 @@ class Lab:
 
     def __init__(self, http: aiohttp.ClientSession, file: Path) -> None:
         self.spoil: Callable[[str, str, bool], bool] = lambda *_: False
+        self.embed: Callable[[str], list[float]] | None = None
         self.requests: list[tuple[str, dict[str, Any]]] = []
         self.seconds, self.tokens, self.status = {"own": 0.2, "other": 0.2}, [1, 2, 3], 200
         self.now, self.is_on_trial, self.url, self._prompts = 1.0, False, "", set[str]()
@@ -51,6 +52,11 @@ class Lab:
         if path == "tokenize":
             return web.json_response({"tokens": self.tokens})
         self.requests.append((name, body := await request.json()))
+        if self.embed is not None:
+            reply = {"data": [{"embedding": self.embed(body.get("input"))}]}
+            return web.json_response(reply, status=200 if "input" in body else 404)
+        if "input" in body:
+            return web.Response(status=404)
         self.now += self.seconds[name]
         prompt = body.get("prompt") or body["messages"][0]["content"]
         is_wrong = self.spoil(name, prompt, prompt in self._prompts)
@@ -143,11 +149,13 @@ async def test_a_collapse_during_the_calibration_is_reported_and_does_not_spoil_
     assert (await lab.run(lab.create())).measurements["collapsed"]
 
 
-@pytest.mark.parametrize("status", [200, 404])
-async def test_a_model_that_never_passes_gets_no_more_probes_until_its_next_start(lab: Lab, status: int) -> None:
+@pytest.mark.parametrize(("status", "requests"), [(200, 2 * len(KINDS)), (404, len(KINDS) + 2)])
+async def test_a_model_that_never_passes_gets_no_more_probes_until_its_next_start(
+    lab: Lab, status: int, requests: int
+) -> None:
     lab.spoil, lab.status = lambda *_: True, status
     result = await lab.run(lab.create(), 20)
-    assert (result.status, result.passes_gate, len(lab.requests)) == (CheckStatus.UNKNOWN, True, 2 * len(KINDS))
+    assert (result.status, result.passes_gate, len(lab.requests)) == (CheckStatus.UNKNOWN, True, requests)
     lab.spoil, lab.status = lambda *_: False, 200
     assert "calibrating (1 of 59)" in (await lab.run(lab.create())).detail
 
@@ -174,6 +182,13 @@ async def test_a_decode_rank_gets_only_prompts_that_prefill_has_computed(lab: La
 async def test_a_prefill_rank_generates_one_token(lab: Lab) -> None:
     assert "unknown" not in (await lab.run(lab.create(is_prefill=True), 3)).detail
     assert {body["max_tokens"] for _, body in lab.requests} == {1}
+
+
+async def test_embeddings_that_lose_their_meaning(lab: Lab) -> None:
+    lab.embed = lambda text: [0.1 + (text in pair) for pair in _PARAPHRASES]
+    assert (await lab.run(check := lab.create(), REQUIRED_RIGHT)).detail == "calibrated: meaning"
+    lab.embed = lambda _: [1.0, 2.0]
+    assert "wrong answers to probes of kind meaning" in (await lab.run(check)).detail
 
 
 async def test_an_incomplete_group_gets_no_probe(lab: Lab) -> None:

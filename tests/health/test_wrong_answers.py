@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import re
 from pathlib import Path
 
 import pytest
 
+from tests.support.answers import wait_for_first_rounds
 from tests.support.node import RunningNode, cluster_text, yrnode
 from tests.support.revisions import apply_edit, remove_datasystem, run_command, wait_for_target
 
@@ -17,16 +17,6 @@ RANK = "rank/serve/0"
 def build_cluster(faults: Path, settings: str = "") -> str:
     checks = f"checks: {{rank.answers: {{period: 1s{settings}}}}}"
     return remove_datasystem(cluster_text(1, f", fake-faults: {faults}", checks))
-
-
-def wait_for_first_rounds(node: RunningNode) -> None:
-    def has_passed() -> bool:
-        detail = node.component(RANK)["checks"]["answers"]["detail"]
-        found = re.match(r"calibrating \((\d+)", detail)
-        return int(found[1]) >= 3 if found else detail.startswith("calibrated")
-
-    node.wait_ready()
-    node.wait("three rounds of probes", has_passed, 120)
 
 
 def wait_for_problem(node: RunningNode, kind: str, generation: int) -> None:
@@ -43,7 +33,7 @@ def test_wrong_answers_are_reported_and_fail_a_rollout(tmp_path: Path) -> None:
     (bad := tmp_path / "bad").mkdir()
     (bad / "0.engine").write_text("lasting garbage")
     with yrnode(build_cluster(tmp_path)) as node:
-        wait_for_first_rounds(node)
+        wait_for_first_rounds(node, RANK)
         (tmp_path / "0.engine").write_text("garbage")
         wait_for_problem(node, "wrong-answers", 1)
         node.kill()
@@ -62,7 +52,7 @@ def test_wrong_answers_are_reported_and_fail_a_rollout(tmp_path: Path) -> None:
 
 def test_mode_act_restarts_once(tmp_path: Path) -> None:
     with yrnode(build_cluster(tmp_path, ", mode: act")) as node:
-        wait_for_first_rounds(node)
+        wait_for_first_rounds(node, RANK)
         (tmp_path / "0.engine").write_text("lasting garbage")
         wait_for_problem(node, "model-collapsed", 2)
         assert "gives wrong answers" in node.get_restart_cause()

@@ -12,6 +12,7 @@ import pytest
 
 from tests.incidents.lab import DECODE, Incident, Lab, Problem, row
 from tests.incidents.machines import Settings
+from tests.support.answers import wait_for_first_rounds
 from tests.support.revisions import edit_file
 from yrnode.config.load import load_cluster
 from yrnode.node.runtime.devices import READ_PERIOD_S
@@ -127,6 +128,15 @@ def test_a_rejected_flag(lab: Lab) -> None:
     edit_file(lab["n2"], "max-num-seqs: 16", "max-num-seqs: 8")
     lab.run_advice("n2", "yrnode")
     lab.expect_recovery(*DECODE)
+
+
+@row("a rank gives wrong answers", changes=(("shutdown-timeout: 1}", "shutdown-timeout: 1, fake-faults: .}"),))
+def test_wrong_answers(lab: Lab) -> None:
+    wait_for_first_rounds(lab["n0"], "rank/prefill/0")
+    (lab["n0"].home / "rank-prefill-0/0.engine").write_text("garbage")
+    lab.expect("not-serving", Problem("wrong-answers", "rank/prefill/0 on n0", action_needed=True, text="'!'"))
+    lab.run_advice("n1", "yrnode restart")
+    lab.expect_recovery("n0 rank/prefill/0")
 
 
 @row("one request never ends, as after a lost KV transfer", has_timeout=True, changes=ROLES)

@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from tests.support.node import cluster_text, yrnode
+from tests.support.node import NO_PROBES, cluster_text, yrnode
 from tests.support.rank_client import ask
 from tests.support.routed_node import D, Node, P, running, split
 
@@ -44,7 +44,7 @@ class PendingRequest:
 
 @pytest.fixture(scope="module")
 def node() -> Iterator[Node]:
-    with running(split(", fake-token-time: 0.05, shutdown-timeout: 1")) as found:
+    with running(split(", fake-token-time: 0.05, shutdown-timeout: 1") + NO_PROBES) as found:
         yield found
 
 

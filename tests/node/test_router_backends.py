@@ -15,6 +15,7 @@ from typing import Any
 
 import pytest
 
+from tests.support.node import NO_PROBES
 from tests.support.rank_client import ask
 from tests.support.routed_node import FAKE_PROXY, PROXY, D, Node, P, running, split
 
@@ -123,7 +124,7 @@ def test_a_frozen_router_does_not_prevent_a_stop(node: Node) -> None:
 @pytest.mark.slow
 @pytest.mark.skipif(str(FAKE_PROXY) != PROXY, reason="only the fake proxy can do it")
 def test_an_unanswered_removal_delays_a_stop_by_two_seconds_and_pending_requests_are_finished() -> None:
-    node = Node(split(", fake-token-time: 0.05", "fake-remove-waits: true"))
+    node = Node(split(", fake-token-time: 0.05", "fake-remove-waits: true") + NO_PROBES)
     answers: list[Any] = []
     try:
         node.start()

@@ -14,7 +14,7 @@ from typing import Any
 
 from tests.support import vllm
 from tests.support.cluster import RunningCluster, cluster_of, free_everywhere
-from tests.support.node import RunningNode
+from tests.support.node import NO_PROBES, RunningNode
 from tests.support.rank_client import ask
 from tests.support.routed_node import FAKE_PROXY, list_proxy_servers
 
@@ -44,7 +44,7 @@ class TolerantCluster(RunningCluster):
            fake-recovery-file: OUTCOME{args}}}"""
         router = f"router: {{node: n0, script: {FAKE_PROXY}, port: {first + 6}, "
         router += "prefill: prefill, decode: serve, args: {fake-v018: true}}"
-        text = cluster_of(2, groups=group, more=f"{router}\n{more}", first=first)
+        text = cluster_of(2, groups=group, more=f"{router}\n{more}{NO_PROBES}", first=first)
         text = re.sub(r"datasystem: .*", "datasystem: false", text).replace("bin: {", "bin: {python: python, ")
         super().__init__(text, ["n0", "n1"])
         self.outcome = self.dir / "outcome"

@@ -23,6 +23,8 @@ from tests.support.ports import allocate_ports
 from yrnode.process import process_table
 
 BIN = Path(sys.executable).parent
+NO_PROBES = "\nchecks: {rank.answers: {mode: off}, rank.speed: {mode: off}}\n"
+"""For the end of a cluster file, if a test takes the requests or tokens of a rank for its own."""
 _OPEN = urllib.request.build_opener(urllib.request.ProxyHandler({})).open
 
 

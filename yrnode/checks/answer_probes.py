@@ -5,7 +5,8 @@ Each prompt is new, because the answer to a known one could come from a cache.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+import math
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from random import Random
 
@@ -23,6 +24,18 @@ _CAPITALS = {
     "Peru": "Lima", "Poland": "Warsaw", "Portugal": "Lisbon", "Russia": "Moscow", "Spain": "Madrid",
     "Sweden": "Stockholm", "Thailand": "Bangkok",
 }  # fmt: skip
+_PARAPHRASES = (
+    ("How much does it cost?", "What is the price?"),
+    ("The kid is asleep.", "A child sleeps in bed."),
+    ("It is raining heavily.", "There is a downpour outside."),
+    ("My car will not start.", "The engine of this vehicle is broken."),
+    ("She plays the violin.", "A woman makes music on a string instrument."),
+    ("I would like something to eat.", "Please bring me some food."),
+    ("The doctor examined him.", "A physician checked her patient."),
+    ("Our team won the match.", "We were victorious in that game."),
+    ("The flight was late.", "Our plane had a delay."),
+    ("A dog is barking.", "The puppy makes loud noises."),
+)
 _FILLER = "Nothing in this sentence has to be kept in mind. "
 
 
@@ -85,3 +98,17 @@ def create_recall_probe(random: Random, block_size: int) -> AnswerProbe:
     start, rest = f"Keywords: {nouns[0]} {nouns[1]}", f" {' '.join(nouns[2:])}\n"
     filler = _FILLER * -(-block_size // len(_FILLER.split()))
     return AnswerProbe(f"{(start + rest) * 3}{filler.rstrip()}\n{start}", rest, 4)
+
+
+def select_sentences(random: Random) -> tuple[str, str, str]:
+    """Return a sentence, one with the same meaning in other words, and an unrelated one."""
+    pair, other = random.sample(_PARAPHRASES, 2)
+    sentence, paraphrase = random.sample(pair, 2)
+    return sentence, paraphrase, random.choice(other)
+
+
+def is_paraphrase_closer(vectors: Sequence[Sequence[float]]) -> bool:
+    """`vectors`: of `select_sentences`. Raises ValueError, TypeError or ZeroDivisionError if they are invalid."""
+    own, *others = vectors
+    near, far = (sum(a * b for a, b in zip(own, other, strict=True)) / math.hypot(*other) for other in others)
+    return near > far

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import math
 import secrets
+from collections.abc import Sequence
 from contextlib import nullcontext
 from dataclasses import dataclass, replace
 from typing import Any
@@ -12,9 +13,10 @@ from typing import Any
 import aiohttp
 
 from yrnode.checks import handshake
-from yrnode.checks.answer_probes import AnswerProbe
+from yrnode.checks.answer_probes import AnswerProbe, is_paraphrase_closer
 from yrnode.checks.check_context import CheckTarget
-from yrnode.checks.completion import CompletionCheck, ModelServer, Prompt, request_completion
+from yrnode.checks.completion import CompletionCheck, ModelServer, Prompt, request_completion, request_embedding
+from yrnode.checks.server_kinds import FORM_ERRORS
 from yrnode.model.check_result import CheckResult, unknown
 from yrnode.policy.calibration import Outcome
 from yrnode.store.http_transport import run_with_timeout
@@ -78,6 +80,27 @@ class ProbingCheck(CompletionCheck):
             activity.record_answer(self.get_time())
         return answer
 
+    async def send_sentences(self, target: CheckTarget, sentences: Sequence[str]) -> Answer:
+        """The probe of a model for embeddings. `sentences`: of `select_sentences`."""
+        bodies = []
+        async with self.context.answer_records.slots[self.params["group"]]:
+            for sentence in sentences:
+                try:
+                    with self.get_activity(target).count_test():
+                        request = request_embedding(self.context.http, self.server, sentence)
+                        status, body = await run_with_timeout(request, self.params["answer_s"])
+                except (aiohttp.ClientError, asyncio.TimeoutError):
+                    return Answer(Outcome.UNANSWERED)
+                if status != 200:
+                    return _evaluate_error(status)
+                bodies.append(body)
+        try:
+            is_right = is_paraphrase_closer([body["data"][0]["embedding"] for body in bodies])
+        except (*FORM_ERRORS, ZeroDivisionError):
+            # The canary fails for such vectors.
+            return Answer(Outcome.UNANSWERED)
+        return Answer(Outcome.RIGHT if is_right else Outcome.WRONG, f"{sentences[0]} = {sentences[2]}")
+
     async def _prefill_prompt(self, prompt: Prompt, is_chat: bool) -> Prompt:
         """Each probe has a prefill rank by chance, so that one damaged rank of several does not break a kind."""
         servers = self.context.list_prefill_servers(self.params["group"])
@@ -101,16 +124,20 @@ class ProbingCheck(CompletionCheck):
         return replace(evaluate_answer(probe, status, body), seconds=self.get_time() - started_at)
 
 
+def _evaluate_error(status: int) -> Answer:
+    return Answer(Outcome.UNFIT if status in _REJECTED else Outcome.UNANSWERED)
+
+
 def evaluate_answer(probe: AnswerProbe, status: int, body: Any) -> Answer:
     if status != 200:
-        return Answer(Outcome.UNFIT if status in _REJECTED else Outcome.UNANSWERED)
+        return _evaluate_error(status)
     try:
         choice = body["choices"][0]
         message = choice["message"] if probe.is_chat else {"content": choice["text"]}
         reasoning = message.get("reasoning") or message.get("reasoning_content") or ""
         text = "".join((reasoning, message.get("content") or ""))
         finish_reason = choice["finish_reason"]
-    except (LookupError, TypeError, AttributeError):
+    except FORM_ERRORS:
         return Answer(Outcome.UNANSWERED)
     if finish_reason not in ("length", "stop", "tool_calls"):
         return Answer(Outcome.UNANSWERED)

@@ -11,7 +11,7 @@ import contextlib
 from collections.abc import Callable, Mapping, Sequence
 from random import Random
 
-from yrnode.checks.answer_probes import CHAT, PROBES, create_recall_probe
+from yrnode.checks.answer_probes import CHAT, PROBES, create_recall_probe, select_sentences
 from yrnode.checks.answer_requests import STEP_TIMEOUT_FACTOR, Answer, ProbingCheck
 from yrnode.checks.check_context import CheckContext, CheckTarget
 from yrnode.model.check_result import CheckResult, fail, ok, unknown
@@ -22,6 +22,8 @@ from yrnode.store.http_transport import run_with_timeout
 
 CACHE, SHARED_CACHE = "cache", "shared-cache"
 """A prompt is sent twice: to the same rank, or first to another rank of the group."""
+MEANING = "meaning"
+"""The only kind for a server that rejects all others, as one for embeddings does."""
 COLLAPSE_KINDS = 2
 """So many broken kinds are a collapse. The cache and the chat do not count, because a restart may not cure them."""
 ROUND_PAUSE_S = 2.0
@@ -79,10 +81,7 @@ class AnswersCheck(ProbingCheck):
         """Return the kinds of which a probe is due."""
         calibrations, now = self._get_calibrations(), self.get_time()
         if self._first_rounds_left:
-            # The previous instance may have been damaged.
-            failed = {kind: Calibration() for kind, own in calibrations.items() if own.has_failed}
-            self._records.save_calibrations(self._model, failed)
-            return self._kinds
+            return self._begin_instance()
         calibrated = self._list_calibrated()
         in_use = [kind for kind, own in calibrations.items() if kind in calibrated or not own.has_failed]
         may_calibrate = self._is_answering and not self._broken and now >= self._records.next_round_at[self._model]
@@ -95,8 +94,18 @@ class AnswersCheck(ProbingCheck):
         self._turn += 1
         return [in_use[self._turn % len(in_use)]]
 
+    def _begin_instance(self) -> list[str]:
+        """Return all kinds. Failed ones are tried again, because the previous instance may have been damaged."""
+        failed = {kind: Calibration() for kind, own in self._get_calibrations().items() if own.has_failed}
+        self._records.save_calibrations(self._model, failed)
+        return self._kinds
+
     async def _test_kinds(self, target: CheckTarget, kinds: Sequence[str]) -> None:
         outcomes = dict(zip(kinds, await self._send_probes(target, kinds), strict=True))
+        is_rejected = self._first_rounds_left and set(outcomes.values()) == {Outcome.UNFIT}
+        if is_rejected and MEANING not in kinds and not self.server.is_decode:
+            self._kinds = [MEANING]
+            return await self._test_kinds(target, self._begin_instance())
         self._is_answering = Outcome.UNANSWERED not in outcomes.values()
         calibrated = self._list_calibrated()
         witnesses = calibration.list_witnesses(calibrated, self._list_kinds(lambda found: found.is_promising))
@@ -124,7 +133,7 @@ class AnswersCheck(ProbingCheck):
             kind: own.add(outcomes[kind]) for kind, own in self._get_calibrations().items() if kind in outcomes
         }
         self._records.save_calibrations(self._model, changes)
-        if len(outcomes) > 1:
+        if all(kind in outcomes for kind, own in self._get_calibrations().items() if own.is_open):
             # The first rounds have no pause, so that an early collapse is noticed.
             is_early = all(own.right < calibration.EARLY_RIGHT for own in changes.values())
             pause_s = 0.0 if is_early else min(ROUND_PAUSE_S, self.params["idle_s"]) * self.params["nodes"]
@@ -139,6 +148,8 @@ class AnswersCheck(ProbingCheck):
         """Send a new probe. One for the cache is wrong only if the same prompt was answered rightly before."""
         if kind in PROBES:
             return await self.send_probe(target, PROBES[kind](self._random))
+        if kind == MEANING:
+            return await self.send_sentences(target, select_sentences(self._random))
         servers = self.context.list_servers(self.params["group"]) if kind == SHARED_CACHE else ()
         others = [server for server in servers if server.url != self.server.url]
         # Prompts that wait for a lost cache keep their blocks.
@@ -153,7 +164,7 @@ class AnswersCheck(ProbingCheck):
 
     def _build_result(self) -> CheckResult:
         if self._broken:
-            example = self._wrong_texts.get(self._broken[0], "")[:40]
+            example = self._wrong_texts.get(self._broken[0], "")[:80]
             detail = f"wrong answers to probes of kind {', '.join(self._broken)}, such as {example!r}"
             if set(self._broken) <= {CACHE, SHARED_CACHE}:
                 detail += ", only when the prompt comes from the cache"

@@ -16,7 +16,16 @@ import aiohttp
 
 from yrnode.checks.check_context import Check, CheckTarget
 from yrnode.checks.http import SKIP_TLS_VERIFICATION, classify_request_error, describe_request_error
-from yrnode.checks.server_kinds import CHAT, COMPLETION, ENCODER, FORM_ERRORS, KINDS, InvalidAnswer, ServerKind
+from yrnode.checks.server_kinds import (
+    CHAT,
+    COMPLETION,
+    EMBEDDING,
+    ENCODER,
+    FORM_ERRORS,
+    KINDS,
+    InvalidAnswer,
+    ServerKind,
+)
 from yrnode.model.check_result import CheckResult, CheckStatus, fail, ok, unknown
 from yrnode.model.redaction import shorten_text
 from yrnode.store.http_responses import MAX_ANSWER_BYTES, MAX_PAGE_BYTES, parse_json, read_at_most
@@ -144,6 +153,11 @@ async def request_completion(
     reasoning parser.
     """
     return await _send_request(http, server, CHAT if chat else COMPLETION, prompt, {"max_tokens": max_tokens})
+
+
+async def request_embedding(http: aiohttp.ClientSession, server: ModelServer, text: str) -> tuple[int, Any]:
+    """Return the same as `request_completion`."""
+    return await _send_request(http, server, EMBEDDING, Prompt(text), {})
 
 
 async def _send_request(

@@ -105,10 +105,11 @@ CHAT = ServerKind(
 ENCODER = ServerKind("encoder", COMPLETION.path, COMPLETION.build_fields, partial(_describe_tokens, min_tokens=0))
 """It has the routes of a model that generates, so only its flags show it. It returns no token, or a constant one in
 earlier releases. The request has no image, because the connector would store the result of each one."""
+EMBEDDING = ServerKind("embedding", "/v1/embeddings", _build_input, partial(_describe_numbers, "data", "embedding"))
 KINDS = (
     COMPLETION,
     CHAT,
-    ServerKind("embedding", "/v1/embeddings", _build_input, partial(_describe_numbers, "data", "embedding")),
+    EMBEDDING,
     ServerKind(
         "score",
         "/v1/score",

@@ -9,7 +9,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 
 SLOW_FACTOR = 3.0
-MIN_DIFFERENCE_S = 0.1
+MIN_DIFFERENCE_S = 0.25
 """A smaller difference may come from the host or the network."""
 REQUIRED_TIMINGS, KEPT_TIMINGS = 5, 200
 
