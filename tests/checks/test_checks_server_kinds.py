@@ -171,6 +171,8 @@ def test_only_a_valid_body_is_a_success(name: str, body: Any, is_valid: bool) ->
     for by_router in (False, True):
         result = evaluate_completion(200, body, kind=BY_NAME[name], by_router=by_router)
         assert result.status is (CheckStatus.OK if is_valid else CheckStatus.FAIL)
+        # Without it, the successes in the server's metrics would outweigh the failure.
+        assert ("invalid_body" in result.measurements) != is_valid
 
 
 def test_nan_is_an_error_although_vllm_calls_it_a_bad_request() -> None:

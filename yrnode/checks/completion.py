@@ -205,7 +205,7 @@ def evaluate_completion(
     `by_router`: the answer came through a router, which may omit the usage.
     """
     if status == 400 and _NOT_FINITE in describe_error(body):
-        return fail(f"{kind.name}: its values are not finite (HTTP 400: {describe_error(body)})")
+        return fail(f"{kind.name}: its values are not finite (HTTP 400: {describe_error(body)})", invalid_body=1)
     if status in (401, 403):
         return _reject(f"canary not authorised (HTTP {status})")
     if 400 <= status < 500 or status == 501:
@@ -218,10 +218,11 @@ def evaluate_completion(
         answer = {**body, "usage": {"completion_tokens": 1}} if lacks_usage else body
         return ok(f"{kind.name}: {kind.describe_answer(answer)}")
     except InvalidAnswer as e:
-        return fail(f"{kind.name}: {e}")
+        # The server's metrics show an aborted completion, but count a useless vector as a success.
+        return fail(f"{kind.name}: {e}") if kind.generates else fail(f"{kind.name}: {e}", invalid_body=1)
     except FORM_ERRORS:
         expected = "a completion" if kind.generates else "a result"
-        return fail(f"{kind.name}: HTTP 200 without {expected}: {describe_error(body)}")
+        return fail(f"{kind.name}: HTTP 200 without {expected}: {describe_error(body)}", invalid_body=1)
 
 
 def _reject(reason: str) -> CheckResult:
