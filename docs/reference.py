@@ -79,13 +79,14 @@ CHECKS = {
     "rank.template": "after a rollout, a chat has the same tokens as with the good revision",
     "router.process": "as for etcd",
     "router.health": "its health URL responds",
-    "router.completion": "a completion through the router succeeds",
+    "router.completion": "a request through the router gets a valid answer. If not: [the ladder](#the-ladder)",
 }
 """What each check tests, by its name in the cluster file."""
 EVENT_NOTES = {
     EventType.ADOPTED: "a new yrnode has taken ownership of the running component",
     EventType.STARTING_SLOWLY: "takes more than twice as long as usual. Nothing is done about it",
     EventType.CHECK_FAILED: "a check that does not restart anything by itself",
+    EventType.REMEDY_STARTED: "a step of [the ladder](how-it-decides.md#the-ladder); only on the router's node",
     EventType.GROUP_RECORD_RESTORED: "etcd had lost the group record, or had an older one",
     EventType.RANK_DEREGISTERED: "before it stops",
     EventType.DEREGISTRATION_FAILED: "the rank stops anyway",

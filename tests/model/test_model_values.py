@@ -62,6 +62,8 @@ def test_which_reasons_are_failures(reason: Reason) -> None:
         "killed",
         "out-of-memory",
         "engine-fault",
+        "service-failed",
+        "model-collapsed",
     }
     cause = Cause(reason, "x")
     assert cause.is_failure is (reason.value in failures) is (reason in FAILURE_REASONS)

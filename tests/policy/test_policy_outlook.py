@@ -30,6 +30,7 @@ from yrnode.model.group import GroupState
 from yrnode.model.incident import ComponentIncident, FaultReport, NodeTime
 from yrnode.model.lifecycle import ComponentState
 from yrnode.model.limits import END
+from yrnode.model.remedy import Ladder
 from yrnode.model.routing import Backend, BackendStatus, Desired, DesiredBackend, Role, RouterStatus
 from yrnode.model.snapshot import Connection, Snapshot, StartTimes, WriteRejection
 from yrnode.policy.incidents import node_health
@@ -96,9 +97,8 @@ def test_a_router_that_completes_nothing_routes_nothing_even_if_a_backend_is_mis
     desired = DesiredBackend(Desired.PRESENT, "")
     backends = {url: BackendStatus(Backend(url, "serve", ME, Role.REGULAR, url), desired, url == "a") for url in "ab"}
     s = replace(add_router(cluster(), "serve"), router=RouterStatus("vllm-router", "", backends))
-    for checks, routed in (({}, ("serve",)), ({"completion": replace(FAILING, last_run_at=99.0)}, ())):
-        router = replace(view("worker"), checks=checks)
-        assert node_health.build_health(replace(s, components={"router": router})).routed_groups == routed
+    for ladder, routed in ((Ladder(), ("serve",)), (Ladder(failing_since=99.0), ())):
+        assert node_health.build_health(replace(s, ladder=ladder)).routed_groups == routed
 
 
 def test_without_etcd_nothing_outdated_is_shown() -> None:

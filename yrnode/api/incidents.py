@@ -11,6 +11,7 @@ from yrnode.api.timestamps import WallClock, format_timestamp
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.event import Event, EventType
 from yrnode.model.incident import IncidentSummary, Problem
+from yrnode.model.layout import ROUTER
 from yrnode.model.repetition import Repetition
 from yrnode.model.revision import get_number
 from yrnode.model.snapshot import Snapshot
@@ -21,7 +22,8 @@ from yrnode.policy.incidents.overview import Overview, build_overview
 from yrnode.policy.incidents.problems import describe_problem
 from yrnode.policy.incidents.repetition import list_recent_repetitions
 from yrnode.policy.incidents.repetition_advice import describe_pattern
-from yrnode.policy.incidents.service import ServiceState, list_phases
+from yrnode.policy.incidents.service import Condition, ServiceState, list_phases
+from yrnode.policy.ladder import FAILURE
 from yrnode.policy.operator_requests import get_group_record
 from yrnode.policy.status.operation_progress import estimate_remaining_time
 
@@ -115,7 +117,8 @@ def _describe_service(overview: Overview, snapshot: Snapshot) -> str:
         case ServiceState.UNKNOWN:
             return f"{title}: {detail}{duration}"
     parts = ", ".join(f"{name} is {part.condition.value}" for name, part in service.parts.items())
-    return f"{title}{duration}: {parts.replace('is failed', 'has failed')}{detail and f' ({detail})'}"
+    parts = parts.replace("is failed", "has failed").replace(f"{ROUTER} is {Condition.UNANSWERED.value}", FAILURE)
+    return f"{title}{duration}: {parts}{detail and f' ({detail})'}"
 
 
 def _build_cause(cause: Cause) -> CulpritJson:

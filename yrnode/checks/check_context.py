@@ -15,6 +15,7 @@ from yrnode.checks.engine_activity import EngineActivities, EngineActivity
 from yrnode.checks.loop_monitor import LoopMonitor
 from yrnode.model.check_result import CheckResult, CheckStatus, unknown
 from yrnode.model.redaction import Redactor
+from yrnode.model.remedy import ServiceRoute
 from yrnode.model.spec import CheckSpec
 from yrnode.policy.status.cache_stats import CacheHistory
 from yrnode.store.etcd import Store
@@ -56,6 +57,7 @@ class CheckContext:
     `list_prefill_servers(group)`: those through which a rank of the decode group can be tested now.
     `list_servers(group)`: those that a router would use. `is_group_ready(group)`: it has become ready on all nodes.
     `is_on_trial(group)`: its revision is not the good one yet.
+    `get_route`: what a request through this node's router can reach.
     `local_store` and `member_client` reach this node's own etcd member; None if it has none.
     """
 
@@ -72,6 +74,7 @@ class CheckContext:
     is_group_ready: Callable[[str], bool] = lambda _: True
     is_on_trial: Callable[[str], bool] = lambda _: False
     answer_records: AnswerRecords = field(default_factory=AnswerRecords)
+    get_route: Callable[[], ServiceRoute | None] = lambda: None
     local_store: Store | None = None
     member_client: EtcdMemberClient | None = None
     cache_history: CacheHistory = field(default_factory=CacheHistory)

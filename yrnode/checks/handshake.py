@@ -22,6 +22,7 @@ from yrnode.checks import completion
 from yrnode.checks.completion import MIN_ONE_TOKEN, TRANSFER, ModelServer, Prompt
 from yrnode.checks.http import describe_request_error
 from yrnode.model.check_result import CheckResult, CheckStatus, unknown
+from yrnode.policy.ladder import TRANSFER_DETAIL
 from yrnode.store.backoff import run_with_timeout
 
 ATTEMPTS = 2
@@ -80,7 +81,7 @@ async def send_through_prefill(
         outcome = await send(prompt)
         if outcome.status is not CheckStatus.FAIL or "missed" in outcome.measurements:
             return outcome
-        outcome = replace(outcome, detail=f"{outcome.detail} (KV transfer from {server.url})")
+        outcome = replace(outcome, detail=f"{outcome.detail} ({TRANSFER_DETAIL} {server.url})")
     if isinstance(outcome, NotTested):
         raise outcome
     return outcome

@@ -8,7 +8,6 @@ from yrnode.checks.cache_retrieval import CacheRetrievalCheck
 from yrnode.checks.canary import CanaryCheck
 from yrnode.checks.chat_template import ChatTemplateCheck
 from yrnode.checks.check_context import Check, CheckContext
-from yrnode.checks.completion import CompletionCheck
 from yrnode.checks.decode_canary import DecodeCanaryCheck
 from yrnode.checks.engine import EngineCheck
 from yrnode.checks.engine_processes import EngineProcessesCheck
@@ -19,6 +18,7 @@ from yrnode.checks.http import HttpCheck
 from yrnode.checks.per_engine import PerEngineCheck
 from yrnode.checks.periodic_completion import PeriodicCompletionCheck
 from yrnode.checks.process import ProcessCheck
+from yrnode.checks.router_completion import RouterCompletionCheck
 from yrnode.checks.sleep import SleepCheck
 from yrnode.checks.speed import SpeedCheck
 from yrnode.checks.switched_off import SwitchedOffCheck
@@ -33,7 +33,7 @@ CHECK_CLASSES: dict[str, type[Check]] = {
     "process": ProcessCheck,
     "engine-processes": EngineProcessesCheck,
     "http": HttpCheck,
-    "completion": CompletionCheck,
+    "completion": RouterCompletionCheck,
     "canary": CanaryCheck,
     "decode-canary": DecodeCanaryCheck,
     SWITCHED_OFF: SwitchedOffCheck,

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from dataclasses import replace
 
-from yrnode.checks import answer_requests, cache_retrieval, canary, handshake, speed
+from yrnode.checks import answer_requests, cache_retrieval, canary, handshake, router_completion, speed
 from yrnode.config.cluster import CheckSettings, Cluster
 from yrnode.model.errors import UsageError
 from yrnode.model.spec import SWITCHED_OFF, CheckSpec, ComponentSpec
@@ -103,6 +103,8 @@ def _configure_prompts(check: CheckSpec) -> CheckSpec:
         timeout_s = cache_retrieval.FIRST_PROMPT_TIMEOUT_S + factor * check.timeout_s
     elif check.name in ANSWER_CHECKS:
         timeout_s = answer_requests.STEP_TIMEOUT_FACTOR * check.timeout_s
+    elif check.name == "completion":
+        timeout_s = router_completion.PROBE_TIMEOUT_S
     else:
         return check
     # Without idle prompts, one is still sent when an engine seems to have stopped.

@@ -108,7 +108,7 @@ def _build_checks(host: Host, router: Router, url: str) -> tuple[CheckSpec, ...]
     health = CheckSpec("health", "http", 2.0, 5.0, gate=True, params={"url": url + get_router_health(router)})
     target = get_completion_target(host, url)
     completion = CheckSpec(
-        "completion", "completion", 30.0, 30.0, triggers_restart=False, depends_on=("health",), params=target
+        "completion", "completion", 8.0, 4.0, 2, needs_corroboration=True, depends_on=("health",), params=target
     )
     hazard = find_prompt_hazard(host.cluster)
     return health, switch_off(completion, hazard) if hazard else completion

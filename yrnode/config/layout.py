@@ -200,7 +200,8 @@ def build_router_layout(cluster: Cluster) -> RouterLayout:
     router = cluster.router
     if router is None:
         return RouterLayout()
-    return RouterLayout(router.node, list_router_groups(cluster), router.groups if len(router.groups) > 1 else ())
+    replicas = router.groups if len(router.groups) > 1 else ()
+    return RouterLayout(router.node, list_router_groups(cluster), replicas, router.decode or "")
 
 
 def get_router_health(router: Router) -> str:

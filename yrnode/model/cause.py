@@ -32,6 +32,7 @@ class Reason(OpenEnum):
     DATA_CORRUPTED = "data-corrupted"  # the data on disk cannot be read
     ETCD_MEMBERSHIP = "etcd-membership"  # this node's etcd member does not belong to the cluster
     ETCD_DATA_LOST = "etcd-data-lost"  # etcd was emptied, replaced or restored from a backup
+    SERVICE_FAILED = "service-failed"  # requests through the router fail, although no rank reports a fault
     RING_LOST = "ring-lost"  # a running datasystem worker is missing in the workers' ring
     NODE_LOST = "node-lost"  # a machine was powered off, rebooted or cut off from the network
     HOST_KILLED = "host-killed"  # independent processes of a node were killed at once
@@ -62,6 +63,7 @@ class Reason(OpenEnum):
     ETCD_UNAVAILABLE = "etcd-unavailable"  # this node cannot read the shared state
     ETCD_FULL = "etcd-full"  # etcd rejects writes
     NOT_ROUTED = "not-routed"  # the router does not pass requests to a ready group
+    NO_REMEDY = "no-remedy"  # requests through the router fail, and no further remedy is tried
     PAUSED = "paused"  # an operator has paused healing
     REPEATED_FAILURES = "repeated-failures"  # several failures without a stable period
     RESTART_LIMIT = "restart-limit"  # there are no more restarts until an operator requests one
@@ -90,7 +92,12 @@ COUNTED_REASONS = frozenset(
 )
 """A component has failed. Each such failure makes the delay before the next restart longer."""
 
-FAILURE_REASONS = COUNTED_REASONS | {Reason.ETCD_DATA_LOST, Reason.NODE_LOST, Reason.HOST_KILLED}
+FAILURE_REASONS = COUNTED_REASONS | {
+    Reason.ETCD_DATA_LOST,
+    Reason.NODE_LOST,
+    Reason.HOST_KILLED,
+    Reason.SERVICE_FAILED,
+}
 
 HOST_PROBLEMS = frozenset(
     {

@@ -56,6 +56,12 @@ class Measurements(TypedDict, total=False):
     cache_usage: float
     broken: float  # `answers`: how many kinds of probe get wrong answers
     collapsed: float  # flag of `answers`: so many that the model is of no use
+    route: float  # `completion`: the generation of the route that was tested (`model/remedy.py`)
+    queued: float  # flag of `completion`: it passes without an answer, because the ranks work for clients
+    confirmed: float  # flag of `completion`: enough requests in a row have failed on this route
+    narrowed: float  # flag of `completion`: direct requests to the ranks were tried too
+    ranks_answer: float  # flag of `completion`: all direct requests were answered
+    ranks_fail: float  # flag of `completion`: all direct requests have failed
     lost: float  # `cache`: prompts in a row that the external cache holds and that were not answered
 
 

@@ -10,6 +10,7 @@ from yrnode.model.formats import Extensible
 from yrnode.model.group import GroupRecord, PhaseReport
 from yrnode.model.incident import NodeHealth
 from yrnode.model.limits import END, Count, Delay, Name, Text, WallTime, truncate_fields, truncate_text
+from yrnode.model.remedy import LadderReport
 from yrnode.model.revision import CurrentRevision, RolloutRequest
 from yrnode.model.versions import ClusterVersion
 
@@ -88,6 +89,7 @@ class NodeRegistration:
     hostname: Name = ""
     health: NodeHealth = field(default_factory=NodeHealth)
     clock_changes: Count = 0
+    ladder: LadderReport = field(default_factory=LadderReport)
 
     def __post_init__(self) -> None:
         facts = {truncate_text(name): truncate_text(value) for name, value in self.facts.items()}

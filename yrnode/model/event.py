@@ -80,6 +80,11 @@ class EventType(OpenEnum):
     RANK_DEREGISTERED = "rank-deregistered", "deregistered from the router"
     DEREGISTRATION_FAILED = "deregistration-failed", "deregistration failed"
 
+    # of the service as a whole
+    REMEDY_STARTED = "remedy-started", "gets a remedy"
+    REMEDY_HELPED = "remedy-helped", "works again"
+    REMEDIES_EXHAUSTED = "remedies-exhausted", "needs an operator"
+
     # of etcd
     ETCD_AVAILABLE = "etcd-available", "available"
     ETCD_UNAVAILABLE = "etcd-unavailable", "unavailable"

@@ -49,11 +49,12 @@ class GroupLayout:
 @dataclass(frozen=True)
 class RouterLayout:
     """All are empty if the cluster has no router. `groups`: all behind it. `replicas`: the same groups if there are
-    several and any one of them is enough, otherwise none."""
+    several and any one of them is enough, otherwise none. `decode`: the decode group, if there is one."""
 
     node: str = ""
     groups: tuple[str, ...] = ()
     replicas: tuple[str, ...] = ()
+    decode: str = ""
 
     def can_serve_with(self, groups: Collection[str]) -> bool:
         """Whether these groups are enough to answer a request."""

@@ -19,6 +19,7 @@ from yrnode.model.lifecycle import ComponentState, Tier
 from yrnode.model.limits import END
 from yrnode.model.memory import MemoryStatus
 from yrnode.model.rank_start import RankStart
+from yrnode.model.remedy import Ladder
 from yrnode.model.rendered import RecoverySettings, RevisionView
 from yrnode.model.repetition import Repetition
 from yrnode.model.resources import ResourceUse
@@ -323,6 +324,8 @@ class Snapshot:
     """The end of the last of these rejections."""
     router: RouterStatus | None = None
     """Only on the router's node."""
+    ladder: Ladder = field(default_factory=Ladder)
+    """The remedies for the service. Only on the router's node."""
     standbys: Mapping[str, StandbyStatus] = field(default_factory=dict)
     """By rank."""
     drain: DrainStatus | None = None

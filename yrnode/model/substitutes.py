@@ -9,6 +9,11 @@ from yrnode.model.event import EventType
 SUBSTITUTES: Mapping[Enum, Enum] = {
     Reason.NOT_ANSWERING: Reason.CHECK_WARNING,
     Reason.ASLEEP: Reason.CHECK_WARNING,
+    Reason.SERVICE_FAILED: Reason.CHECK_WARNING,
+    Reason.NO_REMEDY: Reason.NOT_ROUTED,
+    EventType.REMEDY_STARTED: EventType.CHECK_FAILED,
+    EventType.REMEDY_HELPED: EventType.CHECK_PASSED,
+    EventType.REMEDIES_EXHAUSTED: EventType.CHECK_FAILED,
     EventType.VERSION_REACHED: EventType.PROTOCOL_MISMATCH_RESOLVED,
     Reason.RESOURCE_LOW: Reason.CHECK_WARNING,
     Reason.MODEL_COLLAPSED: Reason.CHECK_FAILED,

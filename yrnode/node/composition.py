@@ -66,6 +66,7 @@ from yrnode.node.step_errors import StepErrors
 from yrnode.node.supervisor import Supervisor
 from yrnode.node.warning_events import WarningEvents
 from yrnode.policy.group import phase
+from yrnode.policy.route import find_route
 from yrnode.preflight.finding import PreflightContext
 from yrnode.process import subreaper
 from yrnode.process.control_group import ControlGroup
@@ -185,6 +186,7 @@ def build_node(
         is_group_ready=lambda group: node_state.groups[group].ready_since is not None,
         is_on_trial=lambda group: node_state.groups[group].record.rollout.may_return,
         answer_records=AnswerRecords(directories.state_dir / ANSWERS_FILE),
+        get_route=lambda: find_route(node_state.create_snapshot(time.monotonic())),
     )
     owner = InstanceOwner(f"{cluster.cluster}/{node}", directories.state_dir, directories.run_dir)
     turns, devices, offsets = asyncio.Lock(), DeviceMonitor(), iter(spread_offsets())

@@ -1,4 +1,4 @@
-"""State that outlives the daemon: group records, operators' requests, which data etcd had, and the cluster's version.
+"""State that outlives the daemon: group records, operators' requests, which data etcd had, the version, the remedies.
 
 A group record is saved before this node reports that it is clean or starts a member. Stops and operators' requests
 do not wait for that: a disk that is full or does not answer must not prevent a stop.
@@ -19,6 +19,7 @@ from yrnode.model.formats import Extensible, UnknownFields
 from yrnode.model.group import GroupRecord
 from yrnode.model.incident import FaultReport
 from yrnode.model.limits import Count, Name
+from yrnode.model.remedy import Ladder
 from yrnode.model.snapshot import GroupView
 from yrnode.model.versions import ClusterVersion
 from yrnode.process import json_file
@@ -28,6 +29,7 @@ from yrnode.threads import Lane
 ETCD_DATA_FILE = "etcd-data.json"
 REQUESTS_FILE = "operator-requests.json"
 VERSION_FILE = "cluster-version.json"
+LADDER_FILE = "remedies.json"
 T = TypeVar("T", bound=Extensible)
 
 
@@ -119,6 +121,12 @@ class PersistedState:
 
     def load_cluster_version(self) -> ClusterVersion:
         return self._read(self._dir / VERSION_FILE, ClusterVersion) or ClusterVersion()
+
+    def save_ladder(self, ladder: Ladder) -> Future[None]:
+        return self._write(self._dir / LADDER_FILE, ladder)
+
+    def load_ladder(self) -> Ladder:
+        return self._read(self._dir / LADDER_FILE, Ladder) or Ladder()
 
     def _write(self, path: Path, record: Extensible) -> Future[None]:
         """Return the latest write if it is of the same value and has not failed, else begin another one."""

@@ -30,6 +30,7 @@ log = logging.getLogger("yrnode.node")
 def restore_node(node_state: NodeState, persisted_state: PersistedState, runners: Runners, events: EventLog) -> None:
     """Called once, before the first reconcile."""
     node_state.cluster_version = persisted_state.load_cluster_version()
+    node_state.ladder = persisted_state.load_ladder()
     events.cluster_version = node_state.cluster_version.version
     for name, runner in runners.items():
         problems = _adopt_component(node_state, runner)

@@ -24,6 +24,7 @@ from yrnode.model.layout import GroupLayout, RouterLayout
 from yrnode.model.lifecycle import ComponentOperation, ComponentState
 from yrnode.model.memory import MemoryStatus
 from yrnode.model.redaction import Redactor, shorten_text
+from yrnode.model.remedy import Ladder
 from yrnode.model.rendered import RecoverySettings, RevisionView
 from yrnode.model.repetition import Repetition
 from yrnode.model.resources import ResourceUse
@@ -125,6 +126,8 @@ class NodeState:
     engine_polls: Mapping[str, EnginePoll] = field(default_factory=dict)
     # Routing
     router: RouterStatus | None = None
+    # Remedies, and `restore_node`
+    ladder: Ladder = field(default_factory=Ladder)
     # Standbys
     standbys: Mapping[str, StandbyStatus] = field(default_factory=dict)
     # ReadAhead

@@ -148,6 +148,8 @@ class Supervisor:
             self.warnings.emit_changes(snapshot)
         with catch("routing"):
             self.routing.update_desired_state(snapshot)
+        with catch("remedies"):
+            self.routing.remedies.follow_test(snapshot)
         with catch("polls of engines"):
             self.engines.follow_groups(snapshot)
         with catch("start phases"):

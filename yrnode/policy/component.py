@@ -13,7 +13,16 @@ from yrnode.model.group import GroupKind, GroupState
 from yrnode.model.lifecycle import RUNNING, WITH_PROCESS, ComponentOperation, ComponentState, Tier
 from yrnode.model.revision import name_revision
 from yrnode.model.snapshot import ComponentView, GroupView, Snapshot
-from yrnode.policy import cache, delivery, etcd_member, mounts, operator_requests, restart, wrong_answers
+from yrnode.policy import (
+    cache,
+    delivery,
+    etcd_member,
+    mounts,
+    operator_requests,
+    remedy_steps,
+    restart,
+    wrong_answers,
+)
 from yrnode.policy.error_causes import classify_rank_error
 from yrnode.policy.hang import find_hang
 from yrnode.policy.revisions.start_blockers import find_revision_blocker
@@ -144,7 +153,7 @@ def find_failure(component: ComponentView, snapshot: Snapshot) -> Cause | None:
         missing = [f"{name}: {component.checks[name].last_result.detail}" for name in component.missing_gates]
         detail = missing[0] if missing else "its main process was not found"
         return Cause(Reason.START_TIMEOUT, message, detail, component.name, is_symptom=bool(component.spec.group))
-    cause = find_health_problem(component, snapshot)
+    cause = find_health_problem(component, snapshot) or remedy_steps.find_component_restart(component, snapshot)
     return cause if cause is not None and cause.is_failure and _may_restart(component, cause, snapshot) else None
 
 

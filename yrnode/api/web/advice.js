@@ -38,6 +38,8 @@ const ADVICE_ZH = {
   "node-conflict": "需要处理：请确保有且只有一台机器使用 {node} 的名称和地址。",
   "nodes-differ": "需要处理：请在所有节点上安装相同的版本，然后重启 yrnode。",
   "etcd-full": "需要处理：请释放 etcd 的存储空间或授予缺少的权限，否则任何组件都无法重启。",
+  "service-failed": "无需处理：yrnode 将逐一重启各部分，直到请求得到应答。",
+  "no-remedy": "需要处理：请查看路由及其后端各组的日志，并检查它们之间的网络，查明原因。",
   "not-routed": "需要处理：请在 {node} 上查看路由的日志，然后重启路由。",
   "configuration": "需要处理：请修正集群文件，然后应用并上线。",
   "revision-blocked": "需要处理：请在 {node} 上排除该问题，或应用其他修订版本，之后启动将自动继续。",

@@ -54,6 +54,9 @@ const ZH = {
   // events of the router
   "backend-added": "已加入路由", "backend-removed": "已移出路由", "rank-deregistered": "已从路由注销",
   "deregistration-failed": "从路由注销失败",
+  // the ladder of remedies
+  "unanswered": "经路由的请求失败", "service-failed": "经路由的请求失败", "no-remedy": "无法自动修复", "remedy-started": "尝试修复",
+  "remedy-helped": "已恢复", "remedies-exhausted": "需要人工处理", "Requests through the router fail": "经路由的请求失败",
   // events of etcd
   "etcd-available": "可用", "etcd-unavailable": "无法访问 etcd", "etcd-writes-rejected": "拒绝写入",
   "etcd-writes-accepted": "恢复写入", "etcd-cluster-created": "创建新集群", "etcd-member-starting": "使用已有数据启动",

@@ -23,6 +23,7 @@ from yrnode.model.check_result import fail, ok
 from yrnode.model.cluster import NodeRegistration
 from yrnode.model.event import EventType
 from yrnode.model.incident import NodeHealth
+from yrnode.model.remedy import LadderReport
 from yrnode.node import background
 from yrnode.node.node_checks import record_node_check
 from yrnode.node.state import NodeState
@@ -86,6 +87,11 @@ class NodeRegistrar:
             self._registration = replace(self._registration, facts=facts)
             self.publish()
 
+    def publish_ladder(self, report: LadderReport) -> None:
+        if report != self._registration.ladder:
+            self._registration = replace(self._registration, ladder=report)
+            self.publish()
+
     def publish_health(self, health: NodeHealth, now: float) -> None:
         """Update the key if etcd has another health. Called on each reconcile, so a failed write is repeated."""
         state = self._node_state
@@ -128,8 +134,11 @@ class NodeRegistrar:
 
     async def _claim_name(self) -> None:
         """Write the key when another machine has released it, or when it was deleted or overwritten."""
+        stored = self._node_state.cluster.nodes.get(self._node_state.node_name)
+        # Restarts depend on this part, so a failed write is repeated.
+        is_outdated = stored is not None and stored.ladder != self._registration.ladder
         # If the answer to a write was lost, the key exists, but its revision is not known.
-        if self.lease.is_alive and (not self.is_registered or self._create_revision < 0):
+        if self.lease.is_alive and (not self.is_registered or self._create_revision < 0 or is_outdated):
             await self._update_key()
 
     async def _update_key(self) -> None:

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import time
 from collections.abc import Sequence
+from dataclasses import replace
 
 from yrnode.checks.completion import ModelServer
-from yrnode.components.decode_ranks import list_prefill_backends
+from yrnode.components.decode_ranks import is_decode_group, list_prefill_backends
 from yrnode.components.vllm import create_model_server
 from yrnode.config.cluster import Cluster
 from yrnode.config.layout import list_group_backends
@@ -22,7 +23,11 @@ def list_ready_prefill_servers(node_state: NodeState, cluster: Cluster, group: s
 
 def list_ready_servers(node_state: NodeState, cluster: Cluster, group: str) -> list[ModelServer]:
     """The same for the group's own servers. A group that was removed has none."""
-    return _select_ready(node_state, cluster, list_group_backends(cluster, group)) if group in cluster.groups else []
+    if group not in cluster.groups:
+        return []
+    servers = _select_ready(node_state, cluster, list_group_backends(cluster, group))
+    is_decode = is_decode_group(cluster.groups[group])
+    return [replace(server, is_decode=is_decode) for server in servers]
 
 
 def _select_ready(node_state: NodeState, cluster: Cluster, backends: Sequence[Backend]) -> list[ModelServer]:

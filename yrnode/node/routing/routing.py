@@ -20,6 +20,7 @@ from yrnode.model.snapshot import ComponentView, Snapshot
 from yrnode.node import background
 from yrnode.node.coordination.group_coordinator import GroupCoordinator
 from yrnode.node.routing.draining import Draining
+from yrnode.node.routing.remedies import Remedies
 from yrnode.node.routing.router_access import RouterAccess
 from yrnode.node.routing.router_reconciler import RouterReconciler
 
@@ -35,6 +36,7 @@ class Routing:
     def __init__(self, access: RouterAccess, groups: GroupCoordinator) -> None:
         self._access, self._node_state, self._events = access, groups.node_state, groups.events
         self.draining = Draining(access, groups)
+        self.remedies = Remedies(groups)
         self._tasks: set[asyncio.Task[None]] = set()
         self._reconciler: RouterReconciler | None = None
 

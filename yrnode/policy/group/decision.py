@@ -29,7 +29,16 @@ from yrnode.model.cluster import StoredRecord
 from yrnode.model.engine_recovery import EngineRecovery
 from yrnode.model.group import GroupKind, GroupOperation, GroupRecord, GroupState, Phase
 from yrnode.model.snapshot import GroupView, Snapshot
-from yrnode.policy import cache, cluster_sync, component, operator_requests, protocol, restart, stall_limit
+from yrnode.policy import (
+    cache,
+    cluster_sync,
+    component,
+    operator_requests,
+    protocol,
+    remedy_steps,
+    restart,
+    stall_limit,
+)
 from yrnode.policy.group import coupling, engine_recovery, phase, prerequisites, serving
 from yrnode.policy.incidents import culprit, group_incident
 from yrnode.policy.revisions import group_revision, trial
@@ -152,7 +161,7 @@ def _supervise_group(group: GroupView, snapshot: Snapshot) -> Action | None:
 
 
 def _check_running_group(group: GroupView, snapshot: Snapshot) -> Action | None:
-    """Restart the group if it has failed, should stop or must restart with its worker."""
+    """Restart the group if it has failed, should stop or must restart with its worker or as a remedy."""
     if snapshot.node_name in group.record.recovery.vacated_nodes:
         # The group serves without this node, which may be stopped and repaired.
         return None
@@ -167,8 +176,8 @@ def _check_running_group(group: GroupView, snapshot: Snapshot) -> Action | None:
         case EngineRecovery() as recovery:
             return _write_recovery(group, recovery, snapshot)
     worker_restart = serving.find_restart_cause(group, snapshot) if has_ranks else None
-    if worker_restart is not None:
-        return _restart_group(group, worker_restart, snapshot, failures=group.record.failures)
+    if uncounted := worker_restart or remedy_steps.find_group_restart(group, snapshot):
+        return _restart_group(group, uncounted, snapshot, failures=group.record.failures)
     return _record_stability(group, snapshot)
 
 

@@ -33,6 +33,7 @@ def _act(text: str, runbook: str, *commands: str) -> AdviceTemplate:
 _LOGS, _RESTART = "yrnode logs {component}", "yrnode restart {target}"
 _RESTARTS = _wait("it restarts by itself; its log is on {node}", _LOGS)
 _HELD, _FAILED, _OFTEN = "YrnodeComponentHeld", "YrnodeComponentFailed", "YrnodeRestartsOften"
+_NO_ANSWERS = "Requests through the router fail"
 
 ADVICE = {
     Reason.EXITED: _RESTARTS,
@@ -118,6 +119,15 @@ ADVICE = {
         "yrnode restarts it only once; check the model's files and the devices of {node}, then restart {target}",
         "A rank gives wrong answers",
         _RESTART,
+    ),
+    Reason.SERVICE_FAILED: AdviceTemplate(
+        False, "no action needed: yrnode restarts one part after another until requests are answered", _NO_ANSWERS
+    ),
+    Reason.NO_REMEDY: _act(
+        "find the cause in the logs of the router and its groups, and in the network between them",
+        _NO_ANSWERS,
+        "yrnode logs router",
+        "yrnode verify",
     ),
     Reason.NOT_ROUTED: _act("read the router's log on {node}, then restart it", "YrnodeNotServing", _LOGS, _RESTART),
     Reason.CONFIGURATION: _act(

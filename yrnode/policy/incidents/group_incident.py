@@ -13,6 +13,7 @@ from yrnode.model.limits import DAY_S
 from yrnode.model.snapshot import GroupView, Snapshot
 from yrnode.policy.cluster_sync import LEASE_TTL_S
 from yrnode.policy.incidents import culprit
+from yrnode.policy.incidents.service import find_service_failure
 
 ROUTING_TIMEOUT_S = 10.0
 """A group that has been ready for this long has recovered. If the router lacks it, that is another problem."""
@@ -84,6 +85,8 @@ def _has_recovered(group: GroupView, snapshot: Snapshot) -> bool:
     if group.ready_since is None:
         return False
     router = snapshot.cluster.nodes.get(snapshot.router_layout.node)
+    if router and group.name in snapshot.router_layout.groups and find_service_failure(router.health.problems):
+        return False
     is_routed = router is not None and group.name in (router.health.routed_groups or ())
     is_late = snapshot.now - group.ready_since >= ROUTING_TIMEOUT_S
     return is_routed or is_late or group.name not in snapshot.router_layout.groups

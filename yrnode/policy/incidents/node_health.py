@@ -7,12 +7,12 @@ from dataclasses import replace
 
 from yrnode.model.cause import HOST_PROBLEMS, Cause, Reason
 from yrnode.model.check_result import CheckName, CheckStatus
-from yrnode.model.incident import ComponentIncident, NodeHealth, Problem
+from yrnode.model.incident import ComponentIncident, NodeHealth, NodeTime, Problem
 from yrnode.model.layout import ROUTER
 from yrnode.model.lifecycle import IN_SERVICE, RUNNING, ComponentState
 from yrnode.model.routing import RouterStatus
 from yrnode.model.snapshot import ComponentView, Snapshot
-from yrnode.policy import etcd_member, operator_requests, wrong_answers
+from yrnode.policy import etcd_member, ladder, operator_requests, wrong_answers
 from yrnode.policy.component import describe_start_blockers, find_health_problem, is_dependency
 from yrnode.policy.excuses import is_explained_by_recovery
 from yrnode.policy.group.engine_recovery import find_engine_fault
@@ -20,6 +20,7 @@ from yrnode.policy.incidents.fault_reports import prepare_cause
 from yrnode.policy.incidents.low_resources import explain_low_resource, list_present_uses
 from yrnode.policy.revisions.report import build_revision_report
 from yrnode.policy.revisions.start_blockers import find_revision_blocker
+from yrnode.policy.route import find_route
 
 MAX_PUBLISHED_PROBLEMS = 5
 BLOCKED_AFTER_S = 2.0
@@ -27,7 +28,6 @@ BLOCKED_AFTER_S = 2.0
 REVISION_BLOCKED_AFTER_S = 10.0
 REPEATED_FAILURES = 3
 PERMANENT_REASONS = (Reason.CONFIGURATION, Reason.DATA_CORRUPTED)
-COMPLETION_CHECK: CheckName = "completion"
 PEERS_CHECK: CheckName = "peers"
 LOGS_CHECK = "logs"
 _IDENTITY_CHECKS = ("address", "name")
@@ -40,6 +40,7 @@ def build_health(snapshot: Snapshot) -> NodeHealth:
         problem = _find_component_problem(component, snapshot) or _find_wrong_answers(component, snapshot)
         problems += [problem] if problem else _find_warnings(component, snapshot)
     problems += [*_find_postponed_checks(snapshot), *_find_waiting_engines(snapshot), *_find_low_resources(snapshot)]
+    problems += _find_failed_service(snapshot)
     problems.sort(key=lambda problem: (not problem.interrupts, not problem.blocks))
     incidents = tuple(ComponentIncident(*item) for item in snapshot.component_incidents.items())
     return NodeHealth(incidents, tuple(problems), _list_routed_groups(snapshot), build_revision_report(snapshot))
@@ -166,7 +167,7 @@ def _find_warnings(component: ComponentView, snapshot: Snapshot) -> list[Problem
     if not failing:
         return []
     since, name = min(failing)
-    if name == COMPLETION_CHECK and not _fails_with_backends(component, snapshot):
+    if name == ladder.COMPLETION_CHECK and not ladder.is_refuted(snapshot):
         return []
     detail = component.checks[name].last_result.detail
     cause = Cause(Reason.CHECK_WARNING, f"check {name} fails", detail, is_symptom=name == PEERS_CHECK)
@@ -196,23 +197,25 @@ def _find_postponed_checks(snapshot: Snapshot) -> Iterator[Problem]:
             yield _create_problem(Cause(Reason.CHECK_POSTPONED, message), component.name, since, snapshot)
 
 
-def _fails_with_backends(router: ComponentView, snapshot: Snapshot) -> bool:
-    """Whether the router completes no request although it has enough groups. An earlier result is outdated."""
-    history, status = router.checks.get(COMPLETION_CHECK), snapshot.router
-    if (
-        history is None
-        or status is None
-        or not snapshot.router_layout.can_serve_with(_list_served_groups(status, snapshot))
-    ):
-        return False
-    return history.failing and history.last_run_at - history.last_result.duration_s > status.changed_at
+def _find_failed_service(snapshot: Snapshot) -> Iterator[Problem]:
+    """It names no culprit. While a group is not ready, that explains the failure, unless it restarts as a remedy."""
+    state, is_down = snapshot.ladder, _is_service_down(snapshot)
+    if is_down or (state.steps and ROUTER in snapshot.components):
+        since = NodeTime(snapshot.node_name, state.failing_since)
+        groups = snapshot.router_layout.groups if is_down else ()
+        yield Problem(ladder.describe_failure(snapshot), since, (ROUTER, *groups))
+
+
+def _is_service_down(snapshot: Snapshot) -> bool:
+    """Whether the router has enough groups, but its test has not passed since it failed."""
+    return bool(snapshot.ladder.failing_since) and find_route(snapshot) is not None
 
 
 def _list_routed_groups(snapshot: Snapshot) -> tuple[str, ...] | None:
     router, status = snapshot.components.get(ROUTER), snapshot.router
     if router is None:
         return None
-    if router.state is not ComponentState.READY or router.exit_cause or _fails_with_backends(router, snapshot):
+    if router.state is not ComponentState.READY or router.exit_cause or _is_service_down(snapshot):
         return ()
     return None if status is None else _list_served_groups(status, snapshot)
 

@@ -7,6 +7,7 @@ from dataclasses import replace
 
 from yrnode.model.group import GroupState
 from yrnode.model.incident import Affected, Incident, IncidentSummary
+from yrnode.model.layout import ROUTER
 from yrnode.model.lifecycle import RUNNING, ComponentState
 from yrnode.model.limits import DAY_S
 from yrnode.model.snapshot import ComponentView, GroupView, Snapshot
@@ -74,7 +75,9 @@ def update_component_incidents(snapshot: Snapshot, next_number: int) -> dict[str
     incidents: dict[str, Incident] = {}
     for name, component in snapshot.components.items():
         incident, fault = snapshot.component_incidents.get(name), component.last_fault
-        if component.spec.group or not component.should_run or component.state is ComponentState.READY:
+        is_untested = name == ROUTER and incident is not None and snapshot.ladder.failing_since
+        is_over = component.state is ComponentState.READY and not is_untested
+        if component.spec.group or not component.should_run or is_over:
             continue
         if incident is None and fault is not None and _has_failed(component):
             typical_s = snapshot.start_times.components.get(name)

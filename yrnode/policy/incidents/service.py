@@ -28,6 +28,7 @@ class Condition(str, Enum):
     RECOVERING = "recovering"  # inside its engines
     DRAINING = "draining"
     UNHEALTHY = "unhealthy"  # does not work, and does not restart now
+    UNANSWERED = "unanswered"  # requests through the router fail, and the faulty part is not known
     UNREACHABLE = "unreachable"
     FAILED = "failed"
     STOPPED = "stopped"
@@ -52,6 +53,7 @@ _STATES = {
         Condition.RESTARTING,
         Condition.RECOVERING,
         Condition.UNHEALTHY,
+        Condition.UNANSWERED,
         Condition.UNREACHABLE,
         Condition.FAILED,
     ),
@@ -116,11 +118,10 @@ def evaluate_group(
         return ServicePart(Condition.STARTING)
     unknown = [node for node, value in phases.items() if value == Condition.UNKNOWN.value]
     known = set(phases.values()) - {Condition.UNKNOWN.value}
-    # While it waits for etcd, a node's report or a coupled group, an incident stays open although the group serves.
+    # While it waits for etcd, a node's report, a coupled group or the router's test, an incident stays open.
     is_coupled = (snapshot.groups.get(name) or snapshot.group_layouts[name]).coupled_groups
-    may_be_over = (
-        record.incident and known == {Phase.READY.value} and (unknown or is_coupled or not snapshot.cluster_synced)
-    )
+    is_kept_open = unknown or is_coupled or not snapshot.cluster_synced or find_service_failure(problems)
+    may_be_over = record.incident and known == {Phase.READY.value} and is_kept_open
     if record.recovery.is_active or (record.recovery.count and record.incident and not may_be_over):
         return ServicePart(Condition.RECOVERING, snapshot.now - incident.duration_s if incident else None)
     if (incident is not None and not may_be_over) or record.state is GroupState.FAILED:
@@ -211,7 +212,10 @@ def evaluate_router(
             [name for name in layout.groups if groups[name].condition not in (Condition.STARTING, Condition.STOPPED)]
         )
         return ServicePart(Condition.UNREACHABLE, unknown.since) if is_lost and is_needed and not health else unknown
-    if incident is not None:
+    failure = find_service_failure(health.problems)
+    if failure is not None and set(layout.groups) <= set(failure.blocks):
+        return ServicePart(Condition.UNANSWERED, snapshot.to_monotonic(failure.since))
+    if incident is not None and not (failure and health.routed_groups):
         return ServicePart(Condition.RESTARTING, snapshot.now - incident.duration_s)
     if not health.routed_groups:
         for problem in (problem for problem in health.problems if problem.cause.component == ROUTER):
@@ -224,6 +228,11 @@ def evaluate_router(
     since = snapshot.now if snapshot.unrouted_since is None else snapshot.unrouted_since
     is_late = snapshot.now - since >= ROUTER_START_S
     return ServicePart(Condition.UNHEALTHY, since) if is_late else ServicePart(Condition.STARTING)
+
+
+def find_service_failure(problems: Sequence[Problem]) -> Problem | None:
+    """Return the problem that the router's node has until a request through the router is answered again."""
+    return next((p for p in problems if p.cause.reason in (Reason.SERVICE_FAILED, Reason.NO_REMEDY)), None)
 
 
 def find_unrouted_replicas(

@@ -1,0 +1,79 @@
+"""The ladder of remedies for a service that fails although no rank reports a fault (`policy/ladder.py`)."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+
+from yrnode.model.cause import Cause
+from yrnode.model.formats import Extensible, OpenEnum
+from yrnode.model.limits import Count, Name, Text, WallTime
+
+
+class Remedy(OpenEnum):
+    """What is restarted, in the order of the cost."""
+
+    ROUTER = "router"
+    DECODE = "decode"
+    GROUPS = "groups"  # prefill and decode together, or all replicas
+    CACHE = "cache"
+
+
+@dataclass(frozen=True)
+class Step(Extensible):
+    """One remedy, and what it ends: the `generations` of groups, or the `instance` of the router.
+
+    No later generation or instance matches, so each restarts once, however often the step is read.
+    """
+
+    remedy: Remedy
+    cause: Cause
+    generations: Mapping[Name, Count] = field(default_factory=dict)
+    instance: Name = ""
+
+
+@dataclass(frozen=True)
+class Ladder(Extensible):
+    """What the router's node saves.
+
+    `passed_with`: the revision of the router and of each of its groups when the test was last answered. `began_at`:
+    the last time that a first step was taken. `helped`: the remedy that has last ended a failure.
+
+    Of the present failure: `failing_since`, 0 without one; `detail`, what the test has shown; `steps`, oldest first;
+    `is_exhausted`, if no remedy is left.
+    """
+
+    passed_with: Mapping[Name, Name] = field(default_factory=dict)
+    began_at: WallTime = 0.0
+    helped: Remedy | None = None
+    failing_since: WallTime = 0.0
+    detail: Text = ""
+    steps: tuple[Step, ...] = ()
+    is_exhausted: bool = False
+
+    @property
+    def tried(self) -> tuple[Remedy, ...]:
+        return tuple(step.remedy for step in self.steps)
+
+
+@dataclass(frozen=True)
+class LadderReport:
+    """What a node publishes. `answering_groups`: its ranks of these groups have just answered a client. `step`: the
+    latest one, from the router's node."""
+
+    answering_groups: tuple[Name, ...] = ()
+    step: Step | None = None
+
+
+@dataclass(frozen=True)
+class ServiceRoute:
+    """The groups that a request through the router can reach now.
+
+    `answering`: those of them that give the answer, which is all but prefill. `generation`: changes with each restart
+    of one of them, which makes earlier tests outdated.
+    """
+
+    groups: tuple[str, ...]
+    answering: tuple[str, ...]
+    generation: int
+    clients_succeed: bool = field(default=False, compare=False)
