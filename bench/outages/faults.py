@@ -107,7 +107,13 @@ async def engine_raises(trial: Trial) -> None:
     trial.write("engine", "raise")
 
 
-@fault(loads=("idle", "steady", "retrying"), lead_s=CALIBRATION_S, checks={"rank.answers": {"mode": "act"}})
+@fault(
+    layouts=("single",),
+    lead_s=CALIBRATION_S,
+    loads=("idle", "steady", "retrying"),
+    args={"fake-token-time": 0.02},
+    checks={"rank.answers": {"mode": "act"}},
+)
 async def engine_answers_nonsense(trial: Trial) -> None:
     trial.write("engine", "garbage")
 
