@@ -146,6 +146,11 @@ CASES: dict[str, tuple[list[Event], Snapshot, list[str]]] = {
         layout(npus=1),
         ["3 the same fault: RuntimeError: error code is 507054"],
     ),
+    "the exception of a probe": (
+        series(*[crash("ServerDisconnectedError", reason=Reason.CHECK_FAILED)] * 3),
+        layout(),
+        ["3 the same fault: ServerDisconnectedError"],
+    ),
     "a native crash": (
         series(*[crash("Fatal Python error: Segmentation fault; exited: pid 7", error="native-crash")] * 3),
         layout(),

@@ -16,7 +16,7 @@ class Restarts(Model):
     max_delay: MaxDelay = Field(default="1m", validate_default=True)
     """The longest delay for etcd, the worker and the router."""
     group_max_delay: MaxDelay = Field(default="10m", validate_default=True)
-    """The longest delay for a group of ranks."""
+    """The longest delay for a group of ranks. One that was ready waits for at most 10 s."""
     limit: Annotated[int, Field(ge=0)] | None = None
     """After this many consecutive restarts, the next failure leaves a component or group `failed` until an operator
     restarts it. No limit when left out."""

@@ -31,7 +31,6 @@ _DEVICE = re.compile(r"\b(?:chip ?id|device(?:[ _]?id)?|npu)[ :=]{1,2}(\d{1,2})\
 DEVICE_ERRORS = frozenset({"memory-fault", "device-unavailable", "npu-exception"})
 REQUEST_ERRORS = frozenset({"start-rejected", "npu-memory", "npu-exception", "npu-operator", "native-crash"})
 """The known errors that a faulty device can cause, and those that a request can cause."""
-_WHILE_SERVING = (Reason.EXITED, Reason.CHECK_FAILED, Reason.ENGINE_FAULT, Reason.HUNG)
 
 
 @dataclass(frozen=True)
@@ -60,9 +59,18 @@ def compute_signature(cause: Cause) -> Signature:
     stable = normalize_text(text)[:COMPARED_LENGTH]
     key = (stable, *codes) if exception else (stable, *codes, cause.reason.value, str(cause.exit_code))
     is_exhaustion = cause.reason is Reason.OUT_OF_MEMORY or _EXHAUSTION.search(detail) is not None
-    is_crash = bool(exception) and cause.reason in _WHILE_SERVING and (known is None or known.name in REQUEST_ERRORS)
+    is_crash = (
+        bool(exception) and _has_failed_while_serving(cause) and (known is None or known.name in REQUEST_ERRORS)
+    )
     device = _find_device(detail) if known and known.name in DEVICE_ERRORS else None
     return Signature(" ".join(key), text, is_crash, is_exhaustion, device)
+
+
+def _has_failed_while_serving(cause: Cause) -> bool:
+    """Without an error from the log, the exception in the detail of a check may be that of the probe."""
+    if cause.reason in (Reason.CHECK_FAILED, Reason.HUNG):
+        return bool(cause.error)
+    return cause.reason in (Reason.EXITED, Reason.ENGINE_FAULT)
 
 
 def normalize_text(text: str) -> str:
