@@ -47,7 +47,9 @@ def test_held_blocks_end_serving_and_restart_the_group(lab):
 
 
 def test_a_rank_that_balance_scheduling_starves_is_not_restarted(lab):
-    group = build_group(lab, {"n0": 1, "n1": 1}, model="moe", args={"max-num-seqs": 2})
+    # With the variable alone, the engines of 0.26 do not exchange their numbers of requests.
+    args = {"max-num-seqs": 2, "additional-config": {"enable_balance_scheduling": True}}
+    group = build_group(lab, {"n0": 1, "n1": 1}, model="moe", args=args)
     env = {"VLLM_ASCEND_BALANCE_SCHEDULING": "1", "ASCEND_LAB_STEP_SECONDS": "0.1"}
     with running(build_cluster_file(lab, {"serve": group}, env=env, more=CHECKS), 2) as cluster:
         node = cluster["n0"]

@@ -259,6 +259,16 @@ async def test_errors_are_repeated_until_a_client_succeeds(rank: Rank) -> None:
     assert (await rank.checks.probe_canary()).measurements == {"clients_succeed": 1}
 
 
+@pytest.mark.parametrize(("tokens", "status"), [(50, UNKNOWN), (0, FAIL)])
+async def test_status_503_is_no_error_while_the_engine_works(rank: Rank, tokens: int, status: CheckStatus) -> None:
+    rank.status, rank.load = 503, 9
+    for _ in range(10):
+        rank.tokens, rank.errors = rank.tokens + tokens, rank.errors + 5
+        await rank.checks.probe_progress()
+        result = await rank.checks.probe_canary()
+    assert (result.status, "HTTP 503" in result.detail) == (status, True)
+
+
 async def test_invalid_bodies_are_found_although_the_server_counts_successes(rank: Rank) -> None:
     rank.body, rank.waiting, rank.load = "", 0, 2
     for _ in range(20):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import ssl
 import subprocess
+from collections import defaultdict
 from typing import Any
 
 import aiohttp
@@ -177,7 +178,7 @@ def test_request_errors_are_short() -> None:
 
 async def test_every_kind_of_check_can_be_created() -> None:
     for kind in CHECK_CLASSES:
-        check = create_check(CheckSpec("x", kind, 1.0, 1.0, params={"cluster_name": ""}), create_context())
+        check = create_check(CheckSpec("x", kind, 1.0, 1.0, params=defaultdict(str)), create_context())
         await check.close()
     with pytest.raises(KeyError):
         create_check(CheckSpec("x", "no-such", 1.0, 1.0), create_context())

@@ -129,7 +129,7 @@ def test_the_checks_of_a_headless_server_use_the_settings_of_its_head(create_hos
 def test_a_head_without_other_servers_has_no_data_parallel_flags(create_host: HostOf) -> None:
     spec = by_name(create_host(BASE.replace("model:", "mode: headless, model:")))["rank/serve/0"]
     assert not [f for f in flags(spec.argv) if f.startswith("data-parallel") or f in ("headless", "api-server-count")]
-    assert not any("ranks" in c.params for c in spec.checks)
+    assert not any(c.params.get("ranks") for c in spec.checks)
     assert next(c.params["load"] for c in spec.checks if c.name == "progress") is True
 
 

@@ -107,7 +107,9 @@ class CanaryCheck(PeriodicCompletionCheck):
         if not activity.missed_canaries:
             self._unanswered_since = time.time()
         if (result := await self._await_answer(activity, prompt, timeout_s)) is not None:
-            return result
+            works = self.get_time() - activity.worked_for_clients_at < activity.stall_threshold_s
+            is_full = "unavailable" in result.measurements and works
+            return unknown(f"{result.detail}, but other requests make progress") if is_full else result
         delay_s = time.monotonic() - started_at - timeout_s
         if delay_s > MAX_TIMER_DELAY_S:
             return unknown(f"event loop stalled for {delay_s:.1f} s; canary discarded")

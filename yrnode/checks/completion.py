@@ -211,6 +211,8 @@ def evaluate_completion(
     if 400 <= status < 500 or status == 501:
         outcome = "not supported" if status in _OTHER_KIND else "rejected"
         return _reject(f"canary {outcome} (HTTP {status}: {describe_error(body)})")
+    if status == 503:
+        return fail(f"{kind.name}: HTTP {status}: {describe_error(body)}", unavailable=1)
     if status != 200:
         return fail(f"{kind.name}: HTTP {status}: {describe_error(body)}")
     try:

@@ -38,6 +38,7 @@ class Measurements(TypedDict, total=False):
     missed: float  # `canary`: test requests in a row without an answer
     refused: float  # flag of `canary`: the server rejects the test request, but answers
     invalid_body: float  # flag of `canary`: the status is 200, but the body is no answer
+    unavailable: float  # flag of `canary`: the status is 503, as with a full queue
     asleep: float  # flag of `sleep`
     stopped_s: float  # `engine`: for how long one of its processes has been seen stopped
     no_cpu: float  # flag of `engine`: its processes use no CPU time, and it waits for no rank of another node

@@ -168,7 +168,8 @@ def _find_failed_health(rank: ComponentView, snapshot: Snapshot) -> Symptom | No
 def _find_failing_clients(rank: ComponentView, _: Snapshot) -> Symptom | None:
     """Only tests succeed. That is a fault of the rank if clients were served until then."""
     progress = _get_progress(rank)
-    if "failing_s" not in progress:
+    # Without a result of the canary, the errors may be those of a full queue.
+    if "failing_s" not in progress or not (rank.get_result("canary").status is CheckStatus.OK or _is_untested(rank)):
         return None
     message = "answers clients only with errors"
     cause = Cause(Reason.CHECK_FAILED, message, rank.get_result("progress").detail, rank.name, still_answers=True)

@@ -113,6 +113,8 @@ def estimate_start_time(components: Iterable[str], groups: Iterable[str], snapsh
 def estimate_remaining_time(snapshot: Snapshot) -> float | None:
     """Return how long it usually takes from now until this node is ready. None if that is not known, or overdue."""
     unready = readiness.list_unready_components(snapshot)
+    if any(component.state is ComponentState.UNHEALTHY for component in unready):
+        return None
     total_s = estimate_start_time(
         [c.name for c in unready], [c.spec.group for c in unready if c.spec.group], snapshot
     )
