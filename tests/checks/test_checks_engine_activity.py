@@ -146,6 +146,18 @@ def test_a_test_may_be_counted_one_reading_later() -> None:
     assert activity.get_requests_stalled_s(200) == 200
 
 
+@pytest.mark.parametrize(
+    ("every_s", "tokens", "is_client"), [(8, 1, False), (8, 0, False), (2, 1, True), (8, 2, True)]
+)
+def test_the_test_of_the_router_is_no_client(every_s: int, tokens: int, is_client: bool) -> None:
+    activity = EngineActivity(router_period_s=8)
+    for now in range(0, 100, 2):
+        count = now // every_s
+        read(activity, now, 5, tokens=tokens * count, successes=count, flops=1 + count)
+    assert activity.do_clients_succeed(100) is is_client
+    assert (activity.get_requests_stalled_s(100) < 10) is is_client
+
+
 def test_tests_that_were_never_counted_do_not_hide_later_clients() -> None:
     activity = EngineActivity()
     for now in range(50):

@@ -40,6 +40,7 @@ class EngineActivity:
     `client_requests`: in flight, without tests. `missed_canaries`, `lost_retrievals`: consecutive ones without an
     answer in time. `client_errors`: since the last success of a client. `longest_stall_s`: the longest stall that
     ended by itself, over all instances of the component. `is_silent`: the API server has not answered in time.
+    `router_period_s`: of the router's test, if that reaches this engine.
     """
 
     instance: str = ""
@@ -54,6 +55,7 @@ class EngineActivity:
     lost_retrievals: int = 0
     longest_stall_s: float = 0.0
     stall_threshold_s: float = 10.0
+    router_period_s: float = math.inf
     overtaken: OvertakenRequests = field(default_factory=OvertakenRequests)
     worked_at: float = -math.inf
     worked_for_clients_at: float = -math.inf
@@ -64,6 +66,8 @@ class EngineActivity:
     _demand_since: float = math.inf
     _clients_since: float = math.inf
     _backlog_since: float = math.inf
+    _read_at: float = -math.inf
+    _router_test_at: float = -math.inf
     _tests: list[_Test] = field(default_factory=list)
 
     @property
@@ -126,6 +130,9 @@ class EngineActivity:
         # A test is too short for chunks, so work without output is that of a client, even while a test waits.
         is_chunk = not has_output and all(test.readings == math.inf for test in self._tests)
         tokens, successes, errors = self._subtract_tests(tokens, successes, reading.errors - before.errors)
+        if self._is_router_test(tokens, successes, now):
+            tokens, successes, self._router_test_at = 0, 0, now
+        self._read_at = now
         if reading.has_computed_since(before):
             is_for_clients = tokens > 0 or successes > 0 or is_chunk
             (self.record_client_work if is_for_clients else self.record_answer)(now)
@@ -145,6 +152,12 @@ class EngineActivity:
             test.readings -= 1
         self._tests = [test for test in self._tests if test.readings and (test.outcomes or test.readings == math.inf)]
         return tokens, successes, errors
+
+    def _is_router_test(self, tokens: float, successes: float, now: float) -> bool:
+        """Another node may send it, so it is recognized by its single token and its rate."""
+        if now - self._router_test_at < self.router_period_s / 2 or self.router_period_s == math.inf:
+            return False
+        return 0 < successes <= 1 + (now - self._read_at) / self.router_period_s and tokens <= successes
 
     def do_clients_succeed(self, at: float) -> bool:
         return at - self.client_success_at < SUCCESS_FACTOR * self.stall_threshold_s

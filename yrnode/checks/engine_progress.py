@@ -40,7 +40,8 @@ WAIT_SHARE = 0.8
 class EngineProgressCheck(Check):
     """params: `url`, `group`, `load` (whether the server counts its load), `stall_timeout_s`, `seats` (see
     `FullRanks`), `ranks` (only with several engines, which are then evaluated separately), `kv_source` (only for
-    decode ranks: the prefill group). `policy/delivery.py` judges its measurements.
+    decode ranks: the prefill group), `router_period_s` (only behind a router). `policy/delivery.py` decides by its
+    measurements.
     """
 
     _reading: asyncio.Task[None] | None = None
@@ -56,6 +57,7 @@ class EngineProgressCheck(Check):
         activities = [self.get_activity(replace(target, engine=rank)) for rank in self._ranks or (None,)]
         for activity in activities:
             activity.stall_threshold_s = stall_limit.STALL_PERIODS * self.spec.period_s
+            activity.router_period_s = self.params.get("router_period_s", math.inf)
         error = await self._await_reading(target, activities)
         now = self.get_time()
         results = [self._evaluate(activity, error, now) for activity in activities]

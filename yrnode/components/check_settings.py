@@ -11,6 +11,7 @@ from yrnode.model.errors import UsageError
 from yrnode.model.spec import SWITCHED_OFF, CheckSpec, ComponentSpec
 
 MAX_POLL_PERIOD_S = 1.0
+ROUTER_TEST_PERIOD_S = 8.0
 TIMEOUT_MARGIN_S = 5.0
 """Checks that send prompts have time limits of their own, which must expire first."""
 PROCESS_CHECK = CheckSpec("process", "process", 1.0, 1.0, needs_corroboration=True, host_only=True)
@@ -62,6 +63,14 @@ def _configure_check(cluster: Cluster, key: str, check: CheckSpec) -> CheckSpec:
     switches = (key, "rank.canary") if check.name in ("cache", *ANSWER_CHECKS) else (key,)
     off = next((name for name in switches if name in cluster.checks and cluster.checks[name].mode == "off"), None)
     return switch_off(check, f"{off} is switched off") if off else check
+
+
+def get_router_test_period_s(cluster: Cluster) -> float:
+    """Infinite if the test is switched off."""
+    settings = cluster.checks.get("router.completion")
+    if settings is None:
+        return ROUTER_TEST_PERIOD_S
+    return math.inf if settings.mode == "off" else settings.period or ROUTER_TEST_PERIOD_S
 
 
 def switch_off(check: CheckSpec, reason: str) -> CheckSpec:

@@ -6,6 +6,7 @@ import re
 import site
 import sys
 from collections.abc import Iterable
+from dataclasses import replace
 from importlib.machinery import PathFinder
 from pathlib import Path
 from typing import Any
@@ -15,7 +16,7 @@ import aiohttp
 
 from yrnode.components import environment, proxy_variables, vllm, vllm_python
 from yrnode.components.account import build_login_variables, find_account_or_default
-from yrnode.components.check_settings import switch_off
+from yrnode.components.check_settings import ROUTER_TEST_PERIOD_S, switch_off
 from yrnode.components.decode_ranks import is_decode_group
 from yrnode.components.exit_causes import create_exit_cause, list_messages
 from yrnode.components.host import Host
@@ -107,9 +108,8 @@ def build_spec(host: Host) -> ComponentSpec:
 def _build_checks(host: Host, router: Router, url: str) -> tuple[CheckSpec, ...]:
     health = CheckSpec("health", "http", 2.0, 5.0, gate=True, params={"url": url + get_router_health(router)})
     target = get_completion_target(host, url)
-    completion = CheckSpec(
-        "completion", "completion", 8.0, 4.0, 2, needs_corroboration=True, depends_on=("health",), params=target
-    )
+    completion = CheckSpec("completion", "completion", ROUTER_TEST_PERIOD_S, 4.0, 2, params=target)
+    completion = replace(completion, needs_corroboration=True, depends_on=("health",))
     hazard = find_prompt_hazard(host.cluster)
     return health, switch_off(completion, hazard) if hazard else completion
 

@@ -21,7 +21,7 @@ from yrnode.components import (
 )
 from yrnode.components.account import build_login_variables, find_account
 from yrnode.components.answer_checks import build_answer_checks
-from yrnode.components.check_settings import switch_off
+from yrnode.components.check_settings import get_router_test_period_s, switch_off
 from yrnode.components.exit_causes import create_exit_cause
 from yrnode.components.host import Host
 from yrnode.components.network import build_network_variables
@@ -208,6 +208,9 @@ def _build_checks(
     load = {"url": url, "load": tracks_load, "stall_timeout_s": STALL_TIMEOUT_S, **by_rank}
     load |= {"group": server.group, "kv_source": decode_ranks.find_prefill_group(host.cluster, server.group)}
     load["kv_targets"] = decode_ranks.list_decode_groups(host.cluster, server.group)
+    # Each request to a prefill rank has a single token, as the router's test has.
+    if server.group in layout.list_router_groups(host.cluster) and not load["kv_targets"]:
+        load["router_period_s"] = get_router_test_period_s(host.cluster)
     load["seats"] = _get_seats(args, spec.env)
     load["abort_timeout_s"] = _get_number(spec.env, "VLLM_MOONCAKE_ABORT_REQUEST_TIMEOUT", 0) or ABORT_TIMEOUT_S
     # All ranks of a group wait for the slowest one, which may run on another node.
