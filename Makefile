@@ -166,6 +166,10 @@ ifneq ($(filter serve-again-ascend%,$(ONLY)),)
 # Recovery with the newest vllm-ascend alone.
 bench: $(VENV)/.dev $(NEWEST_LAB)
 	@YRNODE_ASCEND_RELEASES="$(RELEASES)" $(PY) -m bench.serve_again --only "$(ONLY)" $(ARGS)
+else ifeq ($(ONLY),wrong-answers)
+# Downloads a model of 270 MB, and takes about 40 minutes. `ARGS="--probes 100 --faults nan"` shortens it.
+bench: $(VENV)/.dev $(VLLM)/env.sh
+	@YRNODE_VLLM_LAB=$(CURDIR)/$(VLLM) $(PY) -m bench.wrong_answers $(ARGS)
 else ifneq ($(filter serve-again%,$(ONLY)),)
 # Recovery with a real vLLM. `ONLY=serve-again-hang` measures one row, `ARGS="--pairs 1"` shortens the comparisons.
 bench: $(VENV)/.dev $(VLLM)/env.sh $(ROUTER)/bin/vllm-router $(if $(filter serve-again,$(ONLY)),$(NEWEST_LAB))

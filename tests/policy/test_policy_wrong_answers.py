@@ -56,19 +56,20 @@ def test_calibration(answers: str, passed: bool, failed: bool) -> None:
 
 
 @pytest.mark.parametrize(
-    ("answers", "calibrated", "previous", "broken"),
+    ("answers", "weight", "previous", "broken"),
     [
-        ({"a": "-------+", "b": "++"}, "ab", "", "a"),
-        ({"a": "------++"}, "a", "", ""),
-        ({"a": "----????", "b": "uuuuuuuu"}, "ab", "", ""),
-        ({"a": "-" * 8, "b": "-" * 8, "c": "++"}, "", "", ""),
-        ({"a": "-" * 8, "b": "-" * 8, "c": "-" * 8}, "", "", "abc"),
-        ({"a": "++++++--", "b": "+++++++-", "c": "??"}, "abc", "abc", "ac"),
+        ({"a": "-------+", "b": "++"}, 59, "", "a"),
+        ({"a": "------++"}, 59, "", ""),
+        ({"a": "----????", "b": "uuuuuuuu"}, 59, "", ""),
+        ({"a": "-" * 8, "b": "-" * 8, "c": "++"}, 3, "", ""),
+        ({"a": "-" * 8, "b": "++"}, 9, "", "a"),
+        ({"a": "-" * 8, "b": "-" * 8, "c": "-" * 8}, 3, "", "abc"),
+        ({"a": "++++++--", "b": "+++++++-", "c": "??"}, 3, "abc", "ac"),
     ],
 )
-def test_confirmation(answers: dict[str, str], calibrated: str, previous: str, broken: str) -> None:
+def test_confirmation(answers: dict[str, str], weight: int, previous: str, broken: str) -> None:
     outcomes = {kind: parse(text) for kind, text in answers.items()}
-    assert calibration.find_broken_kinds(outcomes, calibrated, previous) == list(broken)
+    assert calibration.find_broken_kinds(outcomes, dict.fromkeys(answers, weight), previous) == list(broken)
 
 
 @pytest.mark.parametrize(

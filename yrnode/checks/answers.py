@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from random import Random
 
 from yrnode.checks.answer_probes import CHAT, PROBES, create_recall_probe, select_sentences
@@ -68,14 +68,14 @@ class AnswersCheck(ProbingCheck):
     def _get_calibrations(self) -> dict[str, Calibration]:
         return {kind: self._records.get_calibration(self._model, kind) for kind in self._kinds}
 
-    def _list_kinds(self, is_wanted: Callable[[Calibration], bool]) -> list[str]:
+    def _get_weights(self) -> dict[str, int]:
         """Until a new revision is the good one, it must also pass the kinds of the previous model."""
         group, get = self.params["group"], self._records.get_calibration
         good = self._records.get_good(group).model if self.context.is_on_trial(group) else self._model
-        return [kind for kind in self._kinds if is_wanted(get(self._model, kind)) or is_wanted(get(good, kind))]
+        return {kind: max(get(self._model, kind).weight, get(good, kind).weight) for kind in self._kinds}
 
     def _list_calibrated(self) -> list[str]:
-        return self._list_kinds(lambda found: found.has_passed)
+        return [kind for kind, weight in self._get_weights().items() if weight >= calibration.REQUIRED_RIGHT]
 
     def _select_kinds(self) -> list[str]:
         """Return the kinds of which a probe is due."""
@@ -107,26 +107,22 @@ class AnswersCheck(ProbingCheck):
             self._kinds = [MEANING]
             return await self._test_kinds(target, self._begin_instance())
         self._is_answering = Outcome.UNANSWERED not in outcomes.values()
-        calibrated = self._list_calibrated()
-        witnesses = calibration.list_witnesses(calibrated, self._list_kinds(lambda found: found.is_promising))
-        witnesses += [kind for kind in self._broken if kind not in witnesses]
-        if any(
-            outcomes.get(kind) is (Outcome.RIGHT if kind in self._broken else Outcome.WRONG) for kind in witnesses
-        ):
-            await self._confirm_kinds(target, witnesses, calibrated)
+        weights = {kind: weight for kind, weight in self._get_weights().items() if weight or kind in self._broken}
+        if any(outcomes.get(kind) is (Outcome.RIGHT if kind in self._broken else Outcome.WRONG) for kind in weights):
+            await self._confirm_kinds(target, weights)
         if not self._broken:
             self._continue_calibration(outcomes)
 
-    async def _confirm_kinds(self, target: CheckTarget, kinds: Sequence[str], calibrated: Sequence[str]) -> None:
+    async def _confirm_kinds(self, target: CheckTarget, weights: Mapping[str, int]) -> None:
         """Send two probes of each kind, and the others only where they can change its state."""
-        outcomes: dict[str, list[Outcome]] = {kind: [] for kind in kinds}
+        outcomes: dict[str, list[Outcome]] = {kind: [] for kind in weights}
         first = calibration.ALLOWED_MISSES + 1
         for count in (first, calibration.CONFIRMATION_PROBES - first):
-            unsettled = [kind for kind in kinds if not calibration.is_settled(outcomes[kind], kind in self._broken)]
+            unsettled = [kind for kind in weights if not calibration.is_settled(outcomes[kind], kind in self._broken)]
             batch = [kind for kind in unsettled for _ in range(count)]
             for kind, outcome in zip(batch, await self._send_probes(target, batch), strict=True):
                 outcomes[kind].append(outcome)
-        self._broken = calibration.find_broken_kinds(outcomes, calibrated, self._broken)
+        self._broken = calibration.find_broken_kinds(outcomes, weights, self._broken)
 
     def _continue_calibration(self, outcomes: Mapping[str, Outcome]) -> None:
         changes = {

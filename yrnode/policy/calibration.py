@@ -11,8 +11,9 @@ from enum import Enum
 
 REQUIRED_RIGHT, ALLOWED_MISSES = 59, 1
 CONFIRMATION_PROBES = 8
-EARLY_RIGHT, EARLY_KINDS = 3, 3
-"""During the calibration, so many kinds count if they break together, and each was right so often and never wrong."""
+EARLY_RIGHT, EARLY_TOTAL = 3, 9
+"""During the calibration, kinds count that were never wrong: if each was right 3 times, and the broken ones 9 times
+together. A kind that the model only guesses causes such an alarm with a probability below 1 in 10,000."""
 
 
 class Outcome(Enum):
@@ -42,19 +43,14 @@ class Calibration:
         return not self.has_passed and not self.has_failed
 
     @property
-    def is_promising(self) -> bool:
-        return self.right >= EARLY_RIGHT and not self.missed
+    def weight(self) -> int:
+        """How many right answers show that later wrong ones are a fault."""
+        return self.right if self.has_passed or (self.right >= EARLY_RIGHT and not self.missed) else 0
 
     def add(self, outcome: Outcome) -> Calibration:
         if not self.is_open or outcome is Outcome.UNANSWERED:
             return self
         return Calibration(self.right + (outcome is Outcome.RIGHT), self.missed + (outcome is not Outcome.RIGHT))
-
-
-def list_witnesses(calibrated: Sequence[str], promising: Sequence[str]) -> list[str]:
-    """Return the kinds whose wrong answers may lead to an alarm."""
-    witnesses = list(dict.fromkeys((*calibrated, *promising)))
-    return witnesses if len(witnesses) >= EARLY_KINDS else list(calibrated)
 
 
 def is_settled(outcomes: Sequence[Outcome], was_broken: bool) -> bool:
@@ -64,7 +60,7 @@ def is_settled(outcomes: Sequence[Outcome], was_broken: bool) -> bool:
 
 
 def find_broken_kinds(
-    outcomes: Mapping[str, Sequence[Outcome]], calibrated: Collection[str], previous: Collection[str]
+    outcomes: Mapping[str, Sequence[Outcome]], weights: Mapping[str, int], previous: Collection[str]
 ) -> list[str]:
     """Evaluate a confirmation. A kind that was broken needs as many right answers as it had wrong ones."""
     enough = CONFIRMATION_PROBES - ALLOWED_MISSES
@@ -73,4 +69,5 @@ def find_broken_kinds(
         for kind, found in outcomes.items()
         if (found.count(Outcome.RIGHT) < enough if kind in previous else found.count(Outcome.WRONG) >= enough)
     ]
-    return [kind for kind in broken if len(broken) >= EARLY_KINDS or kind in calibrated or kind in previous]
+    is_proven = sum(weights[kind] for kind in broken) >= EARLY_TOTAL
+    return [kind for kind in broken if is_proven or kind in previous]
