@@ -197,6 +197,15 @@ def test_only_an_answer_counts_as_having_passed() -> None:
     assert settle(set_result(fresh, CheckStatus.OK)).ladder.passed_with
 
 
+@pytest.mark.parametrize(
+    ("has_passed", "ready_at", "state"),
+    [(False, 99.0, "starting"), (False, 80.0, "serving"), (True, 99.0, "serving")],
+)
+def test_a_new_service_serves_after_its_first_test(has_passed: bool, ready_at: float, state: str) -> None:
+    s = set_router(create_service(), ready_at=ready_at, checks={"completion": CheckHistory()})
+    assert get_status(s if has_passed else replace(s, ladder=Ladder()))["service"]["state"] == state
+
+
 def test_clients_that_keep_getting_answers_refute_the_test() -> None:
     s = publish(create_service(), "n2", answering_groups=("dec",))
     s = settle(set_result(s, CheckStatus.FAIL, confirmed=1))

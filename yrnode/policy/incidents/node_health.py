@@ -27,6 +27,8 @@ BLOCKED_AFTER_S = 2.0
 """A clean-up usually takes less than a second."""
 REVISION_BLOCKED_AFTER_S = 10.0
 REPEATED_FAILURES = 3
+FIRST_TEST_S = 10.0
+"""A new router counts as starting until its first test has a result, but for this long at most."""
 PERMANENT_REASONS = (Reason.CONFIGURATION, Reason.DATA_CORRUPTED)
 PEERS_CHECK: CheckName = "peers"
 LOGS_CHECK = "logs"
@@ -217,7 +219,17 @@ def _list_routed_groups(snapshot: Snapshot) -> tuple[str, ...] | None:
         return None
     if router.state is not ComponentState.READY or router.exit_cause or _is_service_down(snapshot):
         return ()
+    if _awaits_first_test(router, snapshot):
+        return ()
     return None if status is None else _list_served_groups(status, snapshot)
+
+
+def _awaits_first_test(router: ComponentView, snapshot: Snapshot) -> bool:
+    """A fault right after the first SERVING gets a remedy only if the test has passed by then."""
+    history = router.checks.get(ladder.COMPLETION_CHECK)
+    if history is None or history.passed or history.consecutive_failures or snapshot.ladder.passed_with:
+        return False
+    return snapshot.now - (router.ready_at or 0.0) < FIRST_TEST_S
 
 
 def _list_served_groups(status: RouterStatus, snapshot: Snapshot) -> tuple[str, ...]:
