@@ -29,6 +29,10 @@ def wait_for_problem(node: RunningNode, kind: str, generation: int) -> None:
     node.wait(f"problem {kind} in generation {generation}", is_shown, 120)
 
 
+def wait_for_service(node: RunningNode) -> None:
+    node.wait("the service", lambda: node.status().get("service", {}).get("state") == "serving", 120)
+
+
 def test_wrong_answers_are_reported_and_fail_a_rollout(tmp_path: Path) -> None:
     (bad := tmp_path / "bad").mkdir()
     (bad / "0.engine").write_text("lasting garbage")
@@ -40,7 +44,7 @@ def test_wrong_answers_are_reported_and_fail_a_rollout(tmp_path: Path) -> None:
         node.start()
         wait_for_problem(node, "wrong-answers", 1)
         (tmp_path / "0.engine").unlink()
-        node.wait("the service", lambda: node.status()["service"]["state"] == "serving", 120)
+        wait_for_service(node)
 
         wait_for_target(node, "serve", good=1)
         node.config.write_text(node.config.read_text().replace("    model: demo", "    model: copy"))
@@ -57,5 +61,5 @@ def test_mode_act_restarts_once(tmp_path: Path) -> None:
         wait_for_problem(node, "model-collapsed", 2)
         assert "gives wrong answers" in node.get_restart_cause()
         (tmp_path / "0.engine").unlink()
-        node.wait("the service", lambda: node.status()["service"]["state"] == "serving", 120)
-        assert node.status()["groups"]["serve"]["generation"] == 2
+        wait_for_service(node)
+        assert len(node.find_events("group-restarting")) == 1
