@@ -72,5 +72,5 @@ def test_decode_on_another_node_restarts_if_it_fails_all_transfers_of_a_new_pref
         assert first.cli("restart", "pre", "--yes", timeout=180).returncode in (0, 1)
         nodes.wait("a cure", lambda: first.find_events("remedy-helped"), 240)
         nodes.wait("the end", lambda: get_service(first).get("state") == "serving", 120)
-        assert list_steps(first) == ["step 1 is a restart of dec"]
+        assert list_steps(first)[-1].endswith("a restart of dec")
         assert (nodes.get_running_generation("pre"), nodes.get_running_generation("dec")) == (2, 2)

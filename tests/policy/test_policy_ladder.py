@@ -190,6 +190,18 @@ def test_these_results_are_no_failure_of_the_service(service: Snapshot) -> None:
     assert decide_change(service) is None
 
 
+@pytest.mark.parametrize(
+    ("group", "direct", "expected"),
+    [("dec", "ranks_fail", (Remedy.DECODE,)), ("pre", "ranks_answer", (Remedy.ROUTER,)), ("pre", "ranks_fail", ())],
+)
+def test_the_checks_of_a_rank_get_a_limited_time_unless_it_may_do_long_work(
+    group: str, direct: str, expected: tuple[Remedy, ...]
+) -> None:
+    s = settle(fail_test(add_fault(create_service(), group), **{direct: 1}))
+    assert not s.ladder.steps
+    assert settle(replace(s, now=s.now + 90)).ladder.tried == expected
+
+
 def test_only_an_answer_counts_as_having_passed() -> None:
     fresh = replace(create_service(), ladder=Ladder())
     assert not settle(set_result(fresh, CheckStatus.OK, queued=1)).ladder.passed_with

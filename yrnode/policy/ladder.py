@@ -31,6 +31,8 @@ MIN_INTERVAL_S = 3600.0
 """Between the first steps for two failures."""
 CLIENT_WINDOW_S = 60.0
 """A rank reports a success for 30 to 45 s, and takes the router's test for a client."""
+RANK_RULES_S = 90.0
+"""The checks of a rank that answers with errors restart it within this time, or not at all."""
 FAILURE = "requests through the router fail"
 TRANSFER_DETAIL = "KV transfer from"
 """In the result of a test request that a decode rank has failed."""
@@ -98,9 +100,7 @@ def _climb(route: ServiceRoute, test: Measurements, snapshot: Snapshot) -> Chang
     ladder = snapshot.ladder
     if not test.get("narrowed") or route.clients_succeed or _must_wait(route.groups, snapshot):
         return None
-    # Without a handshake, the checks of a decode rank cannot distinguish failed transfers from long work.
-    untested = "" if test.get("ranks_answer") or test.get("ranks_fail") else snapshot.router_layout.decode
-    if any(list_rank_faults(name, snapshot) for name in route.groups if name != untested):
+    if any(_is_left_to_ranks(name, test, snapshot) for name in route.groups):
         return None
     targets = _list_remedies(route, test, snapshot)
     untried = (remedy for remedy in (ladder.helped, *targets) if remedy in targets and remedy not in ladder.tried)
@@ -108,6 +108,18 @@ def _climb(route: ServiceRoute, test: Measurements, snapshot: Snapshot) -> Chang
         return _take_step(remedy, targets[remedy], snapshot)
     exhausted = replace(ladder, is_exhausted=True)
     return Change(exhausted, (EventType.REMEDIES_EXHAUSTED, describe_failure(replace(snapshot, ladder=exhausted))))
+
+
+def _is_left_to_ranks(group: str, test: Measurements, snapshot: Snapshot) -> bool:
+    """Whether the group's own checks have found a fault, and may still be about to cure it."""
+    if not list_rank_faults(group, snapshot):
+        return False
+    is_decode = group == snapshot.router_layout.decode
+    if is_decode and not test.get("ranks_answer") and not test.get("ranks_fail"):
+        # Without a handshake, its checks cannot distinguish failed transfers from long work.
+        return False
+    may_work_long = not is_decode and not test.get("ranks_answer")
+    return may_work_long or snapshot.now - _get_history(snapshot).failing_since < RANK_RULES_S
 
 
 def _list_remedies(route: ServiceRoute, test: Measurements, snapshot: Snapshot) -> dict[Remedy, tuple[str, ...]]:
