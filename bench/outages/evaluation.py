@@ -83,7 +83,7 @@ def _find_symptom(record: Record) -> str:
     if any(r.outcome == "wrong" for r in failed):
         return "wrong answers"
     first = min(failed, key=lambda r: r.sent_at, default=None)
-    is_quick = first is not None and first.ended_at - first.sent_at <= NORMAL_WAIT_S
+    is_quick = first is not None and first.ended_at - max(0.0, first.sent_at) <= NORMAL_WAIT_S
     return "errors" if is_quick and not record.idle_until else "silence"
 
 

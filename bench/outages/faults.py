@@ -289,14 +289,20 @@ async def long_prefill(trial: Trial) -> None:
     await trial.judge.send(0, padding=int(LONG * trial.timeouts.stall_s / STEP_S * PREFILL_CHUNK), is_long=True)
 
 
-@fault("harmless")
+@fault("harmless", loads=WITH_CLIENTS)
 async def busy_api_server(trial: Trial) -> None:
     duration_s = trial.timeouts.stall_s * 2 / 3
     trial.write("api", f"spin {duration_s}")
     await asyncio.sleep(duration_s)
 
 
-@fault("harmless", ("single", "lockstep"), args={"enable-sleep-mode": True}, env={"VLLM_SERVER_DEV_MODE": "1"})
+@fault(
+    "harmless",
+    ("single", "lockstep"),
+    WITH_CLIENTS,
+    args={"enable-sleep-mode": True},
+    env={"VLLM_SERVER_DEV_MODE": "1"},
+)
 async def sleep_mode(trial: Trial) -> None:
     for path, duration_s in (("sleep", LONG * trial.timeouts.stall_s), ("wake_up", 0)):
         for url in trial.deployment.urls:
