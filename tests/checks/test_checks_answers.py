@@ -120,7 +120,8 @@ async def test_a_fault_is_found_within_a_round_and_its_end_too(
     await lab.run(check := lab.create())
     lab.spoil = spoil
     result = await lab.run(check, len(KINDS))
-    assert f"of kind {kinds}, such as '!!!!'" in result.detail
+    assert f"of kind {kinds}, " in result.detail
+    assert ("such as '!!!!'" in result.detail) is (kinds != "cache"), "a wrong cache hit may show a user's text"
     assert (result.status, result.measurements["collapsed"]) == (CheckStatus.FAIL, collapsed)
     lab.spoil = lambda *_: False
     assert (await lab.run(check, len(KINDS))).status is CheckStatus.OK
@@ -131,7 +132,7 @@ async def test_wrong_blocks_of_another_rank(lab: Lab) -> None:
     lab.spoil = lambda name, prompt, _: (
         name == "own" and ("other", prompt) in {(n, b.get("prompt")) for n, b in lab.requests}
     )
-    assert "of kind shared-cache, such" in (await lab.run(lab.create(shares_cache=True))).detail
+    assert "of kind shared-cache, only" in (await lab.run(lab.create(shares_cache=True))).detail
 
 
 async def test_single_wrong_answers_and_errors_are_no_alarm(lab: Lab) -> None:

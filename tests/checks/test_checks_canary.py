@@ -41,7 +41,7 @@ class Checks:
         self.context = replace(create_context(http, clock=self.clock), list_group_urls=lambda _: self.group_urls)
         params |= {"url": url, "model": "m", "key": "", "group": "serve", "idle_s": 30.0, "answer_s": 0.2}
         params |= {"load": True, "stall_timeout_s": 180.0, "seats": 2}
-        self.canary_spec = CheckSpec("canary", "canary", 1.0, 35.0, params=params)
+        self.canary_spec = CheckSpec("canary", "canary", 1.0, 35.0, 2, params=params)
         self.canary = create_check(self.canary_spec, self.context)
         self.progress = create_check(CheckSpec("progress", "engine-progress", 2.0, 5.0, params=params), self.context)
 
@@ -249,24 +249,26 @@ async def test_a_rank_with_a_free_cache_may_wait_for_a_full_one(http, serve, own
 async def test_errors_are_repeated_until_a_client_succeeds(rank: Rank) -> None:
     rank.status = 500
     results = [await rank.checks.probe_canary(after_s) for after_s in (30.0, 0.01, 0.05)]
-    assert [(result.status, result.measurements) for result in results] == [(FAIL, {})] * 3
+    assert [result.status for result in results] == [FAIL] * 3
+    assert [result.measurements.get("errors_s") for result in results] == [None, None, pytest.approx(0.06)]
     assert rank.completions == 3
     rank.successes += 5
     await rank.checks.probe_progress()
     assert (await rank.checks.probe_canary()).status is OK
     rank.errors += 5
     await rank.checks.probe_progress(10.0)
-    assert (await rank.checks.probe_canary()).measurements == {"clients_succeed": 1}
+    results = [await rank.checks.probe_canary(0.1) for _ in range(2)]
+    assert results[1].measurements == {"errors_s": pytest.approx(0.1), "clients_succeed": 1}
 
 
 @pytest.mark.parametrize(("tokens", "status"), [(50, UNKNOWN), (0, FAIL)])
 async def test_status_503_is_no_error_while_the_engine_works(rank: Rank, tokens: int, status: CheckStatus) -> None:
-    rank.status, rank.load = 503, 9
+    rank.status, rank.load, rank.waiting, results = 503, 9, 0, []
     for _ in range(10):
         rank.tokens, rank.errors = rank.tokens + tokens, rank.errors + 5
         await rank.checks.probe_progress()
-        result = await rank.checks.probe_canary()
-    assert (result.status, "HTTP 503" in result.detail) == (status, True)
+        results.append(await rank.checks.probe_canary(3.0))
+    assert {result.status for result in results if "HTTP 503" in result.detail} == {status}
 
 
 async def test_invalid_bodies_are_found_although_the_server_counts_successes(rank: Rank) -> None:
@@ -275,7 +277,7 @@ async def test_invalid_bodies_are_found_although_the_server_counts_successes(ran
         rank.tokens, rank.successes = rank.tokens + 50, rank.successes + 5
         await rank.checks.probe_progress()
         result = await rank.checks.probe_canary()
-    assert (result.status, result.measurements) == (FAIL, {"invalid_body": 1})
+    assert (result.status, set(result.measurements)) == (FAIL, {"invalid_body", "errors_s"})
 
 
 @pytest.mark.parametrize("were_served", [True, False])
@@ -333,8 +335,28 @@ async def test_an_api_server_that_answers_late_is_silent_until_then(http, serve)
     assert (await checks.probe_progress()).status is OK
 
 
+async def test_a_wake_up_that_does_not_end_is_no_sleep(rank: Rank) -> None:
+    sleep = create_check(replace(rank.checks.canary_spec, kind="sleep"), rank.checks.context)
+    rank.is_sleeping = True
+    await sleep.probe(RANK)
+    sleep.params = {**sleep.params, "url": f"http://127.0.0.1:{free_port()}"}
+    for after_s, is_asleep in ((179, True), (1, False)):
+        rank.checks.clock.now += after_s
+        assert ("asleep" in (await sleep.probe(RANK)).measurements) is is_asleep
+        assert rank.checks.activity.is_asleep is is_asleep
+
+
+async def test_a_headless_server_passes_if_its_engines_work_for_clients(http, serve) -> None:
+    rank = await start_rank(http, serve, status=503)
+    checks, results = Checks(http, rank.url, ranks=(0,), idle=False), []
+    for rank.tokens in (0, 50):
+        results.append(await checks.probe_canary(1.0))
+    results.append(await checks.probe_canary(1.0))
+    assert (results[0].status, any(result.passes_gate for result in results)) == (FAIL, True)
+
+
 async def test_a_sleeping_rank_gets_no_canary(rank: Rank) -> None:
-    sleep = create_check(CheckSpec("sleep", "sleep", 1.0, 60.0, params={"url": rank.url}), rank.checks.context)
+    sleep = create_check(replace(rank.checks.canary_spec, kind="sleep"), rank.checks.context)
     rank.is_sleeping, rank.load = True, 2
     assert (await sleep.probe(RANK)).measurements == {"asleep": 1}
     for _ in range(3):

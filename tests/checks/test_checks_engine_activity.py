@@ -36,7 +36,7 @@ def test_the_metrics_of_a_page() -> None:
     assert parse_engine_metrics(PAGE) == EngineReading(True, 70, 1.5e12, 9, 3, 11, 0, 2, 3, 1, 0.5)
     assert parse_engine_metrics(b"process_cpu_seconds_total 1\n") == EngineReading()
     own, other = parse_metrics_by_engine(PAGE, (0, 1))
-    assert (own.errors, own.answers) == (1, None), "the API server's counters belong to no engine"
+    assert (own.errors, own.answers) == (1, 11), "the API server's errors belong to no engine"
     assert not other.has_metrics
 
 
@@ -176,6 +176,13 @@ def test_a_success_of_the_engine_is_none_if_the_api_server_fails() -> None:
     assert (activity.client_errors, activity.do_clients_succeed(8)) == (7, False)
     read(activity, 8, 1, tokens=8, successes=8, errors=8, answers=4)
     assert (activity.client_errors, activity.do_clients_succeed(8)) == (0, True)
+
+
+def test_errors_beside_long_answers_do_not_count() -> None:
+    activity = EngineActivity()
+    for now in range(100):
+        read(activity, now, 3, tokens=50 * now, errors=now, answers=0)
+    assert activity.client_errors == 0
 
 
 def test_errors_of_tests_are_not_those_of_clients_and_old_ones_are_forgotten() -> None:

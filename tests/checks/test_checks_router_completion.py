@@ -176,8 +176,18 @@ async def test_a_short_answer_to_another_check_does_not_end_a_failure(service):
 async def test_decode_is_asked_directly_and_only_through_prefill(service, status, place, expected):
     service.router.status, service.decode.status = 500, status
     service.prefill.body = {**COMPLETION, "kv_transfer_params": place}
-    assert set((await service.run(3))[-1].measurements) == {"route", "confirmed", "narrowed", *expected}
+    found = set((await service.run(3))[-1].measurements)
+    assert found == {"route", "confirmed", "narrowed", "just_narrowed", *expected}
     assert all(request["kv_transfer_params"] == PLACE for request in service.decode.requests)
+
+
+@pytest.mark.parametrize("full", ["prefill", "decode"])
+async def test_a_full_queue_is_left_to_the_checks_of_its_rank(service, full):
+    service.router.status, service.prefill.body = 503, {**COMPLETION, "kv_transfer_params": PLACE}
+    getattr(service, full).status = 503
+    results = await service.run(6)
+    assert getattr(service, full).requests
+    assert not any("narrowed" in result.measurements for result in results)
 
 
 async def test_no_direct_request_is_sent_while_clients_succeed(service):

@@ -18,6 +18,7 @@ from yrnode.model.routing import Backend, Desired, Role
 from yrnode.model.snapshot import MountOutage
 from yrnode.policy import component, mounts
 from yrnode.policy.backends import evaluate_backends
+from yrnode.policy.rank_faults import has_sleeping_rank
 
 RANK = RANKS[0]
 WAITS, HUNG, FAILED = Reason.NOT_ANSWERING, Reason.HUNG, Reason.CHECK_FAILED
@@ -31,7 +32,7 @@ def failing(result, seconds):
 
 
 def errors(seconds, **facts):
-    return failing(fail("completion: HTTP 500: code 507015", **facts), seconds)
+    return failing(fail("completion: HTTP 500: code 507015", errors_s=seconds, **facts), seconds)
 
 
 def client_errors(seconds, **facts):
@@ -53,7 +54,7 @@ CASES = {
     "held blocks": ({"progress": held(16), "canary": missed(1)}, WAITS, "KV cache 99 % full, 0 running, 7 waiting"),
     "held blocks at the limit": ({"progress": held(180), "canary": missed(9)}, HUNG, "KV cache 99 % full"),
     "a long prompt fills the cache": ({"progress": held(180, 1), "canary": missed(9)}, HUNG, "long prompt"),
-    "one error": ({"canary": replace(errors(1), failing=False)}, None, ""),
+    "one error": ({"canary": failing(fail("completion: HTTP 500"), 600)}, None, ""),
     "errors": ({"canary": errors(3)}, WAITS, "507015"),
     "errors at the limit": ({"canary": errors(10)}, FAILED, "507015"),
     "errors soon after a success": ({"canary": errors(25, clients_succeed=1)}, WAITS, "errors"),
@@ -165,10 +166,11 @@ def test_a_worker_that_is_down_excuses_for_a_limited_time(seconds: float, reason
     assert ("restart after 720 s, since the worker is down" in cause.detail) is (reason is WAITS)
 
 
-def test_a_rank_that_sleeps_on_another_node_excuses_its_group() -> None:
-    rank = create(RANK, progress=stalled(9000), canary=missed(9))
-    s = add_problem(cluster(None, rank), Reason.ASLEEP, interrupts="serve")
-    assert "no restart: another rank of its group is asleep" in component.find_health_problem(rank, s).detail
+def test_a_sleeping_rank_is_known_on_all_nodes() -> None:
+    assert has_sleeping_rank("serve", add_problem(cluster(), Reason.ASLEEP, interrupts="serve"))
+    assert has_sleeping_rank("serve", cluster(None, create(RANK, sleep=ASLEEP)))
+    woken = replace(create(RANK), state=ComponentState.UNHEALTHY, cause=Cause(Reason.ASLEEP, "is asleep"))
+    assert not has_sleeping_rank("serve", add_problem(cluster(None, woken), WAITS, interrupts="serve"))
 
 
 KILLED = Cause(Reason.KILLED, "was killed")

@@ -64,7 +64,7 @@ def settle(s: Snapshot) -> Snapshot:
 
 
 def fail_test(s: Snapshot, **direct: Any) -> Snapshot:
-    return set_result(s, CheckStatus.FAIL, confirmed=1, narrowed=1, **direct)
+    return set_result(s, CheckStatus.FAIL, confirmed=1, narrowed=1, just_narrowed=1, **direct)
 
 
 def create_service(layout: RouterLayout = SPLIT, *, cache: bool = True, **decode: Any) -> Snapshot:
@@ -271,9 +271,14 @@ def test_a_new_daemon_continues_with_the_saved_step() -> None:
 def test_prefill_restarts_once_if_a_new_decode_group_fails_the_transfer(
     reason: Reason, detail: str, expected: list[dict[str, int]]
 ) -> None:
-    s = settle(set_group(create_service(), "dec", 3, Phase.STARTING, cause=Cause(reason, "", detail)))
+    s = settle(set_group(create_service(), "dec", 3, Phase.STARTING, cause=Cause(reason, "", detail), failures=2))
     s = settle(set_group(s, "pre", 2))
     assert [step.generations for step in s.ladder.steps] == expected
+
+
+def test_prefill_keeps_running_while_decode_returns_to_its_good_revision() -> None:
+    cause = Cause(Reason.START_FAILED, "", "HTTP 500 (KV transfer from http://p)")
+    assert not settle(set_group(create_service(), "dec", 3, Phase.STARTING, cause=cause)).ladder.steps
 
 
 @pytest.mark.parametrize(("generation", "paused", "restarts"), [(1, "", True), (2, "", False), (1, "serve", False)])

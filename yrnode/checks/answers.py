@@ -146,7 +146,9 @@ class AnswersCheck(ProbingCheck):
             return await self.send_probe(target, PROBES[kind](self._random))
         if kind == MEANING:
             return await self.send_sentences(target, select_sentences(self._random))
-        servers = self.context.list_servers(self.params["group"]) if kind == SHARED_CACHE else ()
+        # The other rank takes the probe for a client, which would hide that requests through the router fail.
+        is_shared = kind == SHARED_CACHE and not self.context.has_service_failed()
+        servers = self.context.list_servers(self.params["group"]) if is_shared else ()
         others = [server for server in servers if server.url != self.server.url]
         # Prompts that wait for a lost cache keep their blocks.
         if self.get_activity(target).lost_retrievals or (kind == SHARED_CACHE and not others):
@@ -160,8 +162,10 @@ class AnswersCheck(ProbingCheck):
 
     def _build_result(self) -> CheckResult:
         if self._broken:
-            example = self._wrong_texts.get(self._broken[0], "")[:80]
-            detail = f"wrong answers to probes of kind {', '.join(self._broken)}, such as {example!r}"
+            detail = f"wrong answers to probes of kind {', '.join(self._broken)}"
+            # A wrong cache hit may continue the text of a user.
+            if self._broken[0] not in (CACHE, SHARED_CACHE):
+                detail += f", such as {self._wrong_texts.get(self._broken[0], '')[:80]!r}"
             if set(self._broken) <= {CACHE, SHARED_CACHE}:
                 detail += ", only when the prompt comes from the cache"
             has_collapsed = len(set(self._broken) - {CHAT, CACHE, SHARED_CACHE}) >= COLLAPSE_KINDS

@@ -7,6 +7,7 @@ works for clients gets fewer, and none while it has a queue. After a sign of a f
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import time
 from collections import deque
 from dataclasses import replace
@@ -15,9 +16,10 @@ from pathlib import Path
 from yrnode.checks.check_context import CheckContext, CheckTarget
 from yrnode.checks.completion import Prompt, create_short_prompt
 from yrnode.checks.engine_activity import EngineActivity
+from yrnode.checks.engine_metrics import READ_ERRORS, parse_metrics_by_engine, read_metrics
 from yrnode.checks.periodic_completion import PeriodicCompletionCheck
 from yrnode.checks.stack_dumps import describe_dumps
-from yrnode.model.check_result import CheckResult, CheckStatus, fail, ok, unknown
+from yrnode.model.check_result import CheckResult, CheckStatus, Measurements, fail, ok, unknown
 from yrnode.model.spec import CheckSpec
 from yrnode.store.http_transport import run_with_timeout
 
@@ -31,7 +33,7 @@ RETRY_FACTOR = 0.2
 """The pause after an error, as a share of the timeout."""
 MAX_TIMER_DELAY_S = 0.5
 """A timeout that fires later than this shows a stall of the event loop, not of the engine."""
-READ_DUMPS_TIMEOUT_S = 1.0
+READ_DUMPS_TIMEOUT_S, READ_HEAD_TIMEOUT_S = 1.0, 2.0
 MAX_LATE_CANARIES, LATE_ANSWER_S = 40, 720.0
 """Without metrics, only a late answer distinguishes a long queue from a hang, so missed canaries stay in it."""
 
@@ -40,8 +42,8 @@ class CanaryCheck(PeriodicCompletionCheck):
     """params: those of `CompletionCheck`, `group`, `idle_s` (interval for idle ranks), `answer_s` (timeout),
     `stack_dir` (may be empty).
 
-    measurements: `missed`, the number of consecutive timeouts. `refused`: the server rejects canaries. A failure
-    without `missed` is an error. `clients_succeed`: only with a failure.
+    measurements: `missed`, the number of consecutive timeouts. `refused`: the server rejects canaries. `errors_s`
+    and `clients_succeed`: once the errors in a row have reached the threshold of the check.
     """
 
     _unanswered_since = 0.0
@@ -51,13 +53,23 @@ class CanaryCheck(PeriodicCompletionCheck):
     def __init__(self, spec: CheckSpec, context: CheckContext) -> None:
         super().__init__(spec, context)
         self._late: deque[asyncio.Task[CheckResult]] = deque()
+        self._errors_at: list[float] = []
 
     async def probe(self, target: CheckTarget) -> CheckResult:
         result, activity = await super().probe(target), self.get_activity(target)
         activity.canary_fails = result.status is CheckStatus.FAIL
-        if activity.canary_fails and self._is_refutable and activity.do_clients_succeed(self.get_time()):
-            return replace(result, measurements={**result.measurements, "clients_succeed": 1})
-        return result
+        if not activity.canary_fails or len(self._errors_at) < self.spec.failure_threshold:
+            return result
+        now = self.get_time()
+        facts = Measurements(errors_s=now - self._errors_at[0])
+        if self._is_refutable and activity.do_clients_succeed(now):
+            facts["clients_succeed"] = 1
+        return replace(result, measurements=result.measurements | facts)
+
+    def save_result(self, result: CheckResult) -> CheckResult:
+        is_error = result.status is CheckStatus.FAIL and "missed" not in result.measurements
+        self._errors_at = [*self._errors_at, self.get_time()][: self.spec.failure_threshold] if is_error else []
+        return super().save_result(result)
 
     @property
     def _is_refutable(self) -> bool:
@@ -65,6 +77,11 @@ class CanaryCheck(PeriodicCompletionCheck):
         return not (self._was_answered and "invalid_body" in self._last.measurements)
 
     async def probe_starting(self, target: CheckTarget, activity: EngineActivity) -> CheckResult:
+        if not self.params.get("idle", True):
+            # A headless server has no check of its progress, which would show that its engines work for clients.
+            with contextlib.suppress(*READ_ERRORS):
+                page = await run_with_timeout(read_metrics(self.context.http, self.server.url), READ_HEAD_TIMEOUT_S)
+                activity.record_reading(parse_metrics_by_engine(page, [self.params["rank"]])[0], self.get_time())
         return await self._test_engine(target, activity)
 
     async def probe_running(self, target: CheckTarget, activity: EngineActivity) -> CheckResult:
@@ -109,7 +126,8 @@ class CanaryCheck(PeriodicCompletionCheck):
         if (result := await self._await_answer(activity, prompt, timeout_s)) is not None:
             works = self.get_time() - activity.worked_for_clients_at < activity.stall_threshold_s
             is_full = "unavailable" in result.measurements and works
-            return unknown(f"{result.detail}, but other requests make progress") if is_full else result
+            detail = f"{result.detail}, but other requests make progress"
+            return unknown(detail, passes_gate=True) if is_full else result
         delay_s = time.monotonic() - started_at - timeout_s
         if delay_s > MAX_TIMER_DELAY_S:
             return unknown(f"event loop stalled for {delay_s:.1f} s; canary discarded")

@@ -123,9 +123,9 @@ class EngineActivity:
     def record_reading(self, reading: EngineReading, now: float) -> None:
         before, self.reading = self.reading or reading, reading
         tokens, successes = reading.tokens - before.tokens, reading.successes - before.successes
-        if reading.answers is not None:
-            # The API server may fail after the engine has finished.
-            successes = min(successes, reading.answers - (before.answers or 0))
+        # The API server may fail after the engine has finished.
+        lost = 0.0 if reading.answers is None else max(0.0, successes - (reading.answers - (before.answers or 0)))
+        successes -= lost
         has_output = reading.tokens > before.tokens or reading.successes > before.successes
         # A test is too short for chunks, so work without output is that of a client, even while a test waits.
         is_chunk = not has_output and all(test.readings == math.inf for test in self._tests)
@@ -136,9 +136,11 @@ class EngineActivity:
         if reading.has_computed_since(before):
             is_for_clients = tokens > 0 or successes > 0 or is_chunk
             (self.record_client_work if is_for_clients else self.record_answer)(now)
+        # Long answers are still on their way, so errors beside them are those of other requests.
+        is_generating = not lost and now - self.worked_for_clients_at < self.stall_threshold_s
         if successes > 0:
             self.client_success_at, self.client_errors = now, 0
-        elif errors > 0:
+        elif errors > 0 and not is_generating:
             self.first_error_at = self.first_error_at if self.client_errors else now
             self.client_errors, self.last_error_at = self.client_errors + errors, now
         elif now - self.last_error_at > 2 * self.stall_threshold_s:

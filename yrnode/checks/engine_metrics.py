@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import aiohttp
 
@@ -60,7 +60,12 @@ def parse_engine_metrics(page: bytes) -> EngineReading:
 def parse_metrics_by_engine(page: bytes, ranks: Sequence[int]) -> list[EngineReading]:
     """The reading of each engine, or one of all engines together if `ranks` is empty. Raises ValueError."""
     lines = [line for line in page.split(b"\n") if line.startswith((b"vllm:", _HTTP)) and b"_bucket{" not in line]
-    return [_parse_engine(engine) for engine in split_by_engine(lines, ranks)]
+    readings = [_parse_engine(engine) for engine in split_by_engine(lines, ranks)]
+    if not ranks:
+        return readings
+    # The responses of the server limit the successes of each engine. Its errors cannot be attributed to one.
+    answers = _parse_engine([line for line in lines if line.startswith(_HTTP)]).answers
+    return [replace(reading, answers=answers) for reading in readings]
 
 
 def _parse_engine(lines: list[bytes]) -> EngineReading:

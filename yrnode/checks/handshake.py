@@ -45,6 +45,10 @@ class NotTested(Exception):
 class PrefillTimeout(NotTested):
     """The prefill rank is busy, hangs, or is full of blocks that decode ranks do not fetch."""
 
+    @property
+    def result(self) -> CheckResult:
+        return unknown(f"not tested: {self}", passes_gate=True, refused=1, unavailable=1)
+
 
 async def send_test_request(
     http: aiohttp.ClientSession, server: ModelServer, prefill_servers: Sequence[ModelServer], timeout_s: float
@@ -107,7 +111,8 @@ async def prefill_prompt(
     except aiohttp.ClientError as e:
         raise NotTested(f"prefill rank {server.url}: {describe_request_error(e)}") from None
     if status != 200:
-        raise NotTested(f"prefill rank {server.url}: HTTP {status}: {completion.describe_error(body)}")
+        error = PrefillTimeout if status == 503 else NotTested
+        raise error(f"prefill rank {server.url}: HTTP {status}: {completion.describe_error(body)}")
     place = body.get(TRANSFER) if isinstance(body, dict) else None
     if not isinstance(place, dict) or not _is_complete(place):
         raise NotTested(f"prefill rank {server.url}: its answer has no complete {TRANSFER}")

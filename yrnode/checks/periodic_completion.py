@@ -37,7 +37,8 @@ class PeriodicCompletionCheck(CompletionCheck):
                 await asyncio.wait([test], timeout=START_POLL_S)
             if activity.worked_for_clients_at > -math.inf:
                 await asyncio.wait([test], timeout=START_POLL_S)
-            if test.done():
+            # The success of a client outweighs an error.
+            if test.done() and (self._has_passed or activity.client_success_at == -math.inf or test.exception()):
                 return test.result()
             return self.save_result(unknown("not tested yet: it is busy or asleep", passes_gate=True))
         finally:

@@ -25,6 +25,7 @@ from yrnode.checks.http import classify_request_error, describe_request_error
 from yrnode.model.check_result import CheckResult, CheckStatus, fail, ok, unknown
 from yrnode.model.remedy import ServiceRoute
 from yrnode.model.spec import CheckSpec
+from yrnode.policy.ladder import CLIENT_WINDOW_S
 from yrnode.store.http_transport import run_with_timeout
 
 ANSWER_WAIT_S = 0.5
@@ -42,7 +43,7 @@ FAILING_PERIODS = 3
 class RouterCompletionCheck(Check):
     """params: `url`, `model`, `key`, `idle_s` (interval), `answer_s` (timeout).
 
-    measurements: `route`, `queued`, `confirmed`, `narrowed`, `ranks_answer`, `ranks_fail`, `refused`.
+    measurements: those of `completion` in `Measurements`, and `refused`.
     """
 
     def __init__(self, spec: CheckSpec, context: CheckContext) -> None:
@@ -58,7 +59,7 @@ class RouterCompletionCheck(Check):
         self._direct: CheckResult | None = None
         self._failures = 0
         self._working_since: float | None = None
-        self._due_at = self._sent_at = self._sampled_at = self._silent_s = 0.0
+        self._due_at = self._direct_at = self._sent_at = self._sampled_at = self._silent_s = 0.0
 
     def _withdraw_request(self) -> None:
         if self._request is not None:
@@ -89,6 +90,7 @@ class RouterCompletionCheck(Check):
         """Take the next step of the test. Return whether there is a new result."""
         if self._is_confirmed and self._direct is None and not route.clients_succeed:
             self._direct = await self._test_ranks(route)
+            self._direct_at = self.get_time()
             return False
         if self._request is None:
             if self.get_time() < self._due_at:
@@ -150,6 +152,8 @@ class RouterCompletionCheck(Check):
     def _save_result(self, result: CheckResult, route: ServiceRoute) -> None:
         if result.status is CheckStatus.FAIL:
             self._failures += 1
+            if self._direct is not None and "unavailable" in self._direct.measurements:
+                self._direct = None
         elif result.status is CheckStatus.OK or result.measurements.get("refused"):
             self._failures, self._direct = 0, None
         self._last, interval_s = result, self.params["idle_s"]
@@ -163,8 +167,10 @@ class RouterCompletionCheck(Check):
         measurements["route"] = route.generation
         if self._is_confirmed:
             measurements["confirmed"] = 1
-        if self._direct is not None:
+        if self._direct is not None and "unavailable" not in self._direct.measurements:
             measurements["narrowed"] = 1
+            if self.get_time() - self._direct_at < CLIENT_WINDOW_S:
+                measurements["just_narrowed"] = 1
             measurements.update(self._direct.measurements)
             detail = f"{detail}; {self._direct.detail}"
         return replace(self._last, detail=detail, measurements=measurements)
@@ -200,8 +206,13 @@ class RouterCompletionCheck(Check):
         results = await asyncio.gather(*map(self._test_group, route.answering))
         found = ", ".join(f"{name}: {result.detail}" for name, result in zip(route.answering, results, strict=True))
         statuses = {result.status for result in results}
-        if statuses == {CheckStatus.OK}:
-            return ok(f"without the router, {', '.join(route.answering)} answered", ranks_answer=1)
+        pairs = zip(route.answering, results, strict=True)
+        # A replica that answers must keep running. The checks of another one see what this test has seen.
+        if answered := [name for name, result in pairs if result.status is CheckStatus.OK]:
+            return ok(f"without the router, {', '.join(answered)} answered", ranks_answer=1)
+        if any("unavailable" in result.measurements for result in results):
+            # The checks of the ranks know whether their queues move.
+            return unknown(f"without the router, {found}", unavailable=1)
         if statuses == {CheckStatus.FAIL}:
             return fail(f"also without the router, {found}", ranks_fail=1)
         return unknown(f"without the router, {found}")
@@ -216,6 +227,6 @@ class RouterCompletionCheck(Check):
         try:
             return await run_with_timeout(request, PROBE_TIMEOUT_S - DIRECT_TIMEOUT_S)
         except asyncio.TimeoutError:
-            return fail("no answer")
+            return fail("no answer", unavailable=1)
         except aiohttp.ClientError as e:
             return classify_request_error(e, describe_request_error(e))

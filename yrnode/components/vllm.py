@@ -229,7 +229,7 @@ def _build_checks(
         generate = signal("generate", "health-generate", 30.0, 25.0, failure_threshold=2, params={"url": url})
         yield replace(generate, depends_on=("canary",))
     if "enable-sleep-mode" in args or spec.env.get("VLLM_SERVER_DEV_MODE", "0") != "0":
-        sleep = {"url": url, **by_rank}
+        sleep = {"url": url, "group": server.group, **by_rank}
         yield CheckSpec("sleep", "sleep", 1.0, 5.0, triggers_restart=False, depends_on=("health",), params=sleep)
     canary = test("canary", "decode-canary" if is_decode else "canary", depends_on=("health",), params=prompts)
     canary = replace(canary, period_s=min(max(MIN_CANARY_PERIOD_S, size), MAX_CANARY_PERIOD_S))

@@ -17,9 +17,8 @@ def _list_second_version(cluster: Cluster, text: str) -> Iterator[str]:
     if "local" in (*cluster.nodes, *cluster.groups):
         yield "the name local"
     yield from (f"checks.{name}.mode: off" for name, check in cluster.checks.items() if check.mode == "off")
-    yield from (
-        f"checks.{name}" for name in ("rank.answers", "rank.speed", "rank.template") if name in cluster.checks
-    )
+    added_checks = ("rank.answers", "rank.sleep", "rank.speed", "rank.template")
+    yield from (f"checks.{name}" for name in added_checks if name in cluster.checks)
     connectors = {name: g.kv_connector.mooncake for name, g in cluster.groups.items() if g.kv_connector.mooncake}
     for name, own in connectors.items():
         peer = connectors.get(cluster.groups[name].peer or "")

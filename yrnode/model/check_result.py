@@ -38,7 +38,8 @@ class Measurements(TypedDict, total=False):
     missed: float  # `canary`: test requests in a row without an answer
     refused: float  # flag of `canary`: the server rejects the test request, but answers
     invalid_body: float  # flag of `canary`: the status is 200, but the body is no answer
-    unavailable: float  # flag of `canary`: the status is 503, as with a full queue
+    unavailable: float  # flag of a test request: the queue may be full, as status 503 shows
+    errors_s: float  # `canary`: for how long it has got nothing but errors
     asleep: float  # flag of `sleep`
     stopped_s: float  # `engine`: for how long one of its processes has been seen stopped
     no_cpu: float  # flag of `engine`: its processes use no CPU time, and it waits for no rank of another node
@@ -61,6 +62,7 @@ class Measurements(TypedDict, total=False):
     queued: float  # flag of `completion`: it passes without an answer, because the ranks work for clients
     confirmed: float  # flag of `completion`: enough requests in a row have failed on this route
     narrowed: float  # flag of `completion`: direct requests to the ranks were tried too
+    just_narrowed: float  # flag of `completion`: the ranks may still take these requests for clients
     ranks_answer: float  # flag of `completion`: all direct requests were answered
     ranks_fail: float  # flag of `completion`: all direct requests have failed
     lost: float  # `cache`: prompts in a row that the external cache holds and that were not answered

@@ -82,7 +82,7 @@ def _evaluate(symptom: Symptom, rank: ComponentView, snapshot: Snapshot) -> Caus
     if not rank.may_restart_for(*symptom.checks):
         outlook = "no restart: a check has mode observe"
     elif limit_s == math.inf:
-        outlook = f"no restart: {excuse.reason if excuse else 'the requests may be faulty'}"
+        outlook = "no restart: the requests may be faulty"
     elif symptom.lasted_s < limit_s:
         outlook = f"restart after {limit_s:.0f} s" + (f", since {excuse.reason}" if excuse else "")
     else:
@@ -143,15 +143,14 @@ def _explain_silence(rank: ComponentView, test: str, is_idle: bool, snapshot: Sn
     return replace(cause, detail=detail, stalled_s=min(limit_s, DAY_S))
 
 
-def _find_errors(rank: ComponentView, snapshot: Snapshot) -> Symptom | None:
+def _find_errors(rank: ComponentView, _: Snapshot) -> Symptom | None:
     """Test requests that fail in a row. The canary passes as soon as the request of a client succeeds."""
     result = rank.get_result("canary")
-    if not rank.has_failed("canary") or "missed" in result.measurements:
+    if "errors_s" not in result.measurements:
         return None
     cause = Cause(Reason.CHECK_FAILED, "answers only with errors", result.detail, rank.name)
-    lasted_s = snapshot.now - rank.checks["canary"].failing_since
     # Clients with pauses between their requests get the time to refute the test.
-    lasted_s = 0.0 if "clients_succeed" in result.measurements else lasted_s
+    lasted_s = 0.0 if "clients_succeed" in result.measurements else result.measurements["errors_s"]
     return Symptom(cause.message, cause, lasted_s, ERRORS_S, ("canary",))
 
 

@@ -5,7 +5,6 @@ A recovery inside the engines and a frozen mount have deadlines of their own. On
 
 from __future__ import annotations
 
-import math
 from dataclasses import dataclass
 
 from yrnode.model.cause import Reason
@@ -15,7 +14,6 @@ from yrnode.model.lifecycle import ComponentState, Tier
 from yrnode.model.snapshot import ComponentView, Snapshot
 from yrnode.policy.group.engine_recovery import find_engine_fault
 from yrnode.policy.operator_requests import get_group_record
-from yrnode.policy.rank_faults import list_rank_faults
 from yrnode.policy.stall_limit import FULL_CACHE, MAX_FACTOR
 
 SETTLED_S = 60.0
@@ -38,8 +36,6 @@ def find_excuse(rank: ComponentView, snapshot: Snapshot) -> Excuse | None:
     if not params:
         return None
     found, abort_s = [], params["abort_timeout_s"]
-    if any(fault.reason is Reason.ASLEEP for fault in list_rank_faults(rank.restart_target, snapshot)):
-        found.append(Excuse("another rank of its group is asleep", math.inf))
     if _is_worker_down(rank, snapshot):
         found.append(Excuse("the worker is down or has just returned", MAX_FACTOR * params["stall_timeout_s"]))
     # A canary that fails after the return of prefill shows a fault of the transfer.

@@ -30,7 +30,7 @@ COMPLETION_CHECK: CheckName = "completion"
 MIN_INTERVAL_S = 3600.0
 """Between the first steps for two failures."""
 CLIENT_WINDOW_S = 60.0
-"""A rank reports a success for 30 to 45 s, and takes the router's test for a client."""
+"""A rank reports a success for 30 to 45 s, and may take a test for a client."""
 RANK_RULES_S = 90.0
 """The checks of a rank that answers with errors restart it within this time, or not at all."""
 FAILURE = "requests through the router fail"
@@ -72,7 +72,7 @@ def decide_change(snapshot: Snapshot) -> Change | None:
 def is_refuted(snapshot: Snapshot) -> bool:
     """Whether clients have got answers long after the test began to fail. Ranks take a direct test for a client."""
     history, route = _get_history(snapshot), routes.find_route(snapshot)
-    if route is None or not route.clients_succeed or history.last_result.measurements.get("narrowed"):
+    if route is None or not route.clients_succeed or history.last_result.measurements.get("just_narrowed"):
         return False
     return bool(history.consecutive_failures) and snapshot.now - history.failing_since >= CLIENT_WINDOW_S
 
@@ -141,6 +141,9 @@ def _follow_failed_start(snapshot: Snapshot) -> Change | None:
     ladder, layout = snapshot.ladder, snapshot.router_layout
     record = get_group_record(layout.decode, snapshot) if layout.decode else None
     if record is None or record.cause.reason not in _START_FAILURES or TRANSFER_DETAIL not in record.cause.detail:
+        return None
+    # The cause also stays in the record after a return to the good revision, and after a start that has worked.
+    if not record.failures or record.recovery.count:
         return None
     prefill = tuple(name for name in layout.groups if name != layout.decode)
     is_well = all(routes.is_ready(name, snapshot) and not list_rank_faults(name, snapshot) for name in prefill)

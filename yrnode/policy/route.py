@@ -29,6 +29,13 @@ def find_route(snapshot: Snapshot) -> ServiceRoute | None:
     return ServiceRoute(groups, answering, generation, not answered.isdisjoint(answering))
 
 
+def has_failed(snapshot: Snapshot) -> bool:
+    """Whether the router's node reports that requests through the router fail."""
+    router = snapshot.cluster.nodes.get(snapshot.router_layout.node)
+    problems = router.health.problems if router else ()
+    return any(problem.cause.reason in (Reason.SERVICE_FAILED, Reason.NO_REMEDY) for problem in problems)
+
+
 def list_answering_groups(snapshot: Snapshot) -> tuple[str, ...]:
     """Return the groups behind the router whose ranks on this node have just answered a client."""
     succeeding = {

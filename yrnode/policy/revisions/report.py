@@ -11,7 +11,7 @@ from yrnode.model.layout import CACHE_GROUP, ETCD_COMPONENT, ROUTER
 from yrnode.model.lifecycle import RUNNING, ComponentState
 from yrnode.model.revision import ComponentRollout, ConfigChange, RevisionReport, RolloutState
 from yrnode.model.snapshot import Snapshot
-from yrnode.policy import operator_requests
+from yrnode.policy import operator_requests, route
 from yrnode.policy.revisions.current import list_component_rollouts
 from yrnode.policy.revisions.withdrawal import is_serving
 
@@ -116,7 +116,8 @@ def _waits_for_router(name: str, snapshot: Snapshot) -> bool:
     router = snapshot.cluster.nodes.get(snapshot.router_layout.node)
     if router is None or name not in snapshot.router_layout.groups or name in (router.health.routed_groups or ()):
         return False
-    return not any(problem.cause.component == ROUTER for problem in router.health.problems)
+    has_problem = any(problem.cause.component == ROUTER for problem in router.health.problems)
+    return not has_problem and not route.has_failed(snapshot)
 
 
 def _list_components(name: str, snapshot: Snapshot) -> Iterator[TargetStatus]:
