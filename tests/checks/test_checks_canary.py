@@ -255,10 +255,12 @@ async def test_errors_are_repeated_until_a_client_succeeds(rank: Rank) -> None:
     rank.successes += 5
     await rank.checks.probe_progress()
     assert (await rank.checks.probe_canary()).status is OK
-    rank.errors += 5
-    await rank.checks.probe_progress(10.0)
-    results = [await rank.checks.probe_canary(0.1) for _ in range(2)]
+    rank.checks.activity.client_success_at = rank.checks.clock.now + 20
+    results = [await rank.checks.probe_canary(after_s) for after_s in (30.0, 0.1)]
     assert results[1].measurements == {"errors_s": pytest.approx(0.1), "clients_succeed": 1}
+    rank.errors += 9
+    await rank.checks.probe_progress()
+    assert "clients_succeed" not in (await rank.checks.probe_canary()).measurements
 
 
 @pytest.mark.parametrize(("tokens", "status"), [(50, UNKNOWN), (0, FAIL)])

@@ -62,7 +62,7 @@ class CanaryCheck(PeriodicCompletionCheck):
             return result
         now = self.get_time()
         facts = Measurements(errors_s=now - self._errors_at[0])
-        if self._is_refutable and activity.do_clients_succeed(now):
+        if self._is_refutable and activity.do_clients_succeed(now) and not activity.client_errors:
             facts["clients_succeed"] = 1
         return replace(result, measurements=result.measurements | facts)
 
