@@ -159,6 +159,8 @@ class Deployment:
         keys, timeouts = self.layout.groups[name], self.timeouts
         args = {"served-model-name": MODEL, "fake-token-time": STEP_S, "fake-faults": str(self.get_faults_dir(name))}
         args |= {"max-num-seqs": SEATS_IN_OVERLOAD} if load == "overload" else {}
+        # The fake has no config.json that would show its experts.
+        args |= {"enable-expert-parallel": True} if self.layout.nodes > 1 else {}
         env = {
             "VLLM_MOONCAKE_ABORT_REQUEST_TIMEOUT": f"{timeouts.held_blocks_s:.0f}",
             "VLLM_EXECUTE_MODEL_TIMEOUT_SECONDS": f"{timeouts.step_s:.0f}",
