@@ -129,6 +129,7 @@ async def test_a_fault_is_found_within_a_round_and_its_end_too(
 
 async def test_wrong_blocks_of_another_rank(lab: Lab) -> None:
     lab.calibrate("shared-cache")
+    await lab.create(url=f"{lab.url}/other").probe(replace(TARGET, component="rank/serve/1"))
     lab.spoil = lambda name, prompt, _: (
         name == "own" and ("other", prompt) in {(n, b.get("prompt")) for n, b in lab.requests}
     )

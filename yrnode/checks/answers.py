@@ -21,7 +21,8 @@ from yrnode.policy.calibration import Calibration, Outcome
 from yrnode.store.http_transport import run_with_timeout
 
 CACHE, SHARED_CACHE = "cache", "shared-cache"
-"""A prompt is sent twice: to the same rank, or first to another rank of the group."""
+"""A prompt is sent twice: to the same rank, or first to another one of the group. That is a rank which this node
+checks too, because any other would take the probe for the request of a client."""
 MEANING = "meaning"
 """The only kind for a server that rejects all others, as one for embeddings does."""
 COLLAPSE_KINDS = 2
@@ -54,7 +55,11 @@ class AnswersCheck(ProbingCheck):
         self._first_rounds_left = FIRST_ROUND_ATTEMPTS
         self._is_answering = True
 
+    async def close(self) -> None:
+        self._records.senders[self.params["group"]].pop(self, None)
+
     async def probe(self, target: CheckTarget) -> CheckResult:
+        self._records.senders[self.params["group"]][self] = target
         if self.may_send(target) and (kinds := self._select_kinds()):
             with contextlib.suppress(asyncio.TimeoutError):
                 await run_with_timeout(self._test_kinds(target, kinds), STEP_TIMEOUT_FACTOR * self.params["answer_s"])
@@ -146,15 +151,14 @@ class AnswersCheck(ProbingCheck):
             return await self.send_probe(target, PROBES[kind](self._random))
         if kind == MEANING:
             return await self.send_sentences(target, select_sentences(self._random))
-        # The other rank takes the probe for a client, which would hide that requests through the router fail.
-        is_shared = kind == SHARED_CACHE and not self.context.has_service_failed()
-        servers = self.context.list_servers(self.params["group"]) if is_shared else ()
-        others = [server for server in servers if server.url != self.server.url]
+        senders = self._records.senders[self.params["group"]] if kind == SHARED_CACHE else {}
+        others = [(check, its) for check, its in senders.items() if check is not self]
         # Prompts that wait for a lost cache keep their blocks.
         if self.get_activity(target).lost_retrievals or (kind == SHARED_CACHE and not others):
             return Answer(Outcome.UNANSWERED)
         probe = create_recall_probe(self._random, self.params["block_size"])
-        first = await self.send_probe(target, probe, self._random.choice(others) if others else None)
+        sender, first_target = self._random.choice(others) if others else (self, target)
+        first = await sender.send_probe(first_target, probe)
         if first.outcome is not Outcome.RIGHT:
             return Answer(Outcome.UNFIT) if first.outcome is Outcome.WRONG else first
         await asyncio.sleep(min(STORE_DELAY_S, self.params["idle_s"]) if others else 0)

@@ -27,11 +27,13 @@ def build_answer_checks(
     is_prefill = group.role == "producer" or "kv_producer" in str(args.get(KV_TRANSFER_KEY))
     params = {**canary.params, "is_prefill": is_prefill}
     role = " (decode)" if params["is_decode"] else " (prefill)" if is_prefill else ""
+    servers = {server.name: server.node for server in layout.list_group_servers(name, group)}
+    node, nodes = servers[spec.name], list(servers.values())
     answers = {
         "weights": group.model + role,
         "block_size": block_size or DEFAULT_BLOCK_SIZE,
         "nodes": len(layout.list_group_nodes(group)) if has_own_servers else 1,
-        "shares_cache": spec.uses_external_cache and has_own_servers and size > 1,
+        "shares_cache": spec.uses_external_cache and (nodes.count(node) if has_own_servers else size) > 1,
     }
     speed = {
         "command": hashlib.sha256(repr(spec.argv).encode()).hexdigest()[:12],
