@@ -134,7 +134,7 @@ def test_a_rejected_flag(lab: Lab) -> None:
 def test_wrong_answers(lab: Lab) -> None:
     wait_for_first_rounds(lab["n0"], "rank/prefill/0")
     (lab["n0"].home / "rank-prefill-0/0.engine").write_text("garbage")
-    lab.expect("not-serving", Problem("wrong-answers", "rank/prefill/0 on n0", action_needed=True, text="'!'"))
+    lab.expect("not-serving", Problem("wrong-answers", "rank/prefill/0 on n0", action_needed=True, text="!!!"))
     lab.run_advice("n1", "yrnode restart")
     lab.expect_recovery("n0 rank/prefill/0")
 
