@@ -136,6 +136,17 @@ def test_only_tokens_beyond_those_of_tests_are_work_for_clients(tokens: int, sta
     assert not activity.do_clients_succeed(20)
 
 
+def test_a_test_that_waits_keeps_its_share_while_others_end() -> None:
+    activity = EngineActivity()
+    read(activity, 0, 8)
+    with activity.count_test(5):
+        answer_test(activity, 1, tokens=5)
+        for now in (2, 4, 6):
+            read(activity, now, 8, tokens=5, successes=1, flops=2)
+    read(activity, 8, 8, tokens=10, successes=2, flops=3)
+    assert (activity.get_requests_stalled_s(8), activity.do_clients_succeed(8)) == (8, False)
+
+
 def test_a_test_may_be_counted_one_reading_later() -> None:
     activity = EngineActivity()
     read(activity, 0, 8)

@@ -68,6 +68,9 @@ def sort_devices(command):
     return {**command, "env": env}
 
 
+ADDED_FLAG = "--enable-mfu-metrics"
+
+
 def apply_changes(text, name, old, address):
     """Return the command of 750b868 with all changes that were made since."""
     if not name.startswith("rank/"):
@@ -108,7 +111,10 @@ def test_commands_and_environments_stay_the_same(files):
         assert new["commands"].keys() == old["commands"].keys()
         for name, command in old["commands"].items():
             address = old["values"]["nodes"][name.rpartition(" on ")[2]]["address"]
-            assert new["commands"][name] == apply_changes(text, name, command, address), f"{name} of\n{text}"
+            found = new["commands"][name]
+            assert (ADDED_FLAG in found["argv"]) == name.startswith("rank/")
+            found = {**found, "argv": [word for word in found["argv"] if word != ADDED_FLAG]}
+            assert found == apply_changes(text, name, command, address), f"{name} of\n{text}"
 
 
 def test_a_group_with_a_node_of_the_release_starts_as_that_node_does(files):

@@ -57,7 +57,7 @@ class CheckContext:
     `list_prefill_servers(group)`: those through which a rank of the decode group can be tested now.
     `list_servers(group)`: those that a router would use. `is_group_ready(group)`: it has become ready on all nodes.
     `is_on_trial(group)`: its revision is not the good one yet. `has_sleeping_rank(group)`: on any node.
-    `get_route`: what a request through this node's router can reach. `has_service_failed`: that of any node.
+    `get_route`: what a request through this node's router can reach.
     `local_store` and `member_client` reach this node's own etcd member; None if it has none.
     """
 
@@ -74,7 +74,6 @@ class CheckContext:
     is_group_ready: Callable[[str], bool] = lambda _: True
     is_on_trial: Callable[[str], bool] = lambda _: False
     has_sleeping_rank: Callable[[str], bool] = lambda _: False
-    has_service_failed: Callable[[], bool] = lambda: False
     answer_records: AnswerRecords = field(default_factory=AnswerRecords)
     get_route: Callable[[], ServiceRoute | None] = lambda: None
     local_store: Store | None = None

@@ -147,12 +147,13 @@ class EngineActivity:
             self.client_errors = 0
 
     def _subtract_tests(self, tokens: float, successes: float, errors: float) -> tuple[float, float, float]:
-        for test in self._tests:
+        # The shares that expire first are used first.
+        for test in sorted(self._tests, key=lambda test: test.readings):
             tokens, test.tokens = _cancel_out(tokens, test.tokens)
             successes, test.outcomes = _cancel_out(successes, test.outcomes)
             errors, test.outcomes = _cancel_out(errors, test.outcomes)
             test.readings -= 1
-        self._tests = [test for test in self._tests if test.readings and (test.outcomes or test.readings == math.inf)]
+        self._tests = [test for test in self._tests if test.readings]
         return tokens, successes, errors
 
     def _is_router_test(self, tokens: float, successes: float, now: float) -> bool:

@@ -133,7 +133,8 @@ class EngineProgressCheck(Check):
             if activity.do_clients_succeed(activity.first_error_at):
                 facts["succeeded_before"] = 1
             return fail(f"all requests of clients have failed for {errors_s:.0f} s", **facts)
-        facts["backlog_s"] = activity.get_backlog_s(now)
+        if (backlog_s := activity.get_backlog_s(now)) >= threshold_s:
+            facts["backlog_s"] = backlog_s
         source, waited_s = self.params.get("kv_source"), activity.overtaken.waited_s
         advice = f"; check the KV transfer from group {source}" if source else ""
         if stuck_s >= threshold_s:

@@ -67,7 +67,7 @@ from yrnode.node.supervisor import Supervisor
 from yrnode.node.warning_events import WarningEvents
 from yrnode.policy.group import phase
 from yrnode.policy.rank_faults import has_sleeping_rank
-from yrnode.policy.route import find_route, has_failed
+from yrnode.policy.route import find_route
 from yrnode.preflight.finding import PreflightContext
 from yrnode.process import subreaper
 from yrnode.process.control_group import ControlGroup
@@ -187,7 +187,6 @@ def build_node(
         is_group_ready=lambda group: node_state.groups[group].ready_since is not None,
         is_on_trial=lambda group: node_state.groups[group].record.rollout.may_return,
         has_sleeping_rank=lambda group: has_sleeping_rank(group, node_state.create_snapshot(time.monotonic())),
-        has_service_failed=lambda: has_failed(node_state.create_snapshot(time.monotonic())),
         answer_records=AnswerRecords(directories.state_dir / ANSWERS_FILE),
         get_route=lambda: find_route(node_state.create_snapshot(time.monotonic())),
     )

@@ -183,7 +183,9 @@ def _find_stuck_clients(rank: ComponentView, snapshot: Snapshot) -> Symptom | No
     if not lasted_s or rank.get_result("canary").status is not CheckStatus.OK:
         return None
     message = f"several requests have not finished for {lasted_s:.0f} s"
-    cause = Cause(Reason.HUNG, f"hangs: {message}", rank.get_result("progress").detail, rank.name, still_answers=True)
+    hint = "; they may wait for the external cache" if rank.spec.uses_external_cache else ""
+    detail = rank.get_result("progress").detail + hint
+    cause = Cause(Reason.HUNG, f"hangs: {message}", detail, rank.name, still_answers=True)
     cause = _find_lost_cache_connection(rank, snapshot) or cause
     return Symptom(
         f"answers only tests: {message}", cause, lasted_s, progress["stall_limit_s"], ("progress", "canary")

@@ -78,7 +78,8 @@ class EventLog:
             incident=incident,
         )
         self._events.append(event)
-        level = logging.WARNING if cause.is_problem or type in MAY_NEED_ACTION else logging.INFO
+        is_outage = type is EventType.UNHEALTHY and cause.reason is not Reason.ASLEEP
+        level = logging.WARNING if cause.is_problem or is_outage or type in MAY_NEED_ACTION else logging.INFO
         log.log(level, "%s", event.format_line(), extra={JOURNAL_FIELDS: build_journal_fields(event)})
         if self._file:
             self._file.append(event, for_first_version=self.cluster_version == FIRST_VERSION)
