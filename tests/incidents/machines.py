@@ -18,9 +18,11 @@ import signal
 import sys
 import uuid
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from http.client import HTTPConnection
 from pathlib import Path
+
+import yaml
 
 from tests.support import netns
 from tests.support.cluster import RunningCluster, cluster_of
@@ -65,15 +67,20 @@ mount --bind "$0/meminfo" /proc/meminfo
 mount --bind "$0/shm" /dev/shm
 PATH="$0/bin:$PATH" exec "$@"
 """
+NO_PROBES = {"rank.answers": {"mode": "off"}, "rank.speed": {"mode": "off"}}
+_RARE_TESTS = {name: {"period": "30m"} for name in ("rank.canary", "rank.cache", "router.completion")}
+"""Otherwise the headline during another fault would depend on whether a test request happens to meet it."""
 
 
 @dataclass(frozen=True)
 class Settings:
-    """`short_times`: lines of the cluster file. `changes`: texts in it, and their replacements."""
+    """`short_times`: lines of the cluster file. `changes`: texts in it, and their replacements. `checks`: further
+    ones."""
 
     short_times: str = ""
     changes: tuple[tuple[str, str], ...] = ()
     log_mount: bool = False
+    checks: dict = field(default_factory=lambda: NO_PROBES | _RARE_TESTS)
 
 
 class Machine(netns.NetNode):
@@ -151,7 +158,10 @@ class Machine(netns.NetNode):
 class Machines(RunningCluster):
     def __init__(self, settings: Settings) -> None:
         netns.require_namespaces()
-        text = cluster_of(3, groups=_GROUPS, more=_MORE + settings.short_times, at=netns.address, first=ETCD_PORT)
+        keys = yaml.safe_load(settings.short_times) or {}
+        keys["checks"] = settings.checks | keys.get("checks", {})
+        more = "\n".join(f"{key}: {json.dumps(value)}" for key, value in keys.items())
+        text = cluster_of(3, groups=_GROUPS, more=_MORE + more, at=netns.address, first=ETCD_PORT)
         gates = ", ".join(f"{name}: ./gates/{name}" for name in _PROGRAMS)
         text = text.replace("vllm: [python, -m, yrnode.fake_vllm]", gates)
         for old, new in ((", node_timeout: 5s, node_dead_timeout: 10s", ""), *settings.changes):

@@ -11,17 +11,20 @@ from pathlib import Path
 import pytest
 
 from tests.incidents.lab import DECODE, Incident, Lab, Problem, row
-from tests.incidents.machines import Settings
+from tests.incidents.machines import NO_PROBES, Settings
 from tests.support.answers import wait_for_first_rounds
 from tests.support.revisions import edit_file
 from yrnode.config.load import load_cluster
 from yrnode.node.runtime.devices import READ_PERIOD_S
 
-SETTINGS = Settings("""checks:
+SETTINGS = Settings(
+    """checks:
   rank.progress: {period: 500ms, stall_timeout: 12s}
   rank.canary: {period: 4s, timeout: 4s}
   rank.cache: {period: 4s, timeout: 4s}
-""")
+""",
+    checks=NO_PROBES,
+)
 RANK, CULPRIT = "rank/decode/1", "rank/decode/1 on n2"
 ROLES = (
     ("ascend_store: {}", "mooncake: {}, ascend_store: {}"),
@@ -130,7 +133,11 @@ def test_a_rejected_flag(lab: Lab) -> None:
     lab.expect_recovery(*DECODE)
 
 
-@row("a rank gives wrong answers", changes=(("shutdown-timeout: 1}", "shutdown-timeout: 1, fake-faults: .}"),))
+@row(
+    "a rank gives wrong answers",
+    changes=(("shutdown-timeout: 1}", "shutdown-timeout: 1, fake-faults: .}"),),
+    checks={},
+)
 def test_wrong_answers(lab: Lab) -> None:
     wait_for_first_rounds(lab["n0"], "rank/prefill/0")
     (lab["n0"].home / "rank-prefill-0/0.engine").write_text("garbage")

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from tests.policy.incident_snapshots import NO_ETCD, add_group, add_problem, change_cluster, cluster, get_status
+from tests.policy.incident_snapshots import NO_ETCD, add_group, add_problem, change_cluster, cluster, get_status, lose
 from tests.policy.snapshots import ME, RANKS, record, snapshot
 from tests.policy.test_policy_hang import FROZEN, NO_CPU, PARAMS, REJECTED, backlog, create, missed, stalled
 from tests.policy.test_policy_replicas import BOTH, add_green
@@ -117,6 +117,12 @@ def test_the_headline_follows_the_requests(name: str, headline: str) -> None:
     status = get_status(cluster(None, rank))
     assert status["service"]["headline"] == headline
     assert CASES[name][2] in str(status["problems"])
+
+
+def test_a_lost_node_explains_the_silence_of_the_other_ranks() -> None:
+    rank = replace(create(RANK, **CASES["silence"][0]), state=ComponentState.UNHEALTHY, since=99.0)
+    headline = get_status(lose(cluster(None, rank), "n2"))["service"]["headline"]
+    assert headline == "NOT SERVING for 7 s: serve is unreachable"
 
 
 # Starts

@@ -127,16 +127,17 @@ def evaluate_group(
     if (incident is not None and not may_be_over) or record.state is GroupState.FAILED:
         condition = Condition.FAILED if record.state is GroupState.FAILED else Condition.RESTARTING
         return ServicePart(condition, snapshot.now - incident.duration_s if incident else None)
-    if faults := [problem for problem in problems if problem.interrupts == name]:
-        since = min(snapshot.to_monotonic(problem.since) for problem in faults)
-        is_asleep = any(problem.cause.reason is Reason.ASLEEP for problem in faults)
-        return (
-            ServicePart(Condition.STOPPED, since, "asleep") if is_asleep else ServicePart(Condition.UNHEALTHY, since)
-        )
-    if record.state is GroupState.STOPPING or known - {Phase.READY.value}:
-        return _evaluate_start(record, phases, snapshot)
     absences = [snapshot.absent_nodes[node] for node in unknown if node in snapshot.absent_nodes]
-    if lost := [absence.since for absence in absences if name in absence.unreachable_groups]:
+    lost = [absence.since for absence in absences if name in absence.unreachable_groups]
+    # A lost node also stalls the other ranks.
+    if not lost and (faults := [problem for problem in problems if problem.interrupts == name]):
+        since = min(snapshot.to_monotonic(problem.since) for problem in faults)
+        if any(problem.cause.reason is Reason.ASLEEP for problem in faults):
+            return ServicePart(Condition.STOPPED, since, "asleep")
+        return ServicePart(Condition.UNHEALTHY, since)
+    if record.state is GroupState.STOPPING or known - {Phase.READY.value, Condition.UNHEALTHY.value}:
+        return _evaluate_start(record, phases, snapshot)
+    if lost:
         return ServicePart(Condition.UNREACHABLE, min(lost))
     return _create_unknown(unknown[0], snapshot) if unknown else _evaluate_lost_ranks(name, record, snapshot)
 
