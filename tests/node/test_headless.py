@@ -43,6 +43,8 @@ CHECKS = """
 checks:
   rank.canary: {period: 300s, timeout: 3s}
   rank.cache: {period: 300s}
+  rank.answers: {mode: off}
+  rank.speed: {mode: off}
   rank.progress: {stall_timeout: 15s}"""
 
 

@@ -36,6 +36,8 @@ MAX_WAIT_S = 60.0
 """A request that has been in a queue for this long is withdrawn."""
 DIRECT_TIMEOUT_S = 10.0
 PROBE_TIMEOUT_S = 2 * handshake.ATTEMPTS * DIRECT_TIMEOUT_S
+MAX_FAILING_PERIOD_S = 30.0
+"""A longer period of the cluster file must not delay the end of a failure."""
 FAILING_PERIODS = 3
 """Between two tests that fail with prefill and decode. Each may hold a block of prefill for minutes."""
 
@@ -158,6 +160,7 @@ class RouterCompletionCheck(Check):
             self._failures, self._direct = 0, None
         self._last, interval_s = result, self.params["idle_s"]
         if self._is_confirmed:
+            interval_s = min(interval_s, MAX_FAILING_PERIOD_S)
             self._due_at = self.get_time() + interval_s * (1 if route.answering == route.groups else FAILING_PERIODS)
         else:
             self._due_at = 0.0 if self._failures else self._sent_at + interval_s
