@@ -7,7 +7,7 @@ EVENT_TYPE = "a-later-event"
 _NAMES = {"certainty": "a-later-certainty", "outcome": "a-later-outcome", "result": "a-later-result"}
 _TABLES = {
     *("facts", "accepted_requests", "flags", "components", "start_s", "installed", "rollouts", "digests"),
-    *("stopped_components", "operator_requests", "phases"),
+    *("stopped_components", "operator_requests", "phases", "groups"),
 }
 """Their keys are names, not fields."""
 
@@ -18,7 +18,7 @@ def extend(data, *, is_table=False):
         return [extend(item) for item in data]
     if not isinstance(data, dict):
         return data
-    kept = {key: data[key] for key in (FIELD, "check_limits") if key in data}
+    kept = {key: data[key] for key in (FIELD, "check_limits", "models") if key in data}
     result = {key: extend(item, is_table=key in _TABLES) for key, item in data.items()} | kept
     if is_table:
         return result

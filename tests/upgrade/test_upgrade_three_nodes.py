@@ -22,7 +22,7 @@ pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
 
 PAUSE_REASON = "paused-by-the-new-version"
 NEW_SETTING = "checks: {rank.canary: {mode: off}}\n"
-ADDED_VARIABLE = "VLLM_HOST_IP"
+ADDED = {"VLLM_HOST_IP", "--enable-mfu-metrics"}
 
 
 def read_history(cluster, name):
@@ -108,7 +108,7 @@ def test_an_upgrade_with_a_way_back():
         assert [value["version"] for value in read_history(cluster, "version")] == [__version__]
         assert "accepted by 3 of 3 nodes" in run_command(cluster["n2"], "apply", "--rollout")
         assert read_command(cluster) == old_command
-        assert kill_rank(cluster, "n1") == old_command | {ADDED_VARIABLE}
+        assert kill_rank(cluster, "n1") == old_command | ADDED
 
         assert cluster.pids("worker") | cluster.pids("etcd") == others
         states = [(r["generation"], r["state"] == "running") for r in read_history(cluster, "groups/serve/record")]
