@@ -87,7 +87,9 @@ def _evaluate(symptom: Symptom, rank: ComponentView, snapshot: Snapshot) -> Caus
         outlook = f"restart after {limit_s:.0f} s" + (f", since {excuse.reason}" if excuse else "")
     else:
         return symptom.cause
-    detail = f"{outlook}; {symptom.cause.detail}"
+    # The next stall limit matters only after the restart.
+    seen = _get_missed_tests(rank)[1] if symptom.cause.stalled_s else symptom.cause.detail
+    detail = f"{outlook}; {seen}"
     return Cause(Reason.NOT_ANSWERING, symptom.message, detail, rank.name, is_symptom=symptom.cause.is_symptom)
 
 

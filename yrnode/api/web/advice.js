@@ -19,7 +19,7 @@ const ADVICE_ZH = {
   "engine-fault": "无需处理：将自动重启，异常详情见各 rank 的日志。",
   "recovering": "无需处理：引擎正在恢复，无需重启；若恢复失败，{target} 将自动重启。",
   "scaled-down": "如需恢复全部 rank，请在 {node} 正常后择机重启 {target}；重启期间 {target} 不提供服务。",
-  "not-answering": "如持续如此，请在 {node} 上查看日志；{target} 何时自动重启见详情。",
+  "not-answering": "如持续如此，请在 {node} 上查看日志；{target} 是否以及何时重启，见上一行。",
   "asleep": "在你唤醒它之前，不会向它发送测试请求，也不会重启它。",
   "slow-recovery": "如长时间未恢复，请在 {node} 上查看等待的原因。",
   "internal-error": "如长时间未恢复，请在 {node} 上收集诊断包并反馈问题。",
