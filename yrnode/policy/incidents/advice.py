@@ -78,7 +78,9 @@ ADVICE = {
     Reason.INTERNAL_ERROR: _watch(
         "report it with an archive from {node}", "How do I report an internal error?", "yrnode collect"
     ),
-    Reason.DEVICE_BUSY: _watch("end that process on {node}; the start then continues", _HELD, "npu-smi info"),
+    Reason.DEVICE_BUSY: _watch(
+        "end the process that holds the NPU on {node}; the start then continues", _HELD, "npu-smi info"
+    ),
     Reason.INSUFFICIENT_MEMORY: _watch("free memory on {node}, or lower datasystem.shared_memory", _HELD),
     Reason.PORT_IN_USE: _act("free the port on {node}; the start then continues", _HELD),
     Reason.LEFTOVERS: _act("remove this obstacle on {node}; the start then continues", _HELD),
