@@ -182,7 +182,8 @@ async def test_a_stalled_rank_gets_two_canaries_at_once_and_then_periodic_ones(r
     assert (await checks.probe_canary()).status is OK
 
 
-async def test_a_late_canary_is_no_miss_if_the_engine_makes_progress_for_others(rank: Rank) -> None:
+@pytest.mark.parametrize(("work_after_s", "status"), [(0.15, UNKNOWN), (0.05, FAIL)])
+async def test_a_late_canary_is_no_miss_if_the_engine_has_just_worked(rank: Rank, work_after_s, status) -> None:
     checks = rank.checks
     rank.answers = False
     rank.load = 1
@@ -190,10 +191,9 @@ async def test_a_late_canary_is_no_miss_if_the_engine_makes_progress_for_others(
     await checks.probe_progress(9.0)
     probe = asyncio.create_task(checks.probe_canary())
     await until(lambda: checks.activity.tests_in_flight)
-    rank.tokens += 1
-    await checks.probe_progress(0.0)
-    assert (await probe).status is UNKNOWN
-    assert checks.activity.missed_canaries == 0
+    checks.activity.record_client_work(checks.clock.now + work_after_s)
+    assert (await probe).status is status
+    assert checks.activity.missed_canaries == (status is FAIL)
 
 
 async def test_a_rank_with_a_stopped_engine_gets_a_canary_at_once_with_a_shorter_timeout(rank: Rank) -> None:

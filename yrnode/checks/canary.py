@@ -120,7 +120,7 @@ class CanaryCheck(PeriodicCompletionCheck):
             timeout_s *= STOPPED_TIMEOUT_FACTOR
         elif not self._has_passed:
             timeout_s = max(timeout_s, FIRST_CANARY_TIMEOUT_S)
-        started_at, worked_at = time.monotonic(), activity.worked_at
+        started_at, sent_at = time.monotonic(), self.get_time()
         if not activity.missed_canaries:
             self._unanswered_since = time.time()
         if (result := await self._await_answer(activity, prompt, timeout_s)) is not None:
@@ -131,7 +131,8 @@ class CanaryCheck(PeriodicCompletionCheck):
         delay_s = time.monotonic() - started_at - timeout_s
         if delay_s > MAX_TIMER_DELAY_S:
             return unknown(f"event loop stalled for {delay_s:.1f} s; canary discarded")
-        if activity.worked_at > worked_at:
+        # The first reading after an idle time may show work from before the canary.
+        if activity.worked_at > sent_at + timeout_s / 2:
             detail = f"canary: no token within {timeout_s:g} s, but other requests make progress"
             return unknown(detail, passes_gate=True)
         activity.missed_canaries += 1

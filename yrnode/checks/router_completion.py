@@ -38,6 +38,8 @@ DIRECT_TIMEOUT_S = 10.0
 PROBE_TIMEOUT_S = 2 * handshake.ATTEMPTS * DIRECT_TIMEOUT_S
 MAX_FAILING_PERIOD_S = 30.0
 """A longer period of the cluster file must not delay the end of a failure."""
+QUEUED_FACTOR = 8
+"""A test that got no place is repeated so many times as often, unless it may hold a block of prefill."""
 FAILING_PERIODS = 3
 """Between two tests that fail with prefill and decode. Each may hold a block of prefill for minutes."""
 
@@ -162,6 +164,9 @@ class RouterCompletionCheck(Check):
         if self._is_confirmed:
             interval_s = min(interval_s, MAX_FAILING_PERIOD_S)
             self._due_at = self.get_time() + interval_s * (1 if route.answering == route.groups else FAILING_PERIODS)
+        elif "queued" in result.measurements and route.answering == route.groups:
+            # The ranks may only be finishing what they got before the router failed.
+            self._due_at = self.get_time() + interval_s / QUEUED_FACTOR
         else:
             self._due_at = 0.0 if self._failures else self._sent_at + interval_s
 
