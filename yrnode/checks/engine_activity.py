@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 BACKLOG_REQUESTS = 2
 """Fewer unfinished requests are no backlog: a single one may be faulty itself."""
-SUCCESS_FACTOR = 3
+SUCCESS_FACTOR = 2
 """For so many stall thresholds after the success of a client's request, clients count as served."""
 READINGS_AFTER_TEST = 2
 """The first reading after a test may have been requested before its end."""

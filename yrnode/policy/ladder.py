@@ -30,7 +30,7 @@ COMPLETION_CHECK: CheckName = "completion"
 MIN_INTERVAL_S = 3600.0
 """Between the first steps for two failures."""
 CLIENT_WINDOW_S = 60.0
-"""A rank reports a success for 30 to 45 s, and may take a test for a client."""
+"""A rank reports a success for 20 to 35 s, and may take a test for a client."""
 RANK_RULES_S = 90.0
 """The checks of a rank that answers with errors restart it within this time, or not at all."""
 FAILURE = "requests through the router fail"
