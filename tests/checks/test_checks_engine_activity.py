@@ -228,6 +228,8 @@ def test_the_backlog_lasts_while_several_requests_are_unfinished() -> None:
     with activity.count_test():
         read(activity, 11, BACKLOG_REQUESTS)
     assert activity.get_backlog_s(12) == 0, "one of them may be the test"
+    read(activity, 11.5, BACKLOG_REQUESTS)
+    assert activity.get_backlog_s(12) == 0, "the server may have answered before the test ended"
     read(activity, 12, BACKLOG_REQUESTS)
     with activity.count_test():
         read(activity, 15, BACKLOG_REQUESTS)

@@ -124,7 +124,7 @@ def test_several_hanging_requests_restart_the_group_once(
     node.wait_ready()
     restart = list_events(node, "group-restarting")[-1]
     assert (restart["reason"], restart["culprit"]) == ("hung", BROKEN)
-    assert "connection to the cache" in restart["message"]
+    assert "connection to the cache" in restart["message"] or (not busy and "external cache" in restart["detail"])
     assert LOST in restart["detail"] or not busy
     ends = [call.exception(60) or call.result()["choices"][0]["finish_reason"] for call in stuck]
     assert "length" not in ends

@@ -77,7 +77,7 @@ def test_a_prompt_beyond_the_limit_is_answered_after_one_restart(checks: str, li
     ("checks", "age_s", "limit_s"),
     [pytest.param(CHECKS.format(8), 6, 8, marks=LONG, id="short"), pytest.param("", 60, 180, marks=SLOW, id="full")],
 )
-def test_lost_transfers_are_reported_without_a_restart(checks: str, age_s: int, limit_s: int) -> None:
+def test_one_lost_transfer_is_reported_and_several_restart_decode(checks: str, age_s: int, limit_s: int) -> None:
     port, rank = free_everywhere(1, 6), "rank/decode/0"
     with cluster(cluster_of(1, groups=PAIR.format(port + 4, port + 5), more=checks, first=port), 1) as nodes:
         node = nodes["n0"]
@@ -101,11 +101,13 @@ def test_lost_transfers_are_reported_without_a_restart(checks: str, age_s: int, 
                 lambda: any((e["target"], e["type"]) == (rank, "check-failed") for e in node.events()),
             )
         node.wait("the end of the report", lambda: check(node, "progress", rank) == ("ok", "idle"))
+        assert node.pids() == pids
         with contextlib.ExitStack() as requests:
             for n in range(5):
                 requests.enter_context(keep_in_flight(base, f"[fake:stuck] {n}"))
-            node.wait("an age beyond the limit", lambda: read_age() > limit_s + 5, limit_s + 60)
-            assert (node.pids(), node.status()["ready"]) == (pids, True)
+            nodes.wait("the restart", lambda: nodes.get_generations("decode") == {(2, "running")}, limit_s + 90)
+        assert "KV transfer from group prefill" in node.get_restart_cause("decode")
+        assert node.pids()["rank/prefill/0"] == pids["rank/prefill/0"]
 
 
 @LONG

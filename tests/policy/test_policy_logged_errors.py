@@ -110,7 +110,7 @@ def test_a_start_that_no_restart_cures_asks_for_the_operator(
         (advise(TOO_LARGE, failures=0), "if this repeats"),
         (advise(GLOO), "the connection to another rank"),
         (advise(OWN, R.EXITED), "it restarts by itself"),
-        (advise("ValueError: Free memory on device (1/64 GiB) is less than desired"), "end that process"),
+        (advise("ValueError: Free memory on device (1/64 GiB) is less than desired"), "holds the NPU"),
     ],
     ids=["while it serves", "after a restart by an operator", "a victim", "a request", "a busy device"],
 )

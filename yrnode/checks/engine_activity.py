@@ -108,7 +108,8 @@ class EngineActivity:
         self.client_requests = max(0, in_flight - tests)
         has_demand = bool(in_flight or tests or self.missed_canaries or self.is_silent)
         backlog = min(in_flight, unfinished)
-        # The server may not have counted a test yet, so a test neither begins nor ends a period.
+        # The server may count a test that has just ended, or lack a new one. So no test begins or ends a period.
+        tests = len(self._tests)
         self._demand_since = self._update_period(self._demand_since, has_demand, has_demand, now)
         self._clients_since = self._update_period(self._clients_since, in_flight > tests, in_flight > 0, now)
         self._backlog_since = self._update_period(

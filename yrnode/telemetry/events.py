@@ -78,7 +78,7 @@ class EventLog:
             incident=incident,
         )
         self._events.append(event)
-        is_outage = type is EventType.UNHEALTHY and cause.reason is not Reason.ASLEEP
+        is_outage = cause.reason is Reason.NOT_ANSWERING
         level = logging.WARNING if cause.is_problem or is_outage or type in MAY_NEED_ACTION else logging.INFO
         log.log(level, "%s", event.format_line(), extra={JOURNAL_FIELDS: build_journal_fields(event)})
         if self._file:
