@@ -1,4 +1,4 @@
-"""Compare what the clients got with what the supervisor said and did. It knows no particular fault."""
+"""Compare what the clients got with what the supervisor reported and did. It knows no particular fault."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The faults. Each is one function that says what breaks, and nothing about what a supervisor should do."""
+"""The faults. Each is one function that breaks something, and does not define what a supervisor should do."""
 
 from __future__ import annotations
 

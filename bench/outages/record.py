@@ -34,7 +34,7 @@ class Record:
     """`addresses`: how many the clients use. `idle_until`: when the first request was sent, if there was no load.
 
     `injected`: the component of each injection. `injected_until`: when the fault's function has returned.
-    `claims`: each change of the headline, with whether it says that
+    `claims`: each change of the headline, with whether it reports that
     requests are served. `named`: the culprits that the supervisor has reported.
     """
 

@@ -131,7 +131,7 @@ async def request_token(
         if result.status is not CheckStatus.UNKNOWN or status not in _OTHER_KIND:
             return result
         rejections.append((describe_error(body).endswith("Not Found"), result))
-    # A route that exists says best why the request was rejected.
+    # A route that exists explains best why the request was rejected.
     return min(rejections, key=lambda rejection: rejection[0])[1]
 
 

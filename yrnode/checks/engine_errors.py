@@ -208,7 +208,7 @@ def _find_reason_nearby(error: ErrorRecord, others: list[ErrorRecord]) -> ErrorR
 
 
 def _find_reason(exception: str, notes: list[str]) -> str:
-    """The line of CANN that says the most. Its summary after `[Error]:` only translates the number."""
+    """CANN's most specific line. Its summary after `[Error]:` only translates the number."""
     lines = [line for line in notes if find_cann_code(line) or "[FUNC:" in line or line.startswith("[Error]:")]
     lines = [line for line in lines if not line.endswith("Inner Error!")][:MAX_COMPARED]
     exception_order = _get_table_order(exception) if lines else 0

@@ -18,7 +18,7 @@ SAMPLE_RATE = 16_000
 
 
 class InvalidAnswer(Exception):
-    """The answer has the expected form, but no working engine gives it. The message says what it contains."""
+    """The answer has the expected form, but no working engine gives it. The message describes it."""
 
 
 @dataclass(frozen=True)

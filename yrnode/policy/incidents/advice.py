@@ -66,7 +66,7 @@ ADVICE = {
         "read the log on {node}; this check alone restarts nothing", "YrnodeCheckFails", _LOGS
     ),
     Reason.NOT_ANSWERING: _watch(
-        "read the log on {node}; the line above says whether and when {target} restarts", "YrnodeNotServing", _LOGS
+        "read the log on {node}; the line above shows whether and when {target} restarts", "YrnodeNotServing", _LOGS
     ),
     Reason.ASLEEP: AdviceTemplate(
         False, "it gets no test requests and no restart until you wake it", "YrnodeNotServing"

@@ -1,4 +1,4 @@
-"""The words for what incidents have in common, and what an operator should do about it."""
+"""The texts for what incidents have in common, and what an operator should do about it."""
 
 from __future__ import annotations
 
