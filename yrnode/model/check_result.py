@@ -63,7 +63,7 @@ class Measurements(TypedDict, total=False):
     confirmed: float  # flag of `completion`: enough requests in a row have failed on this route
     narrowed: float  # flag of `completion`: direct requests to the ranks were tried too
     just_narrowed: float  # flag of `completion`: the ranks may still take these requests for clients
-    ranks_answer: float  # flag of `completion`: all direct requests were answered
+    ranks_answer: float  # flag of `completion`: a direct request was answered
     ranks_fail: float  # flag of `completion`: all direct requests have failed
     lost: float  # `cache`: prompts in a row that the external cache holds and that were not answered
 

@@ -35,7 +35,7 @@ def find_blocking_mount(component: ComponentView, snapshot: Snapshot) -> Cause |
         is_recent = outage.ended_at is None or snapshot.now < outage.recovered_by
         is_overdue = outage.ended_at is None and snapshot.now - outage.since >= MAX_EXCUSED_S
         if is_recent and not is_overdue and component.name in outage.components:
-            detail = f"restart after {MAX_EXCUSED_S:.0f} s"
+            detail = f"for up to {MAX_EXCUSED_S:.0f} s"
             return Cause(Reason.MOUNT_UNRESPONSIVE, f"waits for {outage}; not restarted", detail, component.name)
     return None
 
