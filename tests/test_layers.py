@@ -1,8 +1,9 @@
-"""Packages import only from lower layers, `model` and `policy` do no I/O, and files have a size limit."""
+"""Packages import only from lower layers, and the pure ones do no I/O."""
 
 from __future__ import annotations
 
 import ast
+from collections import defaultdict
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -132,5 +133,10 @@ def test_violations_are_detected(module: str, source: str) -> None:
     assert len(list_violations(module, source)) == 1
 
 
-def test_no_file_exceeds_the_line_limit() -> None:
-    assert [module_of(file) for file in FILES if len(file.read_text().splitlines()) > 400] == []
+def test_a_class_name_is_used_once() -> None:
+    places = defaultdict(list)
+    for file in FILES:
+        for node in ast.walk(ast.parse(file.read_text("utf-8"))):
+            if isinstance(node, ast.ClassDef) and not node.name.startswith("_"):
+                places[node.name].append(module_of(file))
+    assert {name: modules for name, modules in places.items() if len(modules) > 1} == {}

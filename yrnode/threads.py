@@ -71,7 +71,8 @@ class Lane:
     """
 
     def __init__(self, pool: ThreadPool = POOL) -> None:
-        self._pool, self._lock = pool, threading.Lock()
+        self._pool = pool
+        self._lock = threading.Lock()
         self._waiting: _Call | None = None
         self._is_running = False
         self._latest: Future[Any] | None = None
@@ -80,7 +81,8 @@ class Lane:
         with self._lock:
             future = self._latest = self._waiting[0] if self._waiting else Future()
             self._waiting = future, partial(function, *args)
-            was_running, self._is_running = self._is_running, True
+            was_running = self._is_running
+            self._is_running = True
         if not was_running:
             self._pool.submit(self._run_calls)
         return future
@@ -99,7 +101,8 @@ class Lane:
     def _run_calls(self) -> None:
         while True:
             with self._lock:
-                call, self._waiting = self._waiting, None
+                call = self._waiting
+                self._waiting = None
                 self._is_running = call is not None
             if call is None:
                 return

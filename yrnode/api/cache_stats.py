@@ -41,7 +41,8 @@ def build_cache_series(history: CacheHistory, now: float) -> dict[str, list[list
     """By rank, points of `[seconds ago, local, external, effective]`, oldest first. None: there were no requests."""
     series: dict[str, list[list[float | None]]] = {}
     for rank, track in history.ranks.items():
-        series[rank], previous = [], None
+        series[rank] = []
+        previous = None
         for sample in track.samples:
             if previous is not None:
                 if sample.at - previous.at < SERIES_STEP_S:

@@ -15,10 +15,13 @@ from yrnode.model.layout import ETCD_COMPONENT, ROUTER
 if TYPE_CHECKING:
     from yrnode.interface.revisions import ConfigJson, NoticeJson, TargetJson
 
-MAX_NODES, MAX_DETAILS, MAX_DETAIL_LENGTH = 4, 5, 300
+MAX_NODES = 4
+MAX_DETAILS = 5
+MAX_DETAIL_LENGTH = 300
 
 _PENDING = "{target} runs revision {running}; the rollout of revision {current} is pending"
-_APPLY, _ROLLOUT = "yrnode apply", "yrnode rollout {target}"
+_APPLY = "yrnode apply"
+_ROLLOUT = "yrnode rollout {target}"
 NOTICES = {
     "rejected": ("revision {current} is rejected by {nodes}; correct that there, or apply a corrected file", _APPLY),
     "returned": (
@@ -73,18 +76,25 @@ def _describe_target(target: TargetJson, config: ConfigJson) -> NoticeJson | Non
     is_stopped = target["progress"] == "stopped" and target["name"] not in (ETCD_COMPONENT, ROUTER)
     if not target["pending"]:
         return _create_notice("removed", values, []) if target["removed"] and not is_stopped else None
-    kind, reason, flags = "pending", "", target["flags"]
+    kind = "pending"
+    reason = ""
+    flags = target["flags"]
     has_wrong_flags = flags and flags["result"] == "rejected"
     if target["progress"] == "requested":
         kind = "requested"
     elif returned := target["returned"]:
-        kind, reason, values["failed"] = "returned", returned["reason"], returned["from"]
+        kind = "returned"
+        reason = returned["reason"]
+        values["failed"] = returned["from"]
     elif is_stopped and not has_wrong_flags:
         kind = "stopped"
     elif target["withdrawn"] and not has_wrong_flags:
-        kind, reason = "withdrawn", target["withdrawn"]
+        kind = "withdrawn"
+        reason = target["withdrawn"]
     elif flags:
-        kind, reason, values["node"] = f"flags-{flags['result']}", flags["detail"], flags["node"]
+        kind = f"flags-{flags['result']}"
+        reason = flags["detail"]
+        values["node"] = flags["node"]
         # A later version on that node may have another result.
         kind = kind if kind in NOTICES else "flags-not-checked"
     changes = [f"{c['key']}: {describe_change(c['old_value'], c['new_value'])}" for c in target["changes"]]

@@ -19,7 +19,9 @@ if TYPE_CHECKING:
 
 
 def build_config_status(snapshot: Snapshot) -> ConfigJson:
-    revisions, current, reports = snapshot.revisions, choose_current(snapshot), collect_revision_reports(snapshot)
+    revisions = snapshot.revisions
+    current = choose_current(snapshot)
+    reports = collect_revision_reports(snapshot)
     checks = {node: report.check for node, report in sorted(reports.items()) if report.check.revision == current}
     flags: dict[str, FlagCheckJson] = {
         name: {"node": node, "result": found.result.value, "detail": found.detail}
@@ -54,7 +56,8 @@ def _list_used_nodes(snapshot: Snapshot) -> set[str]:
 
 
 def _build_target(status: TargetStatus, flags: FlagCheckJson | None, snapshot: Snapshot) -> TargetJson:
-    state, request = status.rollout, snapshot.operator_requests.get(status.name)
+    state = status.rollout
+    request = snapshot.operator_requests.get(status.name)
     return {
         "name": status.name,
         "node": status.node,

@@ -83,7 +83,8 @@ def create_control_app(node: LocalNodeService, location: DirectoriesJson | None 
 async def _require_owner(request: web.Request, handler: Handler) -> web.StreamResponse:
     if request.method in READ_METHODS:
         return await handler(request)
-    peer, rejections = get_socket_peer(request), request.app[REJECTION_LOG]
+    peer = get_socket_peer(request)
+    rejections = request.app[REJECTION_LOG]
     if peer.uid in (0, os.geteuid()):
         return await handler(request)
     reason = f"only root and uid {os.geteuid()} may change anything"
@@ -93,7 +94,8 @@ async def _require_owner(request: web.Request, handler: Handler) -> web.StreamRe
 
 
 async def _handle_control(request: web.Request) -> web.Response:
-    node, name = request.app[NODE], translate_request(request.match_info["request"])
+    node = request.app[NODE]
+    name = translate_request(request.match_info["request"])
     if request.headers.get("Yrnode-Node", get_full_name(node)) != get_full_name(node):
         # Two nodes of one host may use the same run_dir by mistake.
         return create_error_response(f"this is {get_full_name(node)}; check --config and --node", 409)
@@ -103,7 +105,8 @@ async def _handle_control(request: web.Request) -> web.Response:
         return web.json_response(await _handle_revisions(name, request))
     if name not in REQUESTS:
         raise web.HTTPNotFound(text=f'there is no request "{name[:40]}"; use one of {", ".join(REQUESTS)}')
-    requester, body = await get_socket_peer(request).identify(), translate_body(await _read_body(request))
+    requester = await get_socket_peer(request).identify()
+    body = translate_body(await _read_body(request))
     timeout_s = body.pop("timeout_s", TIMED_REQUESTS[name].timeout_s) if name in TIMED_REQUESTS else 0.0
     if isinstance(timeout_s, bool) or not isinstance(timeout_s, int | float):
         raise web.HTTPBadRequest(text="timeout_s must be a number of seconds")
@@ -124,7 +127,8 @@ async def _handle_control(request: web.Request) -> web.Response:
 
 
 async def _handle_revisions(name: str, request: web.Request) -> object:
-    node, body = request.app[NODE], await _read_body(request.clone(client_max_size=MAX_APPLY_BYTES))
+    node = request.app[NODE]
+    body = await _read_body(request.clone(client_max_size=MAX_APPLY_BYTES))
     if name == "config":
         await node.compare_own_file()
         return build_config_status(node.create_snapshot())

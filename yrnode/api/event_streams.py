@@ -44,10 +44,13 @@ class SharedMessage:
     """One kind of message, which is built at most once per `period_s` for all streams together."""
 
     def __init__(self, name: str, period_s: float, build: Callable[[], object]) -> None:
-        self._name, self._period_s, self._build = name, period_s, build
+        self._name = name
+        self._period_s = period_s
+        self._build = build
         self._built_at = self._changed_at = float("-inf")
         self._content: Any = None
-        self._number, self._data = 0, b""
+        self._number = 0
+        self._data = b""
 
     def get_latest(self) -> tuple[int, bytes]:
         """The message and its number, which increases if the message should be sent again."""
@@ -57,7 +60,8 @@ class SharedMessage:
             message = self._build()
             content = _remove_changing_keys(message)
             if content != self._content or now - self._changed_at >= RESEND_PERIOD_S:
-                self._content, self._changed_at = content, now
+                self._content = content
+                self._changed_at = now
                 self._number += 1
                 data = json.dumps(add_deprecated_keys(self._name, message))
                 self._data = f"event: {self._name}\ndata: {data}\n\n".encode()
@@ -116,7 +120,8 @@ async def close_streams(app: web.Application) -> None:
 @contextmanager
 def _count_stream(request: web.Request) -> Iterator[None]:
     """HTTP 503 if there are too many streams, or too many of this client."""
-    streams, client = request.app[STREAMS], _get_client(request)
+    streams = request.app[STREAMS]
+    client = _get_client(request)
     error = f"{len(streams)} event streams are open" if len(streams) >= MAX_STREAMS else ""
     if client and list(streams.values()).count(client) >= MAX_STREAMS_PER_CLIENT:
         error = f"{MAX_STREAMS_PER_CLIENT} event streams are open from {client}"

@@ -175,7 +175,8 @@ def _build_repetition(repetition: Repetition) -> RepetitionJson:
 
 
 def _build_incident(summary: IncidentSummary, state: str, began_at: str, snapshot: Snapshot) -> IncidentFactsJson:
-    incident, repetition = summary.incident, snapshot.repetitions.get(summary.incident.name)
+    incident = summary.incident
+    repetition = snapshot.repetitions.get(summary.incident.name)
     return {
         "name": incident.name,
         "kind": incident.culprits[0].reason.value,

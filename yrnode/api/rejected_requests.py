@@ -47,7 +47,8 @@ class RejectionLog:
         if self._count > MAX_SINGLE_EVENTS:
             count = self._count - MAX_SINGLE_EVENTS
             self._emit(f"{count} more requests within {WINDOW_S:g} s; the last one: {self._last_request}", "")
-        self._window, self._count = None, 0
+        self._window = None
+        self._count = 0
 
     def _emit(self, message: str, detail: str) -> None:
         self._events.emit("yrnode", EventType.REQUEST_REJECTED, Cause(Reason.OPERATOR, message, detail))
@@ -62,7 +63,8 @@ class RateLimitFilter(logging.Filter):
         self._skipped = 0
 
     def filter(self, record: logging.LogRecord) -> bool:
-        error, now = record.exc_info[1] if record.exc_info else None, time.monotonic()
+        error = record.exc_info[1] if record.exc_info else None
+        now = time.monotonic()
         if isinstance(error, ConnectionError):
             return False  # The client has disconnected.
         if now < self._next_at:
@@ -70,7 +72,11 @@ class RateLimitFilter(logging.Filter):
             return False
         reason = f"{type(error).__name__}: {shorten_text(ascii(str(error))[1:-1], 200)}" if error else "unknown error"
         skipped = f"; {self._skipped} more since the last message" if self._skipped else ""
-        record.msg, record.args, record.exc_info = f"a request could not be served: {reason}{skipped}", (), None
-        record.levelno, record.levelname = logging.WARNING, "WARNING"
-        self._next_at, self._skipped = now + WINDOW_S, 0
+        record.msg = f"a request could not be served: {reason}{skipped}"
+        record.args = ()
+        record.exc_info = None
+        record.levelno = logging.WARNING
+        record.levelname = "WARNING"
+        self._next_at = now + WINDOW_S
+        self._skipped = 0
         return True

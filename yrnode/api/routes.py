@@ -65,7 +65,9 @@ def create_read_app(node: LocalNodeService) -> web.Application:
 def create_app(node: LocalNodeService, authorization: Middleware) -> web.Application:
     """The read-only routes. `authorization` rejects requests that may not be made here."""
     app = web.Application(client_max_size=64 * 1024, middlewares=[_limit_request, _convert_errors, authorization])
-    app[NODE], app[REJECTION_LOG], app[LIMITS] = node, RejectionLog(node.events), request_limits.RequestLimits()
+    app[NODE] = node
+    app[REJECTION_LOG] = RejectionLog(node.events)
+    app[LIMITS] = request_limits.RequestLimits()
     app[event_streams.STREAMS] = {}
     app[_LOG_LISTING] = asyncio.Lock(), Lane()
     app[_DOCUMENT_BUILDER] = asyncio.Lock(), Lane()
@@ -183,7 +185,8 @@ def _get_status(request: web.Request) -> web.Response:
 
 def _get_incidents(request: web.Request) -> web.Response:
     """All incidents, or the one of `name` with its timeline."""
-    node, name = request.app[NODE], request.query.get("name")
+    node = request.app[NODE]
+    name = request.query.get("name")
     events = node.events.list_events_after(0)
     incidents = list_incidents(node.create_snapshot(), events, WallClock(time.monotonic(), time.time()))
     if name is None:
@@ -270,7 +273,8 @@ async def _get_events(request: web.Request) -> web.StreamResponse:
     events = request.app[NODE].events
     if "text/event-stream" in request.headers.get("Accept", ""):
         return await event_streams.stream_events(request, events, _get_stream_start(request, None))
-    since, wait_s = min(_parse_number(request, "since"), events.last_seq), _parse_number(request, "wait")
+    since = min(_parse_number(request, "since"), events.last_seq)
+    wait_s = _parse_number(request, "wait")
     if wait_s and since == events.last_seq:
         await event_streams.wait_for_event(request, events, since, min(wait_s, MAX_EVENT_WAIT_S))
     return await request.app[LIMITS].run_in_turn(
@@ -282,7 +286,8 @@ async def _get_events(request: web.Request) -> web.StreamResponse:
 
 async def _get_stream(request: web.Request) -> web.StreamResponse:
     """Status, cache hit rates and events for the web page, whenever they change."""
-    events, shared = request.app[NODE].events, request.app[_SHARED_MESSAGES]
+    events = request.app[NODE].events
+    shared = request.app[_SHARED_MESSAGES]
     since = _get_stream_start(request, max(0, events.last_seq - web_page.INITIAL_EVENTS))
     return await event_streams.stream_events(request, events, since, shared)
 

@@ -64,7 +64,9 @@ class ApiServer:
         path: Path,
         location: DirectoriesJson | None = None,
     ) -> None:
-        self._node, self._host, self._path = node, host, path
+        self._node = node
+        self._host = host
+        self._path = path
         self._location = location
         self.port = port
         """The TCP port. After the start, this is never 0."""
@@ -102,7 +104,10 @@ class ApiServer:
         for runner in self._runners:
             await runner.cleanup()
         await threads.wait_until_done(threads.POOL.submit(_remove_socket, self._path, self._inode), REMOVE_TIMEOUT_S)
-        self._tasks, self._servers, self._runners, self._inode = [], {}, [], None
+        self._tasks = []
+        self._servers = {}
+        self._runners = []
+        self._inode = None
 
     async def _create_factory(self, app: web.Application) -> ConnectionFactory:
         runner = web.AppRunner(
@@ -117,7 +122,8 @@ class ApiServer:
         await runner.setup()
         if runner.server is None:
             raise RuntimeError("the API has no server after its setup")
-        server, busy = runner.server, app[LIMITS].busy_connections
+        server = runner.server
+        busy = app[LIMITS].busy_connections
         return lambda: create_connection(server, busy)
 
     async def _open_control_socket(self, factory: ConnectionFactory) -> None:
@@ -132,7 +138,8 @@ class ApiServer:
             raise
         if previous := self._servers.get("control"):
             previous.close()
-        self._servers["control"], self._inode = server, inode
+        self._servers["control"] = server
+        self._inode = inode
 
     async def _keep_control_socket(self, factory: ConnectionFactory) -> None:
         """Create the socket again if it is removed, for example with run_dir. Without it, no command works."""

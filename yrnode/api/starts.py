@@ -31,7 +31,8 @@ def build_rank_starts(snapshot: Snapshot) -> dict[str, RankStartsJson]:
 
 def list_incident_starts(summary: IncidentSummary, snapshot: Snapshot) -> list[StartJson]:
     """The start that ended last is first, because the recovery has waited for it."""
-    names, ranks = (summary.incident.name, *summary.merged), snapshot.start_times.ranks
+    names = (summary.incident.name, *summary.merged)
+    ranks = snapshot.start_times.ranks
     found = [(rank, start) for rank, starts in ranks.items() for start in starts if start.incident in names]
     found.sort(key=lambda item: item[1].began_at + item[1].duration_s, reverse=True)
     return [_build_start(rank, start) for rank, start in found]

@@ -114,7 +114,8 @@ def describe_component_cause(component: ComponentView, snapshot: Snapshot) -> st
 
 
 def _build_etcd(snapshot: Snapshot, clock: WallClock) -> EtcdJson:
-    rejection, postponed = snapshot.shown_rejection, postponed_work.describe_postponed_work(snapshot)
+    rejection = snapshot.shown_rejection
+    postponed = postponed_work.describe_postponed_work(snapshot)
     return {
         "available": snapshot.etcd_available,
         "since": clock.format(snapshot.etcd_status_since),
@@ -130,7 +131,8 @@ def _build_write_rejection(rejection: WriteRejection, clock: WallClock) -> Write
 
 
 def _build_component(component: ComponentView, snapshot: Snapshot, clock: WallClock) -> ComponentJson:
-    last, standby = component.last_failure, snapshot.standbys.get(component.name)
+    last = component.last_failure
+    standby = snapshot.standbys.get(component.name)
     duration_s = component.start_duration_s
     return {
         "tier": component.tier.value,
@@ -168,7 +170,8 @@ def _build_component(component: ComponentView, snapshot: Snapshot, clock: WallCl
 
 
 def _build_check(history: CheckHistory, clock: WallClock) -> CheckJson:
-    result, has_run = history.last_result, history.last_run_at > 0
+    result = history.last_result
+    has_run = history.last_run_at > 0
     return {
         "status": result.status.value,
         "detail": result.detail,
@@ -183,7 +186,8 @@ def _build_check(history: CheckHistory, clock: WallClock) -> CheckJson:
 
 
 def _build_group(group: GroupView, overview: Overview, snapshot: Snapshot) -> GroupJson:
-    record, phases = group.record, list_phases(group.name, snapshot, overview.problems)
+    record = group.record
+    phases = list_phases(group.name, snapshot, overview.problems)
     cause = overview.groups[group.name].detail
     return {
         "generation": record.generation,
@@ -231,7 +235,8 @@ def _list_awaited(group: GroupView, phases: dict[str, str], snapshot: Snapshot) 
         return ["an operator"]
     if group.record.state is GroupState.FAILED:
         return [f"an operator: yrnode restart {group.name}"]
-    recovery, members = group.record.recovery, snapshot.list_remaining_members(group)
+    recovery = group.record.recovery
+    members = snapshot.list_remaining_members(group)
     if recovery.is_active:
         return [recovery.instruction if recovery.request_id else "all engines to notice the fault"]
     if group.record.state is GroupState.RUNNING:
@@ -252,8 +257,10 @@ def _list_awaited(group: GroupView, phases: dict[str, str], snapshot: Snapshot) 
 
 def _build_peer(node: str, snapshot: Snapshot, clock: WallClock) -> PeerJson:
     """Another node: whether it is registered, and how it differs from this one."""
-    own, peer = snapshot.cluster.nodes.get(snapshot.node_name), snapshot.cluster.nodes.get(node)
-    absence, offset_s = snapshot.absent_nodes.get(node), snapshot.clock_offsets.get(node)
+    own = snapshot.cluster.nodes.get(snapshot.node_name)
+    peer = snapshot.cluster.nodes.get(node)
+    absence = snapshot.absent_nodes.get(node)
+    offset_s = snapshot.clock_offsets.get(node)
     return {
         # Unknown while etcd is unavailable.
         "up": (peer is not None) if snapshot.cluster_synced else None,

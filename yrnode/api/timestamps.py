@@ -12,7 +12,8 @@ class WallClock:
     """Converts monotonic seconds to wall time."""
 
     def __init__(self, now: float, wall: float) -> None:
-        self.now, self._offset = now, wall - now
+        self.now = now
+        self._offset = wall - now
 
     def format(self, monotonic: float) -> str:
         return format_timestamp(monotonic + self._offset)

@@ -78,7 +78,8 @@ def render_page(status: Json, incidents: Sequence[Json], events: Sequence[Event]
 
 
 def _render_snapshot(status: Json, incidents: Sequence[Json], events: Sequence[Event]) -> str:
-    service, components = status["service"], status["components"]
+    service = status["service"]
+    components = status["components"]
     checks = {f"{name} {check}": result for name, c in components.items() for check, result in c["checks"].items()}
     obstacles = {incident["obstacle"]["text"] for incident in status["incidents"] if incident["obstacle"]}
     history = {
@@ -131,7 +132,8 @@ def _render_problem(problem: Json) -> str:
 
 
 def _render_repetition(repetition: Json) -> str:
-    total, since = len(repetition["incidents"]), _format_time(repetition["first_at"])
+    total = len(repetition["incidents"])
+    since = _format_time(repetition["first_at"])
     lines = [f"{p['count']} of {total} incidents since {since}: {p['text']}" for p in repetition["patterns"]]
     return _render_card(f"{repetition['target']} has failed repeatedly", lines, repetition["advice"])
 

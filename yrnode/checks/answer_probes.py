@@ -57,7 +57,8 @@ class AnswerProbe:
 
 def _copy_words(random: Random) -> AnswerProbe:
     first, *others = random.sample(_NOUNS, 5)
-    start, rest = f"Keywords: {first}", f" {' '.join(others)}\n"
+    start = f"Keywords: {first}"
+    rest = f" {' '.join(others)}\n"
     return AnswerProbe((start + rest) * 3 + start, rest, 4)
 
 
@@ -95,7 +96,8 @@ PROBES: Mapping[str, Callable[[Random], AnswerProbe]] = {
 def create_recall_probe(random: Random, block_size: int) -> AnswerProbe:
     """The answer is only in the first block of the prompt, so it depends on the cache if the prompt is sent again."""
     nouns = random.sample(_NOUNS, 6)
-    start, rest = f"Keywords: {nouns[0]} {nouns[1]}", f" {' '.join(nouns[2:])}\n"
+    start = f"Keywords: {nouns[0]} {nouns[1]}"
+    rest = f" {' '.join(nouns[2:])}\n"
     filler = _FILLER * -(-block_size // len(_FILLER.split()))
     return AnswerProbe(f"{(start + rest) * 3}{filler.rstrip()}\n{start}", rest, 4)
 

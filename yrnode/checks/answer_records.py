@@ -45,7 +45,9 @@ class AnswerRecords:
     """`path`: the file, which is read at once. Without one, nothing is saved."""
 
     def __init__(self, path: Path | None = None) -> None:
-        self._path, self._lane, self._write_failed = path, Lane(), False
+        self._path = path
+        self._lane = Lane()
+        self._write_failed = False
         self._saved = load_answers(path) if path else SavedAnswers()
         self.next_round_at: defaultdict[str, float] = defaultdict(float)
         """By model: when a rank of this node may continue the calibration."""

@@ -20,9 +20,10 @@ from yrnode.policy import calibration
 from yrnode.policy.calibration import Calibration, Outcome
 from yrnode.store.http_transport import run_with_timeout
 
-CACHE, SHARED_CACHE = "cache", "shared-cache"
-"""A prompt is sent twice: to the same rank, or first to another one of the group. That is a rank which this node
-checks too, because any other would take the probe for the request of a client."""
+# A prompt is sent twice: to the same rank, or first to another one of the group. That is a rank which this node
+# checks too, because any other would take the probe for the request of a client.
+CACHE = "cache"
+SHARED_CACHE = "shared-cache"
 MEANING = "meaning"
 """The only kind for a server that rejects all others, as one for embeddings does."""
 COLLAPSE_KINDS = 2
@@ -44,7 +45,8 @@ class AnswersCheck(ProbingCheck):
 
     def __init__(self, spec: CheckSpec, context: CheckContext) -> None:
         super().__init__(spec, context)
-        self._records, self._model = context.answer_records, self.params["weights"]
+        self._records = context.answer_records
+        self._model = self.params["weights"]
         self._random = Random()  # noqa: S311  protects no secret
         self._kinds = [kind for kind in PROBES if kind != CHAT or not self.params["is_prefill"]]
         if not self.server.is_decode:
@@ -75,7 +77,8 @@ class AnswersCheck(ProbingCheck):
 
     def _get_weights(self) -> dict[str, int]:
         """Until a new revision is the good one, it must also pass the kinds of the previous model."""
-        group, get = self.params["group"], self._records.get_calibration
+        group = self.params["group"]
+        get = self._records.get_calibration
         good = self._records.get_good(group).model if self.context.is_on_trial(group) else self._model
         return {kind: max(get(self._model, kind).weight, get(good, kind).weight) for kind in self._kinds}
 
@@ -84,7 +87,8 @@ class AnswersCheck(ProbingCheck):
 
     def _select_kinds(self) -> list[str]:
         """Return the kinds of which a probe is due."""
-        calibrations, now = self._get_calibrations(), self.get_time()
+        calibrations = self._get_calibrations()
+        now = self.get_time()
         if self._first_rounds_left:
             return self._begin_instance()
         calibrated = self._list_calibrated()
@@ -174,7 +178,8 @@ class AnswersCheck(ProbingCheck):
                 detail += ", only when the prompt comes from the cache"
             has_collapsed = len(set(self._broken) - {CHAT, CACHE, SHARED_CACHE}) >= COLLAPSE_KINDS
             return fail(detail, broken=len(self._broken), collapsed=has_collapsed)
-        calibrations, calibrated = self._get_calibrations(), self._list_calibrated()
+        calibrations = self._get_calibrations()
+        calibrated = self._list_calibrated()
         others = {kind: own for kind, own in calibrations.items() if kind not in calibrated}
         calibrating = [kind for kind, own in others.items() if own.is_open]
         done = min((others[kind].right for kind in calibrating), default=0)

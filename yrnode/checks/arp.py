@@ -12,10 +12,15 @@ import time
 
 import psutil
 
-PROBE_COUNT, PROBE_PERIOD_S = 3, 0.1
+PROBE_COUNT = 3
+PROBE_PERIOD_S = 0.1
 UNUSED_ADDRESS = "198.51.100.254"
 """Reserved for documentation. A router that answers for it does so for every address, as in some clouds."""
-_ARP, _IPV4, _ETHERNET, _REQUEST, _REPLY = 0x0806, 0x0800, 1, 1, 2
+_ARP = 0x0806
+_IPV4 = 0x0800
+_ETHERNET = 1
+_REQUEST = 1
+_REPLY = 2
 _PACKET = struct.Struct("!HHBBH6s4s6s4s")
 
 
@@ -29,7 +34,8 @@ def find_other_owners(address: str, nic: str) -> list[str]:
 
 def _probe_address(address: str, nic: str) -> set[str]:
     """Return the MAC addresses that answer."""
-    target, found = socket.inet_aton(address), set[str]()
+    target = socket.inet_aton(address)
+    found = set[str]()
     with socket.socket(socket.AF_PACKET, socket.SOCK_DGRAM) as link:
         link.bind((nic, _ARP))
         *_, hardware, mac = link.getsockname()

@@ -29,7 +29,8 @@ class FullRanks:
     """params: `group`, `ranks` (of a head), `seats` (with so many running requests, a rank counts as full)."""
 
     def __init__(self, context: CheckContext, params: Mapping[str, Any]) -> None:
-        self._context, self._params = context, params
+        self._context = context
+        self._params = params
         self._full: dict[str, list[EngineReading]] = {}
         """By URL: the last readings of servers with a full engine."""
         self._turn = 0
@@ -43,7 +44,8 @@ class FullRanks:
             urls = list(servers[self._turn : self._turn + SERVERS_AT_ONCE])
             self._turn += SERVERS_AT_ONCE
         readings = dict(zip(urls, await asyncio.gather(*map(self._read, urls)), strict=True))
-        before, seats = self._full, self._params["seats"]
+        before = self._full
+        seats = self._params["seats"]
         self._full = {url: engines for url, engines in readings.items() if any(e.running >= seats for e in engines)}
         pairs = (pair for url in before.keys() & self._full for pair in zip(before[url], readings[url], strict=True))
         return any(new.running >= seats and new.has_computed_since(old) for old, new in pairs)

@@ -58,7 +58,8 @@ def parse_cache_counters(page: bytes, ranks: Sequence[int] = ()) -> list[tuple[C
 
 def _parse_engine(process: Sequence[bytes], lines: Iterable[bytes]) -> tuple[CounterStart, CacheCounts] | None:
     values = [0.0, 0.0, 0.0, 0.0]
-    found, created = False, []
+    found = False
+    created = []
     for line in lines:
         name = line.partition(b"{")[0]
         if name in _COUNTERS:

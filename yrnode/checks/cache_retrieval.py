@@ -87,7 +87,8 @@ class CacheRetrievalCheck(PeriodicCompletionCheck):
             result = await self._send(activity, prompt, max(timeout_s, self.params["answer_s"]))
             if not result.measurements.get("refused"):
                 break
-        self._words, self._retrieves_next = len(prompt.split()), True
+        self._words = len(prompt.split())
+        self._retrieves_next = True
         if result.status is CheckStatus.OK:
             prompts = self._get_prompts()
             prompts.pop(target.activity_key, None)
@@ -101,7 +102,9 @@ class CacheRetrievalCheck(PeriodicCompletionCheck):
         return await self._send(activity, prompt, self.params["answer_s"] * factor)
 
     async def _send(self, activity: EngineActivity, prompt: str, timeout_s: float) -> CheckResult:
-        hits_before, answer, short_answered = await self._read_hits(), None, False
+        hits_before = await self._read_hits()
+        answer = None
+        short_answered = False
         request = asyncio.create_task(self.send_test(activity, Prompt(prompt)))
         try:
             await asyncio.wait({request}, timeout=timeout_s)

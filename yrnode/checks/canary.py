@@ -33,9 +33,11 @@ RETRY_FACTOR = 0.2
 """The pause after an error, as a share of the timeout."""
 MAX_TIMER_DELAY_S = 0.5
 """A timeout that fires later than this shows a stall of the event loop, not of the engine."""
-READ_DUMPS_TIMEOUT_S, READ_HEAD_TIMEOUT_S = 1.0, 2.0
-MAX_LATE_CANARIES, LATE_ANSWER_S = 40, 720.0
-"""Without metrics, only a late answer distinguishes a long queue from a hang, so missed canaries stay in it."""
+READ_DUMPS_TIMEOUT_S = 1.0
+READ_HEAD_TIMEOUT_S = 2.0
+# Without metrics, only a late answer distinguishes a long queue from a hang, so missed canaries stay in it.
+MAX_LATE_CANARIES = 40
+LATE_ANSWER_S = 720.0
 
 
 class CanaryCheck(PeriodicCompletionCheck):
@@ -56,7 +58,8 @@ class CanaryCheck(PeriodicCompletionCheck):
         self._errors_at: list[float] = []
 
     async def probe(self, target: CheckTarget) -> CheckResult:
-        result, activity = await super().probe(target), self.get_activity(target)
+        result = await super().probe(target)
+        activity = self.get_activity(target)
         activity.canary_fails = result.status is CheckStatus.FAIL
         if not activity.canary_fails or len(self._errors_at) < self.spec.failure_threshold:
             return result
@@ -85,7 +88,8 @@ class CanaryCheck(PeriodicCompletionCheck):
         return await self._test_engine(target, activity)
 
     async def probe_running(self, target: CheckTarget, activity: EngineActivity) -> CheckResult:
-        now, suspicious_s = self.get_time(), activity.stall_threshold_s / 2
+        now = self.get_time()
+        suspicious_s = activity.stall_threshold_s / 2
         elapsed_s = now - self._sent_at
         if activity.process_stopped or activity.missed_canaries == 1:
             return await self._test_engine(target, activity)
@@ -120,7 +124,8 @@ class CanaryCheck(PeriodicCompletionCheck):
             timeout_s *= STOPPED_TIMEOUT_FACTOR
         elif not self._has_passed:
             timeout_s = max(timeout_s, FIRST_CANARY_TIMEOUT_S)
-        started_at, sent_at = time.monotonic(), self.get_time()
+        started_at = time.monotonic()
+        sent_at = self.get_time()
         if not activity.missed_canaries:
             self._unanswered_since = time.time()
         if (result := await self._await_answer(activity, prompt, timeout_s)) is not None:

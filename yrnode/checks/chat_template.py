@@ -32,7 +32,8 @@ class ChatTemplateCheck(ProbingCheck):
         return self.save_result(await self._compare_tokens()) if is_due else self._last
 
     async def _compare_tokens(self) -> CheckResult:
-        group, records = self.params["group"], self.context.answer_records
+        group = self.params["group"]
+        records = self.context.answer_records
         was_on_trial = self.context.is_on_trial(group)
         try:
             tokens = await run_with_timeout(self._tokenize_chat(), self.params["answer_s"])
@@ -49,7 +50,8 @@ class ChatTemplateCheck(ProbingCheck):
 
     async def _tokenize_chat(self) -> list[int] | None:
         server = self.server
-        url, request = f"{server.url}/tokenize?probe=yrnode", {"model": server.model, "messages": _CHAT}
+        url = f"{server.url}/tokenize?probe=yrnode"
+        request = {"model": server.model, "messages": _CHAT}
         async with self.context.http.post(
             url, json=request, headers=server.headers, ssl=SKIP_TLS_VERIFICATION
         ) as reply:

@@ -89,7 +89,9 @@ class Check(ABC):
     """The helper process that sends the requests, if the check has one."""
 
     def __init__(self, spec: CheckSpec, context: CheckContext) -> None:
-        self.spec, self.params, self.context = spec, spec.params, context
+        self.spec = spec
+        self.params = spec.params
+        self.context = context
         self.lane = Lane()
         """For every use of a file: probes that time out then block one thread, not one each."""
 

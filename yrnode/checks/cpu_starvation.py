@@ -45,7 +45,8 @@ class CpuStarvationGuard:
 
     def _start_measurement(self) -> None:
         if self._check.helper_pid is not None:
-            self._wait_times, self._measured_since = read_cpu_wait_times(self._check.helper_pid), time.monotonic()
+            self._wait_times = read_cpu_wait_times(self._check.helper_pid)
+            self._measured_since = time.monotonic()
 
     def adjust_result(self, result: CheckResult) -> CheckResult:
         """Return the result, or unknown instead of a failure while the host has no free CPU."""
@@ -53,7 +54,8 @@ class CpuStarvationGuard:
             self._starved_since = None
         if result.status is not CheckStatus.FAIL or not self._wait_times or self._check.helper_pid is None:
             return result
-        now, before = time.monotonic(), self._wait_times
+        now = time.monotonic()
+        before = self._wait_times
         after = read_cpu_wait_times(self._check.helper_pid)
         waited_s = sum(after[thread] - before[thread] for thread in before.keys() & after.keys()) / 1e9
         elapsed_s = now - self._measured_since

@@ -111,7 +111,8 @@ class DiskGrowth:
         if self._sampled_at is not None and now > self._sampled_at:
             elapsed_s = now - self._sampled_at
             self._rates = {key: (size - self._sizes.get(key, size)) / elapsed_s for key, size in sizes.items()}
-        self._sizes, self._sampled_at = sizes, now
+        self._sizes = sizes
+        self._sampled_at = now
 
     def find_fastest_writer(self, device: int | None) -> tuple[str, str]:
         """The name and description of the component that fills a device: the fastest writer, or else the one with the

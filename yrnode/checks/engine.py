@@ -15,8 +15,9 @@ from yrnode.process import process_table
 STOPPED_PERIOD_LIMIT = 3
 BLOCKED_PERIOD_LIMIT = 10
 """In periods of the check: how long a process may be stopped, or blocked or without CPU time."""
-BUSY_PERIODS, BUSY_SHARE = 5, 0.2
-"""An API server that has used this share of a core in so many periods does more than answer yrnode's checks."""
+# An API server that has used this share of a core in so many periods does more than answer yrnode's checks.
+BUSY_PERIODS = 5
+BUSY_SHARE = 0.2
 BUSY_HOLD_PERIODS = 10
 """It counts as busy for so much longer, because the last result of `health` is still a timeout."""
 API_SERVER_TITLE = "VLLM::API"
@@ -39,7 +40,8 @@ class EngineCheck(ProcessStateCheck):
         self._server_ticks: deque[int] = deque(maxlen=BUSY_PERIODS + 1)
 
     async def probe(self, target: CheckTarget) -> CheckResult:
-        activity, now = self.get_activity(target), self.get_time()
+        activity = self.get_activity(target)
+        now = self.get_time()
         known = activity.engine_processes
         engines = [p for k in known if (p := process_table.read_process(k.pid)) and p.start_ticks == k.start_ticks]
         main = [process] if target.pid and (process := process_table.read_process(target.pid)) else []
@@ -73,7 +75,8 @@ class EngineCheck(ProcessStateCheck):
     def _check_cpu(self, engines: list[process_table.ProcessInfo], is_server_busy: bool, now: float) -> CheckResult:
         cpu_ticks = sum(p.cpu_ticks for p in engines)
         if cpu_ticks != self._cpu_ticks or is_server_busy:
-            self._cpu_ticks, self._cpu_used_at = cpu_ticks, now
+            self._cpu_ticks = cpu_ticks
+            self._cpu_used_at = now
         unused_s = now - self._cpu_used_at
         if unused_s < BLOCKED_PERIOD_LIMIT * self.spec.period_s:
             return ok("engine processes are running")

@@ -95,7 +95,8 @@ class EngineActivity:
         """A test request has got a valid answer."""
         if (stalled_s := self.get_stalled_s(now)) >= self.stall_threshold_s:
             self.longest_stall_s = max(self.longest_stall_s, stalled_s)
-        self.worked_at, self.missed_canaries = now, 0
+        self.worked_at = now
+        self.missed_canaries = 0
 
     def record_client_work(self, now: float) -> None:
         self.record_answer(now)
@@ -122,8 +123,10 @@ class EngineActivity:
         return min(since, now) if begins else since
 
     def record_reading(self, reading: EngineReading, now: float) -> None:
-        before, self.reading = self.reading or reading, reading
-        tokens, successes = reading.tokens - before.tokens, reading.successes - before.successes
+        before = self.reading or reading
+        self.reading = reading
+        tokens = reading.tokens - before.tokens
+        successes = reading.successes - before.successes
         # The API server may fail after the engine has finished.
         lost = 0.0 if reading.answers is None else max(0.0, successes - (reading.answers - (before.answers or 0)))
         successes -= lost
@@ -132,7 +135,9 @@ class EngineActivity:
         is_chunk = not has_output and all(test.readings == math.inf for test in self._tests)
         tokens, successes, errors = self._subtract_tests(tokens, successes, reading.errors - before.errors)
         if self._is_router_test(tokens, successes, now):
-            tokens, successes, self._router_test_at = 0, 0, now
+            tokens = 0
+            successes = 0
+            self._router_test_at = now
         self._read_at = now
         if reading.has_computed_since(before):
             is_for_clients = tokens > 0 or successes > 0 or is_chunk
@@ -140,10 +145,12 @@ class EngineActivity:
         # Long answers are still on their way, so errors beside them are those of other requests.
         is_generating = not lost and now - self.worked_for_clients_at < self.stall_threshold_s
         if successes > 0:
-            self.client_success_at, self.client_errors = now, 0
+            self.client_success_at = now
+            self.client_errors = 0
         elif errors > 0 and not is_generating:
             self.first_error_at = self.first_error_at if self.client_errors else now
-            self.client_errors, self.last_error_at = self.client_errors + errors, now
+            self.client_errors = self.client_errors + errors
+            self.last_error_at = now
         elif now - self.last_error_at > 2 * self.stall_threshold_s:
             self.client_errors = 0
 

@@ -34,13 +34,16 @@ from yrnode.model.limits import truncate_text
 from yrnode.process.exit import ProcessExit
 from yrnode.process.instance_output import read_blocks_backwards
 
-MAX_SEARCHED_BLOCKS, MAX_SEARCH_S = 512, 1.0
-MAX_KEPT_BLOCKS, FOLLOWING_BLOCKS = 8, 3
-"""The tracebacks of 16 workers may fill several blocks before the first exception."""
+MAX_SEARCHED_BLOCKS = 512
+MAX_SEARCH_S = 1.0
+# The tracebacks of 16 workers may fill several blocks before the first exception.
+MAX_KEPT_BLOCKS = 8
+FOLLOWING_BLOCKS = 3
 SURVIVED_S = 60
 """A worker's exception did not cause another exception that comes this much later."""
-MAX_COMPARED, MAX_REASON_LENGTH = 64, 500
-"""Each error, and each reason of CANN, is compared with the whole table of known errors."""
+# Each error, and each reason of CANN, is compared with the whole table of known errors.
+MAX_COMPARED = 64
+MAX_REASON_LENGTH = 500
 MAX_DISTANCE_LINES = 2000
 """Between an exception and a separate message of CANN that explains it."""
 
@@ -59,7 +62,8 @@ _NOISE = re.compile(
 
 def read_failure_output(path: Path, instance: str) -> list[str]:
     """The last lines of an instance, and before them those around the first signs of its failure."""
-    deadline, reports = time.monotonic() + MAX_SEARCH_S, Counter[str]()
+    deadline = time.monotonic() + MAX_SEARCH_S
+    reports = Counter[str]()
     recent: deque[tuple[int, str]] = deque(maxlen=FOLLOWING_BLOCKS + 1)
     kept: dict[int, str] = {}
     precedes_mark = False
@@ -182,7 +186,9 @@ def _list_exceptions(error: ErrorRecord) -> list[str]:
 def _describe(error: ErrorRecord, others: list[ErrorRecord]) -> str:
     """Example: "RuntimeError: ... error code is 207001; EL0004: Failed to allocate memory. (device 3)"."""
     chain = [text for text in _list_exceptions(error) if not is_consequence(text)] or error.exceptions[-1:]
-    first, last, notes = chain[0], chain[-1], error.notes
+    first = chain[0]
+    last = chain[-1]
+    notes = error.notes
     if _HAS_DETAIL_BELOW.search(last):
         last = f"{last} {next((note for note in notes if not _FRAME_OF_MESSAGE.search(note)), '')}"
     text = _remove_noise(last)
@@ -214,7 +220,8 @@ def _find_reason(exception: str, notes: list[str]) -> str:
     exception_order = _get_table_order(exception) if lines else 0
 
     def get_order(line: str) -> tuple[int, bool, bool, bool, bool]:
-        order, code = min(exception_order, _get_table_order(line[:MAX_REASON_LENGTH])), find_cann_code(line)
+        order = min(exception_order, _get_table_order(line[:MAX_REASON_LENGTH]))
+        code = find_cann_code(line)
         is_general = not code or code.endswith("9999")
         return order, is_general, "errorStr:" not in line, not code, line.startswith("[Error]:")
 

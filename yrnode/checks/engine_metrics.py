@@ -17,7 +17,8 @@ from yrnode.store.http_responses import parse_json
 from yrnode.store.http_transport import run_with_timeout
 
 READ_ERRORS = (aiohttp.ClientError, asyncio.TimeoutError, ValueError, KeyError, TypeError)
-_FINISHED, _HTTP = b"vllm:request_success_total{", b"http_requests_total{"
+_FINISHED = b"vllm:request_success_total{"
+_HTTP = b"http_requests_total{"
 
 
 @dataclass(frozen=True)

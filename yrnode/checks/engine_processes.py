@@ -67,7 +67,8 @@ class EngineProcessesCheck(Check):
         if target.is_ready:
             # The rank has answered without them.
             self._expected = {pid: p for pid, p in self._expected.items() if pid not in self._ended_in_start}
-            self._is_complete, self._reading_log = True, None
+            self._is_complete = True
+            self._reading_log = None
         self.get_activity(target).engine_processes = list(self._expected.values())
 
     def _list_session(self, session_id: int | None) -> dict[int, ProcessInfo]:

@@ -79,7 +79,8 @@ class EngineProgressCheck(Check):
         try:
             if not self._reading.done():
                 raise asyncio.TimeoutError
-            reading, self._reading = self._reading, None
+            reading = self._reading
+            self._reading = None
             reading.result()
         except READ_ERRORS as e:
             for activity in activities:
@@ -89,7 +90,8 @@ class EngineProgressCheck(Check):
         return ""
 
     async def _read(self, target: CheckTarget, activities: list[EngineActivity]) -> None:
-        http, url = self.context.http, self.params["url"]
+        http = self.context.http
+        url = self.params["url"]
         load = await read_load(http, url) if self.params["load"] else None
         is_busy = load != 0 or not target.is_ready or any(a.canary_fails or a.client_errors for a in activities)
         is_due = is_busy or self._was_busy or self.get_time() - self._metrics_read_at >= IDLE_READING_PERIOD_S
@@ -114,9 +116,12 @@ class EngineProgressCheck(Check):
                 activity.record_client_work(self.get_time())
 
     def _evaluate(self, activity: EngineActivity, error: str, now: float) -> CheckResult:
-        reading, threshold_s = activity.reading or EngineReading(), activity.stall_threshold_s
-        stalled_s, stuck_s = activity.get_stalled_s(now), activity.get_requests_stalled_s(now)
-        timeout_s, ended_s = self.params["stall_timeout_s"], self.context.get_longest_stall_s(self.params["group"])
+        reading = activity.reading or EngineReading()
+        threshold_s = activity.stall_threshold_s
+        stalled_s = activity.get_stalled_s(now)
+        stuck_s = activity.get_requests_stalled_s(now)
+        timeout_s = self.params["stall_timeout_s"]
+        ended_s = self.context.get_longest_stall_s(self.params["group"])
         limit_s = stall_limit.compute_limit(timeout_s, max(activity.longest_stall_s, ended_s))
         requests = f"{activity.client_requests} in flight"
         facts = Measurements(stall_limit_s=limit_s, in_flight=activity.client_requests)
@@ -135,7 +140,8 @@ class EngineProgressCheck(Check):
             return fail(f"all requests of clients have failed for {errors_s:.0f} s", **facts)
         if (backlog_s := activity.get_backlog_s(now)) >= threshold_s:
             facts["backlog_s"] = backlog_s
-        source, waited_s = self.params.get("kv_source"), activity.overtaken.waited_s
+        source = self.params.get("kv_source")
+        waited_s = activity.overtaken.waited_s
         advice = f"; check the KV transfer from group {source}" if source else ""
         if stuck_s >= threshold_s:
             detail = f"requests stuck for {max(stuck_s, waited_s):.0f} s ({requests}), but canaries are answered"

@@ -152,7 +152,8 @@ class _Parser:
                 error.has_continued = True
         count = len(self.errors) if STARTED_MARK in line.text else 0
         for engine in list_working_engines(line.text):
-            count, self._counts_at_report[engine] = self._counts_at_report.get(engine, 0), len(self.errors)
+            count = self._counts_at_report.get(engine, 0)
+            self._counts_at_report[engine] = len(self.errors)
         survived = self.errors[self.survived_count : count]
         if survived and not any(error.kind is Kind.ENGINE for error in survived):
             self.survived_count = count
@@ -161,7 +162,8 @@ class _Parser:
                     del self._latest[error.process]
 
     def _add_error_line(self, number: int, line: _Line) -> None:
-        text, error = line.text, self._latest.get(line.process)
+        text = line.text
+        error = self._latest.get(line.process)
         if error and (error.exceptions or error.notes):
             is_other_record = line.place not in ("", error.place)
             error = None if is_other_record or number - error.last_line > MAX_GAP_LINES else error
@@ -174,7 +176,8 @@ class _Parser:
         elif text.startswith("Traceback (most recent call last)"):
             if not (error and (error.is_open or _is_same_record(error, line))):
                 error = self._begin(number, line, Kind.LOGGED if line.level else Kind.UNCAUGHT)
-            error.has_frames, error.last_line = True, number
+            error.has_frames = True
+            error.last_line = number
         elif error and text.startswith(_CHAINED):
             error.is_open = True
         elif _is_exception(text, error):
@@ -204,7 +207,9 @@ class _Parser:
         error.exceptions.append(line.text)
         # The message of an exception may contain the traceback of a subprocess or a compiler.
         error.is_open = line.text.endswith(":") and error.kind is not Kind.CRASH
-        error.has_frames, error.last_line, error.place = False, number, line.place
+        error.has_frames = False
+        error.last_line = number
+        error.place = line.place
 
     def _add_note(self, number: int, error: ErrorRecord, text: str) -> None:
         if error.has_frames:

@@ -59,7 +59,9 @@ class EtcdQuorumCheck(Check):
     """Whether enough members are available. params: `peer`, this member's peer URL; `others`, peer URLs by node."""
 
     async def probe(self, target: CheckTarget) -> CheckResult:
-        client, own_url, others = self.context.member_client, self.params["peer"], self.params["others"]
+        client = self.context.member_client
+        own_url = self.params["peer"]
+        others = self.params["others"]
         own = None if client is None else await client.query_peer_port(own_url)
         if client is None or own is None or not own.members:
             return unknown("this member's peer port does not respond")
@@ -89,7 +91,8 @@ class EtcdWriteCheck(_EtcdCheck):
     """params: `key`, which only this check writes."""
 
     async def probe(self, target: CheckTarget) -> CheckResult:
-        key, value = self.params["key"], f"{target.instance} {time.time_ns()}".encode()
+        key = self.params["key"]
+        value = f"{target.instance} {time.time_ns()}".encode()
         rejection = ""
         try:
             try:

@@ -188,14 +188,16 @@ async def _check_rank(http: aiohttp.ClientSession, target: RankTarget) -> RankRe
             prefill_servers = random.sample(target.prefill_servers, len(target.prefill_servers))
             result = _describe(await send_test_request(http, target.server, prefill_servers, TIMEOUT_S))
     except (aiohttp.ClientError, asyncio.TimeoutError) as e:
-        health, result = describe_request_error(e), "not tested"
+        health = describe_request_error(e)
+        result = "not tested"
     report = RankReport(target.name, health, result, target.uses_external_cache, is_decode=target.server.is_decode)
     return replace(report, generates=target.server.generates)
 
 
 async def _check_cache(http: aiohttp.ClientSession, members: Sequence[RankTarget], reports: Reports) -> None:
     """Send every member a long prompt that another one has stored, or its own again if it is alone."""
-    first, others = members[0], members[1:]
+    first = members[0]
+    others = members[1:]
     before = {target: await read_cache_counts(http, target.server.url) for target in members}
     for delay_s in STORE_DELAYS_S:
         stored = [await _store_prompt(http, target, reports) for target in members[:2]]
@@ -203,7 +205,9 @@ async def _check_cache(http: aiohttp.ClientSession, members: Sequence[RankTarget
         prompts = {first: stored[-1], **dict.fromkeys(others, stored[0])}
         await asyncio.gather(*(_send_prompt(http, t, prompt, reports) for t, prompt in prompts.items() if prompt))
         for target in members:
-            old, new, report = before[target], await read_cache_counts(http, target.server.url), reports[target]
+            old = before[target]
+            new = await read_cache_counts(http, target.server.url)
+            report = reports[target]
             counts = (new.subtract(old) if old and new else None) or CacheCounts()
             if report.completion == TIMED_OUT:
                 long = "prompts with external cache hits" if counts.external_hits else "long prompts"
@@ -226,7 +230,8 @@ async def _send_prompt(http: aiohttp.ClientSession, target: RankTarget, prompt: 
     """Return the HTTP status, or 0 without an answer. A rank that has failed gets no more prompts."""
     if not reports[target].passed:
         return 0
-    status, error = 0, ""
+    status = 0
+    error = ""
     try:
         request = request_completion(http, target.server, Prompt(prompt), 2, chat=target.server.kind is CHAT)
         status, _ = await run_with_timeout(request, LONG_PROMPT_TIMEOUT_S)

@@ -42,7 +42,8 @@ def _evaluate_answer(status: int, body: bytes) -> CheckResult:
         return ok(f"{PATH}: HTTP 200")
     try:
         answer = parse_json(body)
-        reason, ranks = answer["reason"], ", ".join(map(str, answer.get("engine_ranks", ())))
+        reason = answer["reason"]
+        ranks = ", ".join(map(str, answer.get("engine_ranks", ())))
     except (ValueError, KeyError, TypeError):
         return unknown(f"{PATH}: HTTP {status}")
     detail = shorten_text(f"{PATH}: {reason}{ranks and f' at engine {ranks}'}", 160)

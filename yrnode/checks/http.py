@@ -37,10 +37,12 @@ class ServerConnector(aiohttp.TCPConnector):
     ) -> ResponseHandler:
         if not req.url.scheme.endswith("+unix"):
             return await super()._create_connection(req, traces, timeout)
-        path, tls = os.fsdecode(unquote_to_bytes(req.url.raw_host or "")), None
+        path = os.fsdecode(unquote_to_bytes(req.url.raw_host or ""))
+        tls = None
         if req.url.scheme == "https+unix":
             tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-            tls.check_hostname, tls.verify_mode = False, ssl.CERT_NONE
+            tls.check_hostname = False
+            tls.verify_mode = ssl.CERT_NONE
         try:
             _, protocol = await asyncio.get_running_loop().create_unix_connection(
                 self._factory, path, ssl=tls, server_hostname="" if tls else None

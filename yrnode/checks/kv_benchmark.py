@@ -142,7 +142,8 @@ class _Run:
             await self._distribute(list(digests), partial(self._get, result, digests))
 
     async def _start_helper(self) -> None:
-        python, log = self._benchmark.python, self._benchmark.log
+        python = self._benchmark.python
+        log = self._benchmark.log
         args = (TIMEOUT_MS, TTL_S, self._benchmark.write_address, self._benchmark.read_address)
         try:
             helper = KvHelper(python, args, self._benchmark.env, log)

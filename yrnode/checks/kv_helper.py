@@ -26,7 +26,9 @@ class KvClients:
     """A client of the worker that values are written to, and of the one that they are read from."""
 
     def __init__(self, timeout_ms: int, ttl_s: int, addresses: Sequence[str]) -> None:
-        self._timeout_ms, self._ttl_s, self._addresses = timeout_ms, ttl_s, addresses
+        self._timeout_ms = timeout_ms
+        self._ttl_s = ttl_s
+        self._addresses = addresses
         self._clients: list[Any] = []
         self.remaining_keys: set[str] = set()
 
@@ -47,7 +49,8 @@ class KvClients:
         """Set, get and delete a key. Without a suffix, the SDK adds that of its own worker, if its version can."""
         if not self._clients:
             self.connect()
-        client, value = self._clients[0], os.urandom(size)
+        client = self._clients[0]
+        value = os.urandom(size)
         key = key + suffix if suffix else client.generate_key(key)
         client.set(key, value, ttl_second=self._ttl_s)
         stored = client.get([key])[0]

@@ -36,7 +36,8 @@ class LoopMonitor:
     def _tick(self) -> None:
         if stalled_s := self._get_current_stall_s():
             self._total_stalled_s += stalled_s
-            self._last_stall_s, self._last_stall_ended_at = stalled_s, time.monotonic()
+            self._last_stall_s = stalled_s
+            self._last_stall_ended_at = time.monotonic()
         self._schedule_tick()
 
     def _get_current_stall_s(self) -> float:

@@ -44,7 +44,9 @@ class DirectoryWatcher:
         self.path = self.real_path = path
         self.called_at: float | None = None
         self.result: CheckResult | None = None
-        self._is_written, self._check, self._closed = is_written, check, False
+        self._is_written = is_written
+        self._check = check
+        self._closed = False
         self._lane = Lane()
         threading.Thread(target=self._run, name=f"watch {path}", daemon=True).start()
 
@@ -58,7 +60,8 @@ class DirectoryWatcher:
                 # A slow fsync of the check is no outage.
                 self._lane.submit(self._update_result)
             ping_mount(self.path, self._is_written)
-            self.called_at, count = None, count + 1
+            self.called_at = None
+            count = count + 1
             time.sleep(PING_PERIOD_S)
 
     def _update_result(self) -> None:

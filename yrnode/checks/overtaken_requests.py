@@ -21,9 +21,11 @@ class OvertakenRequests:
 
     def add_reading(self, waiting: int, answered_wait_s: float, now: float) -> None:
         """`answered_wait_s`: the engine's sum of all times to the first token."""
-        explained_s, self._answered_wait_s = answered_wait_s - self._answered_wait_s, answered_wait_s
+        explained_s = answered_wait_s - self._answered_wait_s
+        self._answered_wait_s = answered_wait_s
         if not waiting:
-            self.waited_s, self._updated_at = 0.0, None
+            self.waited_s = 0.0
+            self._updated_at = None
         elif self._updated_at is None:
             self._updated_at = now
         elif explained_s > 0:

@@ -104,7 +104,8 @@ class RouterCompletionCheck(Check):
             self._silent_s = 0.0
         await asyncio.wait([self._request], timeout=ANSWER_WAIT_S)
         if self._request.done():
-            request, self._request = self._request, None
+            request = self._request
+            self._request = None
             result = await self._evaluate_answer(request.result(), route)
         else:
             result = await self._evaluate_wait(route)
@@ -135,9 +136,12 @@ class RouterCompletionCheck(Check):
 
     async def _evaluate_wait(self, route: ServiceRoute) -> CheckResult | None:
         """None while the wait shows nothing new."""
-        busy, now, timeout_s = await self._find_busy_rank(route), self.get_time(), self.params["answer_s"]
+        busy = await self._find_busy_rank(route)
+        now = self.get_time()
+        timeout_s = self.params["answer_s"]
         self._silent_s += 0.0 if busy else now - self._sampled_at
-        self._sampled_at, waited_s = now, now - self._sent_at
+        self._sampled_at = now
+        waited_s = now - self._sent_at
         if self._request is None or self._request.done() or waited_s < timeout_s:
             return None
         if self._silent_s >= timeout_s:
@@ -159,8 +163,10 @@ class RouterCompletionCheck(Check):
             if self._direct is not None and "unavailable" in self._direct.measurements:
                 self._direct = None
         elif result.status is CheckStatus.OK or result.measurements.get("refused"):
-            self._failures, self._direct = 0, None
-        self._last, interval_s = result, self.params["idle_s"]
+            self._failures = 0
+            self._direct = None
+        self._last = result
+        interval_s = self.params["idle_s"]
         if self._is_confirmed:
             interval_s = min(interval_s, MAX_FAILING_PERIOD_S)
             self._due_at = self.get_time() + interval_s * (1 if route.answering == route.groups else FAILING_PERIODS)
@@ -171,7 +177,8 @@ class RouterCompletionCheck(Check):
             self._due_at = 0.0 if self._failures else self._sent_at + interval_s
 
     def _build_result(self, route: ServiceRoute) -> CheckResult:
-        measurements, detail = self._last.measurements.copy(), self._last.detail
+        measurements = self._last.measurements.copy()
+        detail = self._last.detail
         measurements["route"] = route.generation
         if self._is_confirmed:
             measurements["confirmed"] = 1
@@ -226,7 +233,8 @@ class RouterCompletionCheck(Check):
         return unknown(f"without the router, {found}")
 
     async def _test_group(self, group: str) -> CheckResult:
-        servers, prefill = self.context.list_servers(group), self.context.list_prefill_servers(group)
+        servers = self.context.list_servers(group)
+        prefill = self.context.list_prefill_servers(group)
         if not servers:
             return unknown("not tested: no rank is ready")
         # A key from a script of `env_from` is known only on the rank's node, and is probably the same on all.

@@ -41,7 +41,8 @@ FORM_ERRORS = (LookupError, TypeError, ValueError, AttributeError, OverflowError
 
 def _describe_tokens(body: Any, min_tokens: int = 1) -> str:
     """The text proves nothing, because that of one token may be empty."""
-    finish_reason, tokens = body["choices"][0]["finish_reason"], int(body["usage"]["completion_tokens"])
+    finish_reason = body["choices"][0]["finish_reason"]
+    tokens = int(body["usage"]["completion_tokens"])
     if finish_reason not in ("length", "stop", "tool_calls") or tokens < min_tokens:
         raise InvalidAnswer(f"finish_reason {finish_reason}, {tokens} tokens")
     return f"{tokens} token, finish_reason {finish_reason}"

@@ -35,7 +35,8 @@ class SpeedCheck(ProbingCheck):
         period_s = self.params["idle_s"] / (HURRY_FACTOR if self._is_hurried else 1)
         if not self.is_due(period_s) or not self.may_send(target):
             return self._last
-        result, self._is_hurried = self._last, False
+        result = self._last
+        self._is_hurried = False
         with contextlib.suppress(asyncio.TimeoutError):
             result = await run_with_timeout(self._compare_time(target), STEP_TIMEOUT_FACTOR * self.params["answer_s"])
         return self.save_result(result)
@@ -44,7 +45,8 @@ class SpeedCheck(ProbingCheck):
         timing = await self._measure(target, None)
         if timing is None:
             return self._last
-        speeds, command = self.context.answer_records.speeds, self.params["command"]
+        speeds = self.context.answer_records.speeds
+        command = self.params["command"]
         known_command, history = speeds.get(target.activity_key, (command, SpeedHistory()))
         history = history if known_command == command else SpeedHistory()
         usual_s = history.find_usual_time(timing.load)

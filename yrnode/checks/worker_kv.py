@@ -40,7 +40,8 @@ class SdkCheck(Check):
     _starting: Future[KvHelper] | None = None
 
     async def probe(self, target: CheckTarget) -> CheckResult:
-        python, log = self.params["python"], Path(self.params["log"])
+        python = self.params["python"]
+        log = Path(self.params["log"])
         if self._helper is None or not self._helper.usable:
             if self._starting is None:
                 await self.close()
@@ -48,7 +49,8 @@ class SdkCheck(Check):
                 self._starting = self.lane.submit(KvHelper, python, args, self.params["env"], log)
             if not await wait_until_done(self._starting, self.spec.timeout_s / 4):
                 return unknown("the SDK helper is still loading")
-            started, self._starting = self._starting, None
+            started = self._starting
+            self._starting = None
             try:
                 self._helper = started.result()
             except OSError as e:
@@ -80,7 +82,9 @@ class SdkCheck(Check):
             )
             self._starting = None
         if self._helper is not None:
-            helper, self._helper, self.helper_pid = self._helper, None, None
+            helper = self._helper
+            self._helper = None
+            self.helper_pid = None
             await helper.close()
 
 
@@ -88,7 +92,8 @@ class WorkerKvCheck(SdkCheck):
     _working_key = ""
 
     async def probe_worker(self, helper: KvHelper) -> CheckResult:
-        key, self._working_key = self._working_key or create_key(), ""
+        key = self._working_key or create_key()
+        self._working_key = ""
         result = await self.test_key(helper, key)
         if result.status is CheckStatus.OK:
             self._working_key = key
@@ -107,10 +112,12 @@ class KvHelper:
 
     def __init__(self, python: str, args: Sequence[object], env: Mapping[str, str], log: Path) -> None:
         log.parent.mkdir(parents=True, exist_ok=True)
-        argv, pipe = build_isolated_command(python, HELPER, *map(str, args)), subprocess.PIPE
+        argv = build_isolated_command(python, HELPER, *map(str, args))
+        pipe = subprocess.PIPE
         with open(log, "ab") as stderr:
             self._child = spawn_process(argv, bufsize=0, stdin=pipe, stdout=pipe, stderr=stderr, env=dict(env))
-        self.pid, self._log = self._child.pid, log
+        self.pid = self._child.pid
+        self._log = log
         self._stdin, self._stdout = cast("IO[bytes]", self._child.stdin), cast("IO[bytes]", self._child.stdout)
         self._transport: asyncio.BaseTransport | None = None
         self._greeting: asyncio.Task[dict[str, Any] | None] | None = None
@@ -126,7 +133,8 @@ class KvHelper:
             self._transport, _ = await asyncio.get_running_loop().connect_read_pipe(
                 lambda: asyncio.StreamReaderProtocol(self._reader), self._stdout
             )
-            self._greeting, self.usable = asyncio.create_task(self._read_answer()), True
+            self._greeting = asyncio.create_task(self._read_answer())
+            self.usable = True
         await asyncio.wait({self._greeting}, timeout=timeout_s)
         if not self._greeting.done():
             self.usable = time.monotonic() < self._load_deadline

@@ -37,12 +37,15 @@ class WorkerLivenessCheck(Check):
             status, has_text = await self.lane.run(self._read_file)
             version = status.st_ino, status.st_mtime_ns
         except FileNotFoundError:
-            version, has_text = (0, 0), False
+            version = (0, 0)
+            has_text = False
         except OSError as e:
             return unknown(f"{self._path}: {e.strerror}")
-        now, limit_s = self.get_time(), self.spec.timeout_s
+        now = self.get_time()
+        limit_s = self.spec.timeout_s
         if version != self._version:
-            self._version, self._changed_at = version, now
+            self._version = version
+            self._changed_at = now
         stale_s = now - self._changed_at
         if stale_s >= limit_s:
             detail = f"{self._path} {'has not changed' if version[0] else 'is missing'} for {stale_s:.1f} s"

@@ -25,7 +25,8 @@ class _RegistrationCheck(Check):
     """params: `address`, `cluster_name`."""
 
     async def probe(self, target: CheckTarget) -> CheckResult:
-        keys, address = DatasystemKeys(self.params["cluster_name"]), self.params["address"]
+        keys = DatasystemKeys(self.params["cluster_name"])
+        address = self.params["address"]
         try:
             # Ends before the probe's own timeout, which would count as a failure of the worker.
             result = await run_with_timeout(self._find_worker(keys, address), self.spec.timeout_s * 0.75)
@@ -76,7 +77,8 @@ class RingReader:
     """The ring grows with the cluster and rarely changes, so its value is read only if its revision has changed."""
 
     def __init__(self, context: CheckContext, keys: DatasystemKeys) -> None:
-        self._store, self._get_time = context.store, context.loop_monitor.get_time
+        self._store = context.store
+        self._get_time = context.loop_monitor.get_time
         self._parsers = {keys.ring: parse_ring, keys.topology: parse_topology}
         self._ring: KeyValue | None = None
         self._read_at = 0.0

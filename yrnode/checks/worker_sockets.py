@@ -40,7 +40,8 @@ class WorkerSocketsCheck(Check):
 
 def list_listening_sockets(pid: int) -> list[Path]:
     """The paths that the process listens on, even if they were removed before this daemon started."""
-    process, inodes = Path(f"/proc/{pid}"), set()
+    process = Path(f"/proc/{pid}")
+    inodes = set()
     for descriptor in (process / "fd").iterdir():
         with contextlib.suppress(OSError):
             link = os.readlink(descriptor)

@@ -89,7 +89,8 @@ async def _end_earlier_instances(
     spec: ComponentSpec, owner: InstanceOwner, components: Collection[str], count_removed: CountRemoved
 ) -> str:
     """Returns an empty string, or why the component cannot start. So do the functions below."""
-    prefix, state_dir = orphans.build_mark_prefix(owner.name, spec.name), owner.state_dir
+    prefix = orphans.build_mark_prefix(owner.name, spec.name)
+    state_dir = owner.state_dir
     listed_ticks = process_table.read_ticks()
     marks = await asyncio.to_thread(instance_token.scan_marked_processes, f"{owner.name}/", state_dir)
     running = set(map(orphans.get_marked_component, marks))

@@ -54,7 +54,8 @@ def _describe_unreadable(data_dir: Path, e: OSError) -> str:
 
 def find_shared_use(spec: ComponentSpec) -> str:
     """Whether etcd's user would become the owner of a directory that contains other things too."""
-    directory, account = spec.data_dir, spec.account
+    directory = spec.data_dir
+    account = spec.account
     if account is None or directory is None or directory == spec.working_dir or not directory.is_dir():
         return ""
     others = list_foreign_entries(directory)

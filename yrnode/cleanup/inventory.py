@@ -25,7 +25,12 @@ from yrnode.process.paths import get_owner, list_directory, walk_files
 from yrnode.process.process_table import ProcessInfo, describe_process
 from yrnode.process.shared_memory import SHARED_MEMORY_PREFIXES, SharedMemorySegment, find_segment, list_shared_memory
 
-PROCESSES, PORT, MEMORY, FILES, ETCD_DATA, LOGS = "processes", "port", "shared memory", "files", "etcd data", "logs"
+PROCESSES = "processes"
+PORT = "port"
+MEMORY = "shared memory"
+FILES = "files"
+ETCD_DATA = "etcd data"
+LOGS = "logs"
 _NOT_LISTED = "no revision in use has such a component"
 _SHARED_LOGS = {".datasystem/logs": "every client of the datasystem", "ascend/log": "every process that uses an NPU"}
 """Directories below the home directory, and what writes to them."""
@@ -89,7 +94,8 @@ class _NodeInstances:
     def __init__(self, scope: InventoryScope) -> None:
         # Before the records are read: the record of a process is written before the process exists.
         self.marked = orphans.find_marked_processes(f"{scope.owner.name}/", scope.owner.state_dir)
-        self.records, logs = load_records(scope.owner), {s.name: s.log_file for s in scope.specs}
+        self.records = load_records(scope.owner)
+        logs = {s.name: s.log_file for s in scope.specs}
         running = {name: list_instance_processes(record, logs.get(name)) for name, record in self.records.items()}
         self.processes = {name: processes for name, processes in running.items() if processes}
         self.components = {p.pid: name for name, processes in self.processes.items() for p in processes}
@@ -185,7 +191,8 @@ def _find_files(scope: InventoryScope, instances: _NodeInstances) -> Iterator[Le
         else:
             usage = directory_users.find_directory_user(*paths)
         yield _describe_unused_files(paths, spec.name, usage, "left by an earlier instance, and not in use")
-    state_dir, run_dir = scope.owner.state_dir, scope.owner.run_dir
+    state_dir = scope.owner.state_dir
+    run_dir = scope.owner.run_dir
     for component, record in instances.records.items():
         is_own = record.mark.startswith(f"{scope.owner.name}/")
         if is_own and component not in scope.names and component not in instances.processes:
@@ -230,7 +237,8 @@ def _describe_files(
     kind: str, files: Iterable[Path | str], owner: str, status: LeftoverStatus, reason: str, **fields: Any
 ) -> Leftover:
     paths = tuple(map(str, files))
-    modified_at, size = [], 0
+    modified_at = []
+    size = 0
     for path in paths:
         for file in (path, *(() if os.path.islink(path) else walk_files(path))):
             with contextlib.suppress(OSError):

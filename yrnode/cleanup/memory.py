@@ -65,7 +65,8 @@ def read_memory_limits(root: Path) -> Iterator[tuple[Path, int, int]]:
 
 def read_touched_bytes(worker_pid: int) -> int:
     """How much of a running worker's shared memory takes memory already. 0 if that is not known."""
-    sizes, directory = {}, Path(f"/proc/{worker_pid}/fd")
+    sizes = {}
+    directory = Path(f"/proc/{worker_pid}/fd")
     for name in list_directory(directory):
         with contextlib.suppress(OSError):
             if os.readlink(bytes(directory / name)).startswith(WORKER_MEMORY_NAME):

@@ -25,7 +25,8 @@ async def remove_leftover(leftover: Leftover, scope: InventoryScope) -> str:
             case inventory.PROCESSES:
                 return await _end_processes(leftover.mark, scope)
             case inventory.MEMORY:
-                segments, started_ticks = leftover.segments, leftover.started_ticks
+                segments = leftover.segments
+                started_ticks = leftover.started_ticks
                 shared_memory.remove_instance_memory(scope.owner.run_dir, segments, started_ticks)
                 mapped = [path for path in leftover.paths if os.path.lexists(path)]
                 return f"still mapped: {', '.join(mapped)}" if mapped else ""

@@ -87,7 +87,8 @@ def _read_file(file: str) -> dict[str, str]:
 
 
 def _format_comparison(result: ComparedFileJson) -> list[str]:
-    compared, changes = result["compared"], format_changes(result["changes"])
+    compared = result["compared"]
+    changes = format_changes(result["changes"])
     if not result["changed"]:
         return [f"no change: {result['file']} equals revision {result['revision']}, the current one"]
     if compared is None:
@@ -99,8 +100,11 @@ def _format_comparison(result: ComparedFileJson) -> list[str]:
 
 
 def _format_answers(result: AppliedFileJson, targets: list[dict[str, Any]]) -> list[str]:
-    accepted, rejected, unanswered = result["accepted"], result["rejected"], result["unanswered"]
-    count, by_problem = len(accepted) + len(rejected) + len(unanswered), defaultdict(list)
+    accepted = result["accepted"]
+    rejected = result["rejected"]
+    unanswered = result["unanswered"]
+    count = len(accepted) + len(rejected) + len(unanswered)
+    by_problem = defaultdict(list)
     share = f"{len(accepted)} of {count} {'node' if count == 1 else 'nodes'}"
     title = f"revision {result['revision']} is current, accepted by {share}."
     for node, problem in rejected.items():

@@ -35,7 +35,8 @@ if TYPE_CHECKING:
 
 def apply_locally(args: argparse.Namespace, file: str, text: str) -> int:
     local = find_local_config(args.config, args.node)
-    renderer, current = local.renderer, local.current
+    renderer = local.renderer
+    current = local.current
     if not local.saved.current and text != current.text:
         raise UsageError(f"apply --local: node {renderer.node} has no revision yet; it starts from {renderer.file}")
     if is_node_locked(renderer.state_dir) or is_node_running(
@@ -44,9 +45,11 @@ def apply_locally(args: argparse.Namespace, file: str, text: str) -> int:
         raise CommandFailed(
             "apply --local: yrnode or its components run on this node; first run: systemctl stop yrnode"
         )
-    old, new = renderer.parse_text(current.text, file), renderer.parse_text(text, file)
+    old = renderer.parse_text(current.text, file)
+    new = renderer.parse_text(text, file)
     reject_fixed_changes(old, new, file, is_stopped=True)
-    is_changed, changes = text != current.text, [format_config_change(change) for change in diff_clusters(old, new)]
+    is_changed = text != current.text
+    changes = [format_config_change(change) for change in diff_clusters(old, new)]
     applied_by = f"{getpass.getuser()} on {renderer.node}"
     revision = Revision(
         current.number + is_changed, text, applied_by, time.time(), current.scripts_changed_in, __version__
@@ -89,7 +92,8 @@ def apply_locally(args: argparse.Namespace, file: str, text: str) -> int:
 
 def _needs_new_etcd(old: Cluster, new: Cluster, node: str) -> bool:
     """A member takes the addresses of the others from its data, and would never reach a quorum."""
-    before, after = get_etcd_peer_urls(old), get_etcd_peer_urls(new)
+    before = get_etcd_peer_urls(old)
+    after = get_etcd_peer_urls(new)
     return node in after and before != after and max(len(before), len(after)) > 1
 
 
@@ -104,7 +108,8 @@ def _set_etcd_aside(cluster: Cluster, node: str) -> None:
 
 def _save_revision(local: LocalConfig, revision: Revision) -> None:
     """etcd gets the revision at once, because no rollout is possible without it."""
-    files, saved = RevisionFiles(local.renderer.state_dir), local.saved
+    files = RevisionFiles(local.renderer.state_dir)
+    saved = local.saved
     rollouts = dict(saved.rollouts)
     if state := rollouts.get(ETCD_COMPONENT):
         rollouts[ETCD_COMPONENT] = state.roll_out(RolloutRequest(revision.id, state.attempt))

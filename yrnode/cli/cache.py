@@ -32,7 +32,8 @@ def run(args: argparse.Namespace) -> int:
     """Return 1 if a rank does not use its external cache, or if a node does not answer."""
     if not MIN_WINDOW_S <= args.window <= MAX_WINDOW_S:
         raise UsageError("cache: --window: write a time from 10s to 15m")
-    client, path = DaemonClient(locate_daemon(args)), f"/cache?window={args.window:.0f}"
+    client = DaemonClient(locate_daemon(args))
+    path = f"/cache?window={args.window:.0f}"
     answer = client.get_json(path)
     if args.all:
         answer = _add_other_nodes(answer, client, args, path)
@@ -99,7 +100,8 @@ def _query_node(node: str, api: str, address: str, path: str) -> dict[str, Any]:
     try:
         connection.request("GET", path)
         response = connection.getresponse()
-        answering_node, body = response.headers.get("Yrnode-Node"), read_response(response)
+        answering_node = response.headers.get("Yrnode-Node")
+        body = read_response(response)
         if answering_node != node:
             # By default each node's API listens on loopback only, where this node's own API answers.
             owner = answering_node or "another program than yrnode"

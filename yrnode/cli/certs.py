@@ -49,7 +49,8 @@ def run(args: argparse.Namespace) -> int:
     # A new node needs its files before `apply`, and a renewal must not miss a node that the file lacks.
     etcd = written.etcd if written.etcd.tls else running.etcd
     cluster = written.model_copy(update={"nodes": running.nodes | written.nodes, "etcd": etcd})
-    target, ca_dir = _find_target_dir(cluster), file.parent / "ca"
+    target = _find_target_dir(cluster)
+    ca_dir = file.parent / "ca"
     title = RENEWED if (ca_dir / CA_KEY).exists() else CREATED
     issue_certificates(ca_dir, {f"{name}/{target.name}": node.address for name, node in cluster.nodes.items()})
     valid_until = time.strftime("%Y-%m-%d", time.gmtime(read_expiry(ca_dir / CA)))

@@ -74,7 +74,8 @@ def run(args: argparse.Namespace) -> int:
         "groups": list(cluster.groups),
         "checks": [_describe_finding(finding) for finding in findings],
     }
-    nodes, groups = ", ".join(cluster.nodes), ", ".join(cluster.groups)
+    nodes = ", ".join(cluster.nodes)
+    groups = ", ".join(cluster.groups)
     title = f"{file}: valid: cluster {cluster.cluster}, nodes {nodes}, groups {groups}"
     print_result(args, result, [title, *notes, *format_findings(findings)])
     sys.stdout.flush()

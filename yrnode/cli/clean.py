@@ -51,7 +51,8 @@ def run(args: argparse.Namespace) -> int:
     if args.move_etcd_data and not (args.yes or args.dry_run):
         raise UsageError("clean --move-etcd-data: etcd can no longer use this data; pass --yes to confirm")
     running = find_running_config(args)
-    location, state_dir = running.location, running.location.state_dir
+    location = running.location
+    state_dir = running.location.state_dir
     owner = InstanceOwner(f"{location.cluster}/{location.node}", state_dir, location.run_dir)
     if not args.dry_run and (problem := describe_old_processes(owner)):
         raise UsageError(f"clean: {problem}")

@@ -91,7 +91,8 @@ def locate_daemon(args: argparse.Namespace, *, must_run: bool = True, warn: bool
         if location := _locate_without_file(file, args.node):
             return location
         raise
-    own, api = get_node_directories(cluster, node), get_api_settings(cluster, node)
+    own = get_node_directories(cluster, node)
+    api = get_api_settings(cluster, node)
     location = DaemonLocation(file, cluster.cluster, node, own.run_dir, own.state_dir, own.log_dir)
     # The file may have other names and directories than the revision that the daemon runs.
     running = call_with_timeout(lambda: _find_running_daemon(file, args.node, location.socket), _SEARCH_TIMEOUT_S)
@@ -126,7 +127,8 @@ def _locate_without_file(file: str, node_name: str | None) -> DaemonLocation | N
 
 def _find_running_daemon(file: str, node_name: str | None, expected: Path | None = None) -> DaemonLocation | None:
     """The one daemon that was started with the file. If the `expected` socket exists, no other is tried."""
-    node_name, found = node_name or os.environ.get("YRNODE_NODE"), []
+    node_name = node_name or os.environ.get("YRNODE_NODE")
+    found = []
     for path in [expected] if expected and os.path.exists(expected) else _list_control_sockets():
         with contextlib.suppress(OSError, CommandFailed, UsageError, KeyError):
             client = DaemonClient(
@@ -195,7 +197,8 @@ class DaemonClient:
     """Each request has its own connection. `timeout` limits each step of it, in seconds."""
 
     def __init__(self, location: DaemonLocation, timeout: float = 5.0) -> None:
-        self._location, self._timeout = location, timeout
+        self._location = location
+        self._timeout = timeout
         self._node = f"{location.cluster}/{location.node}"
 
     def get(self, path: str) -> tuple[int, Any]:

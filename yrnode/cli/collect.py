@@ -36,8 +36,10 @@ from yrnode.process.python_command import build_yrnode_command
 if TYPE_CHECKING:
     from yrnode.interface.commands import ArchiveJson
 
-TIMEOUT_S, CHECK_TIMEOUT_S = 120.0, 60.0
-MIN_LOG_BYTES, MAX_LOG_BYTES = 64 * 1024, 64 * 1024**2
+TIMEOUT_S = 120.0
+CHECK_TIMEOUT_S = 60.0
+MIN_LOG_BYTES = 64 * 1024
+MAX_LOG_BYTES = 64 * 1024**2
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:

@@ -49,7 +49,8 @@ def run(args: argparse.Namespace) -> int:
     elif args.what == "show":
         print_result(args, revisions[0], [line and sanitize_text(line) for line in revisions[0]["text"].splitlines()])
     else:
-        (old, new), changes = defaults["diff"], revisions[1]["changes"]
+        (old, new) = defaults["diff"]
+        changes = revisions[1]["changes"]
         if changes is None:
             raise CommandFailed(
                 "config diff: this version of yrnode cannot read one of the revisions; see yrnode config show"

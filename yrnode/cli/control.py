@@ -57,7 +57,8 @@ def run(args: argparse.Namespace) -> int:
         raise UsageError(f"fence {args.target}: {risk}; make sure that it is off, then add --confirm-off")
     accept_s = ACCEPT_TIMEOUT_S if args.verb in ("pause", "resume") else 0.0
     client = DaemonClient(locate_daemon(args), accept_s + REQUEST_TIMEOUT_S)
-    path, body = f"/control/{args.verb}", {"target": args.target, "reason": args.reason}
+    path = f"/control/{args.verb}"
+    body = {"target": args.target, "reason": args.reason}
     if args.verb == "restart":
         body["timeout_s"] = args.drain
     if not confirm_request(args, client, path, body, format_impact):
@@ -76,7 +77,8 @@ def run(args: argparse.Namespace) -> int:
 
 def _wait_until_drained(client: DaemonClient, result: dict[str, Any]) -> None:
     """Wait until the restart has begun, and report aborted requests. The drain continues if this command ends."""
-    groups, deadline = set(result["drained_groups"]), time.monotonic() + result["drain_s"] + _RESTART_MARGIN_S
+    groups = set(result["drained_groups"])
+    deadline = time.monotonic() + result["drain_s"] + _RESTART_MARGIN_S
     while pending := groups.intersection(client.get_json("/status")["pending_restarts"]):
         if time.monotonic() >= deadline:
             raise CommandFailed(f"restart: {', '.join(sorted(pending))} has not restarted yet; see yrnode status")
@@ -88,7 +90,8 @@ def _wait_until_drained(client: DaemonClient, result: dict[str, Any]) -> None:
 
 def format_impact(impact: dict[str, Any]) -> list[str]:
     """What the request affects on this node and on others, how long it takes, and what it waits for."""
-    verb, notes = impact["request"], list[str]()
+    verb = impact["request"]
+    notes = list[str]()
     if verb in _EFFECTS:
         effect = _EFFECTS[verb]
     elif impact["components"]:
@@ -117,7 +120,8 @@ def format_impact(impact: dict[str, Any]) -> list[str]:
 
 def format_components(impact: dict[str, Any]) -> str:
     """The affected components of this node, the groups that restart with them, and the unaffected components."""
-    coupled, untouched = impact.get("coupled_groups"), impact["untouched"]
+    coupled = impact.get("coupled_groups")
+    untouched = impact["untouched"]
     return (
         ", ".join(impact["components"])
         + (f"; also restarts {', '.join(coupled)}" if coupled else "")
@@ -151,7 +155,8 @@ def confirm_request(
     args: argparse.Namespace, client: DaemonClient, path: str, body: dict[str, Any], format_impact: FormatImpact
 ) -> bool:
     """Print what the request affects and ask for confirmation. Return whether to send the request."""
-    impact, as_json = client.post(path, {**body, "dry_run": True}), args.output == "json"
+    impact = client.post(path, {**body, "dry_run": True})
+    as_json = args.output == "json"
     for line in format_impact(impact):
         # With JSON, stdout has one object only.
         print(sanitize_text(line), file=sys.stderr if as_json else sys.stdout, flush=True)

@@ -60,7 +60,8 @@ KILL_TIMEOUT_S = 5.0
 """How long the processes of a component may take to end after SIGKILL."""
 STOP_MARGIN_S = 30.0
 MOUNT_REPORT_PERIOD_S = 5.0
-MIN_NOTIFY_PERIOD_S, MAX_NOTIFY_PERIOD_S = 0.02, 1.0
+MIN_NOTIFY_PERIOD_S = 0.02
+MAX_NOTIFY_PERIOD_S = 1.0
 
 
 def run_daemon(
@@ -71,7 +72,8 @@ def run_daemon(
     `unit`: the systemd unit of this process, if any. `early_signals`: SIGTERMs that have arrived already. UsageError
     before anything has started.
     """
-    local, secrets = find_local_config(args.config, args.node, _wait_for_mount), KnownSecrets()
+    local = find_local_config(args.config, args.node, _wait_for_mount)
+    secrets = KnownSecrets()
     own = get_node_directories(local.cluster, local.renderer.node)
     owner = InstanceOwner(f"{local.cluster.cluster}/{local.renderer.node}", own.state_dir, own.run_dir)
     loaded, warnings = _check_start(local, owner)
@@ -111,7 +113,8 @@ def _check_start(local: LocalConfig, owner: InstanceOwner) -> tuple[dict[str, Lo
 
     Running components need a daemon in any case, and so does the correction of a revision that is not in use.
     """
-    cluster, renderer = local.cluster, local.renderer
+    cluster = local.cluster
+    renderer = local.renderer
     check_client_settings(cluster)
     own = get_node_directories(cluster, renderer.node)
     for key, path in (("run_dir", own.run_dir), ("log_dir", own.log_dir)):
@@ -122,7 +125,9 @@ def _check_start(local: LocalConfig, owner: InstanceOwner) -> tuple[dict[str, Lo
     if (old_processes := describe_old_processes(owner)) and not is_running():
         raise UsageError(old_processes)
     loaded = load_revisions(local)
-    current, errors, warnings = loaded[local.current.id], list[str](), list[str]()
+    current = loaded[local.current.id]
+    errors = list[str]()
+    warnings = list[str]()
     if current.error:
         (warnings if is_running() else errors).append(current.error)
     elif renderer.node in current.cluster.nodes:
@@ -184,7 +189,8 @@ class _Daemon:
 
     def _create_api(self, service: LocalNodeService) -> ApiServer:
         renderer = self.library.renderer
-        listen, own = get_api_settings(self.cluster, renderer.node), get_node_directories(self.cluster, renderer.node)
+        listen = get_api_settings(self.cluster, renderer.node)
+        own = get_node_directories(self.cluster, renderer.node)
         make_passable(own.run_dir)
         location: DirectoriesJson = {
             "file": renderer.file,

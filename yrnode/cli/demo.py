@@ -30,7 +30,8 @@ READY_TIMEOUT_S = 120.0
 READY_TIMEOUT_PER_NODE_S = 20.0
 """Added for each node, since all nodes share this machine."""
 READY_TIMEOUT_WITH_MODEL_S = 600.0
-_POLL_PERIOD_S, _REDRAW_PERIOD_S = 0.1, 0.5
+_POLL_PERIOD_S = 0.1
+_REDRAW_PERIOD_S = 0.5
 _print_progress = partial(print, file=sys.stderr, flush=True)
 _SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 
@@ -124,7 +125,8 @@ def _summarize_component(component: ComponentJson) -> ComponentSummaryJson:
 
 def _format_result(result: DemoJson) -> list[str]:
     rows = [(name, c["state"], c["start_duration_s"], c["reason"]) for name, c in result["components"].items()]
-    hits, duration_s = result["verify"]["external_cache_hits"], result["start_duration_s"]
+    hits = result["verify"]["external_cache_hits"]
+    duration_s = result["start_duration_s"]
     return [
         *format_table(("component", "state", "start s", "reason"), rows),
         "",
@@ -181,8 +183,10 @@ def _find_program() -> Sequence[str]:
 
 def _show_status(stack: DemoStack) -> None:
     """Show the status of all nodes, or the daemons' logs if stdout is not a terminal."""
-    locations, offsets = _locate_daemons(stack), dict.fromkeys(stack.daemons, 0)
-    clients, last = list(map(DaemonClient, locations)), locations[-1]
+    locations = _locate_daemons(stack)
+    offsets = dict.fromkeys(stack.daemons, 0)
+    clients = list(map(DaemonClient, locations))
+    last = locations[-1]
     command = [*_find_program(), "status", "--config", str(stack.config)]
     command += ["--node", last.node] if len(clients) > 1 else []
     hints = [f"in another terminal: {shlex.join(command)}", f"in a browser: http://{last.host}:{last.port}/"]

@@ -35,7 +35,8 @@ def run(args: argparse.Namespace) -> int:
     client = DaemonClient(locate_daemon(args))
     last_seq = max((int(event["seq"]) for event in client.get_json("/events?since=0")), default=0)
     node = client.get_json("/status")["node"]
-    path, body = "/control/drain", {"target": node, "reason": args.reason, "timeout_s": args.timeout}
+    path = "/control/drain"
+    body = {"target": node, "reason": args.reason, "timeout_s": args.timeout}
     if not confirm_request(args, client, path, body, lambda impact: _format_impact(impact, args.timeout)):
         return 0
     result: DrainImpactJson = client.post(path, body)
@@ -48,7 +49,8 @@ def run(args: argparse.Namespace) -> int:
 
 
 def _format_impact(impact: dict[str, Any], timeout_s: float) -> list[str]:
-    node, names = impact["target"], impact["components"]
+    node = impact["target"]
+    names = impact["components"]
     if not names:
         return [f"drain {node}: nothing to do"]
     limit = format_time_span(timeout_s)
@@ -59,7 +61,8 @@ def _format_impact(impact: dict[str, Any], timeout_s: float) -> list[str]:
         lines.append("  yrnode does not manage the router: remove these ranks from yours now")
     lines += format_extent(impact)
     if impact["others"]:
-        groups, others = ", ".join(impact["groups"]), ", ".join(impact["others"])
+        groups = ", ".join(impact["groups"])
+        others = ", ".join(impact["others"])
         lines.append(f"  a group stops as a whole: {groups} also stops on {others} and waits for {node}")
     return [*lines, f"  to start again: yrnode start {node}"]
 
@@ -69,13 +72,15 @@ def _wait_until_stopped(
 ) -> dict[str, Any]:
     """Print the progress. Return the event that ended the drain, once the components have stopped."""
     out = sys.stderr if args.output == "json" else sys.stdout
-    deadline, last_progress = time.monotonic() + args.timeout + _MAX_STOP_S, ""
+    deadline = time.monotonic() + args.timeout + _MAX_STOP_S
+    last_progress = ""
     while time.monotonic() < deadline:
         status = client.get_json("/status")
         events = client.get_json(f"/events?since={last_seq}")
         results = (e for e in reversed(events) if e["type"] in _RESULTS and e["target"] == status["node"])
         event: dict[str, Any] | None = next(results, None)
-        drain, components = status.get("drain"), status["components"]
+        drain = status.get("drain")
+        components = status["components"]
         if drain and (progress := _format_progress(drain)) != last_progress:
             print(sanitize_text(progress), file=out, flush=True)
             last_progress = progress

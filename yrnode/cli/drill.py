@@ -55,7 +55,8 @@ def run(args: argparse.Namespace) -> int:
     target = args.target or _DEFAULT_TARGETS.get(args.drill, "")
     if not target:
         raise UsageError(f"drill {args.drill}: name a component: {', '.join(components)}")
-    path, body = f"/control/drill-{args.drill}", {"target": target, "reason": args.reason}
+    path = f"/control/drill-{args.drill}"
+    body = {"target": target, "reason": args.reason}
     if not control.confirm_request(args, client, path, body, format_drill_impact):
         return 0
     # Read again: the confirmation may have taken long.
@@ -100,7 +101,8 @@ def _read_ready_status(client: DaemonClient) -> dict[str, Any]:
 
 
 def format_drill_impact(impact: dict[str, Any]) -> list[str]:
-    drill, extent = impact["drill"], control.format_extent(impact)
+    drill = impact["drill"]
+    extent = control.format_extent(impact)
     title = f"drill {drill} {impact['target']}: {DRILL_DESCRIPTIONS[drill]}"
     if drill == "daemon-kill":
         return [title, "  restarts no component; failures are not repaired until yrnode runs again", *extent]
@@ -113,7 +115,9 @@ def _measure_recovery(
 ) -> Measurement:
     deadline = time.monotonic() + timeout_s
     path = f"/events?since={drill['seq'] - 1}"
-    injected, detected, recovered = client.get_json(path)[0], None, None
+    injected = client.get_json(path)[0]
+    detected = None
+    recovered = None
     while recovered is None and time.monotonic() < deadline:
         events = client.get_json(path)
         about_target = (event for event in events if event["target"] in drill["detected_by"])
@@ -159,7 +163,8 @@ def _kill_daemon(
 
 
 def _list_restarted(before: dict[str, Any], after: dict[str, Any]) -> list[str]:
-    old, new = before["components"], after["components"]
+    old = before["components"]
+    new = after["components"]
     return [name for name in old if new[name]["instance"] != old[name]["instance"]]
 
 

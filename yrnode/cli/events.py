@@ -39,8 +39,10 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 def run(args: argparse.Namespace) -> int:
     """Print one event in each line. Without a daemon they are read from its events file."""
-    location, after = locate_daemon(args), max(args.after or 0, 0)
-    client, name = DaemonClient(location), None if args.name == location.node else args.name
+    location = locate_daemon(args)
+    after = max(args.after or 0, 0)
+    client = DaemonClient(location)
+    name = None if args.name == location.node else args.name
 
     def is_selected(event: dict[str, Any]) -> bool:
         return event["seq"] > after and (not name or name in _list_names(event))

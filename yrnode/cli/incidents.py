@@ -53,7 +53,8 @@ def describe_steps(incident: Json) -> list[str]:
     ends = {step: incident["phases"][phase] for phase, step in _STEPS.items() if phase in incident["phases"]}
     if ends and incident["duration_s"] - max(ends.values()) >= 1:
         ends["remainder"] = incident["duration_s"]
-    steps, previous_s = [], 0.0
+    steps = []
+    previous_s = 0.0
     for step, end_s in ends.items():
         seconds = max(0.0, end_s - previous_s)
         steps.append(f"{step} {format_seconds(seconds)}")
@@ -66,10 +67,12 @@ def describe_steps(incident: Json) -> list[str]:
 
 
 def _format_list(incidents: list[Json]) -> list[str]:
-    rows, now = [], datetime.now(timezone.utc).isoformat()
+    rows = []
+    now = datetime.now(timezone.utc).isoformat()
     compared: set[str] = set()
     for incident in incidents:
-        began, length = format_local_time(incident["began_at"], now), format_incident_length(incident)
+        began = format_local_time(incident["began_at"], now)
+        length = format_incident_length(incident)
         rows.append((incident["name"], incident["state"], began, length, incident["cause"]))
         lines = describe_steps(incident)
         # The newest incident of a series has its patterns.

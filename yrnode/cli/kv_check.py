@@ -108,8 +108,10 @@ def _create_benchmark(
     dscli = environment.find_program(cluster.bin.dscli, os.environ)
     variables = proxy_variables.bypass_proxies(cluster, environment.filter_environment(os.environ))
     env = {**environment.prepend_program_dir(variables, dscli), "DATASYSTEM_CLIENT_LOG_DIR": str(log_dir)}
-    write_address, read_address = get_worker_address(cluster, writer), get_worker_address(cluster, reader)
-    python, log = find_sdk_python(dscli), log_dir / "helper.log"
+    write_address = get_worker_address(cluster, writer)
+    read_address = get_worker_address(cluster, reader)
+    python = find_sdk_python(dscli)
+    log = log_dir / "helper.log"
     return KvBenchmark(write_address, read_address, sizes, args.count, args.concurrency, python, env, log)
 
 

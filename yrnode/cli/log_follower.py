@@ -64,12 +64,14 @@ class LogFollower:
             file.close()
         for path, file in opened[first:]:
             self._next.append((file, False))
-            self._path, self._newest_copy = path, _get_inode(_get_newest_copy(path))
+            self._path = path
+            self._newest_copy = _get_inode(_get_newest_copy(path))
 
     def _detect_rotation(self) -> bool:
         """Return True if the data that was just read must be discarded and read again: the file was truncated, or
         copies are being renamed. After a truncation, the new copies are read first."""
-        position, present = self._file.tell(), os.fstat(self._file.fileno())
+        position = self._file.tell()
+        present = os.fstat(self._file.fileno())
         newest = _get_inode(_get_newest_copy(self._path))
         if newest is None and list_rotated_files(self._path):
             return True
@@ -88,7 +90,8 @@ class LogFollower:
         if is_complete and not self._is_truncated_after(copies[-1], position if len(copies) == 1 else 0):
             copies.pop().close()
         if is_complete and copies:
-            self._newest_copy, self._was_truncated = os.fstat(copies[-1].fileno()).st_ino, False
+            self._newest_copy = os.fstat(copies[-1].fileno()).st_ino
+            self._was_truncated = False
             self._seek_unread(copies[0], position)
             self._restart_file(copies, line_continues=True)
             return True

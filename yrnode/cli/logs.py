@@ -56,9 +56,11 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 def run(args: argparse.Namespace) -> int:
     """Print the lines with secrets redacted, as text or one JSON object each."""
     location = locate_daemon(args)
-    client, path = DaemonClient(location), f"/logs?name={quote(os.fsencode(args.name), safe='')}"
+    client = DaemonClient(location)
+    path = f"/logs?name={quote(os.fsencode(args.name), safe='')}"
     redact = Redactor([*list_configured_secrets(location), *list_running_secrets(location.run_dir)])
-    is_terminal, log_file = sys.stdout.isatty(), location.log_dir / f"{args.name.replace('/', '-')}.log"
+    is_terminal = sys.stdout.isatty()
+    log_file = location.log_dir / f"{args.name.replace('/', '-')}.log"
 
     def list_files() -> list[Path]:
         try:

@@ -25,7 +25,8 @@ if TYPE_CHECKING:
     from yrnode.interface.revisions import RolloutPlanJson
 
 _POLL_PERIOD_S = 0.2
-_REQUEST_TIMEOUT_S, _UNREACHABLE_TIMEOUT_S = 15.0, 60.0
+_REQUEST_TIMEOUT_S = 15.0
+_UNREACHABLE_TIMEOUT_S = 60.0
 Json = dict[str, Any]
 
 
@@ -66,11 +67,14 @@ def _name_target(target: Json) -> str:
 
 class Rollout:
     def __init__(self, args: argparse.Namespace, client: DaemonClient) -> None:
-        self._args, self._client, self._printed = args, client, set[str]()
+        self._args = args
+        self._client = client
+        self._printed = set[str]()
         self._config = read_config(client)
 
     def run(self) -> RolloutJson:
-        args, number = self._args, self._config["revision"]
+        args = self._args
+        number = self._config["revision"]
         if self._config["blocker"]:
             raise CommandFailed(f"rollout: {self._config['blocker']}")
         known = dict.fromkeys(target["name"] for target in self._config["targets"])
@@ -203,7 +207,8 @@ class Rollout:
             yield f"    if it fails, it returns to revision {target['good']}: no later one was ready for 10 min"
 
     def _roll_out(self, target: Json, *, allow_outage: bool) -> None:
-        name, started_at = _name_target(target), time.monotonic()
+        name = _name_target(target)
+        started_at = time.monotonic()
         plan = self._request_step(target, allow_outage=allow_outage)
         report_saved("rollout", plan)
         for status in self._poll_status(name):

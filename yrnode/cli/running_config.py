@@ -63,7 +63,8 @@ class RunningConfig:
     def build_specs(self, *, skip_missing_scripts: bool = False) -> list[ComponentSpec]:
         """The components of this node. UsageError if a script of `env_from` fails."""
         self.reject_writable_files()
-        node, specs = self.location.node, list[ComponentSpec]()
+        node = self.location.node
+        specs = list[ComponentSpec]()
         for revision, cluster in self.clusters.items():
             if node in cluster.nodes and revision in self.targets.values():
                 scripts = [script for script in cluster.env_from if not skip_missing_scripts or script.exists()]
@@ -93,8 +94,10 @@ def find_running_config(args: argparse.Namespace) -> RunningConfig:
             clusters[revision.id] = renderer.parse_revision(revision)
     current = clusters.get(saved.current)
     if current is None or (current.cluster, saved.node) != (location.cluster, location.node):
-        current, revisions = load_cluster(location.file), ()
-        clusters, used = {saved.current: current}, {}
+        current = load_cluster(location.file)
+        revisions = ()
+        clusters = {saved.current: current}
+        used = {}
     elif own := next((cluster for cluster in (current, *clusters.values()) if saved.node in cluster.nodes), None):
         directories = get_node_directories(merge_current_keys(own, current), saved.node)
         location = replace(location, run_dir=directories.run_dir, log_dir=directories.log_dir)
@@ -116,7 +119,8 @@ def _query_target_revisions(location: DaemonLocation, files: RevisionFiles) -> d
 
 def list_configured_secrets(location: DaemonLocation) -> list[str]:
     """Those of the cluster file and of all saved revisions: logs are older than the last rollout."""
-    files, documents = RevisionFiles(location.state_dir), [parse_leniently(location.file)]
+    files = RevisionFiles(location.state_dir)
+    documents = [parse_leniently(location.file)]
     with contextlib.suppress(OSError):
         revisions = threads.call_with_timeout(lambda: list(map(files.load_text, files.list_ids())), _TIMEOUT_S)
         for revision in filter(None, revisions or ()):
@@ -130,7 +134,8 @@ def describe_file_difference(args: argparse.Namespace) -> list[str]:
     file = find_file(args.config)
     try:
         files = RevisionFiles(locate_daemon(args, warn=False).state_dir)
-        saved, text = threads.call_with_timeout(files.load_state, _TIMEOUT_S), read_content(file).decode()
+        saved = threads.call_with_timeout(files.load_state, _TIMEOUT_S)
+        text = read_content(file).decode()
     except UsageError:
         return []
     if saved is None or not saved.current or saved.current.endswith(hash_text(text)):

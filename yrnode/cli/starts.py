@@ -10,8 +10,9 @@ from yrnode.cli.table import format_local_time, format_seconds, format_table, pr
 from yrnode.model.errors import UsageError
 from yrnode.model.rank_start import StartPhase
 
-MIN_INCREASE_FACTOR, MIN_INCREASE_S = 1.2, 2.0
-"""A phase is longer than usual if it exceeds its typical time by this factor and by this many seconds."""
+# A phase is longer than usual if it exceeds its typical time by this factor and by this many seconds.
+MIN_INCREASE_FACTOR = 1.2
+MIN_INCREASE_S = 2.0
 _PHASES = [phase.value for phase in StartPhase]
 
 
@@ -35,7 +36,9 @@ def run(args: argparse.Namespace) -> int:
 
 def format_rank(name: str, rank: Json) -> list[str]:
     """The summary of the newest start, then a table."""
-    starts, typical, now = rank["starts"], rank["typical"], datetime.now(timezone.utc).isoformat()
+    starts = rank["starts"]
+    typical = rank["typical"]
+    now = datetime.now(timezone.utc).isoformat()
     rows = [
         (s["generation"], format_local_time(s["began_at"], now), s["incident"], s["outcome"], *_format_times(s))
         for s in starts
@@ -61,7 +64,8 @@ def _describe_outcome(start: Json) -> str:
 
 
 def _compare_phases(start: Json, typical: Json | None) -> list[str]:
-    phases, slowest = start["phases"], start["slowest_phase"]
+    phases = start["phases"]
+    slowest = start["slowest_phase"]
     if slowest is None:
         return ["phases unknown: yrnode was restarted meanwhile, or vLLM's log does not show them"]
     summary = f"slowest phase: {slowest} ({format_seconds(phases[slowest])})"

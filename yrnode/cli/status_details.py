@@ -26,7 +26,9 @@ def find_details(name: str, status: Json) -> Details | None:
 
 
 def _describe_component(name: str, status: Json) -> Details:
-    component, node, now = status["components"][name], status["node"], status["at"]
+    component = status["components"][name]
+    node = status["node"]
+    now = status["at"]
     facts = {
         "detail": "; ".join(tables.describe_component(name, status)),
         **{key: component[key] for key in ("group", "pid", "restarts")},
@@ -37,7 +39,8 @@ def _describe_component(name: str, status: Json) -> Details:
         facts["last failure"] = f"at {format_local_time(failure['at'], now)}: {failure['message']}{detail}"
     incidents = [i for i in status["incidents"] if {f"{name} on {node}", component["group"]} & set(i["affected"])]
     problems = [p for p in status["problems"] if p["component"] == name and p["node"] in ("", node)]
-    checks, backends = tables.build_check_table(component["checks"]), tables.build_backend_table(status, name)
+    checks = tables.build_check_table(component["checks"])
+    backends = tables.build_backend_table(status, name)
     lines = [
         *_format_facts(f"{name} on {node}: {component['state']} for {format_age(component['since'], now)}", facts),
         *format_findings(incidents, problems, now),

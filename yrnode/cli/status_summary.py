@@ -37,7 +37,8 @@ def format_summary(status: Json) -> list[str]:
 
 def format_findings(incidents: Sequence[Json], problems: Sequence[Json], now: str) -> list[str]:
     """The incidents, then the problems that are not their obstacles. An empty line precedes each."""
-    lines, obstacles = [], []
+    lines = []
+    obstacles = []
     for incident, *others in _group_by_kind(incidents):
         more = _describe_others([other["name"] for other in others])
         lines += _format_block(incident["name"], [*describe_incident(incident, now), *more])
@@ -50,7 +51,8 @@ def format_findings(incidents: Sequence[Json], problems: Sequence[Json], now: st
 
 def format_repetitions(status: Json, target: str = "") -> list[str]:
     """Those of open incidents are shown there. A daemon of version 0.1.0 has none."""
-    open_names, lines = {incident["name"] for incident in status["incidents"]}, []
+    open_names = {incident["name"] for incident in status["incidents"]}
+    lines = []
     listed = [r for r in status.get("repetitions", ()) if target in ("", r["target"])]
     for repetition in [r for r in listed if r["incidents"][-1] not in open_names][:MAX_OF_ONE_KIND]:
         age = format_age(repetition["last_at"], status["at"])
@@ -62,7 +64,8 @@ def format_repetitions(status: Json, target: str = "") -> list[str]:
 
 def describe_patterns(repetition: Json, now: str) -> Iterator[str]:
     """Example: "3 of 4 incidents since 06:26:00: the same rank: rank/serve/1 on b"."""
-    total, since = len(repetition["incidents"]), format_local_time(repetition["first_at"], now)
+    total = len(repetition["incidents"])
+    since = format_local_time(repetition["first_at"], now)
     return (f"{p['count']} of {total} incidents since {since}: {p['text']}" for p in repetition["patterns"])
 
 
@@ -154,7 +157,8 @@ def _describe_advice(advice: Json) -> Iterator[str]:
 
 
 def describe_versions(versions: Json) -> Iterator[str]:
-    reached, awaited = versions["reached"], versions["waits_for"]
+    reached = versions["reached"]
+    awaited = versions["waits_for"]
     behind = [node for version, nodes in versions["nodes"].items() if is_before(version, reached) for node in nodes]
     if len(versions["nodes"]) > 1 or awaited or behind:
         yield "; ".join(f"yrnode {version} on {shorten_names(nodes)}" for version, nodes in versions["nodes"].items())

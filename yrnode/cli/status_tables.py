@@ -64,7 +64,9 @@ def format_weights(weights: Json | None) -> str:
     """Example: "40 % of 4.0 GB resident; reading ahead"."""
     if weights is None or weights["error"]:
         return f"cannot be read ahead: {weights['error']}" if weights else ""
-    size, resident, limit = weights["size_bytes"], weights["resident_bytes"], weights["limit_bytes"]
+    size = weights["size_bytes"]
+    resident = weights["resident_bytes"]
+    limit = weights["limit_bytes"]
     share = "an unknown part" if resident is None else f"{100 * resident / size:.0f} %"
     parts = [f"{share} of {format_bytes(size)} resident", "reading ahead" if weights["is_reading"] else ""]
     if limit is not None and limit < size:
@@ -76,7 +78,8 @@ def build_node_table(status: Json, names: Iterable[str]) -> StatusTable:
     """A column for the phase in each group. Many equal nodes share one row, after those that differ from them."""
     nodes = {name: status["nodes"][name] for name in names}
     groups = [group for group in status["cluster_groups"] if any(group in n["phases"] for n in nodes.values())]
-    cells, equal_nodes = {}, defaultdict(list)
+    cells = {}
+    equal_nodes = defaultdict(list)
     for name, node in nodes.items():
         differences = [f"differs: {text}" for text in status["peers"].get(name, {}).get("differences", ())]
         cells[name] = (node["state"], *map(node["phases"].get, groups), "; ".join(node["problems"] + differences))
@@ -88,9 +91,11 @@ def build_node_table(status: Json, names: Iterable[str]) -> StatusTable:
 
 
 def build_component_table(status: Json, names: Iterable[str]) -> StatusTable:
-    rows, now = [], status["at"]
+    rows = []
+    now = status["at"]
     for name in names:
-        component, detail = status["components"][name], describe_component(name, status)
+        component = status["components"][name]
+        detail = describe_component(name, status)
         failure = component["last_failure"]
         age = failure and datetime.fromisoformat(now) - datetime.fromisoformat(failure["at"])
         if failure and age < RECENT_FAILURE and not component["reason"]:
@@ -101,7 +106,8 @@ def build_component_table(status: Json, names: Iterable[str]) -> StatusTable:
 
 def describe_component(name: str, status: Json) -> list[str]:
     """What it does at present, and why."""
-    component, router = status["components"][name], status["router"]
+    component = status["components"][name]
+    router = status["router"]
     parts = [format_progress(component["progress"]), component["reason"]]
     if component["tier"] == "router" and router and component["state"] in ("ready", "unhealthy"):
         count = sum(backend["state"] == "in" for backend in router["backends"])

@@ -51,7 +51,8 @@ class StatusPoller:
     def poll(self) -> None:
         try:
             self.status = self._client.get_json("/status")
-            self._answered_at, self.error = time.monotonic(), ""
+            self._answered_at = time.monotonic()
+            self.error = ""
         except CommandFailed as e:
             self.error = str(e)
 
@@ -119,7 +120,8 @@ def _update_terminal(poller: StatusPoller) -> None:
     # Characters that the terminal's encoding does not have are replaced.
     sys.stdout.reconfigure(errors="replace")  # type: ignore[union-attr]
     console = Console(highlight=False, emoji=False, markup=False)
-    redraw, done = threading.Event(), threading.Event()
+    redraw = threading.Event()
+    done = threading.Event()
 
     def poll() -> None:
         while not done.is_set():
@@ -179,6 +181,7 @@ def _render_table(table: StatusTable) -> Table:
         cells = [Text(sanitize_text(cell), style=_STYLES.get(str(cell), "")) for cell in row]
         if row[1] == "ready":
             # A component without a problem needs one line only.
-            cells[-1].no_wrap, cells[-1].overflow = True, "ellipsis"
+            cells[-1].no_wrap = True
+            cells[-1].overflow = "ellipsis"
         rendered.add_row(*cells)
     return rendered

@@ -39,7 +39,8 @@ def run(args: argparse.Namespace) -> int:
 def run_verification(config: str | None, *nodes: str | None) -> VerificationReport:
     """The report on the ranks of the nodes, with secrets redacted: it has responses of other programs."""
     configs = [find_running_config(argparse.Namespace(config=config, node=node)) for node in nodes]
-    cluster, specs = configs[0].cluster, [spec for running in configs for spec in running.build_specs()]
+    cluster = configs[0].cluster
+    specs = [spec for running in configs for spec in running.build_specs()]
     targets = [_create_target(cluster, spec) for spec in specs if spec.kind == "rank"]
     url = get_router_url(cluster)
     if not targets and not url:

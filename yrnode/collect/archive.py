@@ -30,7 +30,9 @@ def create_archive(path: Path) -> Iterator[AddFile]:
 
     def add_file(name: str, data: bytes) -> None:
         info = tarfile.TarInfo(f"{folder}/{name}")
-        info.size, info.mode, info.mtime = len(data), 0o600, int(time.time())
+        info.size = len(data)
+        info.mode = 0o600
+        info.mtime = int(time.time())
         archive.addfile(info, io.BytesIO(data))
 
     try:

@@ -45,7 +45,8 @@ def collect_sources(
 ) -> list[Entry]:
     """Add all sources and a manifest. What was not read in time is missing, such as files of a dead network share."""
     started_at = time.monotonic()
-    pending, missing = iter(list(sources.items())), set(sources)
+    pending = iter(list(sources.items()))
+    missing = set(sources)
     # Bounded, so that the files do not pile up in memory.
     results: queue.Queue[tuple[str, bytes, str]] = queue.Queue(MAX_PARALLEL_READS)
     entries: list[Entry] = []

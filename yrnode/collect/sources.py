@@ -30,7 +30,8 @@ MAX_OWN_LOGS = 12
 """The newest files of a component's own log directory."""
 MAX_CANN_LOGS = 64
 MAX_CANN_LOG_BYTES = 1024**2
-MAX_EVENTS_BYTES, MAX_STATE_BYTES = 32 * 1024**2, 1024**2
+MAX_EVENTS_BYTES = 32 * 1024**2
+MAX_STATE_BYTES = 1024**2
 
 _PROC_FILES = (
     *("version", "meminfo", "loadavg", "cmdline", "mounts", "cpuinfo", "vmstat", "self/limits", "self/cgroup"),

@@ -13,7 +13,8 @@ from yrnode.config.cluster import Cluster
 from yrnode.config.kv_connectors import KV_TRANSFER_KEY
 from yrnode.model.spec import SWITCHED_OFF, CheckSpec, ComponentSpec
 
-MIN_PERIOD_S, TIMEOUT_S = 30.0, 30.0
+MIN_PERIOD_S = 30.0
+TIMEOUT_S = 30.0
 DEFAULT_BLOCK_SIZE = 128
 
 
@@ -22,13 +23,16 @@ def build_answer_checks(
 ) -> Iterator[CheckSpec]:
     """`canary`: it has the address of the rank. `block_size`: 0 for the default."""
     name = canary.params["group"]
-    group, replicas = cluster.groups[name], layout.build_router_layout(cluster).replicas
-    size, has_own_servers = layout.get_data_parallel_size(group), group.mode == "external"
+    group = cluster.groups[name]
+    replicas = layout.build_router_layout(cluster).replicas
+    size = layout.get_data_parallel_size(group)
+    has_own_servers = group.mode == "external"
     is_prefill = group.role == "producer" or "kv_producer" in str(args.get(KV_TRANSFER_KEY))
     params = {**canary.params, "is_prefill": is_prefill}
     role = " (decode)" if params["is_decode"] else " (prefill)" if is_prefill else ""
     servers = {server.name: server.node for server in layout.list_group_servers(name, group)}
-    node, nodes = servers[spec.name], list(servers.values())
+    node = servers[spec.name]
+    nodes = list(servers.values())
     answers = {
         "weights": group.model + role,
         "block_size": block_size or DEFAULT_BLOCK_SIZE,

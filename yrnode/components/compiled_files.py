@@ -29,7 +29,8 @@ from yrnode.process.user_rights import use_rights_of
 
 log = logging.getLogger("yrnode.node")
 
-KEY, BYTECODE = "restarts.compile_dir", "bytecode"
+KEY = "restarts.compile_dir"
+BYTECODE = "bytecode"
 VARIABLES = {
     "vllm": ("VLLM_CACHE_ROOT", "XDG_CACHE_HOME"),
     "inductor": ("TORCHINDUCTOR_CACHE_DIR",),

@@ -38,10 +38,13 @@ _LOG_TAIL_BYTES = 64 * 1024
 
 
 def build_spec(host: Host) -> ComponentSpec:
-    cluster, settings = host.cluster, host.cluster.datasystem
+    cluster = host.cluster
+    settings = host.cluster.datasystem
     argv = environment.find_program(cluster.bin.dscli, host.caller_env)
-    directory, address = host.get_working_dir(WORKER_COMPONENT), get_worker_address(cluster, host.node)
-    liveness_file, socket_dir = directory / "liveness", host.get_run_dir(WORKER_COMPONENT)
+    directory = host.get_working_dir(WORKER_COMPONENT)
+    address = get_worker_address(cluster, host.node)
+    liveness_file = directory / "liveness"
+    socket_dir = host.get_run_dir(WORKER_COMPONENT)
     flags = {
         "worker_address": address,
         "unix_domain_socket_dir": str(socket_dir),
@@ -91,7 +94,8 @@ def build_spec(host: Host) -> ComponentSpec:
 
 
 def _build_checks(host: Host, python: str, env: dict[str, str], liveness_file: Path) -> tuple[CheckSpec, ...]:
-    settings, logs = host.cluster.datasystem, host.directories.log_dir
+    settings = host.cluster.datasystem
+    logs = host.directories.log_dir
     address = get_worker_address(host.cluster, host.node)
     ring = {"address": address, "cluster_name": settings.cluster_name}
     client = {
@@ -152,7 +156,8 @@ def find_sdk_python(argv: tuple[str, ...]) -> str:
         return argv[0]
     try:
         with open(argv[0], "rb") as file:
-            first, second = os.fsdecode(file.readline(4096)), os.fsdecode(file.readline(4096))
+            first = os.fsdecode(file.readline(4096))
+            second = os.fsdecode(file.readline(4096))
     except OSError:
         return "python3"
     words = first[2:].split() if first.startswith("#!") else []

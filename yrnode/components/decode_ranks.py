@@ -24,7 +24,8 @@ def is_decode_group(group: Group) -> bool:
 
 def find_prefill_group(cluster: Cluster, name: str) -> str | None:
     """The prefill group of a decode group. Either one may name the other, or the router both."""
-    own, router = cluster.groups[name], cluster.router
+    own = cluster.groups[name]
+    router = cluster.router
     if not is_decode_group(own):
         return None
     peers = (other for other, group in cluster.groups.items() if other == own.peer or group.peer == name)

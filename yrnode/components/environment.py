@@ -63,7 +63,8 @@ def source_scripts(scripts: Sequence[Path], env: Mapping[str, str]) -> dict[str,
     # Without arguments, because a script may evaluate "$@".
     lines = [f". {shlex.quote(str(script))} 1>&2 || exit 1" for script in scripts]
     names = ", ".join(map(str, scripts))
-    argv, pipe = ["bash", "-c", "\n".join([*lines, "env -0"])], subprocess.PIPE
+    argv = ["bash", "-c", "\n".join([*lines, "env -0"])]
+    pipe = subprocess.PIPE
     try:
         # In `/`, because a script may start Python, which imports modules from the working directory.
         with subprocess.Popen(argv, cwd="/", env=env, stdin=subprocess.DEVNULL, stdout=pipe, stderr=pipe) as child:

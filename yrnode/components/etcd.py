@@ -48,10 +48,12 @@ _MEMBERSHIP_ERRORS = re.compile(
 
 
 def build_spec(host: Host) -> ComponentSpec:
-    cluster, etcd = host.cluster, host.cluster.etcd
+    cluster = host.cluster
+    etcd = host.cluster.etcd
     argv = environment.find_program(cluster.bin.etcd, host.caller_env)
     peer_urls = get_etcd_peer_urls(cluster)
-    client_url, peer_url = get_etcd_client_urls(cluster)[host.node], peer_urls[host.node]
+    client_url = get_etcd_client_urls(cluster)[host.node]
+    peer_url = peer_urls[host.node]
     address = get_etcd_listen_address(cluster, host.node)
     flags = {
         "name": host.node,
@@ -131,7 +133,8 @@ def explain_exit(
     if error := _find_membership_error(lines):
         return Cause(Reason.ETCD_MEMBERSHIP, "is not a member of its etcd cluster", error, ETCD_COMPONENT)
     # The last error of a killed process does not explain its exit.
-    error, reason = "" if process_exit.signal == signal.SIGKILL else _find_last_error(lines), None
+    error = "" if process_exit.signal == signal.SIGKILL else _find_last_error(lines)
+    reason = None
     if _CONFIGURATION_ERRORS.search(error):
         reason = Reason.CONFIGURATION
     elif _DATA_ERRORS.search(error) and not _ACCESS_ERRORS.search(error):

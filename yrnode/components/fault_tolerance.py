@@ -15,7 +15,8 @@ from yrnode.model.check_result import CheckResult, unknown
 from yrnode.model.engine_recovery import EngineRecovery, EngineState, EngineStatus
 from yrnode.store.http_responses import parse_json, read_at_most
 
-PATH_SINCE_0_34, EARLIER_PATH = "/v1/fault_tolerance", "/fault_tolerance"
+PATH_SINCE_0_34 = "/v1/fault_tolerance"
+EARLIER_PATH = "/fault_tolerance"
 _TIMEOUT_S = 2.0
 _PREFILL_TIMEOUT_S = 10.0
 
@@ -59,7 +60,8 @@ class FaultToleranceClient:
 
     async def _request(self, method: str, path: str, body: object = None) -> tuple[int, bytes]:
         """Return the HTTP status, which is 0 without an answer, and the body."""
-        url, timeout = self.server.url + path, aiohttp.ClientTimeout(total=_TIMEOUT_S)
+        url = self.server.url + path
+        timeout = aiohttp.ClientTimeout(total=_TIMEOUT_S)
         try:
             async with self.http.request(
                 method,

@@ -17,7 +17,8 @@ def build_transfer_config(
     Two connectors are nested in a MultiConnector, which queries them in this order: first the blocks that prefill
     transfers, then the external cache.
     """
-    mooncake, store = group.kv_connector.mooncake, group.kv_connector.ascend_store
+    mooncake = group.kv_connector.mooncake
+    store = group.kv_connector.ascend_store
     connectors = []
     if mooncake is not None:
         connectors.append(_build_mooncake(cluster, group, mooncake, default_module))

@@ -76,7 +76,8 @@ def _choose_python(host: Host, router: Router) -> str:
 
 
 def build_spec(host: Host) -> ComponentSpec:
-    cluster, router = host.cluster, host.cluster.router
+    cluster = host.cluster
+    router = host.cluster.router
     if router is None:
         raise UsageError("router: it is missing")
     key, command = find_program(host, router)
@@ -171,7 +172,8 @@ def _build_variables(host: Host, router: Router) -> dict[str, str]:
 
 def create_client(cluster: Cluster, http: aiohttp.ClientSession) -> RouterClient | None:
     """The client of the router's API. None without a router, and for a custom command, whose API is not known."""
-    router, url = cluster.router, get_router_url(cluster)
+    router = cluster.router
+    url = get_router_url(cluster)
     if router is None or router.kind == "command":
         return None
     if router.kind == "ascend-proxy":
@@ -185,7 +187,8 @@ def create_client(cluster: Cluster, http: aiohttp.ClientSession) -> RouterClient
 
 def get_completion_target(host: Host, url: str) -> dict[str, Any]:
     """The parameters of a completion through the router, as the ranks behind it expect them."""
-    cluster, router = host.cluster, host.cluster.router
+    cluster = host.cluster
+    router = host.cluster.router
     groups = [router.decode, router.prefill, *router.groups] if router is not None else []
     group = next(filter(None, groups), next(iter(cluster.groups)))
     model, key = vllm.get_request_settings(host, cluster.groups[group])

@@ -54,8 +54,9 @@ ABORT_TIMEOUT_S = 480
 """vLLM's default for how long prefill keeps the blocks that no decode rank fetches."""
 DEFAULT_SEATS = 128
 """The lowest of vLLM's defaults for `max-num-seqs`."""
-MIN_CANARY_PERIOD_S, MAX_CANARY_PERIOD_S = 5.0, 30.0
-"""Between them, an idle group gets one canary a second."""
+# Between them, an idle group gets one canary a second.
+MIN_CANARY_PERIOD_S = 5.0
+MAX_CANARY_PERIOD_S = 30.0
 
 
 def build_rank_specs(host: Host) -> list[ComponentSpec]:
@@ -67,14 +68,16 @@ def build_rank_specs(host: Host) -> list[ComponentSpec]:
 
 
 def _build_spec(host: Host, server: Server, group: Group) -> ComponentSpec:
-    cluster, name = host.cluster, server.name
+    cluster = host.cluster
+    name = server.name
     program = environment.find_program(cluster.bin.vllm, host.engine_env)
     args = _merge_arguments(host, server, group)
     argv = (*program, "serve", group.model, *format_arguments(args))
     stack_dir = None if "watchdog-config" in args else host.get_working_dir(name) / "stacks"
     # `false` removes a flag, so nothing else may be derived from it.
     args = {flag: value for flag, value in args.items() if value is not False}
-    env, run_dir = _build_environment(host, server, group, program), host.get_run_dir(name)
+    env = _build_environment(host, server, group, program)
+    run_dir = host.get_run_dir(name)
     # A headless server has no port. The head of its group answers for it.
     head = server if server.port is not None else layout.list_group_servers(server.group, group)[0]
     reads_ahead = cluster.restarts.read_ahead and group.model.startswith("/")
@@ -191,7 +194,8 @@ def _derive_arguments(host: Host, server: Server, group: Group) -> dict[str, Any
 def _build_checks(
     host: Host, server: Server, group: Group, args: Mapping[str, Any], spec: ComponentSpec
 ) -> Iterator[CheckSpec]:
-    is_head, url = server.port is not None, spec.url
+    is_head = server.port is not None
+    url = spec.url
     own_settings = get_served_name(group, args), get_api_key(args, spec.env)
     model, key = own_settings if is_head else get_request_settings(host, group)
     ranks = list_engine_ranks(server, group)
@@ -273,7 +277,8 @@ def create_rank_target(spec: ComponentSpec) -> RankTarget:
 def create_model_server(cluster: Cluster, backend: Backend) -> ModelServer:
     """A server on any node. Its key is empty if only that node knows it, from a script of `env_from`."""
     group = cluster.groups[backend.group]
-    args, env = merge_node_args(group, backend.node), merge_node_env(cluster, group, backend.node)
+    args = merge_node_args(group, backend.node)
+    env = merge_node_env(cluster, group, backend.node)
     key = get_api_key(args, {name: value for name, value in env.items() if "$" not in value})
     return ModelServer(backend.url, get_served_name(group, args), key, is_encoder=is_encoder_group(group))
 

@@ -46,13 +46,16 @@ def read_verified_addresses(ca: Path, cert: Path, key: Path) -> list[str]:
 
     The only public function of Python for this is a TLS handshake. It needs no connection.
     """
-    client, server = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT), ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-    client.check_hostname, client.verify_mode = False, ssl.CERT_NONE
+    client = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    server = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    client.check_hostname = False
+    client.verify_mode = ssl.CERT_NONE
     server.verify_mode = ssl.CERT_REQUIRED
     server.load_verify_locations(ca)
     for context in (client, server):
         context.load_cert_chain(cert, key, password=lambda: "")
-    to_client, to_server = ssl.MemoryBIO(), ssl.MemoryBIO()
+    to_client = ssl.MemoryBIO()
+    to_server = ssl.MemoryBIO()
     client_side = client.wrap_bio(to_client, to_server)
     server_side = server.wrap_bio(to_server, to_client, server_side=True)
     for side in (client_side, server_side) * 2:

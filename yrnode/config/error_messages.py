@@ -67,7 +67,9 @@ def _find_intended_key(path: KeyPath) -> KeyPath:
 
 
 def _describe_error(path: KeyPath, item: Any) -> str:
-    kind, value, context = item["type"], item["input"], item.get("ctx", {})
+    kind = item["type"]
+    value = item["input"]
+    context = item.get("ctx", {})
     text = format_value(value)
     if kind == "missing":
         return f"it is missing; write {path[-1]}: …"

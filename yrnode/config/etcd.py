@@ -10,8 +10,10 @@ from yrnode.config.fields import FilePath, Flags, Model, Name, Port, Seq, User, 
 
 CERTS_DIR = Path("/etc/yrnode/certs")
 """The directory in the example files and the documentation."""
-CA, CERT, KEY = "ca.crt", "node.crt", "node.key"
-"""Names of the files if `etcd.tls` is a directory."""
+# Names of the files if `etcd.tls` is a directory.
+CA = "ca.crt"
+CERT = "node.crt"
+KEY = "node.key"
 CERTIFICATE_DNS_NAME = "localhost"
 """The DNS name in the certificates of all nodes that `yrnode certs` creates."""
 

@@ -47,7 +47,8 @@ def _is_read_only(path: Path) -> bool:
 
 def _list_path_parts(file: Path) -> Iterator[Path]:
     """List the file, and all links and directories that lead to it."""
-    pending, seen = [Path(os.path.abspath(file))], set[Path]()
+    pending = [Path(os.path.abspath(file))]
+    seen = set[Path]()
     while pending:
         path = pending.pop()
         for part in (path, *path.parents):
@@ -59,7 +60,8 @@ def _list_path_parts(file: Path) -> Iterator[Path]:
 
 
 def _describe_writers(status: os.stat_result) -> Iterator[str]:
-    mode, owner = status.st_mode, _get_user_name(status.st_uid)
+    mode = status.st_mode
+    owner = _get_user_name(status.st_uid)
     sticky = stat.S_ISDIR(mode) and mode & stat.S_ISVTX
     if not (stat.S_ISLNK(mode) or sticky):
         if mode & stat.S_IWOTH:

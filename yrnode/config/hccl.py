@@ -14,7 +14,8 @@ PORT_RANGE = "HCCL_HOST_SOCKET_PORT_RANGE"
 DEFAULT_BASE_PORT = 60000
 PORTS_PER_GROUP = 32
 """Number of ports from the base port on. CANN before 8.2 used 16."""
-LOWEST, HIGHEST = 1024, 65520
+LOWEST = 1024
+HIGHEST = 65520
 _FIRST_DERIVED_PORT = 61000
 """Above the ephemeral ports of Linux."""
 

@@ -23,7 +23,8 @@ _DERIVED_KEYS = {
 def find_connector_problems(cluster: Cluster, name: str, group: Group) -> Iterator[KeyProblem]:
     """Find the contradictions of one group."""
     path: KeyPath = ("groups", name, "kv_connector")
-    mooncake, store = group.kv_connector.mooncake, group.kv_connector.ascend_store
+    mooncake = group.kv_connector.mooncake
+    store = group.kv_connector.ascend_store
     for connector, part in (("mooncake", mooncake), ("ascend_store", store)):
         for key in _DERIVED_KEYS.keys() & (part.extra if part else {}).keys():
             text = f"it follows from groups.{name}.{_DERIVED_KEYS[key]}; remove it, and write that"
@@ -47,7 +48,8 @@ def _check_mooncake(cluster: Cluster, path: KeyPath, group: Group, own: Mooncake
     peer = cluster.groups.get(group.peer or "")
     if peer is None:
         return
-    other, other_path = peer.kv_connector.mooncake, f"groups.{group.peer}.kv_connector"
+    other = peer.kv_connector.mooncake
+    other_path = f"groups.{group.peer}.kv_connector"
     if other is None:
         yield path, f"{other_path} has none, and one group transfers to the other; write it there too"
     elif group.role == "consumer":

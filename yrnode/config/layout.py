@@ -111,9 +111,11 @@ def has_fault_tolerance(group: Group) -> bool:
 def list_group_servers(name: str, group: Group, node: str | None = None) -> tuple[Server, ...]:
     """List every `vllm serve` of the group, or those of one node, in rank order."""
     servers: list[Server] = []
-    width, end = get_devices_per_rank(group), 0
+    width = get_devices_per_rank(group)
+    end = 0
     for place, count in group.ranks.items():
-        first, end = end, end + count
+        first = end
+        end = end + count
         if not count or node not in (None, place):
             continue
         devices = list_node_devices(group, place)
@@ -156,7 +158,8 @@ def get_etcd_client_urls(cluster: Cluster) -> dict[str, str]:
 def get_etcd_peer_urls(cluster: Cluster) -> dict[str, str]:
     """Return the peer URL of each node's etcd. It identifies the member, so it never depends on the number of
     nodes."""
-    port, nodes = cluster.etcd.peer_port, cluster.nodes
+    port = cluster.etcd.peer_port
+    nodes = cluster.nodes
     return {n: _format_etcd_url(cluster, nodes[n].address, port) for n in list_etcd_nodes(cluster)}
 
 
@@ -172,7 +175,8 @@ def list_etcd_endpoints(cluster: Cluster) -> tuple[str, ...]:
 def build_etcdctl_command(cluster: Cluster) -> str:
     """Build the beginning of an etcdctl command for an operator. With users, etcdctl asks for the password of
     root."""
-    tls, words = cluster.etcd.tls, [f"--endpoints={','.join(list_etcd_endpoints(cluster))}"]
+    tls = cluster.etcd.tls
+    words = [f"--endpoints={','.join(list_etcd_endpoints(cluster))}"]
     if tls is not None:
         files = {"cacert": tls.ca, "cert": tls.cert, "key": tls.key}
         words += [f"--{flag}={path}" for flag, path in files.items() if path]
@@ -212,7 +216,8 @@ def get_router_health(router: Router) -> str:
 def get_server_url(cluster: Cluster, server: Server) -> str:
     """Return the URL of a server that has a port. With a Unix socket, it is `http+unix://` and the encoded path."""
     args = _select_server_args(cluster, server)
-    scheme, root_path = "https" if "ssl-certfile" in args else "http", args.get("root-path", "")
+    scheme = "https" if "ssl-certfile" in args else "http"
+    root_path = args.get("root-path", "")
     if socket := get_server_socket(cluster, server):
         # Capital letters are encoded too, because a client converts the host of a URL to lower case.
         host = re.sub(rb"[^a-z0-9._-]", lambda match: b"%%%02X" % match[0][0], bytes(socket)).decode()
@@ -254,7 +259,8 @@ def list_backends(cluster: Cluster) -> tuple[Backend, ...]:
 def list_group_backends(cluster: Cluster, name: str, role: Role = Role.REGULAR) -> tuple[Backend, ...]:
     """List every server of a group that has a port, in rank order. Headless servers have none."""
     group = cluster.groups[name]
-    nodes, servers = list_group_nodes(group), list_group_servers(name, group)
+    nodes = list_group_nodes(group)
+    servers = list_group_servers(name, group)
     return tuple(Backend(s.name, name, s.node, role, get_server_url(cluster, s), nodes) for s in servers if s.port)
 
 
@@ -273,5 +279,6 @@ def get_node_directories(cluster: Cluster, node: str) -> NodeDirectories:
     """Return the directories of a node: its own ones, or those of the cluster."""
     own = cluster.nodes[node]
     state = own.state_dir or cluster.state_dir
-    run, log = own.run_dir or cluster.run_dir, own.log_dir or cluster.log_dir
+    run = own.run_dir or cluster.run_dir
+    log = own.log_dir or cluster.log_dir
     return NodeDirectories(state, run, log, cluster.etcd.data_dir or state / "etcd")

@@ -39,7 +39,8 @@ def read_cluster_file(given: str | os.PathLike[str] | None = None) -> ClusterFil
 
 def read_content(file: str) -> bytes:
     """Raises UsageError."""
-    path, advice = Path(file), "name the cluster file with --config or YRNODE_CONFIG"
+    path = Path(file)
+    advice = "name the cluster file with --config or YRNODE_CONFIG"
     try:
         mode = path.stat().st_mode
         if not (stat.S_ISREG(mode) or stat.S_ISDIR(mode)):

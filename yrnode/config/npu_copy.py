@@ -17,7 +17,8 @@ CopyNote = tuple[str, str, str]
 REMOTE_H2D = "DS_ENABLE_REMOTE_H2D"
 POLICIES = ("direct", "ffts")
 DIRECTIONS = ("H2D", "D2H")
-HOST_POOL, DEVICE_POOL = "DS_HOST_ACL_SIZE", "DS_DEVICE_ACL_SIZE"
+HOST_POOL = "DS_HOST_ACL_SIZE"
+DEVICE_POOL = "DS_DEVICE_ACL_SIZE"
 _DEFAULT_HOST_POOL_BYTES = 2684354560
 _DEFAULT_PARALLEL_MIN_BYTES = {"H2D": 134217728, "D2H": 50331648}
 """Size of a request from which on `ffts` copies in parallel."""
@@ -39,7 +40,8 @@ class CopySetting:
 
 
 def _list_settings(direction: str) -> dict[str, CopySetting]:
-    direct, ffts = f"DS_{direction}_PARALLEL", f"DS_{direction}_FFTS_PARALLEL"
+    direct = f"DS_{direction}_PARALLEL"
+    ffts = f"DS_{direction}_FFTS_PARALLEL"
     workers = f"{direct}_WORKER_NUM"
     return {
         workers: CopySetting(1, 16, "direct"),
@@ -90,7 +92,8 @@ def describe_invalid_value(name: str, value: str) -> str:
 
 def _find_contradictions(cluster: Cluster, env: Mapping[str, str]) -> Iterator[tuple[str, str]]:
     """Find variables that cannot work together. Each result is a variable, and what to change."""
-    ffts, huge_pages = _list_ffts_directions(env), cluster.datasystem.huge_pages
+    ffts = _list_ffts_directions(env)
+    huge_pages = cluster.datasystem.huge_pages
     if ffts and int(env.get(DEVICE_POOL, "1")) == 0:
         yield DEVICE_POOL, "ffts stages twice its largest object there; write a size in bytes"
     if "D2H" in ffts and _lacks_host_pool(env, huge_pages):
@@ -125,7 +128,8 @@ def _find_unused_settings(direction: str, env: Mapping[str, str]) -> Iterator[Co
     policy = f"DS_{direction}_MEMCPY_POLICY"
     workers = {"direct": f"DS_{direction}_PARALLEL_WORKER_NUM", "ffts": f"DS_{direction}_FFTS_PARALLEL_WORKER_NUM"}
     for name, setting in COPY_SETTINGS[direction].items():
-        required_policy, required = setting.required_policy, setting.required_variable
+        required_policy = setting.required_policy
+        required = setting.required_variable
         # The guides disable parallel copying by setting the number of workers to 1. The other variables may stay.
         if name not in env or env.get(workers[required_policy]) == "1":
             continue
@@ -152,7 +156,8 @@ def _lacks_host_pool(env: Mapping[str, str], huge_pages: bool) -> bool:
 def _check_host_pool(direction: str, env: Mapping[str, str]) -> CopyNote | None:
     """Check that the buffer on the host can hold the smallest request that is copied in parallel."""
     prefix = f"DS_{direction}_FFTS_PARALLEL"
-    min_bytes, workers = f"{prefix}_MIN_BYTES", f"{prefix}_WORKER_NUM"
+    min_bytes = f"{prefix}_MIN_BYTES"
+    workers = f"{prefix}_WORKER_NUM"
     request = int(env.get(min_bytes, _DEFAULT_PARALLEL_MIN_BYTES[direction]))
     pool = int(env.get(HOST_POOL, _DEFAULT_HOST_POOL_BYTES))
     if pool >= request or env.get(workers) == "1":

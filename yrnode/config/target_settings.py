@@ -98,7 +98,8 @@ def compute_digests(cluster: Cluster, settings: Mapping[str, Settings]) -> dict[
 
 def _resolve_group(cluster: Cluster, name: str, settings: Settings) -> Settings:
     """Replace the tables that override each other by their result on each node."""
-    group, key = cluster.groups[name], f"groups.{name}"
+    group = cluster.groups[name]
+    key = f"groups.{name}"
     nodes = [
         (
             node,

@@ -22,7 +22,8 @@ _NOT_HEADLESS = (
     *FAULT_TOLERANCE_FLAGS,
 )
 """Flags of vLLM that need a server for each rank."""
-_OWN_KEY, _FIXED = "it has its own key; write", "yrnode sets it and needs its value; remove it"
+_OWN_KEY = "it has its own key; write"
+_FIXED = "yrnode sets it and needs its value; remove it"
 _WORKER_FLAGS = {
     "worker_address": f"{_OWN_KEY} datasystem.port",
     "shared_memory_size_mb": f"{_OWN_KEY} datasystem.shared_memory",
@@ -159,7 +160,8 @@ def _check_worker_login(cluster: Cluster) -> Iterator[KeyProblem]:
     """Check how the worker connects to etcd: TLS needs a certificate, and with users its CN must be the user."""
     if not cluster.datasystem.enabled:
         return
-    etcd, args = cluster.etcd, cluster.datasystem.args
+    etcd = cluster.etcd
+    args = cluster.datasystem.args
     exposed = "the worker takes a password only on its command line, where every user of the host can read it"
     advice = "etcd_cert and etcd_key in datasystem.args, of a certificate whose CN is a user of etcd"
     for flag in args.keys() & {"etcd_username", "etcd_password"}:
@@ -175,7 +177,8 @@ def _check_worker_login(cluster: Cluster) -> Iterator[KeyProblem]:
         yield ("etcd", "tls"), "the worker speaks TLS only with a certificate of its own; write cert and key"
     elif not etcd.tls and any(url.startswith("https://") for url in etcd.external):
         yield ("etcd", "external"), "the worker trusts no CA but that of the file; write etcd.tls"
-    name, several = "etcd_target_name_override", len(etcd.external or layout.list_etcd_nodes(cluster)) > 1
+    name = "etcd_target_name_override"
+    several = len(etcd.external or layout.list_etcd_nodes(cluster)) > 1
     if name in args and not etcd.tls:
         yield ("datasystem", "args", name), "it is for etcd with TLS; write etcd.tls too, or remove it"
     elif etcd.tls and not etcd.tls.directory and several and name not in args:
@@ -213,7 +216,8 @@ def _check_group(cluster: Cluster, name: str, group: Group) -> Iterator[KeyProbl
 
 
 def _check_peer(cluster: Cluster, name: str, group: Group) -> Iterator[KeyProblem]:
-    path, peer = ("groups", name, "peer"), cluster.groups.get(group.peer or "")
+    path = ("groups", name, "peer")
+    peer = cluster.groups.get(group.peer or "")
     if group.peer is None:
         if group.kv_connector.mooncake:
             yield (
@@ -308,7 +312,8 @@ def _check_replicas(cluster: Cluster, names: tuple[str, ...]) -> Iterator[KeyPro
     """Each of the groups must be able to answer every request, also while the others restart."""
     expected = _collect_request_settings(cluster, cluster.groups[names[0]])
     for index, name in enumerate(names):
-        path, group = ("router", "groups", index), cluster.groups[name]
+        path = ("router", "groups", index)
+        group = cluster.groups[name]
         if name in names[:index]:
             yield path, f"{name} is listed twice; remove one"
         if group.kv_connector.mooncake is not None:
@@ -324,7 +329,8 @@ def _collect_request_settings(cluster: Cluster, group: Group) -> dict[str, set[s
     """Return by flag the model names and the keys that the group's servers accept."""
     settings: dict[str, set[str]] = {"served-model-name": set(), "api-key": set()}
     for node in cluster.nodes.keys() & layout.list_group_nodes(group)[: 1 if group.mode == "headless" else None]:
-        args, env = merge_node_args(group, node), merge_node_env(cluster, group, node)
+        args = merge_node_args(group, node)
+        env = merge_node_env(cluster, group, node)
         for flag, default in (("served-model-name", group.model), ("api-key", env.get("VLLM_API_KEY", ""))):
             value = args.get(flag) or default
             settings[flag].update(map(str, value if isinstance(value, tuple) else (value,)))

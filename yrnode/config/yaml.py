@@ -179,7 +179,8 @@ class _Reader:
         seen: dict[str, int] = {}
         merged: list[Any] = []
         for key, item in node.value:
-            line, name = key.start_mark.line + 1, key.value
+            line = key.start_mark.line + 1
+            name = key.value
             if key.tag == _CORE + "merge":
                 merged += item.value if str(item.tag).endswith(":seq") else [item]
             elif not isinstance(name, str) or not name:

@@ -47,7 +47,9 @@ class DemoDaemon:
     """One `yrnode run` of the demo."""
 
     def __init__(self, config: Path, node: str, output: Path) -> None:
-        self.config, self.node, self.output = config, node, output
+        self.config = config
+        self.node = node
+        self.output = output
         self._child: subprocess.Popen[bytes] | None = None
 
     def start(self) -> None:
@@ -93,7 +95,8 @@ class DemoStack:
     """The daemons of `nodes` nodes, and their directory. Call `start`, `stop`, `list_leftovers`, `remove`."""
 
     def __init__(self, model: Path | None = None, extra: Sequence[str] = (), nodes: int = 1) -> None:
-        vllm, flags = shutil.which("vllm"), _parse_flags(extra)
+        vllm = shutil.which("vllm")
+        flags = _parse_flags(extra)
         if model is not None and vllm is None:
             raise UsageError("vllm is not in PATH; activate its environment first, or leave --model out")
         data = YAML().load(find_shipped_file())
@@ -124,7 +127,8 @@ class DemoStack:
 
         The first node runs etcd, so it stops last.
         """
-        first, others = self.daemons[0], self.daemons[1:]
+        first = self.daemons[0]
+        others = self.daemons[1:]
         for part in (others, [first]):
             for daemon in part:
                 daemon.request_stop()
@@ -153,7 +157,8 @@ def _use_free_ports(data: Any) -> None:
     group = data["groups"]["serve"]
     first = _find_free_ports(4 + group["ranks"]["n0"])
     data["etcd"]["client_port"], data["etcd"]["peer_port"], data["datasystem"]["port"] = range(first, first + 3)
-    data["api"]["listen"], group["port"] = f"127.0.0.1:{first + 3}", first + 4
+    data["api"]["listen"] = f"127.0.0.1:{first + 3}"
+    group["port"] = first + 4
 
 
 def _find_free_ports(count: int) -> int:

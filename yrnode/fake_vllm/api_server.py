@@ -34,7 +34,8 @@ UNCOUNTED_ROUTES = ("/metrics", "/health", "/load", "/ping", "/version")
 
 class VllmApiServer:
     def __init__(self, leader: Leader) -> None:
-        self._leader, self._options = leader, leader.options
+        self._leader = leader
+        self._options = leader.options
         self._frontend = Frontend(self._options, self._handle_engine_death)
         self._transfers = Transfers(self._options, self._frontend)
         completions = Completions(self._options, self._frontend, self._transfers)
@@ -42,12 +43,14 @@ class VllmApiServer:
         labels = ("handler", "method", "status")
         self._http_requests = Counter("http_requests", "Number of requests.", labels, registry=None)
         self._active_requests = 0
-        self._idle, self._ended = asyncio.Event(), asyncio.Event()
+        self._idle = asyncio.Event()
+        self._ended = asyncio.Event()
         self._idle.set()
         api_keys = self._options.api_key or filter(None, [os.environ.get("VLLM_API_KEY")])
         self._credentials = {f"Bearer {key}" for key in api_keys}
         self._app = web.Application(middlewares=[self._count_response, self._guard_request], client_max_size=1 << 28)
-        add_get, add_post = self._app.router.add_get, self._app.router.add_post
+        add_get = self._app.router.add_get
+        add_post = self._app.router.add_post
         routes = OtherTasks(self._options, self._frontend).list_routes()
         if self._options.task == "generate":
             routes["/v1/completions"] = completions.complete_text
@@ -170,7 +173,8 @@ class VllmApiServer:
         return web.Response(text=text, content_type="text/plain", charset="utf-8")
 
     async def _get_models(self, _: web.Request) -> web.Response:
-        options, created = self._options, int(self._frontend.engines[0].metrics.created)
+        options = self._options
+        created = int(self._frontend.engines[0].metrics.created)
         model = {"object": "model", "created": created, "owned_by": "vllm", "root": options.model, "parent": None}
         model["max_model_len"] = options.max_model_len
         models = [{"id": name, **model} for name in options.served_model_name]

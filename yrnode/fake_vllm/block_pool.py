@@ -10,7 +10,8 @@ from collections.abc import Sequence
 
 def hash_blocks(tokens: list[int], size: int) -> list[str]:
     """Return a hash for each full block and all tokens before it. It is the same in every process."""
-    parent, hashes = b"", []
+    parent = b""
+    hashes = []
     for start in range(0, len(tokens) - size + 1, size):
         parent = hashlib.sha256(parent + array("q", tokens[start : start + size]).tobytes()).digest()
         hashes.append(parent.hex()[:32])

@@ -43,11 +43,14 @@ def tokenize(text: str) -> list[int]:
 
 class Completions:
     def __init__(self, options: VllmOptions, frontend: Frontend, transfers: Transfers) -> None:
-        self._options, self._frontend, self._transfers = options, frontend, transfers
+        self._options = options
+        self._frontend = frontend
+        self._transfers = transfers
 
     async def complete_text(self, request: web.Request) -> web.StreamResponse:
         body = await read_body(self._options, request)
-        prompt, max_tokens = body.get("prompt"), body.get("max_tokens")
+        prompt = body.get("prompt")
+        max_tokens = body.get("max_tokens")
         if isinstance(prompt, list) and len(prompt) == 1 and isinstance(prompt[0], str | list):
             prompt = prompt[0]
         if isinstance(prompt, str):
@@ -108,7 +111,8 @@ class Completions:
             if body.get("stream"):
                 with_usage = bool((body.get("stream_options") or {}).get("include_usage"))
                 return await self._stream(request, pending, reply, with_usage)
-            texts, reason = [], None
+            texts = []
+            reason = None
             while reason is None:
                 text, reason = await read_output(pending)
                 texts.append(text)

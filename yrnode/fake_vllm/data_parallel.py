@@ -27,7 +27,8 @@ class DataParallelGroup:
     """The connections of one rank: rank 0 has one to each other rank, the others have one to rank 0."""
 
     def __init__(self, options: VllmOptions, links: list[Link], is_head: bool) -> None:
-        self._links, self._is_head = links, is_head
+        self._links = links
+        self._is_head = is_head
         self._timeout_s = options.cpu_distributed_timeout_seconds
         self.is_active = False
         """Whether the ranks make steps."""
@@ -62,7 +63,8 @@ class DataParallelGroup:
             link.close()
 
     def reconnect(self, sockets: list[socket.socket], is_head: bool, never_idles: bool) -> None:
-        self._links, self._is_head = [_create_link(sock) for sock in sockets], is_head
+        self._links = [_create_link(sock) for sock in sockets]
+        self._is_head = is_head
         self.is_active = self._never_idles = never_idles
 
     def list_open_links(self) -> list[Link]:
@@ -92,7 +94,8 @@ class DataParallelGroup:
         else:
             self._broadcast({"op": "step", "has_work": has_work, "is_full": is_full})
             message = self._expect(self._links[0], "next")
-            self.is_active, self.has_full_rank = message["is_active"], message["has_full_rank"]
+            self.is_active = message["is_active"]
+            self.has_full_rank = message["has_full_rank"]
 
     def _broadcast(self, message: Message, except_to: Link | None = None) -> None:
         for link in self._links:

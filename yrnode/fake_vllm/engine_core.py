@@ -30,15 +30,19 @@ from yrnode.fake_vllm.worker_process import run_worker
 
 EXECUTE_TIMEOUT_S = float(os.environ.get("VLLM_EXECUTE_MODEL_TIMEOUT_SECONDS", "300"))
 HELD_BLOCKS_PERIOD_S = 0.5
-START_FAILED, CRASHED = 1, 2
-"""Exit codes."""
+# Exit codes.
+START_FAILED = 1
+CRASHED = 2
 
 
 class EngineCore:
     """Runs until a Worker or the group fails, which raises an exception, or until SIGTERM."""
 
     def __init__(self, options: VllmOptions, rank: int, frontend: Link | None, leftovers: EngineLeftovers) -> None:
-        self._options, self._rank, self._frontend, self._leftovers = options, rank, frontend, leftovers
+        self._options = options
+        self._rank = rank
+        self._frontend = frontend
+        self._leftovers = leftovers
         self._group: DataParallelGroup | None = None
         self._workers: list[Link] = []
         self._is_spinning = False
@@ -234,7 +238,8 @@ class EngineCore:
         """Run a step on all Workers and, in a group, on all ranks. Ranks without requests compute a dummy batch."""
         effect = self._faults.reach("engine")
         fault = self._faults.read("scheduler").effect
-        self._scheduler.is_leaking, self._scheduler.has_wrong_blocks = fault == "leak", fault == "wrong-blocks"
+        self._scheduler.is_leaking = fault == "leak"
+        self._scheduler.has_wrong_blocks = fault == "wrong-blocks"
         has_new_requests = bool(self._scheduler.waiting)
         is_held_back = self._group is not None and self._group.has_full_rank and self._options.has_balance_scheduling
         step = self._scheduler.schedule_step(may_admit=not is_held_back)
@@ -243,7 +248,8 @@ class EngineCore:
         if self._group:
             self._group.finish_step(self._scheduler.has_work(), self._scheduler.is_full())
         outputs = self._scheduler.finish_step(step)
-        blocks, self._scheduler.blocks_to_save = self._scheduler.blocks_to_save, []
+        blocks = self._scheduler.blocks_to_save
+        self._scheduler.blocks_to_save = []
         if blocks and self._saves_blocks:
             for link in self._workers:
                 link.send({"op": "save", "blocks": blocks})

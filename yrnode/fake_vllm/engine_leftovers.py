@@ -9,8 +9,9 @@ import secrets
 import socket
 import uuid
 
-SEGMENT_BYTES, SEMAPHORE_BYTES = 64 * 1024, 32
-"""vLLM's segments have hundreds of megabytes."""
+# vLLM's segments have hundreds of megabytes.
+SEGMENT_BYTES = 64 * 1024
+SEMAPHORE_BYTES = 32
 SHARED_MEMORY = "/dev/shm"  # noqa: S108  where POSIX shared memory is
 
 

@@ -34,7 +34,8 @@ def find_yuanrong_connector(config: dict[str, Any] | None) -> dict[str, Any] | N
 
 
 def _read_settings() -> dict[str, Any]:
-    path, address = os.environ.get("YR_CONFIG_PATH"), os.environ.get("DS_WORKER_ADDR")
+    path = os.environ.get("YR_CONFIG_PATH")
+    address = os.environ.get("DS_WORKER_ADDR")
     if path:
         with open(path, encoding="utf-8") as f:
             settings: dict[str, Any] = json.load(f)
@@ -54,11 +55,13 @@ class ExternalCache:
         from yr.datasystem import KVClient
 
         model = re.sub(r"[^A-Za-z0-9_-]", "-", options.model.rstrip("/").rsplit("/", 1)[-1])
-        self._tp_size, self._tp_rank = options.tensor_parallel_size, tp_rank
+        self._tp_size = options.tensor_parallel_size
+        self._tp_rank = tp_rank
         self._key_format = f"{model}@block{options.block_size}@tp{{}}of{self._tp_size}@{{}}"
         self._value = os.urandom(options.fake_block_bytes)
         host, _, port = settings["worker_addr"].rpartition(":")
-        connect_ms, request_ms = settings.get("connect_timeout_ms", 9000), settings.get("request_timeout_ms", 0)
+        connect_ms = settings.get("connect_timeout_ms", 9000)
+        request_ms = settings.get("request_timeout_ms", 0)
         self._client = KVClient(host, int(port), int(connect_ms), req_timeout_ms=int(request_ms))
         self._client.init()
         self.connection_lost = False

@@ -40,7 +40,10 @@ class FaultTolerance:
         self.status = "healthy"
         self.probes, self._probe_sender = map(Link, socket.socketpair())
         """Receives a message when another rank diagnoses a fault."""
-        self._options, self._rank, self._group, self._send = options, rank, group, send
+        self._options = options
+        self._rank = rank
+        self._group = group
+        self._send = send
         self._one_instruction = threading.Lock()
         self._attempts = 0
         own = start_store((group.own_host if group else "127.0.0.1", 0), self._answer_probe)
@@ -70,7 +73,8 @@ class FaultTolerance:
     def _diagnose(self) -> None:
         time.sleep(DIAGNOSIS_S)
         reached = {rank for rank, store in self._members.items() if rank == self._rank or is_reachable(store)}
-        ranks, workers = range(self._options.data_parallel_size), range(self._options.tensor_parallel_size)
+        ranks = range(self._options.data_parallel_size)
+        workers = range(self._options.tensor_parallel_size)
         mask = [int(rank not in reached) for rank in ranks for _ in workers]
         self._set_status("unhealthy", fault_info="RuntimeError", mask=mask)
 
@@ -120,7 +124,8 @@ class FaultTolerance:
                 else:
                     sockets = [socket.create_connection((members[head][0], ports[head]))]
                 self._group.reconnect(sockets, head == self._rank, len(members) < self._options.data_parallel_size)
-        self._members, self._master = members, master
+        self._members = members
+        self._master = master
         self.discards_requests = RELEASE >= (0, 35) and not scales_down and bool(params.get("abort"))
         self._set_status("healthy")
 
@@ -137,7 +142,8 @@ class FaultTolerance:
         members = {rank: store for rank, store in self._members.items() if rank not in removed}
         if min(members) == min(self._members):
             return members, self._master
-        host, port = params.get("dp_master_ip"), params.get("dp_store_port")
+        host = params.get("dp_master_ip")
+        port = params.get("dp_store_port")
         if not isinstance(host, str) or not isinstance(port, int):
             raise RuntimeError("[FT] dp_master_ip and dp_store_port are required to remove the lowest rank")
         if self._rank == min(members) and (host, port) not in self._own_stores:

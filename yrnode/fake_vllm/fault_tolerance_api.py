@@ -46,7 +46,8 @@ class FaultToleranceApi:
 
 
 def _find_problem(body: Message) -> str | None:
-    params, request_id = body.get("params", {}), body.get("request_id")
+    params = body.get("params", {})
+    request_id = body.get("request_id")
     if not body.get("instruction"):
         return "'instruction' is required."
     if body["instruction"] not in INSTRUCTIONS:

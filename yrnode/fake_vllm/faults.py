@@ -50,7 +50,8 @@ class Faults:
     """The faults of one rank."""
 
     def __init__(self, directory: str, rank: int) -> None:
-        self._directory, self._rank = directory, rank
+        self._directory = directory
+        self._rank = rank
 
     def read(self, place: str) -> Fault:
         try:

@@ -63,7 +63,8 @@ class Frontend:
         self.engines: list[EngineConnection] = []
         self.is_dead = False
         self.is_stopping = False
-        self._options, self._on_engine_death = options, on_engine_death
+        self._options = options
+        self._on_engine_death = on_engine_death
         self._tasks: list[asyncio.Task[None]] = []
 
     @property

@@ -55,7 +55,9 @@ class Leader:
     def start_engines(self) -> None:
         options = self.options
         self._leftovers = EngineLeftovers(len(options.local_ranks))
-        head, listener, engine_socket = (options.data_parallel_address, options.data_parallel_rpc_port), None, None
+        head = (options.data_parallel_address, options.data_parallel_rpc_port)
+        listener = None
+        engine_socket = None
         if options.data_parallel_size > 1 and 0 in options.local_ranks:
             is_whole_group = len(options.local_ranks) == options.data_parallel_size
             listener = socket.create_server(("127.0.0.1", 0) if is_whole_group else head)
@@ -102,7 +104,8 @@ class Leader:
         """End all processes and remove what vLLM removes. The engines are killed, as in vLLM 0.32."""
         terminate_children(self.engine_pids, signal.SIGKILL, 5.0)
         terminate_children(self._coordinator_pids, signal.SIGTERM, 1.0)
-        self.engine_pids, self._coordinator_pids = [], []
+        self.engine_pids = []
+        self._coordinator_pids = []
         if self._leftovers:
             self._leftovers.remove()
 

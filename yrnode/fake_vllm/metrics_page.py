@@ -64,7 +64,8 @@ class MetricsPage(Collector):
     """The metrics of all engines of one API server."""
 
     def __init__(self, model_name: str, engines: list[EngineMetrics]) -> None:
-        self._model_name, self._engines = model_name, engines
+        self._model_name = model_name
+        self._engines = engines
 
     def render(self, with_engines: bool, http_requests: Collector) -> str:
         registry = CollectorRegistry()

@@ -128,7 +128,8 @@ class VllmOptions(argparse.Namespace):
         """Data-parallel ranks whose engines this process runs."""
         if self.data_parallel_rank is not None:
             return [self.data_parallel_rank]
-        start, local = self.data_parallel_start_rank or 0, self.data_parallel_size_local
+        start = self.data_parallel_start_rank or 0
+        local = self.data_parallel_size_local
         return list(range(start, start + (self.data_parallel_size if local is None else local)))
 
     @property

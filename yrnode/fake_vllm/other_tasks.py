@@ -29,7 +29,8 @@ VECTOR_LENGTH = 8
 
 class OtherTasks:
     def __init__(self, options: VllmOptions, frontend: Frontend) -> None:
-        self._options, self._frontend = options, frontend
+        self._options = options
+        self._frontend = frontend
 
     def list_routes(self) -> dict[str, Callable[[web.Request], Awaitable[web.StreamResponse]]]:
         task = self._options.task
@@ -61,7 +62,8 @@ class OtherTasks:
 
     async def _compute(self, text: str) -> str:
         """Run one step of an engine. As in vLLM, these routes ignore the header that selects a rank."""
-        tokens, request_id = tokenize(text), f"pool-{uuid.uuid4().hex}"
+        tokens = tokenize(text)
+        request_id = f"pool-{uuid.uuid4().hex}"
         if len(tokens) >= self._options.max_model_len:
             raise BadRequest(f"This model's maximum context length is {self._options.max_model_len} tokens.")
         message = {"id": request_id, "tokens": tokens, "max_tokens": 1, "ignore_eos": False}

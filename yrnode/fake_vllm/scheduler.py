@@ -94,7 +94,8 @@ class Scheduler:
     def add(self, message: dict[str, Any]) -> None:
         tokens = message["tokens"]
         names = ("id", "tokens", "max_tokens", "ignore_eos", "stuck", "keeps_blocks", "awaits_transfer")
-        hashes, seed = hash_blocks(tokens, self.options.block_size), hashlib.sha256(repr(tokens).encode()).digest()
+        hashes = hash_blocks(tokens, self.options.block_size)
+        seed = hashlib.sha256(repr(tokens).encode()).digest()
         request = EngineRequest(**{name: message[name] for name in names}, hashes=hashes, seed=seed)
         request.answer = message.get("answer", ())
         (self.deferred if request.awaits_transfer else self.waiting).append(request)
@@ -177,7 +178,9 @@ class Scheduler:
 
         At least one token is always computed. External queries count only what the local cache does not have.
         """
-        size, total, stats = self.options.block_size, len(request.tokens), self.cache_stats
+        size = self.options.block_size
+        total = len(request.tokens)
+        stats = self.cache_stats
         usable = request.hashes[: (total - 1) // size]
         if self.options.enable_prefix_caching:
             request.full_blocks = self.pool.count_cached(usable)
@@ -217,7 +220,8 @@ class Scheduler:
             self.blocks_to_save += request.hashes[request.saved_blocks : full]
             request.saved_blocks = max(request.saved_blocks, full)
             if not request.stuck and request.computed == len(request.tokens) + request.generated:
-                text, reason = request.generate_word(), request.get_finish_reason()
+                text = request.generate_word()
+                reason = request.get_finish_reason()
                 if reason:
                     self.running.remove(request)
                 if reason == "length" and request.keeps_blocks:
@@ -234,7 +238,8 @@ class Scheduler:
     def build_stats(self) -> dict[str, float]:
         """Return what the engine publishes after a step."""
         running = self._count_computing()
-        capacity, deferred = len(self.waiting), len(self.deferred) + len(self.running) - running
+        capacity = len(self.waiting)
+        deferred = len(self.deferred) + len(self.running) - running
         counts = {"running": running, "waiting": capacity + deferred, "capacity": capacity, "deferred": deferred}
         usage = 1.0 if self.is_leaking else self.pool.usage
         return {**counts, "usage": usage, "flops": self.flops, **self.cache_stats}

@@ -20,7 +20,8 @@ class Transfers:
     """Both ends of the channel. vLLM has them in its Workers, the fake vLLM in its API server."""
 
     def __init__(self, options: VllmOptions, frontend: Frontend) -> None:
-        self._options, self._frontend = options, frontend
+        self._options = options
+        self._frontend = frontend
         self.address = (os.environ.get("VLLM_HOST_IP", options.host), 0)
         self._known_engines: set[str] = set()
         self._tasks: set[asyncio.Task[None]] = set()

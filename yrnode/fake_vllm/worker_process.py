@@ -31,7 +31,9 @@ class Worker:
     """Serves its EngineCore until that ends. It ignores SIGTERM."""
 
     def __init__(self, options: VllmOptions, rank: int, tp_rank: int, link: Link) -> None:
-        self._options, self._link, self._tp_rank = options, link, tp_rank
+        self._options = options
+        self._link = link
+        self._tp_rank = tp_rank
         title = options.get_worker_title(rank, tp_rank)
         signal.signal(signal.SIGTERM, signal.SIG_IGN)
         set_title(f"VLLM::{title}")

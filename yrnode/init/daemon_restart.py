@@ -6,7 +6,8 @@ from dataclasses import dataclass
 
 from yrnode.init.contract import EXIT_DETACHED
 
-MIN_DELAY_S, MAX_DELAY_S = 0.2, 30.0
+MIN_DELAY_S = 0.2
+MAX_DELAY_S = 30.0
 STABLE_RUNTIME_S = 60.0
 """After a daemon has run for this long, its exit counts as the first failure again."""
 MAX_SHUTDOWN_DELAY_S = 1.0

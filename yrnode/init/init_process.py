@@ -30,7 +30,8 @@ START_TIMEOUT_S = 180.0
 """Until the daemon supervises components: before, it sources scripts and checks the host."""
 ABORT_TIMEOUT_S = 10.0
 """After SIGABRT the daemon logs where it hung."""
-_MIN_POLL_S, _MAX_POLL_S = 0.001, 1.0
+_MIN_POLL_S = 0.001
+_MAX_POLL_S = 1.0
 _MAX_REAPED = 256
 """In one pass, so that many orphans do not delay the handling of signals."""
 _SYSTEMD_VARIABLES = ("INVOCATION_ID", "SYSTEMD_EXEC_PID", "WATCHDOG_PID")
@@ -131,7 +132,9 @@ class InitProcess:
         if number in (signal.SIGTERM, signal.SIGINT):
             if not self._stopping:
                 log.info("%s: stopping all components", signal.Signals(number).name)
-                self._stopping, self._failures, self._start_at = True, 0, 0.0
+                self._stopping = True
+                self._failures = 0
+                self._start_at = 0.0
             self._request_stop()
         elif number in (signal.SIGHUP, signal.SIGUSR1):
             self._send_signal(number)
@@ -150,7 +153,8 @@ class InitProcess:
     def _check_watchdog(self) -> None:
         """Abort a daemon that hangs. Only time counts in which this process ran: a paused container pauses both."""
         now = time.monotonic()
-        elapsed_s, self._checked_at = min(now - self._checked_at, self._poll_s), now
+        elapsed_s = min(now - self._checked_at, self._poll_s)
+        self._checked_at = now
         daemon = self._daemon
         if daemon is None:
             return
@@ -164,11 +168,15 @@ class InitProcess:
                 daemon.silent_s = 0.0
         if daemon.timeout_s is None or daemon.silent_s <= daemon.timeout_s:
             return
-        number, timeout_s = signal.SIGKILL, None
+        number = signal.SIGKILL
+        timeout_s = None
         if daemon.watchdog_signal is None:
-            number, timeout_s = signal.SIGABRT, ABORT_TIMEOUT_S
+            number = signal.SIGABRT
+            timeout_s = ABORT_TIMEOUT_S
         log.error("yrnode (pid %d) hangs for %.0f s; sending %s", daemon.pid, daemon.silent_s, number.name)
-        daemon.watchdog_signal, daemon.timeout_s, daemon.silent_s = number, timeout_s, 0.0
+        daemon.watchdog_signal = number
+        daemon.timeout_s = timeout_s
+        daemon.silent_s = 0.0
         self._send_signal(number)
         # A stopped process handles SIGABRT only after SIGCONT.
         self._send_signal(signal.SIGCONT)
@@ -182,7 +190,8 @@ class InitProcess:
             if pid == 0:
                 return
             if self._daemon is not None and pid == self._daemon.pid:
-                daemon, self._daemon = self._daemon, None
+                daemon = self._daemon
+                self._daemon = None
                 self._handle_daemon_exit(daemon, os.waitstatus_to_exitcode(status))
 
     def _handle_daemon_exit(self, daemon: _Daemon, code: int) -> None:

@@ -25,7 +25,9 @@ log = logging.getLogger("yrnode.migration")
 
 MAX_OPERATIONS = 64
 """Of one transaction. etcd accepts 128, and 1.5 MB."""
-_ID_KEY, _REQUESTS, _FENCES = "store", "intents/", "fenced/"
+_ID_KEY = "store"
+_REQUESTS = "intents/"
+_FENCES = "fenced/"
 
 
 async def migrate_etcd(store: Store, keys: ClusterKeys) -> str:

@@ -26,7 +26,8 @@ class EventType(OpenEnum):
 
     def __new__(cls, name: str, phrase: str = "") -> EventType:
         member = str.__new__(cls, name)
-        member._value_, member.phrase = name, phrase
+        member._value_ = name
+        member.phrase = phrase
         return member
 
     @classmethod

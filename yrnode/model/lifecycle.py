@@ -47,7 +47,8 @@ class ComponentOperation(str, Enum):
     FAIL = "fail"
 
 
-_S, _O = ComponentState, ComponentOperation
+_S = ComponentState
+_O = ComponentOperation
 
 TRANSITIONS: dict[ComponentState, dict[ComponentOperation, ComponentState]] = {
     _S.STOPPED: {_O.CLEAN: _S.CLEANING, _O.FAIL: _S.FAILED, _O.STOP: _S.STOPPED},

@@ -96,7 +96,8 @@ def _holds_secret(name: str) -> bool:
 
 def _find_flag_values(argv: Sequence[str]) -> list[str]:
     """List the values that `redact_argv` redacts."""
-    found, is_secret_value = [], False
+    found = []
+    is_secret_value = False
     for word in argv:
         if word.startswith("-"):
             name, equals, value = word.partition("=")

@@ -179,7 +179,8 @@ class GroupView:
 
     def must_stop(self, member: ComponentView) -> bool:
         """Whether the record requires a running member to stop. A record from before its start does not."""
-        started, generation = self.get_started_generation(member), self.record.generation
+        started = self.get_started_generation(member)
+        generation = self.record.generation
         return started < generation or (started == generation and self.record.state is not GroupState.RUNNING)
 
 

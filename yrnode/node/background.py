@@ -31,7 +31,8 @@ MIN_UPTIME_S = 60.0
 """The daemon restarts only if it has run for this long."""
 RECOVERED_S = 300.0
 """A task that has run for this long after a failure has recovered."""
-MIN_DELAY_S, MAX_DELAY_S = 1.0, 60.0
+MIN_DELAY_S = 1.0
+MAX_DELAY_S = 60.0
 REPEAT_S = 60.0
 """The same error of the same work is reported again only after this time."""
 
@@ -50,7 +51,8 @@ class BackgroundTasks:
         node_state: NodeState | None = None,
         restart_daemon: Callable[[], bool] = lambda: False,
     ) -> None:
-        self._events, self._restart_daemon = events, restart_daemon
+        self._events = events
+        self._restart_daemon = restart_daemon
         self._node_state = node_state or NodeState({})
         self._started_at = time.monotonic()
         self._reported_at: dict[tuple[str, str], float] = {}
@@ -86,7 +88,8 @@ class BackgroundTasks:
 
     def _handle_failure(self, name: str, error: BaseException | None, critical: bool) -> float | None:
         """Return the seconds until the task is started again, or None if the daemon restarts."""
-        now, previous = time.monotonic(), self._node_state.failed_tasks.get(name)
+        now = time.monotonic()
+        previous = self._node_state.failed_tasks.get(name)
         text = self.describe_error(error)
         count = previous.count + 1 if previous is not None else 1
         self._set_failure(name, TaskFailure(count, now, text))

@@ -41,7 +41,9 @@ class ClockMonitor:
     def __init__(
         self, node_state: NodeState, events: EventLog, read: Callable[[], ClockReading] = read_clocks
     ) -> None:
-        self._node_state, self._events, self._read = node_state, events, read
+        self._node_state = node_state
+        self._events = events
+        self._read = read
         self._previous: ClockReading | None = None
         self._rechecked_at = float("-inf")
         node_state.wall_offset_s = time.time() - time.monotonic()
@@ -49,7 +51,8 @@ class ClockMonitor:
     def check_clocks(self) -> bool:
         """Compare the clocks with the previous reconcile. Return whether the check results are up to date."""
         now = self._read()
-        previous, self._previous = self._previous or now, now
+        previous = self._previous or now
+        self._previous = now
         elapsed_s = now.monotonic - previous.monotonic
         suspended_s = now.boot - previous.boot - elapsed_s
         moved_s = now.wall - previous.wall - (now.boot - previous.boot)

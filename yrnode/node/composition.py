@@ -100,9 +100,12 @@ def build_node(
     """
     subreaper.become_subreaper()
     asyncio.get_running_loop().set_default_executor(threads.POOL)
-    node_state, get_cluster = library.node_state, library.get_running_cluster
-    node, redact = node_state.node_name, node_state.redact
-    directories, keys = layout.get_node_directories(cluster, node), ClusterKeys(cluster.cluster)
+    node_state = library.node_state
+    get_cluster = library.get_running_cluster
+    node = node_state.node_name
+    redact = node_state.redact
+    directories = layout.get_node_directories(cluster, node)
+    keys = ClusterKeys(cluster.cluster)
     persisted_state = PersistedState(directories.state_dir)
     events = EventLog(directories.state_dir / "events.jsonl", redact=redact)
     background.install_tasks(background.BackgroundTasks(events, node_state, restart_daemon))
@@ -130,7 +133,8 @@ def build_node(
             "absent nodes", lambda: absent_nodes.probe_absent_nodes(node_state, get_cluster()), absent_nodes.PERIOD_S
         ),
     )
-    api_address, owner_id = layout.get_api_settings(cluster, node).listen, compute_owner_id(directories.state_dir)
+    api_address = layout.get_api_settings(cluster, node).listen
+    owner_id = compute_owner_id(directories.state_dir)
     registration = NodeRegistration(
         uuid.uuid4().hex[:12],
         owner_id,
@@ -168,7 +172,8 @@ def build_node(
     stack.push_async_callback(routing.close)
 
     def describe_unready_nodes(group: str) -> str:
-        cluster_state, is_synced = node_state.cluster, node_state.cluster_synced
+        cluster_state = node_state.cluster
+        is_synced = node_state.cluster_synced
         return phase.describe_other_unready_nodes(node_state.groups[group], cluster_state, is_synced, node)
 
     def list_prefill_servers(group: str) -> list[ModelServer]:
@@ -191,7 +196,9 @@ def build_node(
         get_route=lambda: find_route(node_state.create_snapshot(time.monotonic())),
     )
     owner = InstanceOwner(f"{cluster.cluster}/{node}", directories.state_dir, directories.run_dir)
-    turns, devices, offsets = asyncio.Lock(), DeviceMonitor(), iter(spread_offsets())
+    turns = asyncio.Lock()
+    devices = DeviceMonitor()
+    offsets = iter(spread_offsets())
     standbys = Standbys(node_state, owner)
     stack.push_async_callback(standbys.close)
 

@@ -65,7 +65,8 @@ class LocalNodeService:
         `drain_s`: how long a restart waits for unfinished requests.
         """
         self._require_control()
-        state, groups = self.supervisor.node_state, self.supervisor.groups
+        state = self.supervisor.node_state
+        groups = self.supervisor.groups
         if not 0 <= drain_s <= MAX_DRAIN_TIMEOUT_S:
             raise UsageError(f"{request}: the time to drain must be from 0 s to {MAX_DRAIN_TIMEOUT_S:g} s")
         if dry_run and request in ("start", "restart"):
@@ -111,7 +112,8 @@ class LocalNodeService:
     async def request_rollout(self, step: RolloutStep, requester: Requester) -> RolloutPlanJson:
         """See `rollout.request_rollout`."""
         self._require_control()
-        state, accepted = self.supervisor.node_state, dict[str, str]()
+        state = self.supervisor.node_state
+        accepted = dict[str, str]()
         with contextlib.suppress(StoreError):
             accepted = await self.supervisor.revisions.store.list_acceptances()
         verb = f"rollout of {name_revision(state.revisions.current)}"

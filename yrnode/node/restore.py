@@ -72,12 +72,14 @@ def _detect_killed_node(node_state: NodeState, runners: Runners, events: EventLo
 
 def _adopt_component(node_state: NodeState, runner: ComponentRunner) -> list[str]:
     """Continue with the instance that an earlier yrnode has left running, if any. Return problems on the way."""
-    path, problems = instance_record.get_record_path(runner.owner.run_dir, runner.name), list[str]()
+    path = instance_record.get_record_path(runner.owner.run_dir, runner.name)
+    problems = list[str]()
     try:
         try:
             record = instance_record.load_record(path)
         except json_file.UnreadableFile as e:
-            renamed, record = json_file.rename_unreadable(path), None
+            renamed = json_file.rename_unreadable(path)
+            record = None
             result = f"renamed to {renamed.name}" if renamed else "remove it"
             problems.append(f"instance record unreadable: {e}; {result}")
         # Without a record, it is rebuilt from marked processes.
@@ -94,7 +96,8 @@ def _adopt_component(node_state: NodeState, runner: ComponentRunner) -> list[str
 
 def _create_view(view: ComponentView, instance: Instance, now: float) -> ComponentView:
     """The state of a component whose running instance was adopted."""
-    record, is_ready = instance.record, instance.record.ready_at is not None and not instance.had_exited
+    record = instance.record
+    is_ready = instance.record.ready_at is not None and not instance.had_exited
     started_at = min(now, process_table.ticks_to_monotonic(record.started_ticks))
     return replace(
         view,
@@ -118,7 +121,8 @@ def _restore_group(group: GroupView, persisted_state: PersistedState, node_state
     saved = persisted_state.load_group(group)
     if saved is not None:
         return saved
-    components, rollout = node_state.components, RolloutState(node_state.revisions.installed.get(group.name, ""))
+    components = node_state.components
+    rollout = RolloutState(node_state.revisions.installed.get(group.name, ""))
     running = [components[name] for name in group.members if components[name].state is not ComponentState.STOPPED]
     generations = {group.get_started_generation(component) for component in running}
     generation = max(generations, default=0)

@@ -168,7 +168,8 @@ class NodeState:
 
     def redact_cause(self, cause: Cause) -> Cause:
         """Return the same object if it has no secret."""
-        message, detail = self.redact(cause.message), self.redact(cause.detail)
+        message = self.redact(cause.message)
+        detail = self.redact(cause.detail)
         unchanged = (message, detail) == (cause.message, cause.detail)
         return cause if unchanged else replace(cause, message=message, detail=detail)
 
@@ -263,7 +264,8 @@ class NodeState:
 
     def request_restart(self, name: str, cause: Cause) -> None:
         """Restart a component, or start one that is stopped or has failed. Earlier failures no longer count."""
-        view, cause = self.components[name], self.redact_cause(cause)
+        view = self.components[name]
+        cause = self.redact_cause(cause)
         self._set(replace(view, should_run=True, stop_request=None, restart_request=cause, failure_count=0))
 
     def request_group_restart(self, name: str, cause: Cause) -> None:
@@ -277,7 +279,8 @@ class NodeState:
         """Keep an operator's request, and update which groups should run."""
         previous = self.operator_requests.get(target)
         self.operator_requests = {**self.operator_requests, target: request}
-        restart, group = request.restart, self.groups.get(target)
+        restart = request.restart
+        group = self.groups.get(target)
         if group and request.rollout and request.rollout.withdrawn and previous and previous.restart:
             self._set_group(replace(group, restart_request=None))
         is_immediate = restart and not restart.drain_s and not request.rollout
@@ -324,7 +327,8 @@ class NodeState:
 
     def update_cluster(self, cluster: ClusterState, now: float) -> None:
         """Set the cluster state that was read from etcd."""
-        previous, self.cluster = self.cluster, cluster
+        previous = self.cluster
+        self.cluster = cluster
         for group in self.groups.values():
             reports = cluster.phase_reports(group.name)
             if group.ready_since is not None and reports is previous.phase_reports(group.name):
@@ -370,10 +374,12 @@ class NodeState:
         self._set_group(changed)
 
     def _apply_component_operation(self, operation: ComponentOperation, action: Action, now: float) -> None:
-        before, action = self.components[action.target], replace(action, cause=self.redact_cause(action.cause))
+        before = self.components[action.target]
+        action = replace(action, cause=self.redact_cause(action.cause))
         view = transitions.apply_operation(before, operation, action, now)
         if operation is ComponentOperation.START:
-            generation, cache_group = before.generation + 1, before.spec.cache_group
+            generation = before.generation + 1
+            cache_group = before.spec.cache_group
             if before.spec.group is not None:
                 group = self.groups[before.spec.group]
                 generation = group.record.generation

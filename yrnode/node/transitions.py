@@ -46,7 +46,8 @@ def apply_operation(
         case ComponentOperation.START:
             # With a restart request, it would be stopped at once to be started again.
             view = replace(view, restart_request=None, fault_injected=False, ready_at=None, start_duration_s=None)
-            deadline, restart_count = now + view.spec.start_timeout_s, view.restart_count + bool(view.generation)
+            deadline = now + view.spec.start_timeout_s
+            restart_count = view.restart_count + bool(view.generation)
             checks = create_check_histories(view.spec)
             return replace(view, deadline=deadline, restart_count=restart_count, checks=checks)
         case ComponentOperation.MARK_READY:
@@ -80,7 +81,8 @@ def _update_failures(view: ComponentView, cause: Cause, now: float) -> Component
 
 def apply_record(group: GroupView, record: GroupRecord, cluster: ClusterState, now: float) -> GroupView:
     """Return the view after the record was read."""
-    old, changed = group.record, replace(group, record=record)
+    old = group.record
+    changed = replace(group, record=record)
     if not record.has_same_state(old):
         is_start = record.generation == old.generation and not record.backoff_s
         is_typical = is_start and record.incident is not None and record.incident.culprits[0].component

@@ -57,7 +57,8 @@ class WarningEvents:
         self._reported = {key for key in self._reported if key[1] in instances}
 
     def _compare_check(self, component: ComponentView, check: str) -> None:
-        history, key = component.checks[check], (component.name, component.instance, check)
+        history = component.checks[check]
+        key = (component.name, component.instance, check)
         detail = history.last_result.detail
         if history.failing and key not in self._reported:
             self._reported.add(key)
@@ -85,7 +86,8 @@ class WarningEvents:
             self._emit_event(component, EventType.ACTION_FAILED, cause)
 
     def _compare_protocols(self, snapshot: Snapshot) -> None:
-        previous, self._protocol_mismatch = self._protocol_mismatch, protocol.describe_mismatch(snapshot)
+        previous = self._protocol_mismatch
+        self._protocol_mismatch = protocol.describe_mismatch(snapshot)
         if self._protocol_mismatch != previous:
             mismatch = EventType.PROTOCOL_MISMATCH, Cause(Reason.CHECK_FAILED, self._protocol_mismatch)
             resolved = EventType.PROTOCOL_MISMATCH_RESOLVED, Cause(Reason.RECOVERED, "")
@@ -102,7 +104,8 @@ class WarningEvents:
             self._events.emit(node, EventType.NODE_REACHABLE, Cause(Reason.RECOVERED, ""))
 
     def _compare_readiness(self, snapshot: Snapshot) -> None:
-        was_ready, self._is_ready = self._is_ready, readiness.is_node_ready(snapshot)
+        was_ready = self._is_ready
+        self._is_ready = readiness.is_node_ready(snapshot)
         if self._unready_since is None:
             self._unready_since = snapshot.now
         if self._is_ready and not was_ready:

@@ -70,7 +70,8 @@ def _evaluate_group(backend: Backend, snapshot: Snapshot) -> GroupReadiness:
         if backend.group in (name, *restart.coupled_groups):
             stop_reason = stop_reason or f"group {name} is being drained: {restart.reason}"
     stop_reason = stop_reason or _find_interruption(backend.group, snapshot)
-    reports, generation = snapshot.cluster.phase_reports(backend.group), record.generation if record else 0
+    reports = snapshot.cluster.phase_reports(backend.group)
+    generation = record.generation if record else 0
     return GroupReadiness(record, stop_reason, phase.describe_unready_nodes(nodes, reports, generation))
 
 
@@ -87,7 +88,8 @@ def find_fault(group: str, snapshot: Snapshot) -> Cause | None:
 
 
 def _is_ready(group: str, snapshot: Snapshot) -> bool:
-    record, reports = operator_requests.get_group_record(group, snapshot), snapshot.cluster.phase_reports(group)
+    record = operator_requests.get_group_record(group, snapshot)
+    reports = snapshot.cluster.phase_reports(group)
     if record is None or record.state is not GroupState.RUNNING or record.recovery.is_active:
         return False
     nodes = record.recovery.list_remaining_nodes(record.nodes)
@@ -136,7 +138,9 @@ def _evaluate_reports(
     backend: Backend, rank: ComponentView | None, group: GroupReadiness, snapshot: Snapshot
 ) -> DesiredBackend:
     """Decide by the group record and the phases that the group's nodes have published."""
-    record, node, absence = group.record, backend.node, snapshot.absent_nodes.get(backend.node)
+    record = group.record
+    node = backend.node
+    absence = snapshot.absent_nodes.get(backend.node)
     report = snapshot.cluster.phase_reports(backend.group).get(node)
     if record is None:
         reason = f"group {backend.group} was never started"
@@ -172,7 +176,8 @@ def plan_changes(
     """
     changes = []
     for status in statuses:
-        url, desired = status.backend.url, status.desired.state
+        url = status.backend.url
+        desired = status.desired.state
         if desired is Desired.UNCHANGED and previously_registered is not None:
             desired = Desired.PRESENT if url in previously_registered else Desired.ABSENT
         may_add = removed_for_s.get(url, READD_DELAY_S) >= READD_DELAY_S

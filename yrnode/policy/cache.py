@@ -28,7 +28,8 @@ RING_CHECK: CheckName = "ring"
 
 def find_failure(group: GroupView, snapshot: Snapshot) -> Cause | None:
     """Return why all workers must restart, if they must."""
-    expected, found = group.record.etcd_data_id, snapshot.cluster.etcd_data_id
+    expected = group.record.etcd_data_id
+    found = snapshot.cluster.etcd_data_id
     if not snapshot.etcd_available or not found or snapshot.write_rejection is not None:
         return None
     if expected and expected != found:

@@ -9,11 +9,13 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from enum import Enum
 
-REQUIRED_RIGHT, ALLOWED_MISSES = 59, 1
+REQUIRED_RIGHT = 59
+ALLOWED_MISSES = 1
 CONFIRMATION_PROBES = 8
-EARLY_RIGHT, EARLY_TOTAL = 3, 9
-"""During the calibration, kinds count that were never wrong: if each was right 3 times, and the broken ones 9 times
-together. A kind that the model only guesses causes such an alarm with a probability below 1 in 10,000."""
+# During the calibration, kinds count that were never wrong: if each was right 3 times, and the broken ones 9 times
+# together. A kind that the model only guesses causes such an alarm with a probability below 1 in 10,000.
+EARLY_RIGHT = 3
+EARLY_TOTAL = 9
 
 
 class Outcome(Enum):

@@ -60,7 +60,8 @@ def decide_action(component: ComponentView, snapshot: Snapshot) -> Action | None
 
 def _must_stop_for_revision(component: ComponentView, snapshot: Snapshot) -> bool:
     """A running member of a group is stopped by the group's record instead."""
-    target, group = component.spec.rollout_target, _get_group(component, snapshot)
+    target = component.spec.rollout_target
+    group = _get_group(component, snapshot)
     # After etcd has lost data, other nodes may have started a generation with the same number.
     is_replaced = (
         group is not None and snapshot.node_name not in group.record.nodes and not group.must_stop(component)
@@ -276,7 +277,8 @@ def _decide_when_stopped(component: ComponentView, snapshot: Snapshot) -> Action
 
 
 def _decide_when_clean(component: ComponentView, snapshot: Snapshot) -> Action | None:
-    own_group, cache_group = _get_group(component, snapshot), snapshot.groups.get(component.spec.cache_group or "")
+    own_group = _get_group(component, snapshot)
+    cache_group = snapshot.groups.get(component.spec.cache_group or "")
     if own_group is None and component.cleanup_blocker is not None:
         return Action(ComponentOperation.FAIL, component.name, component.cleanup_blocker)
     group = own_group or (cache_group if component.cleanup_done else None)
@@ -304,13 +306,15 @@ def _decide_after_stop(component: ComponentView, snapshot: Snapshot) -> Action |
     finish = Action(ComponentOperation.FINISH_STOP, component.name, Cause(Reason.STOPPED, ""))
     if not should_run(component, snapshot) or component.restart_request is not None:
         return finish
-    group, cause = _get_group(component, snapshot), component.stop_cause
+    group = _get_group(component, snapshot)
+    cause = component.stop_cause
     if group is not None:
         failed = group.record.state is GroupState.FAILED
         return _fail_with_group(component, group, snapshot) if failed else finish
     if cause is None or not cause.is_problem:
         return finish
-    exemption, max_delay_s = find_exemption(component, snapshot), snapshot.settings.max_delay_s
+    exemption = find_exemption(component, snapshot)
+    max_delay_s = snapshot.settings.max_delay_s
     decision = restart.decide_restart(cause, component.failure_count, max_delay_s, snapshot, exemption)
     operation = ComponentOperation.FAIL if decision.delay_s is None else ComponentOperation.BACK_OFF
     delay_s = decision.delay_s or 0.0

@@ -24,8 +24,10 @@ MISSED_CANARIES = 2
 """Unanswered test requests that prove a hang of processes without CPU time."""
 LOST_RETRIEVALS = 3
 """Unanswered prompts that the external cache holds. The timeout doubles with each of them."""
-ERRORS_S, START_ERRORS_S = 10.0, 60.0
-"""How long every test request must have failed. During a start, other groups may not be ready for it."""
+ERRORS_S = 10.0
+"""How long every test request must have failed."""
+START_ERRORS_S = 60.0
+"""The same during a start, when other groups may not be ready for it."""
 UNTESTED_FROZEN_S = 30.0
 """Without test requests: a frozen engine hangs if its requests have not moved for this long."""
 START_FAULT_S = 10.0
@@ -59,7 +61,8 @@ def find_fault(rank: ComponentView, snapshot: Snapshot) -> Cause | None:
 
 def find_start_failure(rank: ComponentView, snapshot: Snapshot) -> Cause | None:
     """Return why a start need not wait for its timeout. One that computes may be compiling, and has all that time."""
-    processes, engine = rank.checks.get("processes"), rank.get_result("engine")
+    processes = rank.checks.get("processes")
+    engine = rank.get_result("engine")
     has_lost_process = processes and processes.failing and snapshot.now - processes.failing_since >= START_FAULT_S
     if has_lost_process and rank.may_restart_for("processes"):
         detail = rank.get_result("processes").detail
@@ -98,7 +101,8 @@ def _find_frozen_engine(rank: ComponentView, snapshot: Snapshot) -> Cause | None
         return None
     if excuses.waits_for_recovery(rank, snapshot) and excuses.may_block_in_recovery(rank, snapshot):
         return None
-    engine, (missed, test) = rank.get_result("engine"), _get_missed_tests(rank)
+    engine = rank.get_result("engine")
+    (missed, test) = _get_missed_tests(rank)
     # Only the head sees the requests of a headless rank, and only this node its stopped process.
     is_headless = "progress" not in rank.checks
     stalled_s = (
@@ -112,18 +116,21 @@ def _find_frozen_engine(rank: ComponentView, snapshot: Snapshot) -> Cause | None
 
 def _find_silence(rank: ComponentView, snapshot: Snapshot) -> Symptom | None:
     """Demand without work. An answered canary would have been work."""
-    progress, (missed, test) = _get_progress(rank), _get_missed_tests(rank)
+    progress = _get_progress(rank)
+    (missed, test) = _get_missed_tests(rank)
     if "stalled_s" not in progress or not (missed or _is_untested(rank)):
         return None
     is_idle = missed >= MISSED_CANARIES and _is_group_idle(rank, snapshot)
     cause = _explain_silence(rank, test, is_idle, snapshot)
-    message, limit_s = f"answers nothing: {cause.message}", 0.0 if is_idle else progress["stall_limit_s"]
+    message = f"answers nothing: {cause.message}"
+    limit_s = 0.0 if is_idle else progress["stall_limit_s"]
     cause = replace(cause, message=f"hangs: {cause.message}")
     return Symptom(message, cause, progress["stalled_s"], limit_s, ("engine", "progress", "canary"))
 
 
 def _explain_silence(rank: ComponentView, test: str, is_idle: bool, snapshot: Snapshot) -> Cause:
-    progress, members = _get_progress(rank), _list_group_members(rank, snapshot)
+    progress = _get_progress(rank)
+    members = _list_group_members(rank, snapshot)
     stall = f"no progress for {progress['stalled_s']:.0f} s"
     if "server_busy" in rank.get_result("engine").measurements and rank.fails_now("health"):
         return Cause(Reason.HUNG, f"its API server is busy and uses CPU, {stall}", test, rank.name)

@@ -127,7 +127,8 @@ def _create_cluster_or_wait(view: EtcdMemberView) -> EtcdMemberStep:
         message = f"needs a quorum of {_list_other_nodes(view)}: it has no data, but its cluster exists"
         source = f"reported by {', '.join(established)}" if established else "this node was a member"
         return _create_step(EtcdMemberOperation.WAIT, message, "; ".join(filter(None, (source, view.advice))))
-    size, quorum = len(view.peer_urls), get_quorum_size(len(view.peer_urls))
+    size = len(view.peer_urls)
+    quorum = get_quorum_size(len(view.peer_urls))
     found = f"{1 + len(new)} of {size} members found"
     if 1 + len(new) < quorum:
         message = f"needs {quorum} of {size} members for its first start; unreachable: {', '.join(unreachable)}"

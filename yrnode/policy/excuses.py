@@ -35,7 +35,8 @@ def find_excuse(rank: ComponentView, snapshot: Snapshot) -> Excuse | None:
     params = rank.get_params("progress")
     if not params:
         return None
-    found, abort_s = [], params["abort_timeout_s"]
+    found = []
+    abort_s = params["abort_timeout_s"]
     if _is_worker_down(rank, snapshot):
         found.append(Excuse("the worker is down or has just returned", MAX_FACTOR * params["stall_timeout_s"]))
     # A canary that fails after the return of prefill shows a fault of the transfer.
@@ -63,7 +64,8 @@ def _is_worker_down(rank: ComponentView, snapshot: Snapshot) -> bool:
 
 def _was_down(group: str, within_s: float, snapshot: Snapshot) -> bool:
     """Whether the group is not ready on all its nodes, or has just returned from a restart."""
-    record, reports = get_group_record(group, snapshot), snapshot.cluster.phase_reports(group)
+    record = get_group_record(group, snapshot)
+    reports = snapshot.cluster.phase_reports(group)
     if record is None or record.state is not GroupState.RUNNING:
         return True
     nodes = record.recovery.list_remaining_nodes(record.nodes)

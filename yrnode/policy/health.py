@@ -15,10 +15,13 @@ def add_result(history: CheckHistory, result: CheckResult, at: float, spec: Chec
         passed = history.passed or result.passes_gate
         return replace(history, passed=passed, unknown_count=history.unknown_count + 1)
     if result.status is CheckStatus.OK:
-        successes, failures, failing_since = history.consecutive_successes + 1, 0, 0.0
+        successes = history.consecutive_successes + 1
+        failures = 0
+        failing_since = 0.0
         failing = history.failing and successes < spec.success_threshold
     else:
-        successes, failures = 0, history.consecutive_failures + 1
+        successes = 0
+        failures = history.consecutive_failures + 1
         failing = history.failing or failures >= spec.failure_threshold
         failing_since = history.failing_since if history.consecutive_failures else at
     return replace(

@@ -49,7 +49,8 @@ class Change:
 
 def decide_change(snapshot: Snapshot) -> Change | None:
     """Return the next state of the ladder, or None if it stays."""
-    ladder, route = snapshot.ladder, routes.find_route(snapshot)
+    ladder = snapshot.ladder
+    route = routes.find_route(snapshot)
     if snapshot.shutting_down or _get_check(snapshot) is None:
         return None
     result = _get_history(snapshot).last_result
@@ -71,7 +72,8 @@ def decide_change(snapshot: Snapshot) -> Change | None:
 
 def is_refuted(snapshot: Snapshot) -> bool:
     """Whether clients have got answers long after the test began to fail. Ranks take a direct test for a client."""
-    history, route = _get_history(snapshot), routes.find_route(snapshot)
+    history = _get_history(snapshot)
+    route = routes.find_route(snapshot)
     if route is None or not route.clients_succeed or history.last_result.measurements.get("just_narrowed"):
         return False
     return bool(history.consecutive_failures) and snapshot.now - history.failing_since >= CLIENT_WINDOW_S
@@ -127,7 +129,8 @@ def _list_remedies(route: ServiceRoute, test: Measurements, snapshot: Snapshot) 
     remedies: dict[Remedy, tuple[str, ...]] = {} if test.get("ranks_fail") else {Remedy.ROUTER: ()}
     if test.get("ranks_answer"):
         return remedies
-    decode, layouts = snapshot.router_layout.decode, snapshot.group_layouts
+    decode = snapshot.router_layout.decode
+    layouts = snapshot.group_layouts
     if decode and not set(route.groups) <= {decode, *layouts[decode].coupled_groups}:
         remedies[Remedy.DECODE] = (decode,)
     remedies[Remedy.GROUPS] = route.groups
@@ -138,7 +141,8 @@ def _list_remedies(route: ServiceRoute, test: Measurements, snapshot: Snapshot) 
 
 def _follow_failed_start(snapshot: Snapshot) -> Change | None:
     """Restart prefill if a new decode group fails its start at the KV transfer. The router is not tested then."""
-    ladder, layout = snapshot.ladder, snapshot.router_layout
+    ladder = snapshot.ladder
+    layout = snapshot.router_layout
     record = get_group_record(layout.decode, snapshot) if layout.decode else None
     if record is None or record.cause.reason not in _START_FAILURES or TRANSFER_DETAIL not in record.cause.detail:
         return None
@@ -156,7 +160,8 @@ def _follow_failed_start(snapshot: Snapshot) -> Change | None:
 
 
 def _take_step(remedy: Remedy, groups: tuple[str, ...], snapshot: Snapshot) -> Change:
-    ladder, is_router = snapshot.ladder, remedy is Remedy.ROUTER
+    ladder = snapshot.ladder
+    is_router = remedy is Remedy.ROUTER
     instance = snapshot.components[ROUTER].instance if is_router else ""
     step = Step(remedy, Cause(Reason.SERVICE_FAILED, ""), routes.get_generations(groups, snapshot), instance)
     text = f"step {len(ladder.steps) + 1} is {_describe_step(step)}"
@@ -190,7 +195,8 @@ def _is_pending(step: Step, snapshot: Snapshot) -> bool:
 
 def find_obstacle(snapshot: Snapshot) -> str:
     """Return why no remedy is tried unless an operator acts, or an empty string."""
-    ladder, check = snapshot.ladder, _get_check(snapshot)
+    ladder = snapshot.ladder
+    check = _get_check(snapshot)
     targets = (ROUTER, *snapshot.router_layout.groups, CACHE_GROUP)
     if ladder.is_exhausted:
         return "no remedy has helped"
@@ -209,7 +215,8 @@ def find_obstacle(snapshot: Snapshot) -> str:
 
 def describe_failure(snapshot: Snapshot) -> Cause:
     """Return the present failure, with the step, or with why there is no further one."""
-    ladder, obstacle = snapshot.ladder, find_obstacle(snapshot)
+    ladder = snapshot.ladder
+    obstacle = find_obstacle(snapshot)
     steps = [_describe_step(step) for step in ladder.steps]
     state = obstacle or (f"step {len(steps)} is {steps.pop()}" if steps else "no remedy is due yet")
     tried = f" (tried: {', '.join(steps)})" if steps else ""

@@ -28,7 +28,9 @@ def get_missing_bytes(worker: ComponentView) -> int:
 
 def find_shortage(worker: ComponentView) -> Cause | None:
     """Return why the worker cannot start now, with advice. The reason is CONFIGURATION if it never can."""
-    missing, required, memory = get_missing_bytes(worker), worker.spec.required_memory, worker.memory
+    missing = get_missing_bytes(worker)
+    required = worker.spec.required_memory
+    memory = worker.memory
     if not missing or required is None or memory is None:
         return None
     if memory.total_bytes < required.size_bytes:

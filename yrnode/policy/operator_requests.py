@@ -24,7 +24,8 @@ ACCEPT_TIMEOUT_S = 10.0
 
 def decide_request_actions(snapshot: Snapshot) -> list[Action]:
     """Accept newer requests from etcd. If there are none, publish this node's and remove its fence."""
-    saved, stored = snapshot.operator_requests, snapshot.cluster.operator_requests
+    saved = snapshot.operator_requests
+    stored = snapshot.cluster.operator_requests
     accept = [
         Action(ClusterOperation.ACCEPT_REQUEST, target, _create_cause(request), request=request)
         for target, request in stored.items()
@@ -115,7 +116,8 @@ def find_requested_rollouts(snapshot: Snapshot) -> dict[str, RolloutRequest]:
 
 def find_draining_groups(snapshot: Snapshot) -> dict[str, RestartRequest]:
     """Return the groups of this node that still finish their requests before a restart."""
-    pending, groups = find_pending_restarts(snapshot), snapshot.groups
+    pending = find_pending_restarts(snapshot)
+    groups = snapshot.groups
     return {name: pending[name] for name in pending if name in groups and groups[name].restart_request is None}
 
 

@@ -11,8 +11,9 @@ from yrnode.model.snapshot import GroupView, Snapshot
 from yrnode.model.spec import Account
 from yrnode.model.weights import WeightSource
 
-RESERVE_SHARE, MIN_RESERVE_BYTES = 0.1, 1024**3
-"""Of all memory, for the processes that are about to start."""
+# Of all memory, for the processes that are about to start.
+RESERVE_SHARE = 0.1
+MIN_RESERVE_BYTES = 1024**3
 DueStart = tuple[str, int, GroupState]
 """Group, generation and state. A group may wait for hours between its stop and its start, so both count."""
 

@@ -57,7 +57,8 @@ def decide_restart(
     """`failure_count`: before this failure. `exemption`: why this one does not count, such as "it was a drill"."""
     if cause.reason not in COUNTED_REASONS:
         return RestartDecision(cause, failure_count, RETRY_DELAY_S if cause.reason in HOST_PROBLEMS else 0.0)
-    count, limit = min(failure_count + 1, END - 1), snapshot.settings.restart_limit
+    count = min(failure_count + 1, END - 1)
+    limit = snapshot.settings.restart_limit
     is_damaged = cause.reason is Reason.DATA_CORRUPTED and count > DAMAGED_DATA_RESTARTS
     if cause.reason is Reason.CONFIGURATION or is_damaged:
         return RestartDecision(cause, count, None)

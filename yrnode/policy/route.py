@@ -18,7 +18,8 @@ from yrnode.policy.rank_faults import list_rank_faults
 def find_route(snapshot: Snapshot) -> ServiceRoute | None:
     """For the router's node. None while a request cannot succeed for a known reason: it is not tested then, because
     each request that fails at decode holds blocks of prefill."""
-    layout, router = snapshot.router_layout, snapshot.components.get(ROUTER)
+    layout = snapshot.router_layout
+    router = snapshot.components.get(ROUTER)
     groups = tuple(name for name in layout.groups if _is_routed(name, snapshot))
     if router is None or router.state is not ComponentState.READY or not layout.can_serve_with(groups):
         return None

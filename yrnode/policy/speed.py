@@ -11,7 +11,8 @@ from dataclasses import dataclass, field
 SLOW_FACTOR = 3.0
 MIN_DIFFERENCE_S = 0.25
 """A smaller difference may come from the host or the network."""
-REQUIRED_TIMINGS, KEPT_TIMINGS = 5, 200
+REQUIRED_TIMINGS = 5
+KEPT_TIMINGS = 200
 
 
 @dataclass(frozen=True)

@@ -41,7 +41,8 @@ def evaluate_account_setup(specs: Sequence[ComponentSpec]) -> list[Finding]:
     found = []
     for key, account in dict.fromkeys((get_user_key(spec), spec.account) for spec in specs if spec.account):
         if account.uid < 0:
-            message, advice = f"this host has no user {account.name}", "create it or correct the name"
+            message = f"this host has no user {account.name}"
+            advice = "create it or correct the name"
         elif missing:
             message = f"yrnode cannot start processes as {account.name} without {', '.join(missing)}"
             advice = f"run yrnode as root with these capabilities, or remove {key}"

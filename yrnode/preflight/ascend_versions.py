@@ -14,8 +14,11 @@ from yrnode.preflight.finding import UNVERIFIED_ON_HARDWARE, Finding, PreflightC
 from yrnode.preflight.versions import is_at_least
 from yrnode.process.paths import read_text
 
-CANN, DRIVER = "CANN", "driver"
-MIN_CANN, MIN_DRIVER, MIN_DRIVER_REMOTE_H2D = "8.5.0", "25.2.3", "25.5.0"
+CANN = "CANN"
+DRIVER = "driver"
+MIN_CANN = "8.5.0"
+MIN_DRIVER = "25.2.3"
+MIN_DRIVER_REMOTE_H2D = "25.5.0"
 HOME_VARIABLES = ("ASCEND_HOME_PATH", "ASCEND_TOOLKIT_HOME")
 DEFAULT_HOMES = ("/usr/local/Ascend/cann", "/usr/local/Ascend/ascend-toolkit/latest")
 CANN_SCRIPTS = ("/usr/local/Ascend/ascend-toolkit/set_env.sh", "/usr/local/Ascend/nnal/atb/set_env.sh")
@@ -24,7 +27,8 @@ DRIVER_INFO = "/usr/local/Ascend/driver/version.info"
 
 
 def check_ascend_versions(context: PreflightContext) -> list[Finding]:
-    versions, npu = read_ascend_versions(context.root, context.host.engine_env), npus.has_npus(context)
+    versions = read_ascend_versions(context.root, context.host.engine_env)
+    npu = npus.has_npus(context)
     remote_h2d = bool(context.host.cluster.datasystem.remote_h2d)
     return [evaluate_cann(versions.get(CANN, ""), npu), evaluate_driver(versions.get(DRIVER, ""), npu, remote_h2d)]
 
@@ -33,7 +37,8 @@ def check_cann_environment(context: PreflightContext) -> list[Finding]:
     ranks = [spec for spec in context.specs if spec.kind == "rank"]
     if not ranks or not npus.has_npus(context):
         return [Finding.not_applicable(CANN_ENVIRONMENT, "no rank with NPUs")]
-    variable, advice = HOME_VARIABLES[0], f"write env_from: [{', '.join(CANN_SCRIPTS)}]"
+    variable = HOME_VARIABLES[0]
+    advice = f"write env_from: [{', '.join(CANN_SCRIPTS)}]"
     if not all(rank.env.get(variable) for rank in ranks):
         needed = f"the variables of set_env.sh ({UNVERIFIED_ON_HARDWARE})"
         return [Finding.blocker(CANN_ENVIRONMENT, f"the ranks get no {variable}", needed, advice)]

@@ -23,7 +23,8 @@ RENEW_OWN = (
 
 
 def check_certificates(context: PreflightContext) -> list[Finding]:
-    cluster, node = context.host.cluster, context.host.node
+    cluster = context.host.cluster
+    node = context.host.node
     tls = cluster.etcd.tls
     own = {tls.ca, tls.cert} if tls is not None and tls.directory else set()
     found = []
@@ -66,7 +67,8 @@ def find_foreign_certificates(cluster: Cluster, node: str) -> Iterator[Finding]:
 
 def evaluate_certificates(file: Path, expiry: float, now: float, advice: str) -> Finding:
     """`expiry` and `now` are wall seconds."""
-    date, days = time.strftime("%Y-%m-%d", time.gmtime(expiry)), (expiry - now) / DAY_S
+    date = time.strftime("%Y-%m-%d", time.gmtime(expiry))
+    days = (expiry - now) / DAY_S
     if days <= 0:
         return Finding.blocker(NAME, f"{file} expired on {date}", "a valid certificate", advice)
     if days < MIN_DAYS:

@@ -61,7 +61,8 @@ def run_command(argv: Sequence[str], env: Env = None, timeout_s: float = TIMEOUT
     finally:
         for pipe in filter(None, (process.stdout, process.stderr)):
             pipe.close()
-    output, error = out.decode("utf-8", "replace"), err.decode("utf-8", "replace").strip()
+    output = out.decode("utf-8", "replace")
+    error = err.decode("utf-8", "replace").strip()
     if process.returncode == 0:
         return CommandResult(output)
     message = (error or output.strip() or "no message").splitlines()[-1]

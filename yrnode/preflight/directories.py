@@ -54,7 +54,8 @@ def _list_socket_paths(context: PreflightContext) -> Iterator[tuple[str, Path, i
             longest = max(spec.created_dirs, key=lambda directory: len(os.fsencode(directory)))
             yield f"sockets of {spec.name}", longest / _ENGINE_SOCKET, MAX_SOCKET_PATH_BYTES
         if spec.kind == "worker":
-            directory, limit = datasystem.get_socket_dir(spec), datasystem.MAX_SOCKET_DIR_BYTES
+            directory = datasystem.get_socket_dir(spec)
+            limit = datasystem.MAX_SOCKET_DIR_BYTES
             yield "the directory of the worker's sockets", directory, limit
 
 

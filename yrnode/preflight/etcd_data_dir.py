@@ -10,7 +10,8 @@ NAME = "etcd data"
 
 
 def check_etcd_data_dir(context: PreflightContext) -> list[Finding]:
-    host, owner = context.host, get_owner(context.host)
+    host = context.host
+    owner = get_owner(context.host)
     found = []
     for spec in context.specs:
         directory = spec.data_dir

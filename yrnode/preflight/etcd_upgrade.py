@@ -42,12 +42,14 @@ def check_etcd_upgrade(context: PreflightContext) -> list[Finding]:
 
 def evaluate_etcd_upgrade(running: str, cluster: str, new: str) -> list[Finding]:
     """`cluster`: the version of the data, which rises when all members have been upgraded."""
-    running_key, new_key = parse_version(running), parse_version(new)
+    running_key = parse_version(running)
+    new_key = parse_version(new)
     if running_key is None or new_key is None:
         return []
     # Before its first quorum, a member reports no version of the cluster.
     major, minor = (parse_version(cluster) or running_key)[0][:2]
-    own_minor, new_minor = running_key[0][:2], new_key[0][:2]
+    own_minor = running_key[0][:2]
+    new_minor = new_key[0][:2]
     message = f"bin.etcd is {new}, and this node's member runs {running} in a cluster of version {major}.{minor}"
     if new_minor == own_minor:
         return []

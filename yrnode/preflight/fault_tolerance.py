@@ -11,12 +11,15 @@ from yrnode.config.layout import has_fault_tolerance, list_node_groups
 from yrnode.preflight.finding import Finding, PreflightContext
 
 NAME = "fault tolerance"
-PEER_TIMEOUT, ENGINE_TIMEOUT = "cpu-distributed-timeout-seconds", "engine_recovery_timeout_sec"
-DEFAULT_PEER_TIMEOUT_S, DEFAULT_ENGINE_TIMEOUT_S = 1800.0, 120.0
+PEER_TIMEOUT = "cpu-distributed-timeout-seconds"
+ENGINE_TIMEOUT = "engine_recovery_timeout_sec"
+DEFAULT_PEER_TIMEOUT_S = 1800.0
+DEFAULT_ENGINE_TIMEOUT_S = 120.0
 
 
 def check_fault_tolerance(context: PreflightContext) -> list[Finding]:
-    cluster, node = context.host.cluster, context.host.node
+    cluster = context.host.cluster
+    node = context.host.node
     return [
         finding
         for name, group in list_node_groups(cluster, node).items()
@@ -26,7 +29,8 @@ def check_fault_tolerance(context: PreflightContext) -> list[Finding]:
 
 
 def evaluate_timeouts(group: str, args: Mapping[str, Any], recovery_s: float) -> Iterator[Finding]:
-    peer_s, engine_s = _read_peer_timeout(args), _read_engine_timeout(args)
+    peer_s = _read_peer_timeout(args)
+    engine_s = _read_engine_timeout(args)
     if peer_s >= recovery_s:
         yield Finding.warning(
             NAME,

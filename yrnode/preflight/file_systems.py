@@ -9,7 +9,8 @@ from pathlib import Path
 from yrnode.preflight.finding import Finding, PreflightContext
 from yrnode.process.paths import parse_mounts
 
-NAME, LIVENESS = "file system", "liveness file"
+NAME = "file system"
+LIVENESS = "liveness file"
 LIVENESS_FLAG = "liveness_check_path"
 REMOTE = ("nfs", "cifs", "smb", "9p", "ceph", "lustre", "glusterfs", "fuse", "virtiofs", "gpfs", "vfat", "exfat")
 """Prefixes of file systems that another machine serves, or that do not support sockets and their permissions."""
@@ -44,7 +45,8 @@ def evaluate_file_systems(places: Mapping[str, tuple[Path, str]]) -> Finding:
 
 def evaluate_liveness_path(path: Path) -> Finding:
     """Check a path from `datasystem.args`. By default, yrnode puts the file into state_dir."""
-    key, directory = f"datasystem.args.{LIVENESS_FLAG}", path.parent
+    key = f"datasystem.args.{LIVENESS_FLAG}"
+    directory = path.parent
     while not directory.exists() and directory != directory.parent:
         directory = directory.parent
     problem = ""

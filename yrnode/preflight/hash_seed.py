@@ -10,7 +10,8 @@ from yrnode.config.cluster import Cluster
 from yrnode.config.layout import list_group_nodes
 from yrnode.preflight.finding import Finding, PreflightContext
 
-NAME, HASH_SEED_VARIABLE = "hash seed", "PYTHONHASHSEED"
+NAME = "hash seed"
+HASH_SEED_VARIABLE = "PYTHONHASHSEED"
 
 
 def check_hash_seed(context: PreflightContext) -> list[Finding]:
@@ -31,7 +32,8 @@ def list_sharing_groups(cluster: Cluster) -> list[list[str]]:
 
 
 def _share_blocks(cluster: Cluster, first: str, second: str) -> bool:
-    a, b = cluster.groups[first], cluster.groups[second]
+    a = cluster.groups[first]
+    b = cluster.groups[second]
     return a.model == b.model or a.peer == second or b.peer == first
 
 

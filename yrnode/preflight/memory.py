@@ -13,15 +13,20 @@ from yrnode.model.standby import STANDBY_BYTES
 from yrnode.policy.read_ahead import compute_budget
 from yrnode.preflight.finding import Finding, PreflightContext
 
-HUGE, PLAIN, START = "huge pages", "memory", "worker's start timeout"
+HUGE = "huge pages"
+PLAIN = "memory"
+START = "worker's start timeout"
 STANDBY = "standby"
 SHM = "/dev/shm"  # noqa: S108  the check's name
 HUGE_PAGES_START_S = 600.0
 HUGE_PAGES_THRESHOLD = 21 * 1024**3
 """The deployment guide recommends huge pages for more shared memory than this."""
-BROADCAST, RESPONSE = 160 * 1024**2, 240 * 1024**2
-"""Measured sizes of vLLM's queues: one from an engine to all its workers, and one back from each worker."""
-PAGE_SIZE, WHEEL_PAGE_SIZE = "page size", 4096
+BROADCAST = 160 * 1024**2
+"""The measured size of vLLM's queue from an engine to all its workers."""
+RESPONSE = 240 * 1024**2
+"""The measured size of the queue back from each worker."""
+PAGE_SIZE = "page size"
+WHEEL_PAGE_SIZE = 4096
 """The datasystem's public wheels need 4 KiB pages."""
 _MIB = 1024**2
 _SIZE_KEY = "datasystem.shared_memory"
@@ -54,11 +59,10 @@ def _check_standbys(context: PreflightContext) -> list[Finding]:
     if status is None:
         return [Finding.not_applicable(STANDBY, "not reported by the kernel")]
     needs = (spec.required_memory for spec in context.specs if spec.required_memory is not None)
-    free, size = compute_budget(status, next(needs, None), 0), len(ranks) * STANDBY_BYTES
-    message, needed = (
-        f"{free // _MIB} MiB free beside the worker and a reserve",
-        f"{size // _MIB} MiB for the standbys",
-    )
+    free = compute_budget(status, next(needs, None), 0)
+    size = len(ranks) * STANDBY_BYTES
+    message = f"{free // _MIB} MiB free beside the worker and a reserve"
+    needed = f"{size // _MIB} MiB for the standbys"
     if free >= size:
         return [Finding.ok(STANDBY, message, needed)]
     return [Finding.warning(STANDBY, message, needed, "give this host or container more, or remove standby: true")]
@@ -95,9 +99,11 @@ def parse_huge_page_size(meminfo: str) -> int:
 
 def evaluate_huge_pages(size: int, status: MemoryStatus, page_size: int, available: int) -> Finding:
     """All in bytes. `size`: of the shared memory; `available`: memory that can still become huge pages."""
-    pages, free = -(-size // page_size), max(0, status.free_bytes) // page_size
+    pages = -(-size // page_size)
+    free = max(0, status.free_bytes) // page_size
     total = status.total_bytes // page_size
-    message, needed = f"{free} huge pages of {page_size // _MIB} MiB free", f"{pages} for {_SIZE_KEY}"
+    message = f"{free} huge pages of {page_size // _MIB} MiB free"
+    needed = f"{pages} for {_SIZE_KEY}"
     if free >= pages:
         return Finding.ok(HUGE, message, needed)
     advice = f"echo {pages + total - free} > /proc/sys/vm/nr_hugepages"
@@ -111,7 +117,8 @@ def evaluate_huge_pages(size: int, status: MemoryStatus, page_size: int, availab
 
 def evaluate_plain_memory(size: int, status: MemoryStatus) -> Finding:
     message = f"{max(0, status.free_bytes) // _MIB} MiB free, {status.source}"
-    needed, advice = f"{size // _MIB} MiB for {_SIZE_KEY}", f"lower {_SIZE_KEY}"
+    needed = f"{size // _MIB} MiB for {_SIZE_KEY}"
+    advice = f"lower {_SIZE_KEY}"
     if status.free_bytes >= size:
         return Finding.ok(PLAIN, message, needed)
     if status.total_bytes >= size:
@@ -131,7 +138,8 @@ def recommend_huge_pages(need: MemoryRequirement) -> list[Finding]:
 def _check_queue_memory(context: PreflightContext) -> Finding:
     if context.node_running:
         return Finding.not_applicable(SHM, "used by the running ranks")
-    cluster, devices = context.host.cluster, []
+    cluster = context.host.cluster
+    devices = []
     for server in list_node_servers(cluster, context.host.node):
         devices += [get_devices_per_rank(cluster.groups[server.group])] * server.rank_count
     try:
@@ -144,7 +152,8 @@ def _check_queue_memory(context: PreflightContext) -> Finding:
 def evaluate_queue_memory(devices: Iterable[int], free: int) -> Finding:
     """`devices`: how many each rank of this node has. The worker's memory is not in /dev/shm."""
     size = sum(BROADCAST + RESPONSE * count for count in devices)
-    message, needed = f"{free // _MIB} MiB free", f"up to {size // _MIB} MiB for the ranks' queues"
+    message = f"{free // _MIB} MiB free"
+    needed = f"up to {size // _MIB} MiB for the ranks' queues"
     if free >= size:
         return Finding.ok(SHM, message, needed)
     advice = f"start the container with --shm-size={-(-size // 1024**3) + 1}g, or remount /dev/shm with a larger size"

@@ -53,7 +53,8 @@ def evaluate_model_access(path: Path) -> str:
 
 
 def check_model_files(context: PreflightContext) -> list[Finding]:
-    node, found = context.host.node, []
+    node = context.host.node
+    found = []
     for name, group in list_node_groups(context.host.cluster, node).items():
         path = Path(group.model)
         if path.is_dir() and path.is_absolute():
@@ -64,7 +65,8 @@ def check_model_files(context: PreflightContext) -> list[Finding]:
 
 
 def evaluate_model_files(name: str, group: Group, node: str, path: Path) -> list[Finding]:
-    title, args = f"model of {name}", merge_node_args(group, node)
+    title = f"model of {name}"
+    args = merge_node_args(group, node)
     has_own_config = not (args.get("hf-config-path") or args.get("config-format"))
     config = load_model_config(path) if has_own_config else {}
     found = []
@@ -104,7 +106,8 @@ def list_model_files(path: Path) -> dict[str, int]:
 
 
 def _check_files(title: str, path: Path, args: Mapping[str, Any]) -> Iterator[Finding]:
-    sizes, load_format = list_model_files(path), str(args.get("load-format") or "auto")
+    sizes = list_model_files(path)
+    load_format = str(args.get("load-format") or "auto")
     if load_format in LOCAL_FORMATS:
         indexes = {} if load_format in _FORMATS_WITHOUT_INDEX else read_weight_indexes(path)
         yield from _check_weights(title, path, sizes, indexes)
@@ -167,7 +170,8 @@ def _find_problem(path: Path, file: str, sizes: Mapping[str, int]) -> str:
 
 
 def _check_length(title: str, config: Mapping[str, Any], args: Mapping[str, Any]) -> Iterator[Finding]:
-    length, maximum = parse_model_length(args.get("max-model-len")), get_max_context(config)
+    length = parse_model_length(args.get("max-model-len"))
+    maximum = get_max_context(config)
     if length is not None and maximum is not None and length > maximum:
         needed = f"at most {maximum}, the model's max_position_embeddings"
         yield Finding.warning(title, f"max-model-len is {length}", needed, f"write max-model-len: {maximum} or less")

@@ -22,7 +22,8 @@ SAFE_DEAD_TIMEOUT_S = 90.0
 
 
 def check_network(context: PreflightContext) -> list[Finding]:
-    node, interfaces = context.host.cluster.nodes[context.host.node], list_interfaces()
+    node = context.host.cluster.nodes[context.host.node]
+    interfaces = list_interfaces()
     up = frozenset(name for name, status in psutil.net_if_stats().items() if status.isup)
     envs = {spec.name: spec.env for spec in context.specs if spec.kind == "rank"}
     return [
@@ -37,7 +38,8 @@ def evaluate_network_interface(
     """`nic`: from the cluster file. A missing address only gets a warning here, because it blocks the ports too."""
     owner = find_interface(address, interfaces)
     if nic is not None and nic not in interfaces:
-        needed, advice = f"one of {', '.join(sorted(interfaces))}", f"correct nodes.{node}.nic, or remove it"
+        needed = f"one of {', '.join(sorted(interfaces))}"
+        advice = f"correct nodes.{node}.nic, or remove it"
         return Finding.start_blocker(NAME, f"there is no {nic}", needed, advice)
     if nic is not None and address not in interfaces[nic] and owner not in (None, nic):
         # This may work if the two interfaces reach each other, so it does not block the start.
@@ -66,7 +68,8 @@ def evaluate_network_variables(envs: Mapping[str, Mapping[str, str]], interfaces
                 exists = not is_name or any(name.startswith(value) for name in interfaces)
             if value and not exists:
                 ranks_by_problem.setdefault(f"{variable} is {value}", []).append(rank)
-    needed, advice = "an interface or address of this host", "correct it in env"
+    needed = "an interface or address of this host"
+    advice = "correct it in env"
     messages = (
         f"{p}, which this host does not have, for {', '.join(ranks)}" for p, ranks in ranks_by_problem.items()
     )
@@ -74,7 +77,8 @@ def evaluate_network_variables(envs: Mapping[str, Mapping[str, str]], interfaces
 
 
 def check_node_address(context: PreflightContext) -> list[Finding]:
-    cluster, node = context.host.cluster, context.host.node
+    cluster = context.host.cluster
+    node = context.host.node
     if not needs_address_check(cluster, node):
         return []
     result = check_address(cluster, node)
@@ -89,7 +93,8 @@ def check_network_timeout(context: PreflightContext) -> list[Finding]:
     limits = {"the stall_timeout of rank.progress": min(stalls, default=math.inf)}
     if any(spec.kind == "worker" for spec in context.specs):
         limits["datasystem.node_dead_timeout"] = cluster.datasystem.node_dead_timeout
-    message, advice = f"network.timeout is {cluster.network.timeout:g} s", "lower the first or raise the second"
+    message = f"network.timeout is {cluster.network.timeout:g} s"
+    advice = "lower the first or raise the second"
     found = [
         Finding.warning(
             "network timeout", message, f"less than {key}, which causes restarts after {limit_s:g} s", advice

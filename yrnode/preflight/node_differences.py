@@ -22,7 +22,8 @@ from yrnode.store.errors import StoreError
 from yrnode.store.http_transport import run_with_timeout
 from yrnode.store.keys import ClusterKeys
 
-NAME, CLOCKS = "other nodes", "clocks of other nodes"
+NAME = "other nodes"
+CLOCKS = "clocks of other nodes"
 ETCD_TIMEOUT_S = 2.0
 MAX_OFFSET_S = 1.0
 
@@ -52,7 +53,8 @@ def check_node_differences(context: PreflightContext) -> list[Finding]:
 
 
 async def _read_registrations(cluster: Cluster) -> dict[str, NodeRegistration]:
-    keys, store = ClusterKeys(cluster.cluster), connect(cluster, timeout_s=ETCD_TIMEOUT_S)
+    keys = ClusterKeys(cluster.cluster)
+    store = connect(cluster, timeout_s=ETCD_TIMEOUT_S)
     try:
         listing = await store.list(keys.nodes)
     finally:
@@ -71,7 +73,8 @@ def parse_peer_status(peers: Mapping[str, Mapping[str, object]]) -> dict[str, Ot
     """The registered nodes in `peers` of the daemon's status."""
     nodes = {}
     for name, peer in peers.items():
-        differences, offset_s = peer.get("differences"), peer.get("clock_offset_s")
+        differences = peer.get("differences")
+        offset_s = peer.get("clock_offset_s")
         if peer.get("up"):
             lines = [str(line) for line in differences] if isinstance(differences, list) else []
             nodes[name] = OtherNode(lines, float(offset_s) if isinstance(offset_s, int | float) else None)
@@ -82,7 +85,8 @@ def evaluate_node_differences(others: Mapping[str, OtherNode], nodes: Collection
     """`others`: the registered nodes; `nodes`: all nodes of the cluster file."""
     count = len(nodes) - 1
     absent = f", {count - len(others)} not started yet" if count > len(others) else ""
-    needed, advice = "the same on all nodes", "make it the same, then restart that yrnode"
+    needed = "the same on all nodes"
+    advice = "make it the same, then restart that yrnode"
     found = [
         Finding.warning(NAME, f"{name} has {line}", needed, advice)
         for name, other in others.items()

@@ -19,7 +19,8 @@ from yrnode.preflight.probe import NoResult
 
 def collect_node_facts(context: PreflightContext) -> dict[str, str]:
     """The known facts, by the name that is shown to people. This runs the ranks' Python."""
-    host, ranks = context.host, [spec for spec in context.specs if spec.kind == "rank"]
+    host = context.host
+    ranks = [spec for spec in context.specs if spec.kind == "rank"]
     facts = {
         "page size": str(os.sysconf("SC_PAGE_SIZE")),
         **ascend_versions.read_ascend_versions(context.root, host.engine_env),

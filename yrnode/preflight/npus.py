@@ -14,8 +14,10 @@ from yrnode.preflight.command import CommandResult, run_command, run_commands
 from yrnode.preflight.finding import UNVERIFIED_ON_HARDWARE, Finding, PreflightContext
 from yrnode.preflight.npu_smi import NpuDevice, parse_npu_info
 
-NAME, TOOL = "NPUs", "npu-smi"
-LINKS, LINK_TOOL = "NPU links", "hccn_tool"
+NAME = "NPUs"
+TOOL = "npu-smi"
+LINKS = "NPU links"
+LINK_TOOL = "hccn_tool"
 TOOL_PATH = "/usr/local/sbin:/usr/local/bin:/usr/local/Ascend/driver/tools"
 _LINK_STATUS = re.compile(r"link status\s*:\s*(\w+)", re.IGNORECASE)
 
@@ -39,7 +41,8 @@ def get_required_devices(context: PreflightContext) -> dict[int, float]:
 def check_npus(context: PreflightContext) -> list[Finding]:
     if not has_npus(context):
         return [Finding.not_applicable(NAME, f"no {TOOL} and no /dev/davinci*: ranks run without NPUs")]
-    required, path = get_required_devices(context), find_driver_tool(context.host.engine_env, TOOL)
+    required = get_required_devices(context)
+    path = find_driver_tool(context.host.engine_env, TOOL)
     if not required:
         return [Finding.not_applicable(NAME, "no rank on this node")]
     if path is None:
@@ -80,7 +83,8 @@ def _evaluate_device(device: NpuDevice, share: float) -> list[Finding]:
     if device.health != "OK":
         create = Finding.warning if device.health == "Warning" else Finding.blocker
         advice = f"see {TOOL} info -t health -i {device.card}, or do not use the device"
-        message, needed = f"device {device.number} is {device.health}", f"health OK ({UNVERIFIED_ON_HARDWARE})"
+        message = f"device {device.number} is {device.health}"
+        needed = f"health OK ({UNVERIFIED_ON_HARDWARE})"
         found.append(create(NAME, message, needed, advice))
     if device.lacks_memory(share):
         users = ", ".join(device.processes) or "an unknown process"
@@ -100,9 +104,11 @@ def check_npu_links(context: PreflightContext) -> list[Finding]:
         return [Finding.not_applicable(LINKS, "no NPUs")]
     if len(context.host.cluster.nodes) == 1:
         return [Finding.not_applicable(LINKS, "this is the only node")]
-    path, devices = find_driver_tool(context.host.engine_env, LINK_TOOL), sorted(get_required_devices(context))
+    path = find_driver_tool(context.host.engine_env, LINK_TOOL)
+    devices = sorted(get_required_devices(context))
     if path is None:
-        message, needed = f"no {LINK_TOOL}", f"{LINK_TOOL} to check them"
+        message = f"no {LINK_TOOL}"
+        needed = f"{LINK_TOOL} to check them"
         return [Finding.warning(LINKS, message, needed, f"mount {LINK_TOOL} into the container")]
     results = run_commands([build_link_command(path, device) for device in devices], context.host.engine_env)
     return [evaluate_npu_links(dict(zip(devices, results, strict=True)))]

@@ -18,7 +18,9 @@ from yrnode.preflight.directories import get_owner
 from yrnode.preflight.finding import UNVERIFIED_ON_HARDWARE, Finding, PreflightContext
 from yrnode.process import instance_token
 
-NAME, RANGE, HCCL = "ports", "port range", "HCCL's ports"
+NAME = "ports"
+RANGE = "port range"
+HCCL = "HCCL's ports"
 MOONCAKE = "Mooncake's ports"
 _RANGE = "/proc/sys/net/ipv4/ip_local_port_range"
 _RESERVED = "/proc/sys/net/ipv4/ip_local_reserved_ports"
@@ -26,7 +28,8 @@ _RESERVED = "/proc/sys/net/ipv4/ip_local_reserved_ports"
 
 def check_ports(context: PreflightContext) -> list[Finding]:
     """A port in use only delays the start of its component, so `yrnode run` starts anyway."""
-    host, found = context.host, []
+    host = context.host
+    found = []
     for spec in context.specs:
         for port in spec.required_ports:
             conflict = ports.find_port_conflict(port.host, port.port)

@@ -12,15 +12,18 @@ from yrnode.preflight.command import CommandResult, run_commands
 from yrnode.preflight.finding import Finding, PreflightContext
 from yrnode.preflight.versions import is_at_least, parse_version
 
-ETCD, DSCLI = "etcd version", "dscli version"
-FIRST_LOSSY, LAST_LOSSY = "3.5.0", "3.5.2"
-"""If they are killed under load, some members can lose committed transactions (etcd-io/etcd #13766)."""
+ETCD = "etcd version"
+DSCLI = "dscli version"
+# If they are killed under load, some members can lose committed transactions (etcd-io/etcd #13766).
+FIRST_LOSSY = "3.5.0"
+LAST_LOSSY = "3.5.2"
 _ETCD = re.compile(r"etcd Version:\s*(\S+)")
 _DSCLI = re.compile(r"dscli\s+(\d\S*)")
 
 
 def check_program_versions(context: PreflightContext) -> list[Finding]:
-    cluster, etcd_nodes = context.host.cluster, list_etcd_nodes(context.host.cluster)
+    cluster = context.host.cluster
+    etcd_nodes = list_etcd_nodes(context.host.cluster)
     # etcd reads its flags from ETCD_*. Python would write compiled files.
     env = {name: value for name, value in context.host.caller_env.items() if not name.startswith("ETCD")}
     env["PYTHONDONTWRITEBYTECODE"] = "1"
@@ -47,7 +50,8 @@ def evaluate_etcd_version(result: CommandResult, members: int) -> Finding:
         return _create_unknown(ETCD, "etcd", result)
     needed = f"any but {FIRST_LOSSY} to {LAST_LOSSY}"
     if is_at_least(version, FIRST_LOSSY) and is_at_least(LAST_LOSSY, version):
-        message, advice = f"{version}, which can lose committed data", "install a later etcd, or name it as bin.etcd"
+        message = f"{version}, which can lose committed data"
+        advice = "install a later etcd, or name it as bin.etcd"
         return (Finding.blocker if members > 1 else Finding.warning)(ETCD, message, needed, advice)
     return Finding.ok(ETCD, version, needed)
 

@@ -14,7 +14,8 @@ from yrnode.config.programs import resolve_program
 from yrnode.model.errors import UsageError
 from yrnode.preflight.finding import Finding, PreflightContext
 
-NAME, WRITABLE = "programs", "writable programs"
+NAME = "programs"
+WRITABLE = "writable programs"
 
 
 def check_programs(context: PreflightContext) -> list[Finding]:
@@ -23,7 +24,8 @@ def check_programs(context: PreflightContext) -> list[Finding]:
 
 def evaluate_programs(host: Host) -> list[Finding]:
     """Return the programs that are missing or not executable."""
-    programs, router = host.cluster.bin, host.cluster.router
+    programs = host.cluster.bin
+    router = host.cluster.router
     needed = [("bin.dscli", programs.dscli, host.caller_env)] if host.cluster.datasystem.enabled else []
     if host.node in list_etcd_nodes(host.cluster):
         needed.append(("bin.etcd", programs.etcd, host.caller_env))
@@ -42,7 +44,8 @@ def evaluate_programs(host: Host) -> list[Finding]:
             message = f"{key}: there is no program {argv[0]}{where}"
             found.append(Finding.start_blocker(NAME, message, "", advice))
     if router is not None and router.node == host.node and router.script is not None and not router.script.is_file():
-        message, advice = f"router.script: there is no file {router.script}", "copy vllm-ascend's proxy there"
+        message = f"router.script: there is no file {router.script}"
+        advice = "copy vllm-ascend's proxy there"
         found.append(Finding.start_blocker(NAME, message, "", advice))
     return found
 
@@ -51,13 +54,15 @@ def check_writable_programs(context: PreflightContext) -> list[Finding]:
     """Programs of `bin` that root runs and every user can change."""
     run_by_root = {word for spec in context.specs if spec.account is None for word in spec.argv}
     found = []
-    host, router = context.host, context.host.cluster.router
+    host = context.host
+    router = context.host.cluster.router
     programs = {f"bin.{key}": argv for key, argv in host.cluster.bin if argv}
     if router is not None and router.kind == "ascend-proxy":
         programs.update([find_router_program(host, router)])
     for key, argv in programs.items():
         path = find_program(argv, host.engine_env)[0]
         if os.path.isabs(path) and path in run_by_root and find_world_writable_files(Path(path)):
-            message, advice = f"{key}: every user can write {path}, and root runs it", f"run: chmod o-w {path}"
+            message = f"{key}: every user can write {path}, and root runs it"
+            advice = f"run: chmod o-w {path}"
             found.append(Finding.start_blocker(WRITABLE, message, "", advice))
     return found

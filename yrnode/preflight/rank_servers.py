@@ -16,12 +16,14 @@ from yrnode.config.layout import Server
 from yrnode.preflight.directories import MAX_SOCKET_PATH_BYTES
 from yrnode.preflight.finding import Finding, PreflightContext
 
-ADDRESS, METRICS = "listen address", "metrics of ranks"
+ADDRESS = "listen address"
+METRICS = "metrics of ranks"
 
 
 def check_listen_addresses(context: PreflightContext) -> list[Finding]:
     """Also those of other nodes, because this one may have to reach them."""
-    cluster, node = context.host.cluster, context.host.node
+    cluster = context.host.cluster
+    node = context.host.node
     servers = [s for name in cluster.nodes for s in layout.list_node_servers(cluster, name) if s.port is not None]
     problems = [_find_excluded_client(cluster, server) for server in servers]
     problems += _find_socket_problems(cluster, [server for server in servers if server.node == node])
@@ -45,12 +47,14 @@ def check_metrics(context: PreflightContext) -> list[Finding]:
 
 def _find_excluded_client(cluster: Cluster, server: Server) -> str:
     """Why a server that only its own node can reach cannot work in this cluster, or an empty string."""
-    socket, address = layout.get_server_socket(cluster, server), layout.get_server_address(cluster, server)
+    socket = layout.get_server_socket(cluster, server)
+    address = layout.get_server_address(cluster, server)
     is_loopback = address != cluster.nodes[server.node].address and ip_address(address).is_loopback
     if socket is None and not is_loopback:
         return ""
     flag, place = ("uds", "a Unix socket") if socket else ("host", address)
-    router, reason = cluster.router, ""
+    router = cluster.router
+    reason = ""
     decode_groups = [name for name in cluster.groups if find_prefill_group(cluster, name) == server.group]
     nodes = {n for name in (server.group, *decode_groups) for n in layout.list_group_nodes(cluster.groups[name])}
     if router is not None and server.group in layout.list_router_groups(cluster):

@@ -33,8 +33,9 @@ from yrnode.preflight import (
 from yrnode.preflight.finding import Finding, PreflightContext, Severity
 
 Check = Callable[[PreflightContext], list[Finding]]
-QUICK_TIMEOUT_S, FULL_TIMEOUT_S = 2.0, 8.0
-"""For all checks together. One that a dead mount or a driver blocks is reported and left behind."""
+# For all checks together. One that a dead mount or a driver blocks is reported and left behind.
+QUICK_TIMEOUT_S = 2.0
+FULL_TIMEOUT_S = 8.0
 PROBES_TIMEOUT_S = 20.0
 START_CHECKS: Sequence[Check] = (
     programs.check_programs,

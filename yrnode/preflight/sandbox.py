@@ -23,10 +23,15 @@ UNPRIVILEGED_ID = 65534
 HARMLESS_DEVICES = ("/dev/null", "/dev/zero", "/dev/random", "/dev/urandom", "/dev/shm")  # noqa: S108
 
 _LIBC = ctypes.CDLL(None, use_errno=True)
-_PR_SET_NO_NEW_PRIVS, _CAPABILITY_VERSION = 38, 0x20080522
-_CREATE_RULESET, _ADD_RULE, _RESTRICT_SELF = 444, 445, 446
+_PR_SET_NO_NEW_PRIVS = 38
+_CAPABILITY_VERSION = 0x20080522
+_CREATE_RULESET = 444
+_ADD_RULE = 445
+_RESTRICT_SELF = 446
 _PATH_RULE = 1
-_WRITE_FILE, _READ_FILE, _CREATE_AND_REMOVE = 0x2, 0x4, 0x1FF0
+_WRITE_FILE = 0x2
+_READ_FILE = 0x4
+_CREATE_AND_REMOVE = 0x1FF0
 
 
 def _call_libc(name: str, *arguments: int | bytes) -> int:

@@ -35,7 +35,8 @@ def check_secret_files(file: str, cluster: Cluster) -> list[Finding]:
 
 
 def _list_secrets(file: Path, cluster: Cluster) -> Iterator[tuple[Path, str]]:
-    data, etcd = cluster.model_dump(mode="json"), cluster.etcd
+    data = cluster.model_dump(mode="json")
+    etcd = cluster.etcd
     # `tls` and `auth` only have paths of files.
     if find_secret_values({**data, "etcd": {**data["etcd"], "tls": None, "auth": None}}):
         yield file, "a secret"

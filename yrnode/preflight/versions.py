@@ -32,5 +32,6 @@ def parse_version(text: str) -> Key | None:
 
 def is_at_least(text: str, minimum: str) -> bool | None:
     """None if one of them is not a version."""
-    version, lowest = parse_version(text), parse_version(minimum)
+    version = parse_version(text)
+    lowest = parse_version(minimum)
     return None if version is None or lowest is None else version >= lowest

@@ -12,10 +12,19 @@ from pathlib import Path
 from yrnode.model.spec import ComponentSpec
 from yrnode.process.paths import make_passable, open_fd
 
-_ACCESS_ACL, _DEFAULT_ACL, _ACL_VERSION = "system.posix_acl_access", "system.posix_acl_default", 2
-_OWNER, _USER, _GROUP, _MASK, _OTHER = 0x01, 0x02, 0x04, 0x10, 0x20
+_ACCESS_ACL = "system.posix_acl_access"
+_DEFAULT_ACL = "system.posix_acl_default"
+_ACL_VERSION = 2
+_OWNER = 0x01
+_USER = 0x02
+_GROUP = 0x04
+_MASK = 0x10
+_OTHER = 0x20
 _NO_ID = 0xFFFFFFFF
-_ALL, _READ, _WRITE, _SEARCH = 7, 4, 2, 1
+_ALL = 7
+_READ = 4
+_WRITE = 2
+_SEARCH = 1
 
 
 def prepare_directories(spec: ComponentSpec) -> None:

@@ -188,7 +188,8 @@ class Instance:
         Returns the running processes. With a `table`, which maintenance passes regularly, the mapped memory is read
         less often once the instance has been ready for some time.
         """
-        now, ready_at = time.monotonic(), self.record.ready_at
+        now = time.monotonic()
+        ready_at = self.record.ready_at
         is_stable = table is not None and ready_at is not None and now - ready_at >= _START_PHASE_S
         processes = await asyncio.to_thread(self.list_processes, table)
         if not is_stable or now - self._memory_read_at >= _MEMORY_SCAN_PERIOD_S:

@@ -22,7 +22,8 @@ def format_header(name: str, instance: str, generation: int) -> bytes:
 def read_instance_output(path: Path, instance: str) -> list[str]:
     """The last lines that this instance wrote, at most 128 KiB, also from rotated files. Empty if none can be
     read."""
-    output, marker = b"", f" instance {instance} "
+    output = b""
+    marker = f" instance {instance} "
     for file in (path, *reversed(list_rotated_files(path))):
         output = read_end(file, MAX_OUTPUT_BYTES - len(output)) + output
         if len(output) >= MAX_OUTPUT_BYTES or marker.encode() in output:
@@ -33,7 +34,8 @@ def read_instance_output(path: Path, instance: str) -> list[str]:
 
 def read_blocks_backwards(path: Path, instance: str) -> Iterator[str]:
     """All that this instance wrote, in blocks of whole lines, the last block first."""
-    rest, marker = b"", f" instance {instance} generation ".encode()
+    rest = b""
+    marker = f" instance {instance} generation ".encode()
     for block in _read_files_backwards(path):
         _, header, lines = (block + rest).rpartition(marker)
         rest, newline, lines = lines.partition(b"\n")
@@ -56,7 +58,8 @@ class OutputReader:
     """Reads each line of a launched instance once."""
 
     def __init__(self, path: Path, instance: str) -> None:
-        self._path, self._marker = path, f" instance {instance} ".encode()
+        self._path = path
+        self._marker = f" instance {instance} ".encode()
         self._offset = 0
 
     def read_new_lines(self) -> str:

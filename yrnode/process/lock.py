@@ -13,8 +13,9 @@ from yrnode.model.errors import UsageError
 from yrnode.process.paths import make_passable, open_fd
 
 LOCK_FILE = "yrnode.lock"
-LOCK_TIMEOUT_S, _RETRY_PERIOD_S = 0.2, 0.01
+LOCK_TIMEOUT_S = 0.2
 """`is_node_locked` holds the lock for an instant."""
+_RETRY_PERIOD_S = 0.01
 
 
 def is_node_locked(state_dir: Path) -> bool:

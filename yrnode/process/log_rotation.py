@@ -91,7 +91,8 @@ def _rotate(fd: int, info: os.stat_result, path: Path, max_bytes: int, keep: int
         rotated.pop(0).unlink(missing_ok=True)
     start = _find_start(fd, max(0, info.st_size - 2 * max_bytes))
     # Hidden until it is complete: readers consider every file that begins with the log's name.
-    copy, newest = path.with_name(f".{path.name}.new"), path.with_name(f"{path.name}.1")
+    copy = path.with_name(f".{path.name}.new")
+    newest = path.with_name(f"{path.name}.1")
     while (copied := _create_copy(fd, start, info.st_size - start, copy)) is None:
         if not rotated:
             return _keep_end(fd, info, newest)

@@ -5,7 +5,8 @@ from __future__ import annotations
 import contextlib
 import ctypes
 
-_M_TRIM_THRESHOLD, _M_ARENA_MAX = -1, -8
+_M_TRIM_THRESHOLD = -1
+_M_ARENA_MAX = -8
 TRIM_THRESHOLD_BYTES = 64 * 1024
 MAX_ARENAS = 2
 

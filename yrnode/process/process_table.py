@@ -68,7 +68,8 @@ def read_process(pid: int) -> ProcessInfo | None:
     except (FileNotFoundError, ProcessLookupError, PermissionError):
         return None
     try:
-        text, uid = os.read(fd, 4096).decode("utf-8", "replace"), os.fstat(fd).st_uid
+        text = os.read(fd, 4096).decode("utf-8", "replace")
+        uid = os.fstat(fd).st_uid
     except ProcessLookupError:
         return None
     finally:
@@ -78,7 +79,9 @@ def read_process(pid: int) -> ProcessInfo | None:
     fields = rest.split()
     ppid, group_id, session_id, terminal = map(int, fields[1:5])
     flags, user_ticks, system_ticks, start_ticks = (int(fields[i]) for i in (6, 11, 12, 19))
-    name, state, is_kernel_thread = head.partition("(")[2], fields[0], bool(flags & _PF_KTHREAD)
+    name = head.partition("(")[2]
+    state = fields[0]
+    is_kernel_thread = bool(flags & _PF_KTHREAD)
     times = start_ticks, user_ticks + system_ticks
     return ProcessInfo(pid, name, state, ppid, group_id, session_id, *times, uid, terminal != 0, is_kernel_thread)
 

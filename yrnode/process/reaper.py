@@ -24,7 +24,8 @@ class Reaper:
     def __init__(
         self, get_watched_pids: Callable[[], Collection[int]], is_launching: Callable[[], bool] = lambda: False
     ) -> None:
-        self._get_watched_pids, self._is_launching = get_watched_pids, is_launching
+        self._get_watched_pids = get_watched_pids
+        self._is_launching = is_launching
         self._loop = asyncio.get_running_loop()
         self._timer: asyncio.TimerHandle | None = None
         self._loop.add_signal_handler(signal.SIGCHLD, self._schedule)
@@ -44,7 +45,8 @@ class Reaper:
                 return
         except ChildProcessError:
             return
-        own_pid, watched_pids = os.getpid(), self._get_watched_pids()
+        own_pid = os.getpid()
+        watched_pids = self._get_watched_pids()
         for process in process_table.list_processes():
             if process.ppid == own_pid and process.state == "Z" and process.pid not in watched_pids:
                 with contextlib.suppress(ChildProcessError):

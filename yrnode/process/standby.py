@@ -47,7 +47,9 @@ class Standby:
     def __init__(self, rank: ComponentSpec, owner: InstanceOwner) -> None:
         self.lock = threading.Lock()
         self.record: InstanceRecord | None = None
-        self._rank, self._spec, self._owner = rank.name, _derive_spec(rank), owner
+        self._rank = rank.name
+        self._spec = _derive_spec(rank)
+        self._owner = owner
         self._record_path = get_record_path(owner.run_dir, self._spec.name)
         self._socket_path = self._record_path.with_suffix(".sock")
         self._has_searched = self._is_waiting = False
@@ -84,7 +86,8 @@ class Standby:
             self._has_searched = False
             # Its exit is not watched, so the Reaper reaps it.
             instance, _ = launch_instance(spec, 0, self._owner, lambda _: None, {}, stdin=listener.fileno())
-        self.record, self._is_waiting = replace(instance.record, digests=_compute_digests(rank)), False
+        self.record = replace(instance.record, digests=_compute_digests(rank))
+        self._is_waiting = False
         self._has_searched = True
         self.record.save(self._record_path)
 

@@ -118,7 +118,8 @@ def replace_marks(marks: dict[str, str]) -> None:
     del os.environ[RESERVE_VARIABLE]
     start = read_addresses()[2]
     for variable in Path("/proc/self/environ").read_bytes().split(b"\0"):
-        name, end = os.fsdecode(variable.partition(b"=")[0]), start + len(variable) + 1
+        name = os.fsdecode(variable.partition(b"=")[0])
+        end = start + len(variable) + 1
         if name == RESERVE_VARIABLE:
             overwrite_memory(start, end, [f"{key}={value}" for key, value in marks.items()])
         elif name in marks:
@@ -151,7 +152,8 @@ def become_rank(request: dict[str, Any], log_fd: int, name: str) -> None:
 
 
 def wait_for_start(listener: socket.socket, module: str, script: str) -> None:
-    directories, score = list(sys.path), OOM_SCORE.read_text()
+    directories = list(sys.path)
+    score = OOM_SCORE.read_text()
     # If memory runs out, the kernel ends this process first.
     OOM_SCORE.write_text("1000")
     packages = list_packages(directories)

@@ -15,7 +15,8 @@ KILL_TIMEOUT_S = 5.0
 _KILL_PERIOD_S = 0.5
 _REPEAT_PERIOD_S = 1.0
 _TRACKER_TIMEOUT_S = 0.3
-_MIN_POLL_S, _MAX_POLL_S = 0.02, 0.25
+_MIN_POLL_S = 0.02
+_MAX_POLL_S = 0.25
 
 FindProcesses = Callable[[], list[ProcessInfo]]
 """Finds the processes that still have to end. Called in a thread: reading all processes of a large host takes

@@ -80,7 +80,9 @@ def _build_sections(
     nodes = assign_nodes(groups, contents)
     services = ServiceSections(contents, by_name, nodes, notes, comments)
     # These sections can add nodes, so they come before `nodes`.
-    datasystem, etcd, router = services.build_datasystem(), services.build_etcd(), services.build_router()
+    datasystem = services.build_datasystem()
+    etcd = services.build_etcd()
+    router = services.build_router()
     entries = _build_groups(by_name, nodes, datasystem, notes)
     sections: YamlTable = {
         "cluster": _choose_name(groups),
@@ -144,7 +146,8 @@ def _build_groups(
     entries = {name: GroupEntry(group, nodes, notes).build(datasystem) for name, group in groups.items()}
     prefill, decode = ([n for n, g in groups.items() if g[0].role == role] for role in ("producer", "consumer"))
     if len(prefill) == len(decode) == 1:
-        entries[prefill[0]]["peer"], entries[decode[0]]["peer"] = decode[0], prefill[0]
+        entries[prefill[0]]["peer"] = decode[0]
+        entries[decode[0]]["peer"] = prefill[0]
     return {name: {key: entry[key] for key in Group.model_fields if key in entry} for name, entry in entries.items()}
 
 

@@ -14,7 +14,9 @@ from yrnode.script_importer.rank_settings import WORKER_PORT
 from yrnode.script_importer.script_reader import ScriptContents
 from yrnode.script_importer.vllm import ServeCommand, is_address
 
-CLIENT_PORT, PEER_PORT, ROUTER_PORT = 2379, 2380, 8000
+CLIENT_PORT = 2379
+PEER_PORT = 2380
+ROUTER_PORT = 8000
 
 
 class ServiceSections:
@@ -26,12 +28,16 @@ class ServiceSections:
         notes: ImportNotes,
         comments: dict[KeyPath, str],
     ) -> None:
-        self._contents, self._groups, self._nodes = contents, groups, nodes
-        self._notes, self._comments = notes, comments
+        self._contents = contents
+        self._groups = groups
+        self._nodes = nodes
+        self._notes = notes
+        self._comments = comments
 
     def build_datasystem(self) -> YamlTable:
         """Build the settings of the datasystem workers, which are the same on all nodes."""
-        workers, notes = self._contents.workers, self._notes
+        workers = self._contents.workers
+        notes = self._notes
         if not workers:
             reason = "no script runs dscli start; all workers get yrnode's default values"
             notes.unresolved.add(ALL_SCRIPTS, "datasystem", reason)
@@ -58,7 +64,8 @@ class ServiceSections:
         return {**_port_entry("port", port, WORKER_PORT), **first.keys, **({"args": args} if args else {})}
 
     def build_etcd(self) -> YamlTable:
-        workers, notes = self._contents.workers, self._notes
+        workers = self._contents.workers
+        notes = self._notes
         used = [host_port for worker in workers for host_port in worker.etcd]
         urls = dict.fromkeys(f"http://{host}:{port or CLIENT_PORT}" for host, port in used if is_address(host))
         members = self._select_etcd_members({host for host, _ in used if is_address(host)})

@@ -12,7 +12,8 @@ from collections.abc import Iterator
 from yrnode.script_importer.import_notes import ImportNotes, ScriptLine
 from yrnode.script_importer.shell_script import Script, ShellCommand
 
-MERGED, SEPARATED = "merged", "separated"
+MERGED = "merged"
+SEPARATED = "separated"
 _TYPICAL = ("YUANRONG_WORKER_PORT", "MODEL_PATH", "SHARED_MEMORY_MB")
 _LOGS = ("LOG_PATH", "VLLM_LOG_FILE")
 _SETTINGS = (
@@ -95,7 +96,8 @@ def _build_node_commands(script: Script, role: str, notes: ImportNotes) -> Itera
         for kind, setting, node in (("prefiller", "PREFILL", "PRIMARY"), ("decoder", "DECODE", "SECONDARY")):
             servers += [f"--{kind}-hosts", get(f"PROXY_{setting}_HOST") or get(f"{node}_HOST_IP")]
             servers += [f"--{kind}-ports", get(f"PROXY_{setting}_PORT") or get(f"{node}_VLLM_PORT")]
-        script_path, port = get("PROXY_SERVER_SCRIPT"), get("PRIMARY_PROXY_PORT")
+        script_path = get("PROXY_SERVER_SCRIPT")
+        port = get("PRIMARY_PROXY_PORT")
         yield build("python", script_path, "--host", host, "--port", port, *servers)
 
 

@@ -111,8 +111,10 @@ def _find_port(source: ScriptLine, urls: tuple[str, str], notes: ImportNotes) ->
 
 
 def parse_worker_command(command: ShellCommand, words: list[str], notes: ImportNotes) -> WorkerCommand:
-    source, start = command.source, words.index("start")
-    launcher_options, worker_flags = words[start + 1 :], []
+    source = command.source
+    start = words.index("start")
+    launcher_options = words[start + 1 :]
+    worker_flags = []
     for option in ("-w", "--worker_args"):
         if option in launcher_options:
             at = launcher_options.index(option)
@@ -174,7 +176,8 @@ def _read_launcher_options(worker: WorkerCommand, words: list[str], notes: Impor
             continue
         if not equals and rest and not rest[0].startswith("-"):
             value = rest.pop(0)
-        name, text = option[2:], f"{option} {value}".strip()
+        name = option[2:]
+        text = f"{option} {value}".strip()
         if option == "--timeout" and re.fullmatch(r"[0-9]{1,6}", value):
             worker.keys["start_timeout"] = f"{value}s"
         elif option in ("-d", "--datasystem_home_dir"):

@@ -37,7 +37,9 @@ class WordExpander:
         parameters: Mapping[str, str],
         report_unread: Callable[[SyntaxNode, str], None],
     ) -> None:
-        self._source, self._script, self._parameters = source, script, parameters
+        self._source = source
+        self._script = script
+        self._parameters = parameters
         self._report_unread = report_unread
         self._chars_left = MAX_EXPANDED_CHARS
 
@@ -159,7 +161,8 @@ class WordExpander:
         if not parts:
             return [(self.get_text(node), True)]
         variable, *rest = parts
-        name, operator = self.get_text(variable), rest[0].type if rest else ""
+        name = self.get_text(variable)
+        operator = rest[0].type if rest else ""
         if variable.type == "subscript":
             array = next(map(self.get_text, variable.list_children("variable_name")), "")
             if not rest and name in (f"{array}[@]", f"{array}[*]"):
@@ -217,5 +220,6 @@ def _split_value(value: str) -> ExpandedFields:
     """Split an unquoted value at blanks. A blank at its start or end separates it from the adjacent text."""
     separator = [("", False)]
     words = [(word, True) for word in partial_values.split_words(value)]
-    head, tail = value[:1].isspace(), value[-1:].isspace()
+    head = value[:1].isspace()
+    tail = value[-1:].isspace()
     return [*(separator if head else []), *words, *(separator if tail else [])] or separator

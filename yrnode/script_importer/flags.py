@@ -86,7 +86,8 @@ def parse_number(value: object) -> int | None:
 
 def strip_wrappers(words: Sequence[str]) -> tuple[dict[str, str], list[str]]:
     """Remove `nohup`, `env A=1` and the like from a command. Return the variables that they set, and the rest."""
-    rest, variables = list(words), {}
+    rest = list(words)
+    variables = {}
     while rest and rest[0] in _WRAPPERS:
         wrapper = rest.pop(0)
         while wrapper == "env" and rest and re.match(r"[A-Za-z_][A-Za-z0-9_]*=", rest[0]):

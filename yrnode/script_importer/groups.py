@@ -53,14 +53,19 @@ class GroupEntry:
     """One entry of `groups`, without `peer`."""
 
     def __init__(self, servers: Sequence[ServeCommand], nodes: NodeDrafts, notes: ImportNotes) -> None:
-        self._servers, self._nodes, self._notes = servers, nodes, notes
+        self._servers = servers
+        self._nodes = nodes
+        self._notes = notes
         self._by_node: dict[str, list[ServeCommand]] = {}
         for server in servers:
             self._by_node.setdefault(nodes.get_by_server(server).name, []).append(server)
 
     def build(self, datasystem: YamlTable) -> YamlTable:
         """Build the entry. `datasystem`: that section of the cluster file."""
-        head, servers, nodes, notes = self._servers[0], self._servers, self._nodes, self._notes
+        head = self._servers[0]
+        servers = self._servers
+        nodes = self._nodes
+        notes = self._notes
         self._check_consistency()
         devices = self._list_devices()
         if head.model.startswith("."):
@@ -98,7 +103,8 @@ class GroupEntry:
 
     def _check_consistency(self) -> None:
         """Add notes for missing ranks, and for settings that must be the same for the whole group."""
-        head, next_rank = self._servers[0], 0
+        head = self._servers[0]
+        next_rank = 0
         for server in self._servers:
             if server.first_rank != next_rank:
                 self._report_missing_ranks(server, next_rank, server.first_rank - 1)

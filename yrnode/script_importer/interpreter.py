@@ -83,7 +83,9 @@ class _Interpreter:
         self, source: bytes, file: str, notes: ImportNotes, parameters: Mapping[str, str], fixed: Mapping[str, str]
     ) -> None:
         self.script = Script(file, variables=dict(fixed))
-        self._source, self._notes, self._fixed = source, notes, fixed
+        self._source = source
+        self._notes = notes
+        self._fixed = fixed
         self._not_read = notes.not_read
         self._expander = WordExpander(source, self.script, parameters, self.report_unread)
         self._text = self._expander.get_text
@@ -152,11 +154,13 @@ class _Interpreter:
 
     def _assign(self, node: SyntaxNode, exported: bool) -> None:
         """Run `NAME=value`, `NAME+=value` or `NAME=(…)`."""
-        target, value = node.find_child("name"), node.find_child("value")
+        target = node.find_child("name")
+        value = node.find_child("value")
         if target is None or target.type != "variable_name":
             self.report_unread(node, "single elements of an array are not set; write the whole array")
             return
-        name, script = self._text(target), self.script
+        name = self._text(target)
+        script = self.script
         appends = any(child.type == "+=" for child in node.children)
         if value is not None and value.type == "array":
             items = self._expander.expand_words([c for c in value.children if c.named and c.type != "comment"])
@@ -216,7 +220,8 @@ class _Interpreter:
     def _add_command(self, node: SyntaxNode) -> None:
         own: dict[str, str] = {}
         for part in node.list_children("variable_assignment"):
-            name, value = part.find_child("name"), part.find_child("value")
+            name = part.find_child("name")
+            value = part.find_child("value")
             if name is not None and name.type == "variable_name":
                 own[self._text(name)] = self._expander.expand_value(value) if value is not None else ""
         parts = [part for part in node.children if part.field in ("name", "argument")]

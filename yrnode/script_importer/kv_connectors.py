@@ -12,7 +12,8 @@ from typing import Any
 
 MAX_DEPTH = 20
 _COMMON_KEYS = {"kv_connector", "kv_role", "kv_connector_extra_config", "engine_id"}
-_STORE, _MOONCAKE = "AscendStoreConnector", "MooncakeConnectorV1"
+_STORE = "AscendStoreConnector"
+_MOONCAKE = "MooncakeConnectorV1"
 _REMOVED_MODULE = "vllm_ascend.distributed.mooncake_connector"
 """The guides name it, but vllm-ascend 0.18 and later do not have it. vLLM 0.18 ignores that, later ones fail."""
 _ROLES = {"kv_both": "both", "kv_producer": "producer", "kv_consumer": "consumer"}
@@ -61,7 +62,8 @@ def get_kv_role(config: dict[str, Any]) -> str | None:
 
 def convert_connectors(config: dict[str, Any]) -> ConnectorSettings | None:
     """Convert a configuration. Return None if the keys of the cluster file cannot express all of it."""
-    role, connectors = get_kv_role(config), [config]
+    role = get_kv_role(config)
+    connectors = [config]
     if config.get("kv_connector") == "MultiConnector":
         extra = config.get("kv_connector_extra_config")
         if config.keys() - _COMMON_KEYS or not isinstance(extra, dict) or extra.keys() != {"connectors"}:
@@ -85,14 +87,17 @@ def convert_connectors(config: dict[str, Any]) -> ConnectorSettings | None:
         extra = dict(extra)
         if name == _STORE:
             settings.lookup_port = str(extra.pop("lookup_rpc_port", ""))
-            key, values = "ascend_store", {"backend": extra.pop("backend", None)}
+            key = "ascend_store"
+            values = {"backend": extra.pop("backend", None)}
             if not isinstance(values["backend"], str):
                 return None
         else:
-            port, module = str(connector.get("kv_port", "")), connector.get("kv_connector_module_path") or ""
+            port = str(connector.get("kv_port", ""))
+            module = connector.get("kv_connector_module_path") or ""
             if not port.isdecimal() or not isinstance(module, str):
                 return None
-            key, values = "mooncake", {"kv_port": int(port)}
+            key = "mooncake"
+            values = {"kv_port": int(port)}
             if "engine_id" in config:
                 values["engine_id"] = str(config["engine_id"])
             if extra.pop("use_ascend_direct", False) is not True:

@@ -66,12 +66,16 @@ def find_launcher(words: list[str]) -> int | None:
 
 def parse_rank_launch(command: ShellCommand, words: list[str], notes: ImportNotes) -> RankLaunch | None:
     """Parse the flags of launch_online_dp.py. Return None, with a note, if its numbers are not known."""
-    flags, source = ParsedFlags(words), command.source
+    flags = ParsedFlags(words)
+    source = command.source
     # The defaults are those of launch_online_dp.py.
-    size, tensor_parallel = flags.pop_number("dp-size"), flags.pop_number("tp-size", 1)
-    first_rank, port = flags.pop_number("dp-rank-start", 0), flags.pop_number("vllm-start-port", 9000)
+    size = flags.pop_number("dp-size")
+    tensor_parallel = flags.pop_number("tp-size", 1)
+    first_rank = flags.pop_number("dp-rank-start", 0)
+    port = flags.pop_number("vllm-start-port", 9000)
     local_size = flags.pop_number("dp-size-local")
-    head_address, rpc_port = flags.pop_text("dp-address"), flags.pop_text("dp-rpc-port") or "12345"
+    head_address = flags.pop_text("dp-address")
+    rpc_port = flags.pop_text("dp-rpc-port") or "12345"
     flags.unexpected += [f"--{name}" for name in flags]
     flags.report_unexpected(source, notes)
     if size is None or tensor_parallel is None or first_rank is None or port is None:

@@ -7,12 +7,16 @@ a command. It stays in the value between two marks, so that the known part, here
 import re
 from collections.abc import Mapping
 
-UNKNOWN_START, UNKNOWN_END = "\ue000", "\ue001"
+UNKNOWN_START = "\ue000"
+UNKNOWN_END = "\ue001"
 _BLANK = "\ue002"
 MARKS = (UNKNOWN_START, UNKNOWN_END, _BLANK)
 """Characters that a script may not contain."""
-PLACEHOLDER, VARIABLE, PARAMETER, OUTPUT = "p", "v", "n", "s"
-"""Kinds of unknown parts: `<IP_ADDRESS>`, `$NAME`, `$4`, `$(hostname)`."""
+# Kinds of unknown parts: `<IP_ADDRESS>`, `$NAME`, `$4`, `$(hostname)`.
+PLACEHOLDER = "p"
+VARIABLE = "v"
+PARAMETER = "n"
+OUTPUT = "s"
 _FORMATS = {PLACEHOLDER: "<{}>", VARIABLE: "${{{}}}", PARAMETER: "${}", OUTPUT: "{}"}
 
 _PART = re.compile(f"{UNKNOWN_START}([a-z])([^{UNKNOWN_START}{UNKNOWN_END}]*){UNKNOWN_END}")

@@ -27,7 +27,8 @@ def is_proxy(words: list[str]) -> bool:
 
 
 def parse_proxy(command: ShellCommand, words: list[str], notes: ImportNotes) -> ProxyCommand:
-    flags, source = ParsedFlags(words), command.source
+    flags = ParsedFlags(words)
+    source = command.source
     flags.report_unexpected(source, notes, leading=2)
     program = next(iter(flags.leading), "")
     for name in command.unset:
@@ -46,7 +47,8 @@ def parse_proxy(command: ShellCommand, words: list[str], notes: ImportNotes) -> 
 
 
 def _pop_servers(source: ScriptLine, flags: ParsedFlags, kind: str, notes: ImportNotes) -> list[HostPort]:
-    hosts, ports = flags.pop_words(f"{kind}-hosts"), flags.pop_words(f"{kind}-ports")
+    hosts = flags.pop_words(f"{kind}-hosts")
+    ports = flags.pop_words(f"{kind}-ports")
     if len(hosts) != len(ports):
         reason = f"{len(hosts)} hosts, but {len(ports)} ports"
         notes.not_read.add(source, f"--{kind}-hosts and --{kind}-ports", reason)

@@ -95,7 +95,8 @@ def format_env(server: ServeCommand, env: Mapping[str, str], notes: ImportNotes)
     """Format variables for the cluster file, where `${NAME}` is the value that NAME had before."""
     found: dict[str, str] = {}
     for name, value in env.items():
-        source, text = server.locate_variable(name), f"{name}={value}"
+        source = server.locate_variable(name)
+        text = f"{name}={value}"
         if name.startswith(_RESERVED_PREFIXES):
             notes.dropped.add(source, text, "reserved: yrnode and etcd use variables with this prefix")
             continue

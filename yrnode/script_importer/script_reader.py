@@ -90,16 +90,20 @@ class _FileReader:
     """Collects what one file starts."""
 
     def __init__(self, file: str, contents: ScriptContents, notes: ImportNotes) -> None:
-        self._file, self._contents, self._notes = file, contents, notes
+        self._file = file
+        self._contents = contents
+        self._notes = notes
         self._text = read_script_file(file)
         self._script = interpret_script(self._text, file, notes)
 
     def read(self, deployment: str | None) -> None:
         self._check_characters()
         count_before = self._contents.count()
-        commands, passes_env = self._script.commands, False
+        commands = self._script.commands
+        passes_env = False
         if deploy_env.is_deploy_env(self._script):
-            commands, passes_env = [*commands, *self._build_deployment(deployment)], True
+            commands = [*commands, *self._build_deployment(deployment)]
+            passes_env = True
         for command in commands:
             passes_env = self._read_command(command) or passes_env
         if self._contents.count() == count_before:
@@ -125,7 +129,9 @@ class _FileReader:
 
     def _read_command(self, command: ShellCommand) -> bool:
         """Read one command. Return whether it starts a program that gets the exported variables."""
-        contents, notes, script = self._contents, self._notes, self._script
+        contents = self._contents
+        notes = self._notes
+        script = self._script
         variables, words = strip_wrappers(command.words)
         if variables:
             own_variables = (*command.own_variables, *variables)

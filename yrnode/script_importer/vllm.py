@@ -88,7 +88,8 @@ def parse_serve_command(
     parameters: Mapping[str, str] | None = None,
 ) -> ServeCommand:
     """Parse `vllm serve …`. `parameters`: values of `$1`, `$2` and so on."""
-    parameters, source = parameters or {}, command.source
+    parameters = parameters or {}
+    source = command.source
     flags = ParsedFlags(
         [_normalize_flag(partial_values.fill_parameters(word, parameters)) for word in words[2:]], _SHORT_NAMES
     )
@@ -140,13 +141,17 @@ def _read_parallel_flags(server: ServeCommand, flags: ParsedFlags, notes: Import
             notes.unresolved.add(server.source, format_flag(name, value), reason)
         return number
 
-    group_size, rank = pop_number("data-parallel-size") or 1, pop_number("data-parallel-rank")
-    start_rank, local_size = pop_number("data-parallel-start-rank"), pop_number("data-parallel-size-local")
-    server.port, server.rpc_port = pop_number("port"), pop_number("data-parallel-rpc-port")
+    group_size = pop_number("data-parallel-size") or 1
+    rank = pop_number("data-parallel-rank")
+    start_rank = pop_number("data-parallel-start-rank")
+    local_size = pop_number("data-parallel-size-local")
+    server.port = pop_number("port")
+    server.rpc_port = pop_number("data-parallel-rpc-port")
     server.tensor_parallel = pop_number("tensor-parallel-size") or 1
     server.head_address = flags.pop_text("data-parallel-address")
     server.headless = flags.pop("headless", None) is not None
-    server.group_size, server.first_rank = group_size, start_rank or 0 if rank is None else rank
+    server.group_size = group_size
+    server.first_rank = start_rank or 0 if rank is None else rank
     server.in_headless_group = rank is None and group_size > 1
     if server.in_headless_group:
         # Without a local size, all ranks run on this node.

@@ -17,7 +17,8 @@ class Backoff:
     """
 
     def __init__(self, first_s: float, last_s: float) -> None:
-        self._first_s, self._last_s = first_s, last_s
+        self._first_s = first_s
+        self._last_s = last_s
         self._next_s = first_s
 
     def next_s(self) -> float:

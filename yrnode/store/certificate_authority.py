@@ -56,7 +56,8 @@ def issue_certificates(ca_dir: Path, nodes: Mapping[str, str]) -> None:
     """
     ca_dir = ca_dir.absolute()
     ca_dir.mkdir(mode=0o700, parents=True, exist_ok=True)
-    ca, ca_key = ca_dir / CA, _get_key(ca_dir / CA_KEY)
+    ca = ca_dir / CA
+    ca_key = _get_key(ca_dir / CA_KEY)
     authority = _create_certificate(ca_key, "/CN=yrnode CA", "authority", "127.0.0.1", ca_key, "-selfsign")
     _write_atomically(ca, authority, 0o644)
     for name, address in nodes.items():

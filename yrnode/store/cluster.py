@@ -50,7 +50,8 @@ def apply_events(
     for event in events:
         # Lower than before if etcd was replaced.
         changes["etcd_revision"] = event.revision
-        parts, value = keys.parse_key(event.key), None
+        parts = keys.parse_key(event.key)
+        value = None
         previous = changes.get("invalid_values", state.invalid_values).get(event.key)
         if previous is not None:
             del change("invalid_values")[event.key]
@@ -62,7 +63,8 @@ def apply_events(
             except NewerValueError as error:
                 change("newer_values")[event.key] = str(error)
             except InvalidValueError as error:
-                invalid, digest = change("invalid_values"), sha256(event.kv.value).digest()
+                invalid = change("invalid_values")
+                digest = sha256(event.kv.value).digest()
                 # Until etcd has an ID, these keys may have an earlier format, which is about to be migrated.
                 is_early = parts[0] in ("groups", "nodes") and not changes.get("etcd_data_id", state.etcd_data_id)
                 is_new = previous is None or previous.digest != digest

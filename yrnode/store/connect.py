@@ -16,7 +16,8 @@ TIMEOUT_S = 2.0
 
 def connect(cluster: Cluster, endpoints: Sequence[str] = (), *, timeout_s: float = TIMEOUT_S) -> Store:
     """Create a client of the cluster's etcd, for all endpoints or the given ones. Raises UsageError."""
-    urls, credentials = tuple(endpoints) or list_etcd_endpoints(cluster), load_credentials(cluster)
+    urls = tuple(endpoints) or list_etcd_endpoints(cluster)
+    credentials = load_credentials(cluster)
     if cluster.etcd.client == "etcd3":
         from yrnode.store.etcd3_client import Etcd3Store
 
@@ -38,7 +39,8 @@ def check_client_settings(cluster: Cluster) -> None:
 def load_credentials(cluster: Cluster) -> Credentials:
     """Read the files of `etcd.tls` and `etcd.auth`. Raises UsageError with a line for each file that cannot be
     used."""
-    tls, auth = cluster.etcd.tls, cluster.etcd.auth
+    tls = cluster.etcd.tls
+    auth = cluster.etcd.auth
     problems: list[str] = []
     credentials = Credentials()
     if tls is not None:

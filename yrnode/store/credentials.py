@@ -47,7 +47,8 @@ class ReloadingContext(ssl.SSLContext):
     """Connects with the files as `reload` has read them last, so that renewed certificates need no restart."""
 
     def __init__(self, protocol: int, credentials: Credentials) -> None:
-        self._credentials, self._lane = credentials, Lane()
+        self._credentials = credentials
+        self._lane = Lane()
         self._loaded: ssl.SSLContext | None = None
 
     async def reload(self) -> None:

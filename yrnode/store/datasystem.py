@@ -14,10 +14,16 @@ from yrnode.store.keys import check_name
 MEMBER_STATES: dict[object, str] = dict(
     enumerate(("INITIAL", "JOINING", "ACTIVE", "PRE_LEAVING", "LEAVING", "FAILED"))
 )
-_MEMBERS, _MAP_KEY, _MAP_VALUE, _ID, _STATE = 2, 1, 2, 2, 3
-"""Field numbers of the protobuf messages."""
-_VARINT, _BYTES, _FIXED_SIZES = 0, 2, {1: 8, 5: 4}
-"""Wire types of protobuf."""
+# Field numbers of the protobuf messages.
+_MEMBERS = 2
+_MAP_KEY = 1
+_MAP_VALUE = 2
+_ID = 2
+_STATE = 3
+# Wire types of protobuf.
+_VARINT = 0
+_BYTES = 2
+_FIXED_SIZES = {1: 8, 5: 4}
 
 
 class DatasystemKeys:
@@ -25,8 +31,11 @@ class DatasystemKeys:
 
     def __init__(self, cluster_name: str = "") -> None:
         name = f"/{check_name(cluster_name)}" if cluster_name else ""
-        root, topology_root = f"{name}/datasystem/", f"/datasystem{name}/"
-        self.workers, self.ring, self.topology = root + "cluster/", root + "ring/", topology_root + "topology/"
+        root = f"{name}/datasystem/"
+        topology_root = f"/datasystem{name}/"
+        self.workers = root + "cluster/"
+        self.ring = root + "ring/"
+        self.topology = topology_root + "topology/"
         # Without a name, the root also contains the topologies of other datasystems that have one.
         self.prefixes = (root, topology_root) if name else tuple(root + table for table in ETCD_TABLES)
         """Of all keys. A running worker ends itself if they are deleted."""

@@ -131,14 +131,17 @@ class GrpcTransport(EtcdTransport):
         """Return the method to call, its message and its metadata."""
         self.check_open(endpoint, request.path)
         service, method = _METHODS[request.path].split(".")
-        rpc, metadata = self._package.rpc, (("token", token),) if token else ()
+        rpc = self._package.rpc
+        metadata = (("token", token),) if token else ()
         if endpoint not in self._channels:
             await self._open_channel(endpoint)
         call = getattr(getattr(rpc, f"{service}Stub")(self._channels[endpoint]), method)
         return call, self._package.json.ParseDict(request.body, getattr(rpc, f"{method}Request")()), metadata
 
     async def _open_channel(self, endpoint: str) -> None:
-        url, grpc, own = urlsplit(endpoint), self._package.grpc, self._credentials
+        url = urlsplit(endpoint)
+        grpc = self._package.grpc
+        own = self._credentials
         if url.scheme == "http":
             self._channels[endpoint] = grpc.aio.insecure_channel(url.netloc, _OPTIONS)
             return
@@ -175,7 +178,8 @@ class GrpcTransport(EtcdTransport):
             self.check_open(endpoint, path)
             raise
         except self._package.grpc.RpcError as error:
-            code, text = int(error.code().value[0]), error.details() or error.code().name
+            code = int(error.code().value[0])
+            text = error.details() or error.code().name
             if is_rejection(code, text):
                 # This client rejects a long response with the code that etcd uses for a long request.
                 if "Received message larger than max" in text:
@@ -190,7 +194,9 @@ class GrpcWatchMessages:
     """The messages of one watch."""
 
     def __init__(self, transport: GrpcTransport, endpoint: str, call: Any) -> None:
-        self._transport, self._endpoint, self._call = transport, endpoint, call
+        self._transport = transport
+        self._endpoint = endpoint
+        self._call = call
 
     async def next(self) -> Json:
         try:

@@ -25,8 +25,10 @@ from yrnode.store.wire import Json, Request
 
 T = TypeVar("T")
 
-NOTICE_KEY, CLUSTER_KEY = "yrnode-member", "yrnode-cluster"
-"""Keys of the notice that yrnode sends on the peer port: a MembershipNotice, and the name of the yrnode cluster."""
+NOTICE_KEY = "yrnode-member"
+"""Of the MembershipNotice that yrnode sends on the peer port."""
+CLUSTER_KEY = "yrnode-cluster"
+"""Of the name of the yrnode cluster in the same message."""
 TIMEOUT_S = 1.0
 CHANGE_TIMEOUT_S = 5.0
 _MAX_REPLY_BYTES = 256 * 1024
@@ -133,7 +135,8 @@ class MembershipAnnouncer:
     """
 
     def __init__(self, cluster: str, host: str, port: int, ssl_context: ReloadingContext | None = None) -> None:
-        self._cluster, self._address = cluster, (host, port, ssl_context)
+        self._cluster = cluster
+        self._address = (host, port, ssl_context)
         self._response = b""
         self._server: asyncio.AbstractServer | None = None
 

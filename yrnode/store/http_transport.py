@@ -57,7 +57,8 @@ class HttpTransport(EtcdTransport):
             tls = self._credentials.client_context()
             self._session = open_session(aiohttp.TCPConnector(limit=0, ssl=tls or True), tls=tls)
         headers = {"Content-Type": "application/json", **({"Authorization": token} if token else {})}
-        url, data = f"{endpoint}/v3/{request.path}", json.dumps(request.body)
+        url = f"{endpoint}/v3/{request.path}"
+        data = json.dumps(request.body)
         timeout = aiohttp.ClientTimeout(total=None, sock_connect=connect_s)
         return await self._session.post(url, data=data, headers=headers, timeout=timeout, allow_redirects=False)
 
@@ -66,7 +67,9 @@ class HttpWatchMessages:
     """The response to `/v3/watch`: an endless body with one line of JSON for each message."""
 
     def __init__(self, endpoint: str, response: aiohttp.ClientResponse) -> None:
-        self._endpoint, self._response, self._buffer = endpoint, response, bytearray()
+        self._endpoint = endpoint
+        self._response = response
+        self._buffer = bytearray()
 
     async def next(self) -> Json:
         line = await self._read_line()
@@ -116,7 +119,8 @@ def _read_response(endpoint: str, path: str, response: aiohttp.ClientResponse, r
 
     Only an error that certainly comes from etcd itself is a rejection: proxies and other servers answer too.
     """
-    status, body = response.status, _parse_object(raw)
+    status = response.status
+    body = _parse_object(raw)
     if status == 200 and body is not None and "error" not in body:
         result = body.get("result", body)
         # Without etcd's header an absent field must not be read as zero. One exception: etcd 3.4 sends {} if there

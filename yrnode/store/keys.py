@@ -16,12 +16,15 @@ class ClusterKeys:
         self.root = f"/yrnode/{check_name(cluster)}/"
         self.etcd_data_id = self.root + "data-id"
         """A UUID that is written once. If it is missing or another one, etcd has lost its data."""
-        self.current_revision, self.revisions = self.root + "config", f"/yrnode/_config/{cluster}/"
+        self.current_revision = self.root + "config"
+        self.revisions = f"/yrnode/_config/{cluster}/"
         """The texts are not below `root`, because every node holds that in memory."""
         self.version = self.root + "version"
         self.acceptances = f"/yrnode/_accepted/{cluster}/"
-        self.nodes, self.groups = self.root + "nodes/", self.root + "groups/"
-        self.operator_requests, self.fences = self.root + "requests/", self.root + "fences/"
+        self.nodes = self.root + "nodes/"
+        self.groups = self.root + "groups/"
+        self.operator_requests = self.root + "requests/"
+        self.fences = self.root + "fences/"
 
     def check_key(self, node: str) -> str:
         """The key that a node's health checks write and read."""

@@ -27,7 +27,9 @@ class PersistentLease:
     """
 
     def __init__(self, store: Store, ttl_s: int, on_grant: Callable[[int], Awaitable[object]]) -> None:
-        self._store, self._ttl_s, self._on_grant = store, ttl_s, on_grant
+        self._store = store
+        self._ttl_s = ttl_s
+        self._on_grant = on_grant
         self._expires_at = 0.0
         self._renewal: asyncio.Task[None] | None = None
         self._grant: asyncio.Task[None] | None = None
@@ -56,7 +58,9 @@ class PersistentLease:
             task.cancel()
         if tasks:
             await asyncio.wait(tasks)
-        lease, self.id, self._expires_at = self.id, 0, 0.0
+        lease = self.id
+        self.id = 0
+        self._expires_at = 0.0
         if revoke and lease:
             try:
                 await self._store.lease_revoke(lease)
@@ -90,7 +94,8 @@ class PersistentLease:
             if ttl_s > 0:
                 self._expires_at = sent_at + ttl_s
                 return
-            self.id, self._expires_at = 0, 0.0
+            self.id = 0
+            self._expires_at = 0.0
             sent_at = time.monotonic()
         self.id, ttl_s = await self._store.lease_grant(self._ttl_s)
         self._expires_at = sent_at + ttl_s

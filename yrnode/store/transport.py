@@ -27,7 +27,11 @@ MAX_MESSAGE_BYTES = 64 * 1024**2
 _REJECTION_CODES = frozenset((3, 5, 7, 8, 11, 16))
 """gRPC codes of requests that fail again: invalid argument, not found, permission denied, resource exhausted (no
 space, too large), out of range, unauthenticated."""
-_NOT_FOUND, _FAILED_PRECONDITION, _OUT_OF_RANGE, _DATA_LOSS, _UNAUTHENTICATED = 5, 9, 11, 15, 16
+_NOT_FOUND = 5
+_FAILED_PRECONDITION = 9
+_OUT_OF_RANGE = 11
+_DATA_LOSS = 15
+_UNAUTHENTICATED = 16
 _log = logging.getLogger(__name__)
 
 

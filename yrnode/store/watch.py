@@ -18,7 +18,8 @@ from yrnode.store.wire import Fingerprint
 _log = logging.getLogger(__name__)
 _MAX_EVENT_DELAY_S = 0.5
 """An event that a read of etcd has already seen must arrive within this time."""
-_MIN_RETRY_DELAY_S, _MAX_RETRY_DELAY_S = 0.05, 1.0
+_MIN_RETRY_DELAY_S = 0.05
+_MAX_RETRY_DELAY_S = 1.0
 """The longest delay is less than a third of a lease of 5 s."""
 
 
@@ -51,13 +52,16 @@ class Watch:
     """
 
     def __init__(self, store: Store, prefix: str, *, idle_s: float = 2.0) -> None:
-        self._store, self._prefix, self._idle_s = store, prefix, idle_s
+        self._store = store
+        self._prefix = prefix
+        self._idle_s = idle_s
         self._revision = 0
         self._known: dict[str, KeyValue] = {}
         self._backoff = Backoff(_MIN_RETRY_DELAY_S, _MAX_RETRY_DELAY_S)
         self._task: asyncio.Task[None] | None = None
         self._events: list[KeyEvent] = []
-        self._has_events, self._closed = asyncio.Event(), False
+        self._has_events = asyncio.Event()
+        self._closed = False
         self._sync_request: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self.on_sync: Callable[[], None] = lambda: None
         """Called when a requested sync has succeeded."""
@@ -73,7 +77,8 @@ class Watch:
 
     async def __anext__(self) -> tuple[KeyEvent, ...]:
         await self._has_events.wait()
-        events, self._events = tuple(self._events), []
+        events = tuple(self._events)
+        self._events = []
         if not events:
             raise StopAsyncIteration
         if not self._closed:
@@ -98,7 +103,9 @@ class Watch:
         if self._task is not None:
             self._task.cancel()
             await asyncio.wait({self._task})
-        self.unbroken_since, self._events, self._closed = None, [], True
+        self.unbroken_since = None
+        self._events = []
+        self._closed = True
         self._has_events.set()
 
     async def _run(self) -> None:
@@ -112,7 +119,8 @@ class Watch:
                 finally:
                     await stream.close()
             except Exception as error:
-                self.unbroken_since, self.error = None, error
+                self.unbroken_since = None
+                self.error = error
                 if isinstance(error, StoreClosed):
                     self._closed = True
                     self._has_events.set()
@@ -183,5 +191,6 @@ class Watch:
             self._has_events.set()
 
     def _record_sync(self) -> None:
-        self.error, self.synced_at = None, time.monotonic()
+        self.error = None
+        self.synced_at = time.monotonic()
         self.unbroken_since = self.unbroken_since or self.synced_at

@@ -127,9 +127,11 @@ def parse_error(body: Json) -> tuple[int, str]:
     none."""
     error = body.get("error")
     if isinstance(error, Mapping):  # in a stream; etcd 3.6 has renamed the code
-        code, text = error.get("grpc_code", error.get("code")), error.get("message")
+        code = error.get("grpc_code", error.get("code"))
+        text = error.get("message")
     else:
-        code, text = body.get("code"), body.get("message") or error
+        code = body.get("code")
+        text = body.get("message") or error
     return code if isinstance(code, int) else 2, text if isinstance(text, str) else ""
 
 
@@ -154,7 +156,8 @@ def _build_op(op: Op) -> Json:
 
 
 def _build_compare(compare: Compare) -> Json:
-    operand, target = compare.operand, compare.target
+    operand = compare.operand
+    target = compare.target
     field = {"MOD": "mod_revision", "CREATE": "create_revision"}.get(target, target.lower())
     return {
         **_select_keys(compare.key, prefix=compare.prefix),

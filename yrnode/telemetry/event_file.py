@@ -87,7 +87,8 @@ class EventFile:
         self.path = path
         self._max_bytes = max_bytes
         self._pending: deque[bytes] = deque(maxlen=max_pending)
-        self._pending_lock, self._lane = threading.Lock(), Lane()
+        self._pending_lock = threading.Lock()
+        self._lane = Lane()
         self._lost = 0
         self._failing = False
 
@@ -143,7 +144,8 @@ class EventFile:
             return
         if self._failing or self._lost:
             log.warning("%s can be written again: %d delayed events written, %d lost", self.path, delayed, self._lost)
-            self._failing, self._lost = False, 0
+            self._failing = False
+            self._lost = 0
 
     def _write_pending(self) -> None:
         # Opened each time, so that a file that was moved or removed is created again. Events are rare.
@@ -154,7 +156,8 @@ class EventFile:
                 line = self._pending[0]
                 if size and size + len(line) > self._max_bytes:
                     os.replace(self.path, get_rotated_path(self.path))
-                    rotated, fd = fd, self._open()
+                    rotated = fd
+                    fd = self._open()
                     os.close(rotated)
                     size = 0
                 if os.write(fd, line) < len(line):

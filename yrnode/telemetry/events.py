@@ -124,7 +124,8 @@ class EventLog:
                     # After 0 means all events that there are, so none is skipped.
                     if skipped > 0 and last_sent > 0:
                         message = f"{skipped} events, because this subscriber was too slow"
-                        reason, type = Reason.START.value, EventType.EVENTS_SKIPPED
+                        reason = Reason.START.value
+                        type = EventType.EVENTS_SKIPPED
                         yield Event(event.seq - 1, event.at, "yrnode", type, reason, message)
                     last_sent = event.seq
                     yield event

@@ -24,7 +24,8 @@ class Exposition:
     def render(self, families: Iterable[Metric]) -> bytes:
         """ValueError for other types than gauges, counters and histograms, and for samples with a timestamp."""
         lines: list[str] = []
-        previous, self._formatted = self._formatted, {}
+        previous = self._formatted
+        self._formatted = {}
         for family in families:
             if family.type not in ("gauge", "counter", "histogram"):
                 raise ValueError(f"{family.name}: type {family.type} is not supported")

@@ -160,7 +160,8 @@ class Gauges:
         overview = build_overview(snapshot)
         self._set_one_of("service_state", ServiceState, overview.service.state)
         for summary in overview.incidents:
-            name, culprits = summary.incident.name, summary.incident.culprits
+            name = summary.incident.name
+            culprits = summary.incident.culprits
             labels = name, culprits[0].reason.value, ", ".join(cause.culprit for cause in culprits)
             self.set("incident_duration_seconds", summary.duration_s, *labels)
             advice = outlook.build_outlook(summary, overview.problems, snapshot).advice
@@ -169,7 +170,9 @@ class Gauges:
             self.set("problems", count, kind.value)
 
     def _set_revisions(self, snapshot: Snapshot) -> None:
-        revisions, current, router = snapshot.revisions, choose_current(snapshot), snapshot.router_layout
+        revisions = snapshot.revisions
+        current = choose_current(snapshot)
+        router = snapshot.router_layout
         check = revisions.check
         is_rejected = bool(check.problem) or any(f.result is FlagResult.REJECTED for f in check.flags.values())
         self.set("config_revision", 0 if revisions.is_provisional else get_number(current))

@@ -57,7 +57,8 @@ class _FileOutput:
     """Writes in the background: a file is always reported as writable, even if its mount does not answer."""
 
     def __init__(self, fd: int) -> None:
-        self._fd, self._pending = fd, deque[bytes]()
+        self._fd = fd
+        self._pending = deque[bytes]()
         # A new thread inherits the rights of the one that logs (`use_rights_of`), so it must do nothing else.
         self.lane = Lane(ThreadPool())
 
@@ -84,7 +85,9 @@ class _Handler(logging.Handler):
 
     def __init__(self, fd: int, journal: Journal | None, redact: Callable[[str], str]) -> None:
         super().__init__()
-        self._fd, self._journal, self._redact = fd, journal, redact
+        self._fd = fd
+        self._journal = journal
+        self._redact = redact
         self._dropped = 0
         self._file: _FileOutput | None = None
         with contextlib.suppress(OSError):

@@ -35,7 +35,9 @@ class Metrics:
     ) -> None:
         # The `_created` series would double the number of series.
         disable_created_metrics()  # type: ignore[no-untyped-call]
-        self._node, self._version, self._certificates = node, version, certificates
+        self._node = node
+        self._version = version
+        self._certificates = certificates
         self._certificate_lane = Lane()
         self._read_certificates()
         self._create_snapshot = create_snapshot
@@ -74,7 +76,8 @@ class Metrics:
 
     def render(self) -> bytes:
         """All metrics in the text format."""
-        snapshot, gauges = self._create_snapshot(), Gauges(self._node)
+        snapshot = self._create_snapshot()
+        gauges = Gauges(self._node)
         for view in snapshot.components.values():
             for reason in RESTART_REASONS:
                 # Creates the series with 0, so that `rate` includes the first restart.

@@ -63,6 +63,7 @@ class SystemdNotifier:
             if stop_timeout_s > 0 and has_reconciled:
                 fields["EXTEND_TIMEOUT_USEC"] = str(int(stop_timeout_s * 1e6))
         if fields and send_notification(**fields):
-            self._reconcile_count, self._status = reconcile_count, status
+            self._reconcile_count = reconcile_count
+            self._status = status
             self._stopping = self._stopping or stop_timeout_s is not None
         return self._reconcile_count > 0

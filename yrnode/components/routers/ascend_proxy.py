@@ -23,7 +23,8 @@ ADD_POLL_PERIOD_S = 0.2
 
 class AscendProxy:
     def __init__(self, http: aiohttp.ClientSession, url: str) -> None:
-        self._http, self._url = http, url
+        self._http = http
+        self._url = url
 
     async def list_backends(self, timeout_s: float) -> frozenset[str]:
         listed = await self._list_by_role(timeout_s)
@@ -43,7 +44,8 @@ class AscendProxy:
         self, operation: str, role: Role, backends: list[Backend], timeout_s: float
     ) -> dict[Role, frozenset[str]]:
         addresses = [urlsplit(backend.url).netloc for backend in backends]
-        url, body = f"{self._url}/instances/{operation}", {"type": role.value, "instances": addresses}
+        url = f"{self._url}/instances/{operation}"
+        body = {"type": role.value, "instances": addresses}
         answer = await request_router(self._http, "POST", url, timeout_s, json=body)
         try:
             return {r: frozenset(f"http://{a}" for a in answer[f"current_{r.value}_instances"]) for r in ROLES}

@@ -19,7 +19,9 @@ class VllmRouter:
     """`models`: the served model's name, by group."""
 
     def __init__(self, http: aiohttp.ClientSession, url: str, models: Mapping[str, str]) -> None:
-        self._http, self._url, self._models = http, url, models
+        self._http = http
+        self._url = url
+        self._models = models
 
     async def list_backends(self, timeout_s: float) -> frozenset[str]:
         answer = await request_router(self._http, "GET", f"{self._url}/list_workers", timeout_s)

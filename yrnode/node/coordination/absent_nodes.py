@@ -39,7 +39,8 @@ async def probe_absent_nodes(node_state: NodeState, cluster: Cluster) -> None:
 
 async def _probe_router(node_state: NodeState, cluster: Cluster) -> None:
     """Record whether the router answers while its node does not report. That node may also have been etcd's."""
-    router, connection = cluster.router, Connection.UNKNOWN
+    router = cluster.router
+    connection = Connection.UNKNOWN
     is_remote = router is not None and router.node != node_state.node_name and node_state.may_use_address
     if router is not None and is_remote and (router.node in node_state.absent_nodes or not node_state.cluster_synced):
         connection = await probe_port(cluster.nodes[router.node].address, router.port)
@@ -48,7 +49,8 @@ async def _probe_router(node_state: NodeState, cluster: Cluster) -> None:
 
 async def _probe_node(node: str, node_state: NodeState, cluster: Cluster) -> None:
     """Record whether the node answers, and which of its groups are unreachable."""
-    started_at, groups = time.monotonic(), list_group_ports(cluster, node)
+    started_at = time.monotonic()
+    groups = list_group_ports(cluster, node)
     # Any port shows whether a node without ranks answers.
     ports = {port for own in groups.values() for port in own} or {cluster.etcd.client_port}
     connections = await asyncio.gather(*(probe_port(cluster.nodes[node].address, port) for port in ports))

@@ -23,7 +23,10 @@ class AddressMonitor:
     """Must be created after the components were adopted, and before the first request to etcd."""
 
     def __init__(self, cluster: Cluster, store: Store, node_state: NodeState, events: EventLog) -> None:
-        self._cluster, self._store, self._node_state, self._events = cluster, store, node_state, events
+        self._cluster = cluster
+        self._store = store
+        self._node_state = node_state
+        self._events = events
         self._allow_address(any(component.pid for component in node_state.components.values()))
 
     async def run(self) -> None:

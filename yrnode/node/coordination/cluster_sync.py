@@ -78,7 +78,8 @@ class ClockOffsets:
         """Add a key that was published and received at these wall clock times. With another `clock`, earlier samples
         no longer apply."""
         if self._clocks.get(node) != clock:
-            self._clocks[node], self._samples[node] = clock, []
+            self._clocks[node] = clock
+            self._samples[node] = []
         self._samples[node] = [*self._samples.get(node, []), published_at - received_at][-CLOCK_SAMPLES:]
         self._offsets[node] = max(self._samples[node])
 
@@ -101,14 +102,20 @@ class ClusterSync:
         datasystem_keys: DatasystemKeys,
         list_worker_addresses: Callable[[], Mapping[str, str]],
     ) -> None:
-        self._store, self._node_state, self._persisted_state = store, node_state, persisted_state
-        self._events, self._registrar = events, registrar
-        self._keys, self._datasystem_keys = keys, datasystem_keys
-        self._list_worker_addresses, self._names = list_worker_addresses, node_state.names
+        self._store = store
+        self._node_state = node_state
+        self._persisted_state = persisted_state
+        self._events = events
+        self._registrar = registrar
+        self._keys = keys
+        self._datasystem_keys = datasystem_keys
+        self._list_worker_addresses = list_worker_addresses
+        self._names = node_state.names
         data_id, restoring = persisted_state.load_etcd_data()
         self._known_data = cluster_sync.KnownEtcdData(data_id, restoring and self._has_peers)
         self._unsynced: list[UnsyncedWrite] = []
-        self._clock_offsets, self._clock_changes = ClockOffsets(), 0
+        self._clock_offsets = ClockOffsets()
+        self._clock_changes = 0
         self._watch = self._start_watch()
         self._tasks = {background.start_critical_task("cluster state", self._read)}
 
@@ -124,7 +131,8 @@ class ClusterSync:
 
     def read_ignored_keys(self) -> bool:
         """Read the keys again whose names a new revision may have made valid. Return whether there are any."""
-        previous, self._names = self._names, self._node_state.names
+        previous = self._names
+        self._names = self._node_state.names
         ignored = self._node_state.cluster.invalid_values
         events = self._watch.list_known(ignored) if ignored and previous != self._names else []
         if events:
@@ -134,9 +142,12 @@ class ClusterSync:
 
     def update_sync_status(self, now: float) -> None:
         """Update how far the cluster state can be trusted. Called on each reconcile."""
-        watch, state = self._watch, self._node_state
+        watch = self._watch
+        state = self._node_state
         if self._clock_changes != state.clock_changes:
-            self._clock_offsets, self._clock_changes, state.clock_offsets = ClockOffsets(), state.clock_changes, {}
+            self._clock_offsets = ClockOffsets()
+            self._clock_changes = state.clock_changes
+            state.clock_offsets = {}
         state.synced_at = watch.synced_at or 0.0
         state.cluster_synced = watch.unbroken_since is not None and cluster_sync.is_cluster_synced(
             state.cluster, now, state.synced_at, self._registrar.is_registered
@@ -163,7 +174,9 @@ class ClusterSync:
         except Exception:
             # The failed batch is missing in the cluster state. A new watch reads all keys again.
             await self._watch.close()
-            self._watch, self._node_state.cluster, self._unsynced = self._start_watch(), ClusterState(), []
+            self._watch = self._start_watch()
+            self._node_state.cluster = ClusterState()
+            self._unsynced = []
             raise
 
     def _apply_events(self, batch: Sequence[KeyEvent], now: float, *, is_new: bool = True) -> None:
@@ -184,7 +197,8 @@ class ClusterSync:
         state.wake.set()
 
     def _update_clock_offsets(self, batch: Sequence[KeyEvent], now: float) -> None:
-        since, state = self._watch.unbroken_since, self._node_state
+        since = self._watch.unbroken_since
+        state = self._node_state
         if since is None or now - since < LIVE_AFTER_S:
             return
         for event in batch:
@@ -197,7 +211,8 @@ class ClusterSync:
         state.clock_offsets = self._clock_offsets.get_offsets()
 
     def _set_known_data(self, known: cluster_sync.KnownEtcdData) -> None:
-        previous, self._known_data = self._known_data, known
+        previous = self._known_data
+        self._known_data = known
         if known.persistent_part != previous.persistent_part:
             self._persisted_state.save_etcd_data(*known.persistent_part).add_done_callback(_log_save_error)
 
@@ -283,13 +298,15 @@ class ClusterSync:
 
     async def _write_record(self, action: Action, record: GroupRecord, seen: ClusterState) -> None:
         """Write the records of a group and of the groups that restart with it."""
-        group, key = self._node_state.groups[action.target], self._keys.record(action.target)
+        group = self._node_state.groups[action.target]
+        key = self._keys.record(action.target)
         revision = _get_revision(key, seen.records.get(group.name), seen)
         records = {group.name: record, **action.coupled_records}
         read = {name: seen.records[name].mod_revision for name in action.coupled_records}
         compares = [mod_is(self._keys.record(name), rev) for name, rev in {group.name: revision, **read}.items()]
         if action.operation is not GroupOperation.RESTORE_RECORD:
-            node, now = self._node_state.node_name, time.time()
+            node = self._node_state.node_name
+            now = time.time()
             records = {name: replace(r, written_by=node, written_at=now) for name, r in records.items()}
             # No operator's request was written meanwhile. They are never deleted, so this comparison is sufficient.
             compares.append(Compare(self._keys.operator_requests, "MOD", "LESS", seen.etcd_revision + 1, prefix=True))
@@ -318,7 +335,8 @@ class ClusterSync:
     async def _compare_workers(self, group: GroupView, seen: ClusterState) -> Compare:
         """Before the datasystem's keys are deleted: make sure that no worker uses them, which would kill it."""
         workers = await self._store.list(self._datasystem_keys.workers)
-        reports, generation = seen.phase_reports(group.name), group.record.generation
+        reports = seen.phase_reports(group.name)
+        generation = group.record.generation
         clean = {node for node in group.nodes if node in reports and reports[node].generation == generation}
         may_run = {address for node, address in self._list_worker_addresses().items() if node not in clean}
         # A running worker's key has a lease.
@@ -338,7 +356,8 @@ class ClusterSync:
 
     async def fence_node(self, node: str, requested_by: str, reason: str) -> None:
         """Declare a node powered off. RequestRejected if etcd has not confirmed that."""
-        key, fence = self._keys.fence(node), Fence(requested_by, reason, time.time())
+        key = self._keys.fence(node)
+        fence = Fence(requested_by, reason, time.time())
         compares = [mod_is(key, _get_revision(key, None, self._node_state.cluster)), absent(self._keys.node(node))]
         try:
             result = await self._store.txn(compares, [Put(key, codec.encode(fence))])

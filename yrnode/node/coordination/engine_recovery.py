@@ -31,7 +31,9 @@ from yrnode.node.state import NodeState
 from yrnode.policy.group import engine_recovery
 from yrnode.store.backoff import run_with_timeout
 
-HEALTHY_PERIOD_S, RECOVERY_PERIOD_S, TEST_PERIOD_S = 0.5, 0.05, 0.3
+HEALTHY_PERIOD_S = 0.5
+RECOVERY_PERIOD_S = 0.05
+TEST_PERIOD_S = 0.3
 
 
 class EngineMonitor:
@@ -40,7 +42,9 @@ class EngineMonitor:
     def __init__(
         self, name: str, node_state: NodeState, get_cluster: Callable[[], Cluster], http: aiohttp.ClientSession
     ) -> None:
-        self._name, self._node_state, self._get_cluster = name, node_state, get_cluster
+        self._name = name
+        self._node_state = node_state
+        self._get_cluster = get_cluster
         self._cluster = cluster = get_cluster()
         backends = list_group_backends(cluster, name)
         self._clients = {b.rank: FaultToleranceClient(http, self._create_server(b), len(backends)) for b in backends}
@@ -91,12 +95,16 @@ class EngineMonitor:
     def _forget_step(self) -> None:
         for task in filter(None, (self._trigger, self._final_test)):
             task.cancel()
-        self._poll, self._instructed, self._trigger, self._final_test = EnginePoll(), set(), None, None
+        self._poll = EnginePoll()
+        self._instructed = set()
+        self._trigger = None
+        self._final_test = None
 
     async def _poll_engines(self, group: GroupView, snapshot: Snapshot) -> None:
         if group.record.order != self._poll.record_order:
             self._forget_step()
-        ranks, port = engine_recovery.list_polled_ranks(group, snapshot), self._poll.free_port
+        ranks = engine_recovery.list_polled_ranks(group, snapshot)
+        port = self._poll.free_port
         if (
             port is None
             and group.record.recovery.ranks_to_remove
@@ -127,13 +135,15 @@ class EngineMonitor:
             self._node_state.wake.set()
 
     async def _read_status(self, rank: str) -> EngineStatus | None:
-        status, redact = await self._clients[rank].read_status(), self._node_state.redact
+        status = await self._clients[rank].read_status()
+        redact = self._node_state.redact
         return status and replace(status, exception=redact(status.exception), error=redact(status.error))
 
     def _send_test_request(self, group: GroupView, snapshot: Snapshot) -> None:
         """Before an attempt it makes idle engines notice the fault. After one it shows whether they work."""
         healthy = [rank for rank, s in self._poll.statuses.items() if s and s.state is EngineState.HEALTHY]
-        is_attempted, test = bool(group.record.recovery.request_id), self._final_test
+        is_attempted = bool(group.record.recovery.request_id)
+        test = self._final_test
         if engine_recovery.are_all_engines(EngineState.HEALTHY, group, snapshot):
             if test is None or (test.done() and (not is_attempted or _is_inconclusive(test.result()))):
                 self._final_test = asyncio.create_task(self._test_rank(healthy[0], is_repeated=test is not None))
@@ -167,7 +177,9 @@ class EngineMonitors:
     def __init__(
         self, node_state: NodeState, get_cluster: Callable[[], Cluster], http: aiohttp.ClientSession
     ) -> None:
-        self._node_state, self._get_cluster, self._http = node_state, get_cluster, http
+        self._node_state = node_state
+        self._get_cluster = get_cluster
+        self._http = http
         self._running: dict[tuple[str, int], tuple[EngineMonitor, asyncio.Task[None]]] = {}
 
     def follow_groups(self, snapshot: Snapshot) -> None:

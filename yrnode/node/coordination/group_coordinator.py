@@ -107,7 +107,8 @@ class GroupCoordinator:
             event = EventType.GROUP_RECOVERING if record.recovery.is_active else EventType.GROUP_RECOVERED
             self.events.emit(group.name, event, describe_step(record.recovery), generation=record.generation)
         elif record.order > group.record.order:
-            cause, incident = record.cause, record.incident
+            cause = record.cause
+            incident = record.incident
             if record.state is GroupState.RUNNING and incident is not None and incident.is_final:
                 with self.node_state.catch(f"incident of {group.name}"):
                     cause = Cause(Reason.GROUP, f"incident {incident.name}: {describe_culprits(incident)}")

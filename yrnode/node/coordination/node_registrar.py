@@ -41,15 +41,18 @@ log = logging.getLogger("yrnode.node")
 
 NodeFacts = Mapping[str, str]
 """Facts that should be equal on all nodes."""
-MIN_REPUBLISH_PERIOD_S, MAX_REPUBLISH_PERIOD_S = 5.0, 60.0
+MIN_REPUBLISH_PERIOD_S = 5.0
+MAX_REPUBLISH_PERIOD_S = 60.0
 REPUBLISH_PERIOD_PER_NODE_S = 2.0
 """In large clusters the keys are published less often, since every node reads them all."""
 CLAIM_PERIOD_S = 1.0
 CONFLICT_AFTER_S = 2.0 * LEASE_TTL_S
 """Until then, another key may be this machine's own from before a reboot."""
 NAME_CHECK = "name"
-MIN_HEALTH_PERIOD_S, MIN_TEXT_PERIOD_S = 0.2, 10.0
-"""Between two writes for a change of the node's health, and for one of the texts of its problems."""
+MIN_HEALTH_PERIOD_S = 0.2
+"""Between two writes for a change of the node's health."""
+MIN_TEXT_PERIOD_S = 10.0
+"""Between two writes for a change of the texts of its problems."""
 
 
 class NodeRegistrar:
@@ -58,10 +61,15 @@ class NodeRegistrar:
     def __init__(
         self, store: Store, node_state: NodeState, events: EventLog, key: str, registration: NodeRegistration
     ) -> None:
-        self._store, self._node_state, self._key, self._registration = store, node_state, key, registration
-        self._events, self._write_lock = events, asyncio.Lock()
+        self._store = store
+        self._node_state = node_state
+        self._key = key
+        self._registration = registration
+        self._events = events
+        self._write_lock = asyncio.Lock()
         self._tasks = {background.start_periodic_task("node name", self._claim_name, CLAIM_PERIOD_S)}
-        self._create_revision, self._key_lease = -1, 0
+        self._create_revision = -1
+        self._key_lease = 0
         self._taken_since: float | None = None
         self._reserved_until = 0.0
         self._health_published_at = self._retry_at = 0.0
@@ -162,7 +170,8 @@ class NodeRegistrar:
                 await self._replace_key(kv, lease)
 
     async def _replace_key(self, kv: KeyValue | None, lease: int) -> None:
-        state, registration = self._node_state, self._registration
+        state = self._node_state
+        registration = self._registration
         accepted = {target: request.seq for target, request in state.operator_requests.items()}
         value = codec.encode(replace(self._registration, published_at=time.time(), accepted_requests=accepted))
         self._create_revision = kv.create_revision if kv else -1
@@ -177,13 +186,18 @@ class NodeRegistrar:
             message = f"etcd did not renew it within {LEASE_TTL_S} s; the node is registered again"
             self._events.emit("yrnode", EventType.LEASE_EXPIRED, Cause(Reason.RECOVERED, message))
         self._create_revision = kv.create_revision if kv else result.revision
-        self._key_lease, self._taken_since, state.holds_name = lease, None, True
+        self._key_lease = lease
+        self._taken_since = None
+        state.holds_name = True
         record_node_check(state, self._events, NAME_CHECK, ok(f"this daemon holds the name {state.node_name}"))
         state.wake.set()
 
     def _record_other_holder(self, holder: NodeRegistration) -> None:
-        state, now = self._node_state, time.monotonic()
-        self._create_revision, self._taken_since, state.holds_name = -1, self._taken_since or now, False
+        state = self._node_state
+        now = time.monotonic()
+        self._create_revision = -1
+        self._taken_since = self._taken_since or now
+        state.holds_name = False
         if now - self._taken_since < CONFLICT_AFTER_S:
             return
         # The holder keeps its name during an upgrade or a short interruption of its network.

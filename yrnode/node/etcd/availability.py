@@ -50,9 +50,14 @@ class EtcdMonitor:
         self._migrate = migrate
         self._migration_blocker = ""
         self._grant_commands = build_grant_commands(etcdctl, prefixes)
-        self._store, self._key, self._etcdctl = store, key, etcdctl
-        self._node_state, self._events = node_state, events
-        self._data_id, self._revision, self._available_since = "", 0, time.monotonic()
+        self._store = store
+        self._key = key
+        self._etcdctl = etcdctl
+        self._node_state = node_state
+        self._events = events
+        self._data_id = ""
+        self._revision = 0
+        self._available_since = time.monotonic()
         self.outage_ended = asyncio.Event()
         """Set when etcd returns after an outage that was not harmless."""
 
@@ -79,7 +84,9 @@ class EtcdMonitor:
         """Read the ID of etcd's data, and write one if there is none. Empty if that is not possible yet."""
         listing = await self._store.list(self._key)
         kv = next((item for item in listing.items if item.key == self._key), None)
-        data_id, previous_revision, self._revision = _parse_id(kv), self._revision, listing.revision
+        data_id = _parse_id(kv)
+        previous_revision = self._revision
+        self._revision = listing.revision
         if data_id == self._data_id and listing.revision < previous_revision:
             detail = f"revision {listing.revision} after {previous_revision}"
             cause = Cause(Reason.ETCD_DATA_LOST, "was restored from an older copy", detail, "etcd")
@@ -114,11 +121,15 @@ class EtcdMonitor:
         return not blocker
 
     def _update_status(self, available: bool, detail: str = "", data_id: str = "") -> None:
-        state, now = self._node_state, time.monotonic()
-        previous_id, self._data_id = self._data_id, data_id or self._data_id
+        state = self._node_state
+        now = time.monotonic()
+        previous_id = self._data_id
+        self._data_id = data_id or self._data_id
         if available is not state.etcd_available:
             outage_s = now - state.etcd_status_since
-            state.etcd_available, state.etcd_status_since, self._available_since = available, now, now
+            state.etcd_available = available
+            state.etcd_status_since = now
+            self._available_since = now
             if available:
                 if previous_id and outage_s >= HARMLESS_OUTAGE_S:
                     self._record_outage(outage_s, now)

@@ -46,7 +46,8 @@ from yrnode.telemetry.events import EventLog
 log = logging.getLogger("yrnode.node")
 
 MEMBERSHIP_FILE = "etcd-member.json"
-MIN_DELAY_S, MAX_DELAY_S = 0.5, 5.0
+MIN_DELAY_S = 0.5
+MAX_DELAY_S = 5.0
 MAX_CHANGES = 20
 """Changes of the membership during one start. If other nodes undo them again and again, an operator has to help."""
 LOCAL_TIMEOUT_S = 2.0
@@ -65,12 +66,18 @@ class EtcdMembership:
     """For nodes that run etcd."""
 
     def __init__(self, cluster: Cluster, node: str, node_state: NodeState, events: EventLog) -> None:
-        directories, credentials = get_node_directories(cluster, node), load_credentials(cluster)
-        address, port = cluster.nodes[node].address, cluster.etcd.peer_port
-        self._cluster, self._node = cluster.cluster, node
-        self._node_state, self._events = node_state, events
-        self._client_urls, self._peer_urls = get_etcd_client_urls(cluster), get_etcd_peer_urls(cluster)
-        self._data_dir, self._file = directories.etcd_data_dir, directories.state_dir / MEMBERSHIP_FILE
+        directories = get_node_directories(cluster, node)
+        credentials = load_credentials(cluster)
+        address = cluster.nodes[node].address
+        port = cluster.etcd.peer_port
+        self._cluster = cluster.cluster
+        self._node = node
+        self._node_state = node_state
+        self._events = events
+        self._client_urls = get_etcd_client_urls(cluster)
+        self._peer_urls = get_etcd_peer_urls(cluster)
+        self._data_dir = directories.etcd_data_dir
+        self._file = directories.state_dir / MEMBERSHIP_FILE
         self._data_id_key = ClusterKeys(cluster.cluster).etcd_data_id
         self._saved = self._load_membership()
         self._saved_for: tuple[str, str] | None = None
@@ -101,8 +108,12 @@ class EtcdMembership:
             await self._set_unused_data_aside()
             return None
         self._preparation = asyncio.current_task()
-        self._port_statuses, self._unreachable_since = {}, {}
-        cause, added_id, changes, delay_s = self._component.cause, 0, 0, MIN_DELAY_S
+        self._port_statuses = {}
+        self._unreachable_since = {}
+        cause = self._component.cause
+        added_id = 0
+        changes = 0
+        delay_s = MIN_DELAY_S
         was_removed = cause is not None and cause.reason is Reason.ETCD_MEMBERSHIP
         try:
             while self._component.state is ComponentState.CLEANING:
@@ -140,7 +151,8 @@ class EtcdMembership:
             self._emit_event(EventType.ETCD_DATA_SET_ASIDE, policy.INTERRUPTED_FIRST_START)
 
     async def _create_view(self, was_removed: bool, added_id: int) -> EtcdMemberView:
-        others, client = [node for node in self._peer_urls if node != self._node], self._member_client
+        others = [node for node in self._peer_urls if node != self._node]
+        client = self._member_client
         replies = await asyncio.gather(*(client.query_peer_port(self._peer_urls[node]) for node in others))
         clusters = await asyncio.gather(
             *(client.get_active_cluster(node, self._client_urls[node], self._data_id_key) for node in others)
@@ -214,7 +226,8 @@ class EtcdMembership:
 
     async def _change_membership(self, view: EtcdMemberView, step: EtcdMemberStep) -> int:
         """Return the ID of the member that was added, or 0. Raises StoreError or OSError."""
-        cluster, added_id = view.active_cluster, 0
+        cluster = view.active_cluster
+        added_id = 0
         if step.operation is EtcdMemberOperation.SET_DATA_ASIDE:
             await asyncio.to_thread(etcd_data_dir.set_data_aside, self._data_dir)
         elif cluster is not None and step.operation is EtcdMemberOperation.REMOVE_MEMBER:

@@ -28,7 +28,8 @@ class IncidentTracker:
     """Continues with the incidents that were open when the previous daemon ended."""
 
     def __init__(self, node_state: NodeState, events: EventLog) -> None:
-        self._node_state, self._events = node_state, events
+        self._node_state = node_state
+        self._events = events
         self._open = history.list_unclosed(events.list_events_after(0))
         self._merged: set[str] = set()
         self._recovering: set[str] = set()
@@ -76,7 +77,8 @@ class IncidentTracker:
             e for e in self._events.list_events_after(self._last_seq) if is_needed_for_repetitions(e.target, e.type)
         ]
         self._kept.extend(new)
-        is_first, self._last_seq = not self._last_seq, self._events.last_seq
+        is_first = not self._last_seq
+        self._last_seq = self._events.last_seq
         if is_first or any(event.incident or event.type is EventType.SYSTEM_DETAIL for event in new):
             self._node_state.repetitions = find_repetitions(list(self._kept), snapshot)
 
@@ -91,7 +93,8 @@ class IncidentTracker:
                 cause = Cause(Reason.GROUP, f"it is a part of {name}")
                 self._events.emit(other, EventType.INCIDENT_MERGED, cause, incident=merged)
         self._open[name] = summary = replace(summary, affected=tuple(dict.fromkeys(affected)))
-        first, text = summary.incident.culprits[0], describe_culprits(summary.incident)
+        first = summary.incident.culprits[0]
+        text = describe_culprits(summary.incident)
         if known is None:
             self._phases[name] = {"detected": snapshot.now}
         if known is None or describe_culprits(known.incident) != text:
@@ -124,7 +127,8 @@ class IncidentTracker:
         if not is_readable and target.node != snapshot.node_name:
             return
         del self._open[name]
-        began_at, times = snapshot.to_monotonic(summary.incident.began_at), self._phases.pop(name, {})
+        began_at = snapshot.to_monotonic(summary.incident.began_at)
+        times = self._phases.pop(name, {})
         if "ready" in times and target.name in snapshot.router_layout.groups and snapshot.unrouted_since is None:
             times["routed"] = snapshot.now
         phases = {phase: round(max(0.0, at - began_at), 3) for phase, at in times.items()}

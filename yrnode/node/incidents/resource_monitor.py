@@ -18,14 +18,17 @@ from yrnode.policy.incidents.neighbours import NODE
 from yrnode.process.control_group import ControlGroup
 from yrnode.telemetry.events import EventLog
 
-MIN_PERIOD_S, MAX_PERIOD_S = 5.0, 60.0
+MIN_PERIOD_S = 5.0
+MAX_PERIOD_S = 60.0
 CPU_SHARE = 0.002
 """Between these limits, the period is so long that the readings take this share of one core."""
 
 
 class ResourceMonitor:
     def __init__(self, node_state: NodeState, events: EventLog, control_group: ControlGroup) -> None:
-        self._node_state, self._events, self._control_group = node_state, events, control_group
+        self._node_state = node_state
+        self._events = events
+        self._control_group = control_group
 
     async def run(self) -> None:
         period_s = MIN_PERIOD_S

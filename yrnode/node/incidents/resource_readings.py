@@ -146,7 +146,8 @@ def _read_memory(members: Sequence[_Member], root: Path) -> Iterator[ResourceUse
         yield ResourceUse(Resource.GROUP_MEMORY, used, limit, f"cgroup {group}", note=note, reserved=reserved)
     info = read_numbers(root / "proc/meminfo")
     if "MemAvailable" in info and "MemTotal" in info:
-        total, used = info["MemTotal"] * _KIB, (info["MemTotal"] - info["MemAvailable"]) * _KIB
+        total = info["MemTotal"] * _KIB
+        used = (info["MemTotal"] - info["MemAvailable"]) * _KIB
         reserved += info.get("HugePages_Total", 0) * info.get("Hugepagesize", 0) * _KIB
         yield ResourceUse(Resource.HOST_MEMORY, used, total, "the host", note=note, reserved=reserved)
     with contextlib.suppress(OSError):

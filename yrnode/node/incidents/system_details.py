@@ -30,8 +30,9 @@ from yrnode.process.control_group import ControlGroup
 from yrnode.telemetry.events import EventLog
 
 SAMPLE_PERIOD_S = 1.0
-BEFORE_FAILURE_S, AFTER_FAILURE_S = 10.0, 2.0
-"""A counter explains a failure if it is seen to grow in this time. A large process needs seconds to exit."""
+# A counter explains a failure if it is seen to grow in this time. A large process needs seconds to exit.
+BEFORE_FAILURE_S = 10.0
+AFTER_FAILURE_S = 2.0
 REPORT_DELAY_S = 2.0
 """Meanwhile the restart begins, related failures are collected, and the journal receives the kernel's lines."""
 REPORT_PAUSE_S = 30.0
@@ -43,12 +44,14 @@ class CounterHistory:
     """`times`: when each increment of a counter was seen, in monotonic seconds. Its first value has no known time."""
 
     def __init__(self, read: Callable[[], int]) -> None:
-        self._read, self._count = read, read()
+        self._read = read
+        self._count = read()
         self.times: deque[float] = deque(maxlen=MAX_INCREMENTS)
 
     def update(self) -> None:
         # A failed read returns 0.
-        previous, self._count = self._count, max(self._count, self._read())
+        previous = self._count
+        self._count = max(self._count, self._read())
         self.times.extend([time.monotonic()] * min(self._count - previous, MAX_INCREMENTS))
 
     def list_near(self, failed_at: float) -> list[float]:
@@ -57,7 +60,9 @@ class CounterHistory:
 
 class SystemDetails:
     def __init__(self, node_state: NodeState, events: EventLog, control_group: ControlGroup) -> None:
-        self._node_state, self._events, self._control_group = node_state, events, control_group
+        self._node_state = node_state
+        self._events = events
+        self._control_group = control_group
         self._oom_kills = CounterHistory(control_group.count_oom_kills)
         self._rejected_tasks = CounterHistory(control_group.count_rejected_tasks)
         self._explained_exits: dict[str, float | None] = {}
@@ -141,7 +146,8 @@ class SystemDetails:
             postponed_s = REPORT_PAUSE_S if self._unreported else 0.0
             await self._has_unreported.wait()
             await asyncio.sleep(REPORT_DELAY_S)
-            failures, self._unreported = self._unreported, {}
+            failures = self._unreported
+            self._unreported = {}
             self._has_unreported.clear()
             # Findings about the whole host are reported once.
             target = min(failures, key=lambda name: failures[name].reason is not Reason.OUT_OF_MEMORY)

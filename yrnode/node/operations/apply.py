@@ -44,8 +44,10 @@ if TYPE_CHECKING:
         NodeAnswersJson,
     )
 
-ANSWER_TIMEOUT_S, ANSWER_POLL_S = 30.0, 0.1
-CONFIRM_ATTEMPTS, CONFIRM_DELAY_S = 3, 1.0
+ANSWER_TIMEOUT_S = 30.0
+ANSWER_POLL_S = 0.1
+CONFIRM_ATTEMPTS = 3
+CONFIRM_DELAY_S = 1.0
 
 
 @dataclass(frozen=True)
@@ -71,7 +73,8 @@ async def apply_revision(
         )
     async with sync.lock:
         snapshot = await _read_current(sync, request)
-        stored, current = snapshot.cluster.current_revision, sync.library.current
+        stored = snapshot.cluster.current_revision
+        current = sync.library.current
         applied_by = f"{requester.user} on {state.node_name}"
         number = get_number(stored.id if stored else "") + 1
         revision = Revision(number, request.text, applied_by, time.time(), version=__version__)
@@ -139,7 +142,8 @@ _OVERTAKEN = "apply: another revision has just been applied; run this command ag
 
 def _prepare_revision(library: RevisionLibrary, revision: Revision, file: str) -> LoadedRevision:
     """Validate the text without running its scripts. Blocks."""
-    renderer, current = library.renderer, library.current
+    renderer = library.renderer
+    current = library.current
     cluster = renderer.parse_text(revision.text, file)
     reject_fixed_changes(renderer.parse_text(current.revision.text, file), cluster, file)
     is_edited = (
@@ -222,7 +226,9 @@ def _is_replaced(state: NodeState, revision: str) -> bool:
 
 async def _wait_for_answers(sync: RevisionSync, revision: str, nodes: Sequence[str]) -> NodeAnswersJson:
     """Absent nodes are not waited for."""
-    state, deadline, accepted = sync.library.node_state, time.monotonic() + ANSWER_TIMEOUT_S, dict[str, str]()
+    state = sync.library.node_state
+    deadline = time.monotonic() + ANSWER_TIMEOUT_S
+    accepted = dict[str, str]()
     while True:
         await asyncio.sleep(ANSWER_POLL_S)
         with contextlib.suppress(StoreError):

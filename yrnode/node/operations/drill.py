@@ -56,7 +56,9 @@ class FaultInjector:
     def __init__(
         self, node_state: NodeState, events: EventLog, get_instance: Callable[[str], Instance | None]
     ) -> None:
-        self._node_state, self._events, self._get_instance = node_state, events, get_instance
+        self._node_state = node_state
+        self._events = events
+        self._get_instance = get_instance
         self._etcd_restart: asyncio.Task[None] | None = None
 
     async def inject_fault(
@@ -174,7 +176,8 @@ def describe_drill_impact(node_state: NodeState, drill: str, target: str, accept
     # With other members, etcd stays available and keeps its data.
     loses_data = drill == "etcd-empty" and component is not None and component.spec.replicas == 1
     if component is None:
-        found, detected_by = Impact((), ()), [target]
+        found = Impact((), ())
+        detected_by = [target]
     elif loses_data:
         found = _compute_data_loss_impact(node_state, target)
         detected_by = [CACHE_GROUP if CACHE_GROUP in node_state.groups else target]
@@ -189,7 +192,8 @@ def describe_drill_impact(node_state: NodeState, drill: str, target: str, accept
 
 def _compute_data_loss_impact(node_state: NodeState, etcd: str) -> Impact:
     """What restarts if etcd loses its data: etcd, all workers, and the ranks that restart with their worker."""
-    layouts, snapshot = node_state.group_layouts, node_state.create_snapshot(0.0)
+    layouts = node_state.group_layouts
+    snapshot = node_state.create_snapshot(0.0)
     if CACHE_GROUP not in node_state.groups:
         return Impact((), (etcd,), (CACHE_GROUP,) if CACHE_GROUP in layouts else ())
     cache = operator_requests.compute_impact(node_state, "restart", CACHE_GROUP)

@@ -13,9 +13,11 @@ from yrnode.policy.operator_requests import ALL_TARGETS
 
 def list_obstacles(node_state: NodeState, verb: str, target: str) -> list[str]:
     """One line for each, with the command that removes it. Called before the request is applied."""
-    paused, stopped = targets.list_paused_targets(node_state), list[str]()
+    paused = targets.list_paused_targets(node_state)
+    stopped = list[str]()
     if verb == "resume":
-        resumed, component = targets.list_pause_targets(node_state, verb, target), node_state.components.get(target)
+        resumed = targets.list_pause_targets(node_state, verb, target)
+        component = node_state.components.get(target)
         members = node_state.groups[target].members if target in node_state.groups else ()
         overlapping = (ALL_TARGETS, *members, component and component.spec.cache_group)
         paused = [name for name in paused if name in overlapping and name not in resumed]
@@ -44,7 +46,8 @@ def _describe_lost_ranks(node_state: NodeState, target: str) -> list[str]:
 def _list_stopped_dependencies(node_state: NodeState, verb: str, target: str) -> list[str]:
     """The stopped nodes, groups and local components that the start waits for, and does not start itself."""
     groups, singles = targets.resolve_target(node_state, verb, target)
-    serving, components = targets.list_serving_groups(node_state), node_state.components.values()
+    serving = targets.list_serving_groups(node_state)
+    components = node_state.components.values()
     needed = {node for group in groups for node in serving.get(group, ())}
     needed -= set(targets.list_started_nodes(node_state, verb, target))
     if targets.is_node_target(node_state, target):

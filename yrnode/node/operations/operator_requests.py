@@ -106,7 +106,8 @@ def reject_lasting_outage(node_state: NodeState, request: str, impact: Impact, s
 def compute_impact(node_state: NodeState, verb: str, target: str) -> Impact:
     """Raises the same errors as `validate_request`."""
     groups, singles = resolve_target(node_state, verb, target)
-    snapshot, components = node_state.create_snapshot(0.0), node_state.components.values()
+    snapshot = node_state.create_snapshot(0.0)
+    components = node_state.components.values()
     members = {*singles, *(name for g in node_state.groups.values() if g.name in groups for name in g.members)}
     affected = [c for c in components if c.name in members]
     if verb == "start":
@@ -138,14 +139,19 @@ def describe_impact(node_state: NodeState, verb: str, target: str, impact: Impac
 
     `groups`: those that start or stop as a whole, coupled ones included, or whose automatic restarts are controlled.
     """
-    snapshot, layouts = node_state.create_snapshot(0.0), node_state.group_layouts
-    components, is_pause = snapshot.components.values(), verb in ("pause", "resume")
-    serving, nodes = [name for name, layout in layouts.items() if layout.rank_count], list[str]()
+    snapshot = node_state.create_snapshot(0.0)
+    layouts = node_state.group_layouts
+    components = snapshot.components.values()
+    is_pause = verb in ("pause", "resume")
+    serving = [name for name, layout in layouts.items() if layout.rank_count]
+    nodes = list[str]()
     if verb == "fence":
         former = {group.name for group in node_state.groups.values() if target in group.record.nodes}
-        groups, nodes = [name for name in serving if target in layouts[name].nodes or name in former], [target]
+        groups = [name for name in serving if target in layouts[name].nodes or name in former]
+        nodes = [target]
     elif is_pause and target == ALL_TARGETS:
-        groups, nodes = serving, list(node_state.cluster_nodes)
+        groups = serving
+        nodes = list(node_state.cluster_nodes)
     elif is_pause:
         groups = [name for name in list_pause_targets(node_state, verb, target) if name not in snapshot.components]
         # The pause of a component applies to those of the same name on all nodes.
@@ -187,8 +193,10 @@ def _list_groups(node_state: NodeState, impact: Impact) -> list[str]:
 
 def _begins_generation(node_state: NodeState, name: str, verb: str, target: str) -> bool:
     """Whether the request restarts a group on all nodes, which also restarts the groups that are coupled to it."""
-    snapshot, is_node = node_state.create_snapshot(0.0), is_node_target(node_state, target)
-    group, record = node_state.groups.get(name), get_group_record(name, snapshot)
+    snapshot = node_state.create_snapshot(0.0)
+    is_node = is_node_target(node_state, target)
+    group = node_state.groups.get(name)
+    record = get_group_record(name, snapshot)
     state = record.state if record else None
     if verb == "start":
         runs = group.should_run if group else not is_stopped(name, snapshot)
@@ -207,7 +215,8 @@ def _list_coupled_groups(node_state: NodeState, name: str) -> tuple[str, ...]:
 
 def list_groups_to_drain(node_state: NodeState, target: str) -> list[str]:
     """The groups that a restart of the target interrupts while they serve."""
-    impact, serving = compute_impact(node_state, "restart", target), list_serving_groups(node_state)
+    impact = compute_impact(node_state, "restart", target)
+    serving = list_serving_groups(node_state)
     if not serving.keys() >= set(impact.groups):
         # After a restart of the cache group, each node restarts its ranks when its worker is ready.
         return []
@@ -297,7 +306,8 @@ def record_request(
 ) -> None:
     """Replace the previous request for the target by one with the next number. Every request ends the drain of a
     node. A start or stop also ends a pending restart or rollout."""
-    own, stored = node_state.operator_requests, node_state.cluster.operator_requests
+    own = node_state.operator_requests
+    stored = node_state.cluster.operator_requests
     previous = own.get(target) or stored.get(target) or OperatorRequest(0)
     keeps_rollout = run is None and (
         restart is None or target in find_requested_rollouts(node_state.create_snapshot(0.0))

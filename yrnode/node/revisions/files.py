@@ -37,7 +37,8 @@ class RevisionFiles:
     """A damaged file counts as absent: etcd and the other nodes have its content too."""
 
     def __init__(self, state_dir: Path) -> None:
-        self._texts, self._state = state_dir / "revisions", state_dir / "revisions.json"
+        self._texts = state_dir / "revisions"
+        self._state = state_dir / "revisions.json"
 
     def list_ids(self) -> list[str]:
         """The newest one is first."""

@@ -60,9 +60,11 @@ async def describe_revisions(sync: RevisionSync, request: HistoryRequest) -> lis
 
 
 def _describe(library: RevisionLibrary, revisions: Iterable[Revision], *, with_text: bool) -> Iterator[RevisionJson]:
-    previous, redact = None, library.node_state.redact
+    previous = None
+    redact = library.node_state.redact
     for revision in revisions:
-        cluster, text = None, revision.text
+        cluster = None
+        text = revision.text
         with contextlib.suppress(UsageError):
             cluster = library.renderer.parse_revision(revision)
             text = create_redactor(cluster, library.renderer.file, ())(text)

@@ -23,7 +23,8 @@ from yrnode.policy.revisions.changed_checks import get_limits, postpone_limits
 
 def set_current_revision(state: NodeState, current: str, rendered: Mapping[str, RenderedRevision]) -> None:
     """A node's first revision is also that of its router. Its etcd may already run from the node's own file."""
-    revisions, rollouts = state.revisions, {}
+    revisions = state.revisions
+    rollouts = {}
     for name in (ETCD_COMPONENT, ROUTER):
         request = state.cluster.operator_requests.get(name)
         attempt = request.rollout.attempt if request and request.rollout else 0
@@ -69,11 +70,13 @@ def _update_layouts(state: NodeState) -> None:
         (name, revisions.get_layout(revision, name) or state.group_layouts.get(name) or current.layouts.get(name))
         for name, revision in revisions.assigned.items()
     )
-    layouts, router = {name: layout for name, layout in found if layout}, running[ROUTER].router
+    layouts = {name: layout for name, layout in found if layout}
+    router = running[ROUTER].router
     groups, replicas = (
         tuple(name for name in names if name in layouts) for names in (router.groups, router.replicas)
     )
-    state.router_layout, state.settings = replace(router, groups=groups, replicas=replicas), current.settings
+    state.router_layout = replace(router, groups=groups, replicas=replicas)
+    state.settings = current.settings
     used = (node for layout in layouts.values() for node in layout.nodes)
     nodes = tuple(dict.fromkeys((state.node_name, *current.nodes, *used, *filter(None, [router.node]))))
     components = {ETCD_COMPONENT: (), WORKER_COMPONENT: ()} | {
@@ -86,18 +89,22 @@ def _update_layouts(state: NodeState) -> None:
     targets = known.union(
         (ALL_TARGETS, CACHE_GROUP), running, components, state.cluster.records, state.operator_requests
     )
-    state.group_layouts, state.cluster_nodes, state.names = layouts, nodes, KnownNames(known, targets, components)
+    state.group_layouts = layouts
+    state.cluster_nodes = nodes
+    state.names = KnownNames(known, targets, components)
 
 
 def add_group(state: NodeState, name: str, now: float) -> None:
     """Add the group without members, or update its layout."""
     if name not in state.groups:
-        stored, kind = state.cluster.records.get(name), GroupKind.CACHE if name == CACHE_GROUP else GroupKind.SERVING
+        stored = state.cluster.records.get(name)
+        kind = GroupKind.CACHE if name == CACHE_GROUP else GroupKind.SERVING
         state.restore_group(
             GroupView(name, stored.record if stored else create_first_record(), (), kind, record_read_at=now)
         )
         state.update_desired_groups()
-    group, layout = state.groups[name], state.group_layouts.get(name)
+    group = state.groups[name]
+    layout = state.group_layouts.get(name)
     keys = ("nodes", "config_digest", "coupled_groups")
     if layout is not None and any(getattr(group, key) != getattr(layout, key) for key in keys):
         state.restore_group(replace(group, **{key: getattr(layout, key) for key in keys}))
@@ -115,10 +122,12 @@ def _remove_group(state: NodeState, name: str) -> None:
 
 def install_revision(state: NodeState, target: str, revision: str, now: float) -> None:
     """Replace the target's components. With the same revision as before, only their checks may have changed."""
-    revisions, components = state.revisions, state.components
+    revisions = state.revisions
+    components = state.components
     if revision not in revisions.rendered:
         return
-    specs, is_new = revisions.rendered[revision].list_specs(target), revisions.installed.get(target) != revision
+    specs = revisions.rendered[revision].list_specs(target)
+    is_new = revisions.installed.get(target) != revision
     specs = [postpone_limits(spec, components.get(spec.name), revisions.check_limits) for spec in specs]
     if not is_new and all(spec.name in components and components[spec.name].spec is spec for spec in specs):
         return

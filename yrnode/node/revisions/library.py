@@ -26,7 +26,9 @@ class RevisionLibrary:
     """
 
     def __init__(self, renderer: Renderer, node_state: NodeState, secrets: KnownSecrets) -> None:
-        self.renderer, self.node_state, self._secrets = renderer, node_state, secrets
+        self.renderer = renderer
+        self.node_state = node_state
+        self._secrets = secrets
         self.files = RevisionFiles(renderer.state_dir)
         self.loaded: Mapping[str, LoadedRevision] = {}
         self.next_current = self.scripts_digest = ""
@@ -43,7 +45,8 @@ class RevisionLibrary:
         self, loaded: Mapping[str, LoadedRevision], current: str
     ) -> tuple[dict[str, RenderedRevision], dict[str, str]]:
         """Return by ID the rendered revisions, and why the others cannot be rendered. Blocks."""
-        rendered, unavailable = {}, {}
+        rendered = {}
+        unavailable = {}
         for revision_id, revision in loaded.items():
             try:
                 rendered[revision_id] = self.renderer.render_revision(revision, loaded[current])
@@ -69,7 +72,8 @@ class RevisionLibrary:
 
     def save_state(self) -> Future[None]:
         """Begin to save which revisions are in use, unless exactly that is saved or being saved."""
-        revisions, renderer = self.node_state.revisions, self.renderer
+        revisions = self.node_state.revisions
+        renderer = self.renderer
         current = self.next_current or ("" if revisions.is_provisional else revisions.current)
         state = SavedRevisions(
             current,

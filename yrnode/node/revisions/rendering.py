@@ -84,10 +84,8 @@ class Renderer:
 
     def load_revision(self, revision: Revision, cluster: Cluster | None = None) -> LoadedRevision:
         """Source the scripts of `env_from`. `cluster`: if it is parsed already. UsageError if the text is invalid."""
-        cluster, env = (
-            cluster or self.parse_revision(revision),
-            environment.filter_environment(self.caller_env, engine=True),
-        )
+        cluster = cluster or self.parse_revision(revision)
+        env = environment.filter_environment(self.caller_env, engine=True)
         if errors := find_world_writable_files(*cluster.env_from):
             return LoadedRevision(revision, cluster, env, errors[0])
         try:
@@ -109,9 +107,12 @@ class Renderer:
 
 def render_layouts(loaded: LoadedRevision, current: LoadedRevision) -> RenderedRevision:
     """Render the layouts and digests, which do not depend on the host."""
-    cluster, nodes = merge_current_keys(loaded.cluster, current.cluster), tuple(loaded.cluster.nodes)
-    old, new = loaded.select_settings(current), current.select_settings(current)
-    digests, restarts = compute_digests(cluster, old), cluster.restarts
+    cluster = merge_current_keys(loaded.cluster, current.cluster)
+    nodes = tuple(loaded.cluster.nodes)
+    old = loaded.select_settings(current)
+    new = current.select_settings(current)
+    digests = compute_digests(cluster, old)
+    restarts = cluster.restarts
     layouts = build_group_layouts(cluster, current.cluster, digests)
     if cluster.datasystem.enabled:
         layouts[CACHE_GROUP] = GroupLayout(nodes, digests[CACHE_GROUP])

@@ -33,7 +33,8 @@ from yrnode.telemetry.events import EventLog
 
 log = logging.getLogger("yrnode.node")
 
-MIN_RETRY_DELAY_S, MAX_RETRY_DELAY_S = 0.5, 10.0
+MIN_RETRY_DELAY_S = 0.5
+MAX_RETRY_DELAY_S = 10.0
 
 
 class RevisionSync:
@@ -47,9 +48,14 @@ class RevisionSync:
         validator: RevisionValidator,
         get_connection: Callable[[], object],
     ) -> None:
-        self.library, self.store, self.events, self.validator = library, store, events, validator
-        self._state, self._get_connection = library.node_state, get_connection
-        self.lock, self._wake = asyncio.Lock(), asyncio.Event()
+        self.library = library
+        self.store = store
+        self.events = events
+        self.validator = validator
+        self._state = library.node_state
+        self._get_connection = get_connection
+        self.lock = asyncio.Lock()
+        self._wake = asyncio.Event()
         self._inputs: object = None
         self._acceptance: object = None
         self._seen_in_etcd: dict[str, object] = {}
@@ -66,7 +72,8 @@ class RevisionSync:
         """Called on each reconcile."""
         self.library.save_state()
         self.validator.follow_cluster(snapshot)
-        needed, should_store = policy.list_needed_revisions(snapshot), policy.should_store_current(snapshot)
+        needed = policy.list_needed_revisions(snapshot)
+        should_store = policy.should_store_current(snapshot)
         inputs = (
             needed,
             should_store,
@@ -110,7 +117,8 @@ class RevisionSync:
 
     async def load_revisions(self, wanted: str, *, is_stored: bool = True) -> None:
         """Load what is needed, and make `wanted` the current revision if it can be used. `is_stored`: in etcd."""
-        library, before = self.library, self._state.revisions
+        library = self.library
+        before = self._state.revisions
         loaded, unavailable = await self._load_needed(
             policy.list_needed_revisions(self._state.create_snapshot(0.0)) | {wanted}
         )
@@ -123,7 +131,8 @@ class RevisionSync:
                 f"it has another {keys[0]} than yrnode was started with; stop yrnode here and start it again"
             )
             library.next_current = loaded.pop(wanted).revision.id
-        current, rendered = wanted if wanted in loaded else before.current, before.rendered
+        current = wanted if wanted in loaded else before.current
+        rendered = before.rendered
         if current != before.current or loaded.keys() != rendered.keys() or loaded != library.loaded:
             rendered, errors = await asyncio.to_thread(library.render_revisions, loaded, current)
             unavailable |= errors
@@ -151,7 +160,8 @@ class RevisionSync:
 
     async def _load_needed(self, needed: Iterable[str]) -> tuple[dict[str, LoadedRevision], dict[str, str]]:
         """Return by ID the loaded revisions, and why the others cannot be loaded. Failed scripts run again."""
-        loaded, unavailable = {}, {}
+        loaded = {}
+        unavailable = {}
         for revision_id in needed:
             known = self.library.loaded.get(revision_id)
             try:
@@ -171,7 +181,8 @@ class RevisionSync:
 
     async def fetch_revision(self, revision_id: str) -> Revision:
         """Read it from the disk, etcd or this node's file, and save it. RequestRejected if none has it."""
-        library, is_trusted = self.library, self.trusts_etcd
+        library = self.library
+        is_trusted = self.trusts_etcd
         if revision := await asyncio.to_thread(library.files.load_text, revision_id):
             return revision
         connection = self._get_connection()
@@ -196,7 +207,8 @@ class RevisionSync:
 
     def _save_texts(self, loaded: Mapping[str, LoadedRevision], current: str) -> None:
         """Also remove old ones, except the text of this node's file, which would count as an edit otherwise."""
-        library, own = self.library, self._state.revisions.current
+        library = self.library
+        own = self._state.revisions.current
         library.files.save_text(loaded[current].revision)
         if (
             loaded[own].cluster.etcd != loaded[current].cluster.etcd
@@ -218,7 +230,9 @@ class RevisionSync:
             self.events.emit(CONFIG, EventType.REVISION_CURRENT, Cause(Reason.OPERATOR, message))
 
     async def _write_back(self) -> None:
-        snapshot, connection, current = self._state.create_snapshot(0.0), self._get_connection(), self.library.current
+        snapshot = self._state.create_snapshot(0.0)
+        connection = self._get_connection()
+        current = self.library.current
         if policy.should_store_current(snapshot):
             await asyncio.to_thread(self.library.files.save_text, current.revision)
             is_written = await self.store.make_current(

@@ -81,7 +81,8 @@ def find_local_config(
 
 def _find_without_file(file: str, node: str | None, wait_for_mount: WaitForMount) -> LocalConfig | None:
     """Try the directories that the text mentions. One counts if its daemon was started with this file."""
-    text, found = "", []
+    text = ""
+    found = []
     with contextlib.suppress(UsageError):
         text = read_content(file).decode(errors="replace")
     mentioned = re.findall(r"""state_dir["']?: *["']?([\w./-]+)""", text)
@@ -114,7 +115,8 @@ def _load_saved(renderer: Renderer) -> LocalConfig | None:
 
 def load_revisions(local: LocalConfig) -> dict[str, LoadedRevision]:
     """Load the current revision, and those of the components that may run."""
-    renderer, files = local.renderer, RevisionFiles(local.renderer.state_dir)
+    renderer = local.renderer
+    files = RevisionFiles(local.renderer.state_dir)
     loaded = {local.current.id: renderer.load_revision(local.current, None if local.saved.current else local.cluster)}
     for revision in filter(None, map(files.load_text, set(local.saved.installed.values()) - loaded.keys())):
         with contextlib.suppress(UsageError):
@@ -126,7 +128,9 @@ def create_library(
     local: LocalConfig, loaded: Mapping[str, LoadedRevision], secrets: KnownSecrets
 ) -> RevisionLibrary:
     """Create the state of the node, with the components that an earlier daemon may have left running."""
-    now, current, saved = time.monotonic(), local.current.id, local.saved
+    now = time.monotonic()
+    current = local.current.id
+    saved = local.saved
     state = NodeState({}, node_name=local.renderer.node, redact=secrets, etcd_status_since=now)
     library = RevisionLibrary(local.renderer, state, secrets)
     library.loaded = loaded

@@ -25,7 +25,8 @@ from yrnode.store.backoff import run_with_timeout
 from yrnode.telemetry.events import EventLog
 from yrnode.threads import Lane
 
-FILE_PERIOD_S, RETRY_DELAY_S = 5.0, 5.0
+FILE_PERIOD_S = 5.0
+RETRY_DELAY_S = 5.0
 FILE_TIMEOUT_S = 1.0
 
 
@@ -35,14 +36,21 @@ class RevisionValidator:
     def __init__(
         self, library: RevisionLibrary, events: EventLog, on_accepted: Callable[[PreflightContext], None]
     ) -> None:
-        self._library, self._state, self._events, self._on_accepted = library, library.node_state, events, on_accepted
+        self._library = library
+        self._state = library.node_state
+        self._events = events
+        self._on_accepted = on_accepted
         self._subject: object = (self._state.revisions.check.revision, "")
-        self._file_lane, self._ids_lane, self._flags_lane, self.file_hash = Lane(), Lane(), Lane(), ""
+        self._file_lane = Lane()
+        self._ids_lane = Lane()
+        self._flags_lane = Lane()
+        self.file_hash = ""
         self._tasks = {"file": background.start_periodic_task("cluster file", self.compare_own_file, FILE_PERIOD_S)}
 
     def follow_cluster(self, snapshot: Snapshot) -> None:
         """Begin to check a new revision, and end the checks of the previous one."""
-        revisions, wanted = snapshot.revisions, choose_current(snapshot)
+        revisions = snapshot.revisions
+        wanted = choose_current(snapshot)
         error = revisions.rendered[wanted].error if wanted == revisions.current else revisions.unavailable.get(wanted)
         if error is None or self._subject == (wanted, error):
             return
@@ -75,7 +83,8 @@ class RevisionValidator:
 
     def create_context(self, revision: str) -> PreflightContext | None:
         """None if this node runs nothing in the revision."""
-        library, rendered = self._library, self._state.revisions.rendered.get(revision)
+        library = self._library
+        rendered = self._state.revisions.rendered.get(revision)
         if rendered is None or not rendered.specs or revision not in library.loaded:
             return None
         return PreflightContext(
@@ -118,7 +127,8 @@ class RevisionValidator:
     async def compare_own_file(self) -> None:
         """A copy of an older revision is no edit."""
         text = await self.read_own_file()
-        self.file_hash, is_edited = hash_text(text), False
+        self.file_hash = hash_text(text)
+        is_edited = False
         if text and not self._state.revisions.current.endswith(self.file_hash):
             with contextlib.suppress(asyncio.TimeoutError):
                 known = await run_with_timeout(self._ids_lane.run(self._library.files.list_ids), FILE_TIMEOUT_S)

@@ -54,13 +54,17 @@ class Draining:
     """Carries out the requested drains, also after a restart of yrnode."""
 
     def __init__(self, access: RouterAccess, groups: GroupCoordinator) -> None:
-        self._access, self._groups, self._node_state, self._events = access, groups, groups.node_state, groups.events
+        self._access = access
+        self._groups = groups
+        self._node_state = groups.node_state
+        self._events = groups.events
         self._drains: dict[Drain, DrainStatus] = {}
         self._task = background.start_periodic_task("draining", self._continue_drains, POLL_PERIOD_S)
 
     @property
     def _local_groups(self) -> tuple[str, ...]:
-        node, groups = self._node_state.node_name, self._node_state.groups.values()
+        node = self._node_state.node_name
+        groups = self._node_state.groups.values()
         vacated = {group.name for group in groups if node in group.record.recovery.vacated_nodes}
         return tuple(name for name in list_node_groups(self._access.cluster, node) if name not in vacated)
 
@@ -96,7 +100,8 @@ class Draining:
         """The drains that this node has to carry out now."""
         if self._node_state.shutting_down or not self._node_state.operator_requests:
             return []
-        snapshot, node = self._node_state.create_snapshot(0.0), self._node_state.node_name
+        snapshot = self._node_state.create_snapshot(0.0)
+        node = self._node_state.node_name
         requests = snapshot.operator_requests
         return [
             *(
@@ -146,7 +151,8 @@ class Draining:
         )
 
     def _list_remaining_ranks(self, group: str) -> list[Backend]:
-        cluster, record = self._access.cluster, get_group_record(group, self._node_state.create_snapshot(0.0))
+        cluster = self._access.cluster
+        record = get_group_record(group, self._node_state.create_snapshot(0.0))
         ranks = list_group_backends(cluster, group) if group in cluster.groups else ()
         return [rank for rank in ranks if record is None or rank.rank not in record.recovery.lost_ranks]
 

@@ -20,7 +20,8 @@ TARGET = "service"
 
 class Remedies:
     def __init__(self, groups: GroupCoordinator) -> None:
-        self._groups, self._node_state = groups, groups.node_state
+        self._groups = groups
+        self._node_state = groups.node_state
         self._save: Future[None] | None = None
         self._saved_at = 0.0
 
@@ -38,7 +39,8 @@ class Remedies:
         self._groups.registrar.publish_ladder(report)
 
     def _start_save(self, now: float) -> None:
-        self._save, self._saved_at = self._groups.persisted_state.save_ladder(self._node_state.ladder), now
+        self._save = self._groups.persisted_state.save_ladder(self._node_state.ladder)
+        self._saved_at = now
         threads.call_when_done(self._save, self._node_state.wake.set)
 
     def _is_saved(self, now: float) -> bool:

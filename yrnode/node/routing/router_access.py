@@ -18,7 +18,8 @@ class RouterAccess:
     """
 
     def __init__(self, library: RevisionLibrary, http: aiohttp.ClientSession) -> None:
-        self._library, self.http = library, http
+        self._library = library
+        self.http = http
         self.former_backends: dict[str, Backend] = {}
         self.backends: tuple[Backend, ...] = ()
         self._read(library.get_running_cluster())
@@ -32,6 +33,7 @@ class RouterAccess:
         others = [backend for loaded in self._library.loaded.values() for backend in list_backends(loaded.cluster)]
         known = {backend.url: backend for backend in (*others, *self.former_backends.values(), *self.backends)}
         self.cluster: Cluster = cluster
-        self.client, self.backends = create_client(cluster, self.http), list_backends(cluster)
+        self.client = create_client(cluster, self.http)
+        self.backends = list_backends(cluster)
         urls = {backend.url for backend in self.backends}
         self.former_backends = {url: backend for url, backend in known.items() if url not in urls}

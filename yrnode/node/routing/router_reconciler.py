@@ -26,8 +26,10 @@ RECONCILE_PERIOD_S = 1.0
 CONFIRM_PERIOD_S = 0.2
 """Used while the router starts, and after a change was requested."""
 MIN_PERIOD_S = 0.05
-REQUEST_TIMEOUT_S, ADD_TIMEOUT_S = 2.0, 5.0
-MIN_RETRY_DELAY_S, MAX_RETRY_DELAY_S = 1.0, 30.0
+REQUEST_TIMEOUT_S = 2.0
+ADD_TIMEOUT_S = 5.0
+MIN_RETRY_DELAY_S = 1.0
+MAX_RETRY_DELAY_S = 30.0
 
 
 @dataclass(frozen=True)
@@ -42,7 +44,9 @@ class RouterReconciler:
     """Adds and removes backends until the router has the desired ones, and reports what has changed."""
 
     def __init__(self, node_state: NodeState, access: RouterAccess, events: EventLog) -> None:
-        self._node_state, self._access, self._events = node_state, access, events
+        self._node_state = node_state
+        self._access = access
+        self._events = events
         self._last_inputs: object = None
         self._desired: dict[str, DesiredBackend] = {}
         self._removal_reasons: dict[str, str] = {}
@@ -57,7 +61,8 @@ class RouterReconciler:
     def update_desired_state(self, snapshot: Snapshot) -> None:
         """Evaluate which backends the router should have, and wake the reconcile loop if anything has changed."""
         former = dict.fromkeys(self._access.former_backends, DesiredBackend(Desired.ABSENT, "of an earlier revision"))
-        desired, router = evaluate_backends(self._access.backends, snapshot) | former, snapshot.components.get(ROUTER)
+        desired = evaluate_backends(self._access.backends, snapshot) | former
+        router = snapshot.components.get(ROUTER)
         inputs = (desired, router and (router.instance, router.state))
         if inputs != self._last_inputs:
             self._last_inputs = inputs
@@ -81,7 +86,8 @@ class RouterReconciler:
 
     async def _reconcile(self) -> float:
         """Request the changes that the router's backends need. Return the seconds until the next reconcile."""
-        router, client = self._node_state.components.get(ROUTER), self._access.client
+        router = self._node_state.components.get(ROUTER)
+        client = self._access.client
         if router is None or client is None:
             self._publish_status("custom router command: yrnode cannot manage its backends")
             return RECONCILE_PERIOD_S
@@ -118,11 +124,15 @@ class RouterReconciler:
         """Start over with a new instance of the router, which may have no backends or all of them."""
         # Backends whose desired state is UNCHANGED are registered again if the previous instance had them.
         self._previously_registered = self._registered if self._instance else None
-        self._instance, self._observed, self._registered, self._retries = instance, ObservedBackends(), set(), {}
+        self._instance = instance
+        self._observed = ObservedBackends()
+        self._registered = set()
+        self._retries = {}
 
     def _drop_completed_retries(self) -> None:
         """Forget the changes that the router has made. If one is needed again, it is requested without delay."""
-        listed, serving = self._observed.listed, self._observed.serving
+        listed = self._observed.listed
+        serving = self._observed.serving
         self._retries = {
             (url, operation): retry
             for (url, operation), retry in self._retries.items()
@@ -132,7 +142,8 @@ class RouterReconciler:
     def _emit_changes(self) -> None:
         """Emit an event for each backend that the router has added or removed since the last reconcile."""
         for status in self._list_statuses():
-            url, rank = status.backend.url, status.backend.rank
+            url = status.backend.url
+            rank = status.backend.rank
             if status.serving and url not in self._registered and status.desired.state is not Desired.ABSENT:
                 self._registered.add(url)
                 if not self._adopted:
@@ -148,7 +159,8 @@ class RouterReconciler:
 
     def _list_statuses(self) -> list[BackendStatus]:
         unchanged = DesiredBackend(Desired.UNCHANGED, "")
-        listed, draining = self._observed.listed, self._observed.draining
+        listed = self._observed.listed
+        draining = self._observed.draining
         former = [b for url, b in self._access.former_backends.items() if url in listed or url in self._registered]
         return [
             BackendStatus(b, self._desired.get(b.url, unchanged), b.url in listed, b.url in draining)
@@ -160,7 +172,8 @@ class RouterReconciler:
 
     async def _request_change(self, client: RouterClient, change: BackendChange) -> str:
         """Add or remove one backend. Return the error, or an empty string if the router accepted the change."""
-        backend, delay_s = change.backend, min(2 * self._get_retry(change).delay_s, MAX_RETRY_DELAY_S)
+        backend = change.backend
+        delay_s = min(2 * self._get_retry(change).delay_s, MAX_RETRY_DELAY_S)
         self._retries[backend.url, change.operation] = Retry(time.monotonic() + delay_s, delay_s)
         try:
             if change.operation is Operation.ADD:
@@ -177,7 +190,8 @@ class RouterReconciler:
 
     def _publish_status(self, error: str) -> None:
         """Update the router's part of the status page."""
-        state, cluster = self._node_state, self._access.cluster
+        state = self._node_state
+        cluster = self._access.cluster
         if cluster.router is None or ROUTER not in state.components:
             state.router = None
             return

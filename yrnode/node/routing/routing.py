@@ -34,7 +34,9 @@ class Routing:
     """Connects this node to the router. Does nothing if the cluster has none, or one without an API for backends."""
 
     def __init__(self, access: RouterAccess, groups: GroupCoordinator) -> None:
-        self._access, self._node_state, self._events = access, groups.node_state, groups.events
+        self._access = access
+        self._node_state = groups.node_state
+        self._events = groups.events
         self.draining = Draining(access, groups)
         self.remedies = Remedies(groups)
         self._tasks: set[asyncio.Task[None]] = set()
@@ -52,7 +54,9 @@ class Routing:
     async def deregister_rank(self, name: str, is_killed: bool = False) -> None:
         """Remove a rank of this node before it stops. Waits for the result only if the rank can still answer."""
         components = self._node_state.components
-        rank, router, client = components[name], components.get(ROUTER), self._access.client
+        rank = components[name]
+        router = components.get(ROUTER)
+        client = self._access.client
         known = (*self._access.backends, *self._access.former_backends.values())
         backend = next((backend for backend in known if (backend.rank, backend.url) == (name, rank.spec.url)), None)
         is_router_down = router is not None and router.state not in RUNNING

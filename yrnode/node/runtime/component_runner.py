@@ -81,10 +81,15 @@ class ComponentRunner:
         pre_stop_hook: Callable[[str, bool], Awaitable[None]],
         prepare_hand_over: Callable[[ComponentSpec], HandOver | None],
     ) -> None:
-        self.name, self._node_state, self.owner, self._member = name, node_state, owner, member
+        self.name = name
+        self._node_state = node_state
+        self.owner = owner
+        self._member = member
         self._context = context if member is None else member.add_member_clients(context)
-        self._turns, self._check_offset_s = turns, check_offset_s
-        self._report_removed, self._pre_stop_hook = report_removed, pre_stop_hook
+        self._turns = turns
+        self._check_offset_s = check_offset_s
+        self._report_removed = report_removed
+        self._pre_stop_hook = pre_stop_hook
         self._prepare_hand_over = prepare_hand_over
         self._preparation = StartPreparation(name, node_state, owner, member, devices, self._count_removed)
         self.instance: Instance | None = None
@@ -218,10 +223,13 @@ class ComponentRunner:
 
     def _explain_exit(self, process_exit: ProcessExit) -> None:
         """Record why the instance has exited, unless it is being stopped."""
-        exited_at, instance, view = time.monotonic(), self.instance, self.view
+        exited_at = time.monotonic()
+        instance = self.instance
+        view = self.view
         if instance is None or view.exit_cause is not None:
             return
-        was_ready, pid = view.ready_at is not None, instance.record.main.pid if instance.record.main else None
+        was_ready = view.ready_at is not None
+        pid = instance.record.main.pid if instance.record.main else None
 
         def read_cause() -> Cause:
             read = read_failure_output if view.spec.group else read_instance_output
@@ -273,7 +281,8 @@ class ComponentRunner:
         self._node_state.record_full_stop(self.name)
 
     async def _stop_instance(self, instance: Instance) -> None:
-        must_kill, reading = False, None
+        must_kill = False
+        reading = None
         with background.continue_after_error(f"{self.name} log"):
             reading = self._begin_reading_error(instance)
         with background.continue_after_error(f"{self.name} pre-stop"):
@@ -291,7 +300,8 @@ class ComponentRunner:
 
     def _begin_reading_error(self, instance: Instance) -> asyncio.Task[None] | None:
         """The log of each rank of a failed group may show the culprit. The stop adds errors, so it is read first."""
-        view, state = self.view, self._node_state
+        view = self.view
+        state = self._node_state
         if not view.spec.group or not (view.last_fault or state.groups[view.spec.group].record.needs_reports):
             return None
         if mounts.list_outages(view, state.create_snapshot(time.monotonic())):
@@ -301,7 +311,8 @@ class ComponentRunner:
 
         async def record() -> None:
             if await threads.wait_until_done(reading, EXPLAIN_TIMEOUT_S) and reading.result():
-                error, snapshot = state.redact(reading.result()), state.create_snapshot(time.monotonic())
+                error = state.redact(reading.result())
+                snapshot = state.create_snapshot(time.monotonic())
                 state.record_fault(self.name, add_logged_error(view, error, snapshot), view.last_fault)
 
         return background.start_once(f"{self.name} log", record())

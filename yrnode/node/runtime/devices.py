@@ -12,7 +12,8 @@ from yrnode.preflight import npus
 from yrnode.preflight.command import run_command
 from yrnode.preflight.npu_smi import NpuDevice, parse_npu_info
 
-READ_PERIOD_S, ERROR_PERIOD_S = 2.0, 60.0
+READ_PERIOD_S = 2.0
+ERROR_PERIOD_S = 60.0
 MAX_WAIT_S = 120.0
 """Then the start is tried anyway: a container may number its devices differently from npu-smi."""
 

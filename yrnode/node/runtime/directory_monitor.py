@@ -32,7 +32,8 @@ class DirectoryMonitor:
     """Each directory is a check of the node, named by its key in the cluster file."""
 
     def __init__(self, get_cluster: Callable[[], Cluster], node_state: NodeState, events: EventLog) -> None:
-        self._node_state, self._events = node_state, events
+        self._node_state = node_state
+        self._events = events
         self.disk_growth = disk.DiskGrowth()
         self._get_cluster = get_cluster
         self._watchers: dict[str, DirectoryWatcher] = {}
@@ -43,7 +44,8 @@ class DirectoryMonitor:
 
     def _list_directories(self) -> dict[str, tuple[Path, tuple[str, ...]]]:
         """By key: the path, and the components that use it."""
-        own, state = self._own, self._node_state
+        own = self._own
+        state = self._node_state
         found = {key: (getattr(own, key), tuple(state.components)) for key in ("state_dir", "run_dir", "log_dir")}
         if ETCD_COMPONENT in state.components and own.etcd_data_dir.parent != own.state_dir:
             found["etcd.data_dir"] = own.etcd_data_dir, (ETCD_COMPONENT,)
@@ -54,7 +56,8 @@ class DirectoryMonitor:
 
     def _update_watchers(self) -> dict[str, tuple[str, ...]]:
         """Follow the models of the revisions that run. Return by key the components that use the directory."""
-        directories, state = self._list_directories(), self._node_state
+        directories = self._list_directories()
+        state = self._node_state
         for key, watcher in list(self._watchers.items()):
             if key not in directories or directories[key][0] != watcher.path:
                 self._watchers.pop(key).close()
@@ -83,11 +86,13 @@ class DirectoryMonitor:
         now = time.monotonic()
         for key, components in self._update_watchers().items():
             watcher = self._watchers[key]
-            called_at, result = watcher.called_at, watcher.result
+            called_at = watcher.called_at
+            result = watcher.result
             outage = self._node_state.mount_outages.get(key)
             if called_at is not None and now - called_at >= OUTAGE_AFTER_S:
                 if outage is None or outage.ended_at is not None:
-                    mount, recovered_by = find_mount_point(watcher.real_path), outage.recovered_by if outage else 0.0
+                    mount = find_mount_point(watcher.real_path)
+                    recovered_by = outage.recovered_by if outage else 0.0
                     outage = MountOutage(key, mount, components, called_at, recovered_by=recovered_by)
                     self._node_state.record_mount_outage(outage)
                 if now - called_at >= REPORT_AFTER_S:

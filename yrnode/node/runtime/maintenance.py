@@ -43,8 +43,11 @@ class Maintenance:
     def __init__(
         self, node_state: NodeState, state_dir: Path, runners: Runners, events: EventLog, disk_growth: disk.DiskGrowth
     ) -> None:
-        self._node_state, self._runners, self._events = node_state, runners, events
-        self._state_dir, self._disk_growth = state_dir, disk_growth
+        self._node_state = node_state
+        self._runners = runners
+        self._events = events
+        self._state_dir = state_dir
+        self._disk_growth = disk_growth
         self._start_times = start_times.StartTimeHistory(state_dir / start_times.START_TIMES_FILE)
         # Between the turns of the checks, when the event loop is idle.
         offset_s = DAEMON_OFFSET_S + 0.25

@@ -41,8 +41,13 @@ class Prober:
         turns: asyncio.Lock,
         offset_s: float,
     ) -> None:
-        self._instance, self._context, self._report, self._get_histories = instance, context, report, get_histories
-        self._turns, self._offset_s, self._closed = turns, offset_s, False
+        self._instance = instance
+        self._context = context
+        self._report = report
+        self._get_histories = get_histories
+        self._turns = turns
+        self._offset_s = offset_s
+        self._closed = False
         self._running: dict[str, tuple[CheckSpec, asyncio.Task[None]]] = {}
         self._checks: tuple[CheckSpec, ...] = ()
         self.update_checks(instance.spec.checks)
@@ -71,10 +76,8 @@ class Prober:
                 if passed and not spec.runs_when_ready:
                     return
                 # A gate delays the start, so it is repeated without waiting for the next common turn.
-                is_gate, delay_s = (
-                    spec.gate and not passed,
-                    compute_delay(time.monotonic(), spec.period_s, self._offset_s),
-                )
+                is_gate = spec.gate and not passed
+                delay_s = compute_delay(time.monotonic(), spec.period_s, self._offset_s)
                 await asyncio.sleep(spec.gate_period_s if is_gate else delay_s)
                 await wait_turn(self._turns)
         finally:

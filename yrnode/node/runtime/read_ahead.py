@@ -26,7 +26,9 @@ from yrnode.preflight.command import run_command
 from yrnode.process.python_command import build_script_command
 
 HELPER = Path(__file__).with_name("read_ahead_helper.py")
-PERIOD_S, READ_DURATION_S, MEASURE_PERIOD_S = 1.0, 3.0, 60.0
+PERIOD_S = 1.0
+READ_DURATION_S = 3.0
+MEASURE_PERIOD_S = 60.0
 _POOL = threads.ThreadPool()
 """The daemon's exit waits for the common pool, but not for this one."""
 
@@ -59,7 +61,8 @@ class ReadAhead:
             is_due = use.due_starts != reading.handled_starts or now - reading.started_at >= MEASURE_PERIOD_S
             if reading.task is None or (reading.task.done() and is_due):
                 should_read = bool(use.due_starts - reading.handled_starts)
-                reading.handled_starts, reading.started_at = use.due_starts, now
+                reading.handled_starts = use.due_starts
+                reading.started_at = now
                 update = self._update_model(source, reading, should_read)
                 reading.task = background.start_once(f"read-ahead of {source.path}", update)
         self._node_state.weights = {
@@ -71,7 +74,9 @@ class ReadAhead:
 
     async def _update_model(self, source: WeightSource, reading: ModelReading, should_read: bool) -> None:
         """Measure first: the size of the model determines its part of the budget."""
-        loop, position, limit = asyncio.get_running_loop(), 0, 0
+        loop = asyncio.get_running_loop()
+        position = 0
+        limit = 0
         while True:
             arguments = source, self._uses[source].account, position, limit
             status, position = await loop.run_in_executor(_POOL, run_helper, *arguments)

@@ -20,9 +20,11 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 STEP_BYTES = 16 * 1024**2
-SAMPLE_COUNT, SAMPLE_PAGES = 128, 8
-"""For each file. All pages of a large model would take seconds."""
-_MISTRAL, _SAFETENSORS = "consolidated*.safetensors", "*.safetensors"
+# For each file. All pages of a large model would take seconds.
+SAMPLE_COUNT = 128
+SAMPLE_PAGES = 8
+_MISTRAL = "consolidated*.safetensors"
+_SAFETENSORS = "*.safetensors"
 _PATTERNS = {
     "auto": (_MISTRAL, _SAFETENSORS, "*.bin", "*.pt"),
     "hf": (_SAFETENSORS, "*.bin", "*.pt"),
@@ -58,7 +60,8 @@ def list_weight_files(model: Path, load_format: str) -> list[Path]:
 def read_resident_share(fd: int, offset: int, length: int) -> float:
     """The share of these bytes of the file that is in the page cache."""
     skew = offset % mmap.PAGESIZE
-    size, pages = ctypes.c_size_t(length + skew), ctypes.create_string_buffer(-(-(length + skew) // mmap.PAGESIZE))
+    size = ctypes.c_size_t(length + skew)
+    pages = ctypes.create_string_buffer(-(-(length + skew) // mmap.PAGESIZE))
     address = ctypes.c_long(_LIBC.mmap(None, size, mmap.PROT_READ, mmap.MAP_SHARED, fd, ctypes.c_long(offset - skew)))
     if address.value == -1 or _LIBC.mincore(address, size, pages) or _LIBC.munmap(address, size):
         raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
@@ -114,11 +117,14 @@ def read_weights(
     """
     with _use_ids(ids):
         files = list_weight_files(Path(path), load_format)
-    total, resident, is_reported = 0, 0, True
+    total = 0
+    resident = 0
+    is_reported = True
     for file in files:
         with _use_ids(ids):
             fd = os.open(file, os.O_RDONLY | os.O_NONBLOCK)
-        size, began_at = os.fstat(fd).st_size, time.monotonic()
+        size = os.fstat(fd).st_size
+        began_at = time.monotonic()
         if total <= position < total + size and duration_s > 0:
             for length in _read_steps(fd, size, position - total, min(size, limit - total)):
                 position += length
@@ -126,7 +132,8 @@ def read_weights(
                     break
             duration_s -= time.monotonic() - began_at
         is_reported &= _reports_residency(fd, size)
-        total, resident = total + size, resident + estimate_resident_bytes(fd, size)
+        total = total + size
+        resident = resident + estimate_resident_bytes(fd, size)
         os.close(fd)
     return total, resident if is_reported else None, position
 

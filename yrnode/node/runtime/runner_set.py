@@ -15,7 +15,8 @@ class RunnerSet(dict[str, ComponentRunner]):
 
     def __init__(self, node_state: NodeState, create_runner: Callable[[str], ComponentRunner]) -> None:
         super().__init__()
-        self._node_state, self._create_runner = node_state, create_runner
+        self._node_state = node_state
+        self._create_runner = create_runner
         self._closing: set[asyncio.Task[None]] = set()
         self.follow_components()
 

@@ -34,7 +34,8 @@ _MIB = 1024**2
 
 class Standbys:
     def __init__(self, node_state: NodeState, owner: InstanceOwner) -> None:
-        self._node_state, self._owner = node_state, owner
+        self._node_state = node_state
+        self._owner = owner
         self._standbys: dict[str, Standby] = {}
         self._attempted: dict[str, tuple[str, Mapping[str, str]]] = {}
         """By rank: the last instance during which a standby was started, and its environment."""

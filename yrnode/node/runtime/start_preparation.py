@@ -25,8 +25,9 @@ from yrnode.process import directories
 from yrnode.process.launch import InstanceOwner
 
 RETRY_DELAY_S = 1.0
-MIN_CLEANUP_DELAY_S, MAX_CLEANUP_DELAY_S = 0.2, 5.0
-"""Between two attempts to clean up, which read all processes of the host."""
+# Between two attempts to clean up, which read all processes of the host.
+MIN_CLEANUP_DELAY_S = 0.2
+MAX_CLEANUP_DELAY_S = 5.0
 
 FindBlocker = Callable[[], Awaitable[Cause | None]]
 
@@ -82,7 +83,8 @@ class StartPreparation:
 
         Return a configuration error at once: it does not disappear by itself.
         """
-        cause, delay_s = self._view.cause, MIN_CLEANUP_DELAY_S
+        cause = self._view.cause
+        delay_s = MIN_CLEANUP_DELAY_S
         while self._view.state is ComponentState.CLEANING:
             try:
                 blocker = await find_blocker()
@@ -111,7 +113,8 @@ class StartPreparation:
 
     async def _find_memory_shortage(self) -> Cause | None:
         """The memory of an ended worker is free only when its last client has released it."""
-        requirement, previous = self._view.spec.required_memory, self._view.memory
+        requirement = self._view.spec.required_memory
+        previous = self._view.memory
         if requirement is None:
             return None
         status = await asyncio.to_thread(memory.read_available_memory, requirement.huge_pages)

@@ -52,7 +52,8 @@ class StartTracker:
     """Fills `StartTimes.ranks`. It does nothing while no rank starts."""
 
     def __init__(self, node_state: NodeState, state_dir: Path) -> None:
-        self._node_state, self._path = node_state, state_dir / RANK_STARTS_FILE
+        self._node_state = node_state
+        self._path = state_dir / RANK_STARTS_FILE
         self._created_at = time.monotonic()
         self._followed: dict[str, FollowedStart] = {}
         """By instance."""

@@ -52,7 +52,8 @@ def find_coupled_records(names: Iterable[str], snapshot: Snapshot) -> dict[str, 
 
 def get_latest_record(name: str, snapshot: Snapshot) -> GroupRecord | None:
     """Return the record of a group that may have no members here. If etcd has lost data, this node's is newer."""
-    stored, own = snapshot.cluster.records.get(name), snapshot.groups.get(name)
+    stored = snapshot.cluster.records.get(name)
+    own = snapshot.groups.get(name)
     if stored is None:
         return None
     return own.record if own is not None and own.record.order > stored.record.order else stored.record

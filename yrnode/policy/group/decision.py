@@ -195,7 +195,8 @@ def _record_stability(group: GroupView, snapshot: Snapshot) -> Action | None:
     if group.record.failures and ready_s >= restart.FAILURE_RESET_S:
         cause = Cause(Reason.RECOVERED, f"ready for {restart.FAILURE_RESET_S / 60:g} min")
         return Action(GroupOperation.RESET_FAILURES, group.name, cause, record=replace(group.record, failures=0))
-    state, ready_since = group.record.rollout, group.ready_since
+    state = group.record.rollout
+    ready_since = group.ready_since
     if state.good == state.revision:
         return None
     if any(report.fails_probes for report in snapshot.cluster.phase_reports(group.name).values()):
@@ -213,7 +214,8 @@ def _record_stability(group: GroupView, snapshot: Snapshot) -> Action | None:
 
 def _restart_or_fail_group(group: GroupView, cause: Cause, snapshot: Snapshot) -> Action:
     """Restart the group, or mark it as failed if the cause is permanent or the restart limit is reached."""
-    settings, members = snapshot.settings, snapshot.list_members(group)
+    settings = snapshot.settings
+    members = snapshot.list_members(group)
     max_delay_s = settings.max_delay_s
     if group.kind is GroupKind.SERVING:
         max_delay_s = restart.limit_group_delay(group, settings.group_max_delay_s)

@@ -125,7 +125,8 @@ def _count_consecutive(group: GroupView, snapshot: Snapshot) -> int:
 
 
 def _begin_recovery(group: GroupView, cause: Cause, snapshot: Snapshot) -> EngineRecovery:
-    recovery, consecutive = group.record.recovery, _count_consecutive(group, snapshot)
+    recovery = group.record.recovery
+    consecutive = _count_consecutive(group, snapshot)
     return replace(recovery, count=recovery.count + 1, consecutive=consecutive + 1, cause=cause)
 
 
@@ -164,7 +165,8 @@ def get_deadline(group: GroupView, snapshot: Snapshot) -> float:
 def _find_timeout(group: GroupView, snapshot: Snapshot) -> Cause | None:
     if snapshot.now < get_deadline(group, snapshot):
         return None
-    recovery, limit = group.record.recovery, f"within {snapshot.settings.recovery_timeout_s:g} s"
+    recovery = group.record.recovery
+    limit = f"within {snapshot.settings.recovery_timeout_s:g} s"
     if recovery.request_id:
         return _create_failure(f"{recovery.instruction} did not succeed {limit}")
     return _create_failure(f"{recovery.instruction} could not begin {limit}", _describe_delay(group, snapshot))
@@ -206,7 +208,8 @@ def are_all_engines(state: EngineState, group: GroupView, snapshot: Snapshot) ->
 
 
 def _find_failed_attempt(group: GroupView, snapshot: Snapshot) -> Cause | None:
-    recovery, poll = group.record.recovery, _get_poll(group, snapshot)
+    recovery = group.record.recovery
+    poll = _get_poll(group, snapshot)
     for rank, status in _get_statuses(group, snapshot).items():
         is_current = recovery.request_id and (status.request_id == recovery.request_id or not poll.keeps_request_id)
         has_failed = status.state is EngineState.DEAD or (status.state is EngineState.UNHEALTHY and is_current)
@@ -223,7 +226,8 @@ def _find_failed_attempt(group: GroupView, snapshot: Snapshot) -> Cause | None:
 
 def _find_lost_rank(group: GroupView, snapshot: Snapshot) -> Step:
     """Find a loss that the rank's own node cannot report, or has not reported yet."""
-    ranks, polled = get_tolerant_ranks(group, snapshot), _get_poll(group, snapshot).statuses
+    ranks = get_tolerant_ranks(group, snapshot)
+    polled = _get_poll(group, snapshot).statuses
     masked = {number for status in polled.values() if status for number in status.unreachable_ranks}
     for number, (rank, node) in enumerate(ranks.items()):
         status = polled.get(rank)
@@ -256,7 +260,8 @@ def _begin_attempt(group: GroupView, snapshot: Snapshot) -> Step:
 
 def complete_recovery(group: GroupView, snapshot: Snapshot) -> EngineRecovery | None:
     """A `retry` may also have come from an operator, without an attempt in the record."""
-    recovery, completion = group.record.recovery, _get_poll(group, snapshot).completion
+    recovery = group.record.recovery
+    completion = _get_poll(group, snapshot).completion
     has_answered = completion is not None and (completion.status is CheckStatus.OK or completion.passes_gate)
     is_attempted = recovery.request_id or not recovery.ranks_to_remove
     if not (recovery.is_active and has_answered and is_attempted):

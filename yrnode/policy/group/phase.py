@@ -29,7 +29,8 @@ def build_report(group: GroupView, snapshot: Snapshot) -> PhaseReport:
 
 
 def _determine_phase(group: GroupView, snapshot: Snapshot) -> tuple[Phase, str]:
-    state, members = group.record.state, snapshot.list_members(group)
+    state = group.record.state
+    members = snapshot.list_members(group)
     running = [member for member in members if member.state in WITH_PROCESS]
     if group.kind is GroupKind.CACHE:
         is_stopping = bool(running) and state is not GroupState.RUNNING

@@ -30,9 +30,12 @@ def _act(text: str, runbook: str, *commands: str) -> AdviceTemplate:
     return AdviceTemplate(True, f"action needed: {text}", runbook, commands)
 
 
-_LOGS, _RESTART = "yrnode logs {component}", "yrnode restart {target}"
+_LOGS = "yrnode logs {component}"
+_RESTART = "yrnode restart {target}"
 _RESTARTS = _wait("it restarts by itself; its log is on {node}", _LOGS)
-_HELD, _FAILED, _OFTEN = "YrnodeComponentHeld", "YrnodeComponentFailed", "YrnodeRestartsOften"
+_HELD = "YrnodeComponentHeld"
+_FAILED = "YrnodeComponentFailed"
+_OFTEN = "YrnodeRestartsOften"
 _NO_ANSWERS = "Requests through the router fail"
 
 ADVICE = {

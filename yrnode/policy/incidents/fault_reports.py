@@ -16,7 +16,8 @@ from yrnode.model.snapshot import ComponentView, Connection, GroupView, NodeAbse
 from yrnode.policy.cluster_sync import LEASE_TTL_S
 from yrnode.policy.error_causes import classify_rank_error
 
-MAX_REPORTS, MAX_TEXT_LENGTH = 4, 300
+MAX_REPORTS = 4
+MAX_TEXT_LENGTH = 300
 UNKNOWN_TIME_S = DAY_S
 """The uncertainty of a fault that happened while yrnode did not run."""
 SIGKILL = 9
@@ -32,7 +33,8 @@ def find_fault(component: ComponentView, stop_cause: Cause, snapshot: Snapshot) 
         return None
     checks = [c for c in component.spec.checks if c.triggers_restart and component.state in IN_SERVICE]
     failing = [check for check in checks if component.checks[check.name].consecutive_failures]
-    at, uncertainty_s = snapshot.now, 0.0
+    at = snapshot.now
+    uncertainty_s = 0.0
     cause = component.exit_cause or (stop_cause if stop_cause.is_problem else None)
     if cause is None and component.state is ComponentState.UNHEALTHY:
         cause = component.cause
@@ -43,7 +45,8 @@ def find_fault(component: ComponentView, stop_cause: Cause, snapshot: Snapshot) 
         history = component.checks[check.name]
         if (stopped_s := history.last_result.measurements.get("stopped_s")) is not None:
             cause = cause or Cause(Reason.HUNG, "hangs: its engine is frozen", "", component.name)
-            at, uncertainty_s = history.last_run_at - stopped_s, min(check.period_s, DAY_S)
+            at = history.last_run_at - stopped_s
+            uncertainty_s = min(check.period_s, DAY_S)
     if cause is None and local:
         detail = component.checks[local[0].name].last_result.detail
         cause = Cause(Reason.CHECK_FAILED, f"failed check {local[0].name}", detail, component.name)
@@ -56,10 +59,12 @@ def find_fault(component: ComponentView, stop_cause: Cause, snapshot: Snapshot) 
             Reason.NODE_LOST, "could not use its address", address.last_result.detail, node=snapshot.node_name
         )
     if component.exited_at is not None:
-        at, uncertainty_s = component.exited_at, UNKNOWN_TIME_S if component.exit_unobserved else 0.0
+        at = component.exited_at
+        uncertainty_s = UNKNOWN_TIME_S if component.exit_unobserved else 0.0
     for check in local if cause is component.exit_cause else local or failing:
         if (since := component.checks[check.name].failing_since) < at:
-            at, uncertainty_s = since, min(check.period_s + check.timeout_s, DAY_S)
+            at = since
+            uncertainty_s = min(check.period_s + check.timeout_s, DAY_S)
     cause = prepare_cause(_mark_victim(cause), component.name, snapshot)
     return FaultReport(cause, snapshot.to_node_time(at), uncertainty_s)
 

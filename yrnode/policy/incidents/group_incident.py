@@ -26,7 +26,8 @@ def create_incident(group: GroupView, cause: Cause, snapshot: Snapshot) -> Incid
         return None
     has_ranks = group.kind is GroupKind.SERVING and group.record.state is GroupState.RUNNING
     may_be_victim = has_ranks and cause.component in ("", *group.members)
-    name, typical_s = f"{group.name}/{group.record.generation + 1}", snapshot.start_times.groups.get(group.name)
+    name = f"{group.name}/{group.record.generation + 1}"
+    typical_s = snapshot.start_times.groups.get(group.name)
     absence = snapshot.absent_nodes.get(cause.node)
     began_at = snapshot.to_node_time(absence.since - LEASE_TTL_S if absence else snapshot.now)
     incident = Incident(name, began_at, (cause,), is_final=not may_be_victim)
@@ -35,7 +36,8 @@ def create_incident(group: GroupView, cause: Cause, snapshot: Snapshot) -> Incid
 
 def inherit_incident(group: GroupView) -> Incident | None:
     """Return the open incident for the next generation. After an exception, the reports may still name a culprit."""
-    incident, recovery = group.record.incident, group.record.recovery
+    incident = group.record.incident
+    recovery = group.record.recovery
     if incident is None or not recovery.is_active or recovery.ranks_to_remove:
         return incident
     return replace(incident, is_final=False)
@@ -55,7 +57,8 @@ def follow_recovery(group: GroupView, recovery: EngineRecovery, snapshot: Snapsh
 
 def decide_close(group: GroupView, snapshot: Snapshot) -> Action | None:
     """Close the incident when the group serves again, or when an operator has stopped it."""
-    incident, is_running = group.record.incident, group.record.state is GroupState.RUNNING
+    incident = group.record.incident
+    is_running = group.record.state is GroupState.RUNNING
     if incident is None:
         return None
     is_stopped = group.stop_cause is not None and group.stop_cause.reason is Reason.OPERATOR

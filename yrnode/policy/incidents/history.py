@@ -32,7 +32,8 @@ def find_last_events(events: Iterable[Event]) -> dict[str, Event]:
 
 def list_unclosed(events: Iterable[Event]) -> dict[str, IncidentSummary]:
     """Return the incidents that were open at the last event, by name."""
-    last, ends = find_last_events(events), (EventType.INCIDENT_CLOSED, EventType.INCIDENT_MERGED)
+    last = find_last_events(events)
+    ends = (EventType.INCIDENT_CLOSED, EventType.INCIDENT_MERGED)
     return {name: event.incident for name, event in last.items() if event.incident and event.type not in ends}
 
 

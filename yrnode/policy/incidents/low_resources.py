@@ -46,9 +46,11 @@ RULES = {
 
 def mark_low(uses: Iterable[ResourceUse], previous: Iterable[ResourceUse], now: float) -> tuple[ResourceUse, ...]:
     """Return the new readings with the time since which each has been nearly used up."""
-    known, marked = {use.key: use.low_since for use in previous}, []
+    known = {use.key: use.low_since for use in previous}
+    marked = []
     for use in uses:
-        since, threshold = known.get(use.key), RULES[use.resource].threshold
+        since = known.get(use.key)
+        threshold = RULES[use.resource].threshold
         is_low = use.ratio >= (threshold if since is None else threshold - HYSTERESIS)
         marked.append(replace(use, low_since=(now if since is None else since) if is_low else None))
     return tuple(marked)

@@ -63,7 +63,8 @@ def get_outline(health: NodeHealth) -> object:
 def may_wait_for_next_write(published: NodeHealth, health: NodeHealth) -> bool:
     """Whether the only change is a new revision without findings. The node reports that in a key that is not
     watched: otherwise each node would read an update from every other one after an `apply`."""
-    old, new = published.revisions, health.revisions
+    old = published.revisions
+    new = health.revisions
     if not old.current or (old.check != new.check and (old.check.has_findings or new.check.has_findings)):
         return False
     return replace(health, revisions=replace(new, current=old.current, check=old.check)) == published
@@ -88,11 +89,15 @@ def _find_host_problems(snapshot: Snapshot) -> Iterator[Problem]:
         if not history.failing:
             continue
         reason = Reason.CHECK_WARNING if name == LOGS_CHECK else Reason.DISK_FULL
-        blocked, since = tuple[str, ...](), history.failing_since
+        blocked = tuple[str, ...]()
+        since = history.failing_since
         if (outage := snapshot.mount_outages.get(name)) and outage.ended_at is None:
-            reason, blocked, since = Reason.MOUNT_UNRESPONSIVE, outage.components, outage.since
+            reason = Reason.MOUNT_UNRESPONSIVE
+            blocked = outage.components
+            since = outage.since
         elif name in _IDENTITY_CHECKS:
-            reason, blocked = Reason.NODE_CONFLICT, tuple(snapshot.components)
+            reason = Reason.NODE_CONFLICT
+            blocked = tuple(snapshot.components)
         targets = _list_targets(*(c for c in snapshot.components.values() if c.name in blocked))
         yield _create_problem(Cause(reason, history.last_result.detail), "", since, snapshot, *targets)
     for name, task in snapshot.failed_tasks.items():
@@ -125,7 +130,8 @@ def _find_component_problem(component: ComponentView, snapshot: Snapshot) -> Pro
 
 def _find_blocker(component: ComponentView, snapshot: Snapshot) -> Cause | None:
     """Return why the component does not become ready by itself."""
-    state, cause = component.state, component.cause
+    state = component.state
+    cause = component.cause
     if cause is not None and snapshot.now - component.since >= BLOCKED_AFTER_S:
         is_cleaning = state is ComponentState.CLEANING and not component.cleanup_done
         if is_cleaning and cause.reason in (*HOST_PROBLEMS, Reason.ETCD_MEMBERSHIP):
@@ -188,7 +194,8 @@ def _find_waiting_engines(snapshot: Snapshot) -> Iterator[Problem]:
 
 def _find_postponed_checks(snapshot: Snapshot) -> Iterator[Problem]:
     """One problem for each kind of component, because all ranks have the same settings."""
-    kinds, current = set(), snapshot.cluster.current_revision
+    kinds = set()
+    current = snapshot.cluster.current_revision
     applied_at = min(snapshot.now, current.applied_at - snapshot.wall_offset_s) if current else 0.0
     for component in snapshot.components.values():
         names = ", ".join(check.name for check in component.spec.checks if check.postponed)
@@ -201,7 +208,8 @@ def _find_postponed_checks(snapshot: Snapshot) -> Iterator[Problem]:
 
 def _find_failed_service(snapshot: Snapshot) -> Iterator[Problem]:
     """It names no culprit. While a group is not ready, that explains the failure, unless it restarts as a remedy."""
-    state, is_down = snapshot.ladder, _is_service_down(snapshot)
+    state = snapshot.ladder
+    is_down = _is_service_down(snapshot)
     if is_down or (state.steps and ROUTER in snapshot.components):
         since = NodeTime(snapshot.node_name, state.failing_since)
         groups = snapshot.router_layout.groups if is_down else ()
@@ -214,7 +222,8 @@ def _is_service_down(snapshot: Snapshot) -> bool:
 
 
 def _list_routed_groups(snapshot: Snapshot) -> tuple[str, ...] | None:
-    router, status = snapshot.components.get(ROUTER), snapshot.router
+    router = snapshot.components.get(ROUTER)
+    status = snapshot.router
     if router is None:
         return None
     if router.state is not ComponentState.READY or router.exit_cause or _is_service_down(snapshot):

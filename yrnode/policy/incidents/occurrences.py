@@ -46,13 +46,16 @@ def list_occurrences(events: Sequence[Event], neighbours: Mapping[Neighbour, Seq
         starts[event.target].append(event.at)
     drills = sorted(event.at for event in events if event.type is EventType.DRILL)
     reports = [e for e in events if e.type is EventType.SYSTEM_DETAIL and _REPORTED_NPU.match(e.message)]
-    occurrences, ends = [], dict[Affected, float]()
+    occurrences = []
+    ends = dict[Affected, float]()
     for name, event in history.find_last_events(events).items():
         summary = event.incident
         if summary is None or not summary.affected or event.type is EventType.INCIDENT_MERGED:
             continue
-        target, began_at = summary.affected[0], event.at - summary.duration_s
-        previous_end, ends[target] = ends.get(target, 0.0), event.at
+        target = summary.affected[0]
+        began_at = event.at - summary.duration_s
+        previous_end = ends.get(target, 0.0)
+        ends[target] = event.at
         # What happened during the previous incident is more likely its effect.
         since = max(began_at - NEIGHBOUR_S, previous_end)
         # The event of a drill follows its signal.
@@ -61,7 +64,8 @@ def list_occurrences(events: Sequence[Event], neighbours: Mapping[Neighbour, Seq
         near = (n for n, times in neighbours.items() if _find_last(times, began_at) > since)
         started_at = previous_end if target.node else _find_last(starts[target.name], began_at)
         cause = summary.incident.culprits[0]
-        signature, (rank, node) = compute_signature(cause), _find_place(summary)
+        signature = compute_signature(cause)
+        (rank, node) = _find_place(summary)
         occurrences.append(
             Occurrence(
                 name,
@@ -90,7 +94,8 @@ def _follows_from(neighbour: Neighbour, summary: IncidentSummary) -> bool:
 
 
 def _find_place(summary: IncidentSummary) -> tuple[str, str]:
-    incident, cause = summary.incident, summary.incident.culprits[0]
+    incident = summary.incident
+    cause = summary.incident.culprits[0]
     if incident.certainty not in (Certainty.CERTAIN, Certainty.PROBABLE) or len(incident.culprits) > 1:
         return "", ""
     return cause.culprit if "/" in cause.component else "", cause.node

@@ -39,7 +39,8 @@ def _identify_event(incident: Incident, known: Container[str]) -> str:
 def _find_group_incidents(snapshot: Snapshot) -> Iterator[tuple[Incident, Affected]]:
     found: dict[str, Incident] = {}
     for name in sorted({*snapshot.groups, *(snapshot.group_layouts if snapshot.cluster_synced else ())}):
-        record, group = get_group_record(name, snapshot), snapshot.groups.get(name)
+        record = get_group_record(name, snapshot)
+        group = snapshot.groups.get(name)
         if incident := (record and record.incident) or (group and _preview_incident(group, snapshot)):
             found[name] = incident
     for name, incident in sorted(found.items(), key=lambda item: item[0] != item[1].origin):
@@ -74,7 +75,8 @@ def update_component_incidents(snapshot: Snapshot, next_number: int) -> dict[str
     """Return the incidents of the components that restart alone. `next_number`: that of the next event."""
     incidents: dict[str, Incident] = {}
     for name, component in snapshot.components.items():
-        incident, fault = snapshot.component_incidents.get(name), component.last_fault
+        incident = snapshot.component_incidents.get(name)
+        fault = component.last_fault
         is_untested = name == ROUTER and incident is not None and snapshot.ladder.failing_since
         is_over = component.state is ComponentState.READY and not is_untested
         if component.spec.group or not component.should_run or is_over:

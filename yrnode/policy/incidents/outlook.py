@@ -46,7 +46,8 @@ class Outlook:
 
 
 def build_outlook(summary: IncidentSummary, problems: Sequence[Problem], snapshot: Snapshot) -> Outlook:
-    incident, target = summary.incident, summary.affected[0]
+    incident = summary.incident
+    target = summary.affected[0]
     obstacles = (_find_obstacle(affected, summary, problems, snapshot) for affected in summary.affected)
     obstacle = next(filter(None, obstacles), None)
     record = None if target.node else get_group_record(target.name, snapshot)
@@ -90,9 +91,11 @@ def _explain_error(advice: Advice, failure: Cause, is_retried: bool) -> Advice:
     error = KNOWN_ERRORS.get(failure.error)
     if error is None:
         return advice
-    form, values = "act" if advice.action_needed else "wait", advice.values
+    form = "act" if advice.action_needed else "wait"
+    values = advice.values
     if is_retried and error.prevents_start and failure.reason in (Reason.START_FAILED, Reason.START_TIMEOUT):
-        form, values = "cannot-start", values | {"node": failure.node or "any node", "component": failure.component}
+        form = "cannot-start"
+        values = values | {"node": failure.node or "any node", "component": failure.component}
         commands = tuple(command.format(**values) for command in CANNOT_START.commands)
         advice = replace(advice, action_needed=True, commands=commands, runbook=CANNOT_START.runbook)
     text = ERROR_ADVICE[form].format(**values, advice=advice.text, meaning=error.meaning[0], cure=error.cure[0])
@@ -106,7 +109,8 @@ def _choose_advice(usual: Advice, obstacle: Problem | None, for_repetition: Advi
 
 
 def advise_on_repetition(repetition: Repetition) -> Advice:
-    cause, pattern = repetition.cause, repetition.patterns[0].kind
+    cause = repetition.cause
+    pattern = repetition.patterns[0].kind
     values = {
         "node": cause.node or "any node",
         "component": cause.component or "COMPONENT",
@@ -114,7 +118,8 @@ def advise_on_repetition(repetition: Repetition) -> Advice:
         "pattern": pattern.value,
     }
     template = PATTERN_ADVICE[pattern]
-    text, commands = template.text.format(**values), tuple(c.format(**values) for c in template.commands)
+    text = template.text.format(**values)
+    commands = tuple(c.format(**values) for c in template.commands)
     return Advice(Reason.REPEATED_FAILURES, template.action_needed, text, commands, template.runbook, values)
 
 
@@ -200,8 +205,11 @@ def _find_slow_node(group: str, record: GroupRecord, snapshot: Snapshot) -> str:
 
 def _get_progress(affected: Affected, summary: IncidentSummary, snapshot: Snapshot) -> OperationProgress:
     """Return the present phase, with the typical time from its beginning to readiness. A backoff counts down to 0."""
-    name, times, typical_s = affected.name, snapshot.start_times, summary.incident.typical_start_s
-    record, group = None if affected.node else get_group_record(name, snapshot), snapshot.groups.get(name)
+    name = affected.name
+    times = snapshot.start_times
+    typical_s = summary.incident.typical_start_s
+    record = None if affected.node else get_group_record(name, snapshot)
+    group = snapshot.groups.get(name)
     if record is None:
         component = snapshot.components.get(name) if affected.node == snapshot.node_name else None
         if component is not None and component.state is ComponentState.STARTING:

@@ -32,10 +32,13 @@ class Overview:
 
 
 def build_overview(snapshot: Snapshot) -> Overview:
-    health, incidents = node_health.collect_health(snapshot), list_open_incidents(snapshot)
+    health = node_health.collect_health(snapshot)
+    incidents = list_open_incidents(snapshot)
     problems = list_problems(snapshot, health)
     by_target = {affected.name: summary for summary in incidents for affected in summary.affected}
-    caches, groups, router = {}, {}, None
+    caches = {}
+    groups = {}
+    router = None
     for name in {**snapshot.group_layouts, **snapshot.groups}:
         if name == CACHE_GROUP:
             caches[name] = service.evaluate_cache(name, snapshot, by_target.get(name))
@@ -46,7 +49,8 @@ def build_overview(snapshot: Snapshot) -> Overview:
         unrouted = service.find_unrouted_replicas(router, health.get(node), groups, snapshot.router_layout)
         problems += filter(None, [service.find_routing_problem(router, tuple(unrouted), snapshot, problems)])
         if unrouted:
-            groups, router = groups | unrouted, ServicePart(Condition.READY)
+            groups = groups | unrouted
+            router = ServicePart(Condition.READY)
     result = service.evaluate_service({**groups, ROUTER: router} if router else groups, snapshot)
     if result.state is ServiceState.STARTING and not incidents:
         problems = [problem for problem in problems if not _is_expected_at_start(problem, snapshot)]

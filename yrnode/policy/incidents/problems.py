@@ -57,9 +57,11 @@ def _find_lost_ranks(snapshot: Snapshot) -> Iterator[Problem]:
 
 def _find_absent_nodes(snapshot: Snapshot) -> Iterator[Problem]:
     for node, absence in sorted(snapshot.absent_nodes.items()):
-        (reason, message), groups = _ABSENCES[absence.connection], _list_groups(node, snapshot)
+        (reason, message) = _ABSENCES[absence.connection]
+        groups = _list_groups(node, snapshot)
         if fence := snapshot.cluster.fences.get(node):
-            reason, message = Reason.NODE_LOST, f"declared powered off by {fence.requested_by}"
+            reason = Reason.NODE_LOST
+            message = f"declared powered off by {fence.requested_by}"
             groups = tuple(name for name in groups if snapshot.group_layouts[name].rank_count)
         since = absence.since - (LEASE_TTL_S if absence.connection is Connection.NO_ANSWER else 0.0)
         yield Problem(Cause(reason, message, node=node), snapshot.to_node_time(since), groups)

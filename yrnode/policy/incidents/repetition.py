@@ -23,21 +23,24 @@ from yrnode.model.units import format_time_span
 from yrnode.policy.incidents.neighbours import Neighbour, collect_neighbours
 from yrnode.policy.incidents.occurrences import NEIGHBOUR_S, Occurrence, list_occurrences
 
-MIN_COUNT, MAX_COMPARED = 3, 20
+MIN_COUNT = 3
+MAX_COMPARED = 20
 MAX_AGE_S = 30 * DAY_S
 SHOWN_S = DAY_S
 """The status shows a repetition for this long after its last incident has begun."""
 MAX_CHANCE = 0.02
 SAME_TIME_S = 600.0
-MIN_UPTIME_S, UPTIME_TOLERANCE = 600.0, 0.1
-"""Shorter times are equal for another reason: a client retries as soon as the group is back."""
+# Shorter times are equal for another reason: a client retries as soon as the group is back.
+MIN_UPTIME_S = 600.0
+UPTIME_TOLERANCE = 0.1
 SAME_OCCASION_S = 60.0
 """Events of one kind that are closer than this count as one, such as the beginning and the end of an outage."""
 
 
 def find_repetitions(events: Sequence[Event], snapshot: Snapshot) -> dict[str, Repetition]:
     """By incident, oldest first. `snapshot`: only for the layout of the cluster."""
-    neighbours, repetitions = collect_neighbours(events), {}
+    neighbours = collect_neighbours(events)
+    repetitions = {}
     replicas = snapshot.router_layout.replicas
     earlier: dict[Affected, list[Occurrence]] = defaultdict(list)
     for last in list_occurrences(events, neighbours):
@@ -59,7 +62,8 @@ def find_repetitions(events: Sequence[Event], snapshot: Snapshot) -> dict[str, R
         ]
         if patterns:
             patterns.sort(key=lambda pattern: list(PatternKind).index(pattern.kind))
-            incidents, first_at = tuple(o.name for o in compared), compared[0].began_at
+            incidents = tuple(o.name for o in compared)
+            first_at = compared[0].began_at
             found = Repetition(last.target.name, last.cause, incidents, first_at, last.began_at, tuple(patterns))
             repetitions[last.name] = found
     return repetitions
@@ -67,7 +71,8 @@ def find_repetitions(events: Sequence[Event], snapshot: Snapshot) -> dict[str, R
 
 def list_recent_repetitions(snapshot: Snapshot) -> list[Repetition]:
     """The newest one is first. Those that a later one continues are left out."""
-    since, recent = snapshot.now + snapshot.wall_offset_s - SHOWN_S, []
+    since = snapshot.now + snapshot.wall_offset_s - SHOWN_S
+    recent = []
     covered: set[str] = set()
     for name, repetition in reversed(list(snapshot.repetitions.items())):
         if repetition.last_at >= since:
@@ -77,7 +82,8 @@ def list_recent_repetitions(snapshot: Snapshot) -> list[Repetition]:
 
 
 def _create_fault_pattern(compared: Sequence[Occurrence]) -> Pattern:
-    last, kind = compared[-1], PatternKind.FAULT
+    last = compared[-1]
+    kind = PatternKind.FAULT
     if last.signature.is_exhaustion:
         kind = PatternKind.EXHAUSTION
     elif "/" in last.cause.component and all(o.signature.is_crash for o in compared[-MIN_COUNT:]):
@@ -153,8 +159,10 @@ def _compare_neighbours(
 
 
 def _count_occasions(times: Sequence[float]) -> int:
-    count, first = 0, -math.inf
+    count = 0
+    first = -math.inf
     for at in times:
         if at - first > SAME_OCCASION_S:
-            count, first = count + 1, at
+            count = count + 1
+            first = at
     return count

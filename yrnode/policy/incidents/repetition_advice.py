@@ -31,7 +31,8 @@ def _suggest(text: str, command: str) -> AdviceTemplate:
     return AdviceTemplate(False, f"to prevent the next one, {text}", RUNBOOK, (command,))
 
 
-_LOGS, _TIMELINE = "yrnode logs {component}", "yrnode incidents {incident}"
+_LOGS = "yrnode logs {component}"
+_TIMELINE = "yrnode incidents {incident}"
 
 PATTERN_ADVICE = {
     PatternKind.NEIGHBOUR: _suggest(

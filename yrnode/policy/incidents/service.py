@@ -88,7 +88,8 @@ class Service:
 
 def list_phases(group: str, snapshot: Snapshot, problems: Sequence[Problem]) -> dict[str, str]:
     """By node: its phase in the present generation, `unhealthy` if a rank does not work, or `unknown`."""
-    record, view = operator_requests.get_group_record(group, snapshot), snapshot.groups.get(group)
+    record = operator_requests.get_group_record(group, snapshot)
+    view = snapshot.groups.get(group)
     reports = dict(snapshot.cluster.phase_reports(group)) if snapshot.cluster_synced else {}
     if view is not None:
         # This node's phase may not be published yet.
@@ -106,7 +107,8 @@ def list_phases(group: str, snapshot: Snapshot, problems: Sequence[Problem]) -> 
 def evaluate_group(
     name: str, snapshot: Snapshot, problems: Sequence[Problem], incident: IncidentSummary | None
 ) -> ServicePart:
-    record, phases = operator_requests.get_group_record(name, snapshot), list_phases(name, snapshot, problems)
+    record = operator_requests.get_group_record(name, snapshot)
+    phases = list_phases(name, snapshot, problems)
     if record is not None and record.recovery.vacated_nodes:
         phases = {node: phases[node] for node in record.recovery.list_remaining_nodes(phases)}
     if requested := _find_requested_stop(name, tuple(phases), snapshot):
@@ -145,7 +147,8 @@ def evaluate_group(
 def _evaluate_lost_ranks(name: str, record: GroupRecord, snapshot: Snapshot) -> ServicePart:
     if not record.recovery.losses:
         return ServicePart(Condition.READY)
-    count, since = snapshot.group_layouts[name].rank_count, snapshot.to_monotonic(record.recovery.losses[0].at)
+    count = snapshot.group_layouts[name].rank_count
+    since = snapshot.to_monotonic(record.recovery.losses[0].at)
     return ServicePart(Condition.READY, since, f"with {count - len(record.recovery.lost_ranks)} of {count} ranks")
 
 
@@ -163,7 +166,8 @@ def _find_requested_stop(name: str, nodes: Sequence[str], snapshot: Snapshot) ->
 
 def _evaluate_start(record: GroupRecord, phases: Mapping[str, str], snapshot: Snapshot) -> ServicePart:
     """A group without an incident starts, or restarts on request."""
-    since, reason = snapshot.to_monotonic(record.began_at) if record.began_at else None, record.cause.reason
+    since = snapshot.to_monotonic(record.began_at) if record.began_at else None
+    reason = record.cause.reason
     is_incomplete = any(n in snapshot.absent_nodes or value == Phase.STOPPED.value for n, value in phases.items())
     if reason is Reason.SHUTDOWN and (is_incomplete or snapshot.shutting_down):
         return ServicePart(Condition.STOPPED, since, f"yrnode was shut down on {record.written_by}")
@@ -186,7 +190,8 @@ def _create_unknown(node: str, snapshot: Snapshot) -> ServicePart:
 
 def evaluate_cache(name: str, snapshot: Snapshot, incident: IncidentSummary | None) -> ServicePart:
     """Workers also stop and start alone, so the phases of the nodes count."""
-    record, phases = operator_requests.get_group_record(name, snapshot), list_phases(name, snapshot, ())
+    record = operator_requests.get_group_record(name, snapshot)
+    phases = list_phases(name, snapshot, ())
     if record is not None and record.state is GroupState.FAILED:
         return ServicePart(Condition.FAILED)
     if incident is not None:
@@ -203,7 +208,8 @@ def evaluate_router(
     snapshot: Snapshot, health: NodeHealth | None, groups: Mapping[str, ServicePart], incident: IncidentSummary | None
 ) -> ServicePart:
     """`health`: of the router's node. A router counts as ready if it passes requests to the groups that are."""
-    layout, connection = snapshot.router_layout, snapshot.router_connection
+    layout = snapshot.router_layout
+    connection = snapshot.router_connection
     ready = [name for name in layout.groups if groups[name].condition is Condition.READY]
     if health is None or health.routed_groups is None:
         unknown = _create_unknown(layout.node, snapshot)
@@ -260,7 +266,8 @@ def has_unrouted_group(snapshot: Snapshot) -> bool:
 
 
 def _is_ready_for_requests(group: str, snapshot: Snapshot) -> bool:
-    reports, nodes = snapshot.cluster.phase_reports(group), snapshot.group_layouts[group].nodes
+    reports = snapshot.cluster.phase_reports(group)
+    nodes = snapshot.group_layouts[group].nodes
     if record := operator_requests.get_group_record(group, snapshot):
         if record.recovery.is_active:
             return False

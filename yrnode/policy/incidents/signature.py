@@ -52,7 +52,8 @@ class Signature:
 def compute_signature(cause: Cause) -> Signature:
     # The exception of a victim is the same for every fault of its peers.
     detail = "" if cause.is_symptom else cause.detail
-    found, known = _EXCEPTION.search(detail), KNOWN_ERRORS.get(cause.error) or find_known_error(detail)
+    found = _EXCEPTION.search(detail)
+    known = KNOWN_ERRORS.get(cause.error) or find_known_error(detail)
     exception = found[0].strip() if found else detail.partition(";")[0] if known else ""
     text = exception or cause.message.removeprefix("was ")
     codes = sorted({code for found in _ERROR_CODE.findall(detail) for code in found if code})

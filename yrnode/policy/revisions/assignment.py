@@ -46,7 +46,8 @@ def _may_be_restored(name: str, snapshot: Snapshot) -> bool:
     """Whether a node may still write back the group's record. Only the group's own nodes have saved it."""
     if not snapshot.records_restored or not snapshot.cluster_synced:
         return True
-    layout, cluster = snapshot.group_layouts.get(name), snapshot.cluster
+    layout = snapshot.group_layouts.get(name)
+    cluster = snapshot.cluster
     if layout is None or name in cluster.records or not snapshot.records_restored_at:
         return False
     return layout.node_set.isdisjoint(cluster.nodes) and not layout.node_set <= cluster.fences.keys()
@@ -54,7 +55,9 @@ def _may_be_restored(name: str, snapshot: Snapshot) -> bool:
 
 def _exists(name: str, revision: str, is_routed: bool, snapshot: Snapshot) -> bool:
     """A group that the current revision does not have exists until it is stopped."""
-    revisions, group, record = snapshot.revisions, snapshot.groups.get(name), get_group_record(name, snapshot)
+    revisions = snapshot.revisions
+    group = snapshot.groups.get(name)
+    record = get_group_record(name, snapshot)
     if revisions.get_layout(revisions.current, name) is not None:
         return True
     if group and any(member.state is not ComponentState.STOPPED for member in snapshot.list_members(group)):
@@ -67,7 +70,8 @@ def _exists(name: str, revision: str, is_routed: bool, snapshot: Snapshot) -> bo
 
 def takes_part(name: str, snapshot: Snapshot) -> bool:
     """Whether this node has members of the group, may still have had some, or is about to get some."""
-    revisions, record = snapshot.revisions, get_group_record(name, snapshot)
+    revisions = snapshot.revisions
+    record = get_group_record(name, snapshot)
     candidates = [revisions.assigned[name]]
     if record is not None and record.rollout.follows_current:
         candidates.append(revisions.current)

@@ -20,7 +20,8 @@ TIMEOUT_SHARE = 0.5
 
 
 def get_limits(check: CheckSpec) -> CheckLimits:
-    answer_s, stall_s = check.params.get("answer_s", 0.0), check.params.get("stall_timeout_s", 0.0)
+    answer_s = check.params.get("answer_s", 0.0)
+    stall_s = check.params.get("stall_timeout_s", 0.0)
     return CheckLimits(check.timeout_s, answer_s, stall_s, check.failure_threshold, check.triggers_restart)
 
 

@@ -37,7 +37,8 @@ def _roll_out(name: str, state: RolloutState, snapshot: Snapshot) -> Action | No
 
 
 def _finish_trial(name: str, state: RolloutState, snapshot: Snapshot) -> Action | None:
-    component, good = snapshot.components.get(name), snapshot.revisions.rendered.get(state.good)
+    component = snapshot.components.get(name)
+    good = snapshot.revisions.rendered.get(state.good)
     if component is None or snapshot.revisions.is_outdated(name):
         return None
     if (

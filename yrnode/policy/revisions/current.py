@@ -16,13 +16,15 @@ MAX_REVISIONS_AHEAD = 10**6
 
 def choose_current(snapshot: Snapshot) -> str:
     """Return the revision that this node should have as the current one."""
-    own, stored = snapshot.revisions.current, snapshot.cluster.current_revision
+    own = snapshot.revisions.current
+    stored = snapshot.cluster.current_revision
     return stored.id if stored and 0 <= get_number(stored.id) - get_number(own) <= MAX_REVISIONS_AHEAD else own
 
 
 def should_store_current(snapshot: Snapshot) -> bool:
     """Whether this node writes its revision to etcd: the first one of the cluster, or one that etcd has lost."""
-    revisions, stored = snapshot.revisions, snapshot.cluster.current_revision
+    revisions = snapshot.revisions
+    stored = snapshot.cluster.current_revision
     if not snapshot.cluster_synced or (stored is not None and stored.id == choose_current(snapshot)):
         return False
     if not revisions.is_provisional:

@@ -77,7 +77,8 @@ def describe_outage(plan: RolloutPlan, snapshot: Snapshot) -> str:
 
 
 def _describe_new_group(name: str, snapshot: Snapshot) -> str:
-    active, layout = list_active_groups(snapshot), snapshot.revisions.get_layout(snapshot.revisions.current, name)
+    active = list_active_groups(snapshot)
+    layout = snapshot.revisions.get_layout(snapshot.revisions.current, name)
     if is_stopped(name, snapshot):
         return f"stays stopped until: yrnode start {name}"
     if name in active or layout is None:

@@ -45,7 +45,8 @@ def decide_change(group: GroupView, update: Action | None, snapshot: Snapshot) -
 def _roll_out(group: GroupView, restart: Action | None, snapshot: Snapshot) -> RevisionChange | None:
     """Carry out a request after its drain, or as soon as one of its groups restarts anyway."""
     for name, rollout in operator_requests.find_requested_rollouts(snapshot).items():
-        request, names = snapshot.operator_requests[name], (name, *rollout.joined_groups)
+        request = snapshot.operator_requests[name]
+        names = (name, *rollout.joined_groups)
         is_drained = not (request.restart and request.restart.drain_s) or group.restart_request is not None
         restarts = restart is not None and not {group.name, *restart.coupled_records}.isdisjoint(names)
         if restarts or (name == group.name and is_drained and not must_withdraw(name, rollout, snapshot)):
@@ -79,7 +80,8 @@ def create_first_rollout(name: str, snapshot: Snapshot) -> RolloutState:
 
 
 def _follow_current(group: GroupView, snapshot: Snapshot) -> RevisionChange | None:
-    state, revisions = group.record.rollout, snapshot.revisions
+    state = group.record.rollout
+    revisions = snapshot.revisions
     layout = revisions.get_layout(revisions.current, group.name)
     if not state.follows_current or layout is None or revisions.is_provisional:
         return None
@@ -111,7 +113,8 @@ def _return_to_good(group: GroupView, restart: Action | None, snapshot: Snapshot
 
 def _can_run(states: Mapping[str, RolloutState], good: str, snapshot: Snapshot) -> bool:
     """Whether the nodes are present, the ports and devices free, and the blocks in the cache of one format."""
-    revisions, cluster = snapshot.revisions, snapshot.cluster
+    revisions = snapshot.revisions
+    cluster = snapshot.cluster
     layouts = {name: found for name, state in states.items() if (found := revisions.get_layout(state.revision, name))}
     if len(layouts) < len(states) or any(operator_requests.is_paused(name, snapshot) for name in states):
         return False

@@ -28,7 +28,8 @@ def list_active_groups(snapshot: Snapshot) -> dict[str, GroupLayout]:
 
 def find_joined_groups(first: str, get_next: Callable[[str], str], snapshot: Snapshot) -> dict[str, str]:
     """Return the groups that change together with the first one, and why. `get_next`: the revision for a group."""
-    joined, unvisited = {first: ""}, [first]
+    joined = {first: ""}
+    unvisited = [first]
     while unvisited:
         name = unvisited.pop()
         for other in list_active_groups(snapshot):
@@ -41,8 +42,10 @@ def find_joined_groups(first: str, get_next: Callable[[str], str], snapshot: Sna
 
 def _find_reason(name: str, other: str, get_next: Callable[[str], str], snapshot: Snapshot) -> str:
     """Return why the other group cannot go on as it is when this one changes, or an empty string."""
-    revisions, theirs = snapshot.revisions, snapshot.group_layouts[other]
-    old, new = snapshot.group_layouts[name], revisions.get_layout(get_next(name), name)
+    revisions = snapshot.revisions
+    theirs = snapshot.group_layouts[other]
+    old = snapshot.group_layouts[name]
+    new = revisions.get_layout(get_next(name), name)
     if new is None:
         return ""
     if other in old.coupled_groups:

@@ -44,7 +44,8 @@ class TargetStatus:
 
 
 def build_revision_report(snapshot: Snapshot) -> RevisionReport:
-    revisions, components = snapshot.revisions, {}
+    revisions = snapshot.revisions
+    components = {}
     for name, state in revisions.rollouts.items():
         if view := snapshot.components.get(name):
             # Not `assigned`, which follows the state only in the next reconcile.
@@ -121,7 +122,8 @@ def _waits_for_router(name: str, snapshot: Snapshot) -> bool:
 
 
 def _list_components(name: str, snapshot: Snapshot) -> Iterator[TargetStatus]:
-    revisions, request = snapshot.revisions, snapshot.operator_requests.get(name)
+    revisions = snapshot.revisions
+    request = snapshot.operator_requests.get(name)
     reported = list_component_rollouts(name, snapshot) if snapshot.cluster_synced else {}
     if own := build_revision_report(snapshot).components.get(name):
         reported[snapshot.node_name] = own

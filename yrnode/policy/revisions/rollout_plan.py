@@ -57,7 +57,8 @@ def plan_rollout(target: str, snapshot: Snapshot) -> RolloutPlan:
 
 def may_serve(name: str, snapshot: Snapshot) -> bool:
     """Whether no node reports that the group does not serve. Ranks also serve while their daemon is absent."""
-    record, reports = get_group_record(name, snapshot), snapshot.cluster.phase_reports(name)
+    record = get_group_record(name, snapshot)
+    reports = snapshot.cluster.phase_reports(name)
     if record is None or record.state is not GroupState.RUNNING:
         return False
     nodes = record.recovery.list_remaining_nodes(record.nodes)
@@ -67,7 +68,8 @@ def may_serve(name: str, snapshot: Snapshot) -> bool:
 def find_rejection(plan: RolloutPlan, member: str, snapshot: Snapshot) -> str:
     """Return why the rollout is not possible, not even by force. `member`: the node whose etcd restarts."""
     revisions = snapshot.revisions
-    current, names = name_revision(revisions.current), (plan.target, *plan.joined)
+    current = name_revision(revisions.current)
+    names = (plan.target, *plan.joined)
     if (newer := choose_current(snapshot)) != revisions.current or revisions.is_provisional:
         return f"this node cannot use {name_revision(newer)}: {revisions.unavailable.get(newer, 'not loaded yet')}"
     for name in (ALL_TARGETS, *names):
@@ -128,8 +130,10 @@ def evaluate_checks(
     plan: RolloutPlan, member: str, snapshot: Snapshot, accepted: Mapping[str, str]
 ) -> tuple[list[str], list[str]]:
     """Return what the nodes have found in the current revision, and the checks that have not ended yet."""
-    current, reports = snapshot.revisions.current, collect_revision_reports(snapshot)
-    problems, unfinished = [], []
+    current = snapshot.revisions.current
+    reports = collect_revision_reports(snapshot)
+    problems = []
+    unfinished = []
     for node in _list_nodes(plan, member, snapshot):
         check = reports[node].check
         if check.revision != current:
@@ -148,7 +152,8 @@ def evaluate_checks(
 
 def list_missing_backends(snapshot: Snapshot) -> list[str]:
     """Return the groups that have to serve before the router may exchange the groups behind it."""
-    old, new = snapshot.router_layout, snapshot.revisions.rendered[snapshot.revisions.current].router
+    old = snapshot.router_layout
+    new = snapshot.revisions.rendered[snapshot.revisions.current].router
     serving = [name for name in snapshot.group_layouts if is_serving(name, snapshot)]
     loses_service = old.node and old.can_serve_with(serving) and not new.can_serve_with(serving)
     return [name for name in new.groups if name not in serving] if loses_service else []

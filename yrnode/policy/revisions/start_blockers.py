@@ -11,13 +11,15 @@ from yrnode.model.snapshot import ComponentView, GroupView, Snapshot
 
 def find_revision_blocker(component: ComponentView, snapshot: Snapshot) -> str:
     """Return what the start needs, or an empty string."""
-    revisions, target = snapshot.revisions, component.spec.rollout_target
+    revisions = snapshot.revisions
+    target = component.spec.rollout_target
     revision = revisions.assigned.get(target)
     if revision is None:
         return ""
     if revisions.is_provisional and component.tier is not Tier.ETCD:
         return describe_first_revision(snapshot)
-    name, group = name_revision(revision), snapshot.groups.get(target)
+    name = name_revision(revision)
+    group = snapshot.groups.get(target)
     if revision not in revisions.rendered or revisions.is_outdated(target):
         return f"{name} ({revisions.unavailable.get(revision, 'not loaded yet')})"
     if (error := revisions.rendered[revision].error) and component.tier in (Tier.ENGINE, Tier.ROUTER):
@@ -36,7 +38,8 @@ def find_revision_blocker(component: ComponentView, snapshot: Snapshot) -> str:
 
 def describe_first_revision(snapshot: Snapshot) -> str:
     """Describe the missing first revision."""
-    revisions, stored = snapshot.revisions, snapshot.cluster.current_revision
+    revisions = snapshot.revisions
+    stored = snapshot.cluster.current_revision
     if stored is not None:
         return f"{name_revision(stored.id)} ({revisions.unavailable.get(stored.id, 'not loaded yet')})"
     return f"the first revision (from {revisions.rendered[revisions.current].nodes[0]}, or from yrnode apply)"

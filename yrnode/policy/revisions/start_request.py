@@ -21,7 +21,8 @@ from yrnode.policy.revisions.report import RolloutProgress, collect_revision_rep
 
 def create_start_rollout(name: str, snapshot: Snapshot) -> RolloutRequest | None:
     """None if the group keeps its revision. RequestRejected if groups that serve would have to restart too."""
-    revisions, running = snapshot.revisions, get_group_rollout(name, snapshot).revision
+    revisions = snapshot.revisions
+    running = get_group_rollout(name, snapshot).revision
     layout = revisions.get_layout(revisions.current, name)
     if not is_stopped(name, snapshot) or layout is None or not running:
         return None
@@ -53,7 +54,8 @@ def _was_emptied(old: GroupLayout | None, new: GroupLayout, active: Collection[G
 
 def list_revision_notes(verb: str, targets: Collection[str], snapshot: Snapshot) -> list[str]:
     """Return what an operator should know about revisions before a start or a restart of these targets."""
-    notes, current = [], name_revision(snapshot.revisions.current)
+    notes = []
+    current = name_revision(snapshot.revisions.current)
     for status in list_target_statuses(snapshot):
         if status.name not in targets or not status.is_pending or status.node not in ("", snapshot.node_name):
             continue

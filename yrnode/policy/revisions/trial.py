@@ -34,7 +34,8 @@ def find_group_failure(group: GroupView, update: Action | None, snapshot: Snapsh
         return wrong
     members = snapshot.list_remaining_members(group)
     if update is not None and update.record is not None:
-        cause, record = update.cause, update.record
+        cause = update.cause
+        record = update.record
         is_counted = record.failures > group.record.failures or cause.reason is Reason.CONFIGURATION
         is_early = cause.reason in _START_FAILURES or any(member.ready_at is None for member in members)
         is_last = record.failures >= MAX_FAILURES or record.state is GroupState.FAILED
@@ -45,7 +46,8 @@ def find_group_failure(group: GroupView, update: Action | None, snapshot: Snapsh
 
 def find_component_failure(component: ComponentView, snapshot: Snapshot) -> Cause | None:
     """For a component that restarts alone."""
-    cause, state = component.stop_cause or component.cleanup_blocker, component.state
+    cause = component.stop_cause or component.cleanup_blocker
+    state = component.state
     if cause is None or state not in _AFTER_FAILURE or snapshot.revisions.is_outdated(component.spec.rollout_target):
         return None
     has_given_up = state is ComponentState.FAILED

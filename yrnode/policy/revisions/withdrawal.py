@@ -20,7 +20,8 @@ from yrnode.policy.protocol import describe_mismatch
 
 def is_serving(name: str, snapshot: Snapshot) -> bool:
     """Whether all nodes of the group have reported that they are ready."""
-    record, layout = operator_requests.get_group_record(name, snapshot), snapshot.group_layouts.get(name)
+    record = operator_requests.get_group_record(name, snapshot)
+    layout = snapshot.group_layouts.get(name)
     if record is None or layout is None or record.state is not GroupState.RUNNING or record.recovery.is_active:
         return False
     # The cache also works without the workers that are stopped or fenced.
@@ -32,7 +33,8 @@ def is_serving(name: str, snapshot: Snapshot) -> bool:
 
 def list_substitutes(groups: Collection[str], snapshot: Snapshot) -> list[str]:
     """Return the groups behind the router that serve while these restart."""
-    restarts, requests = operator_requests.find_requested_restarts(snapshot), snapshot.operator_requests
+    restarts = operator_requests.find_requested_restarts(snapshot)
+    requests = snapshot.operator_requests
     leaving = {*groups, *restarts, *(name for restart in restarts.values() for name in restart.coupled_groups)}
     return [
         name

@@ -16,8 +16,9 @@ from yrnode.policy.status import readiness
 
 SAVED_START_COUNT = 5
 """The typical time is the median of this many starts."""
-SLOW_START_FACTOR, SLOW_START_MARGIN_S = 2.0, 10.0
-"""A start is slow if it exceeds the typical time by this factor and by this many seconds."""
+# A start is slow if it exceeds the typical time by this factor and by this many seconds.
+SLOW_START_FACTOR = 2.0
+SLOW_START_MARGIN_S = 10.0
 ACTIVITIES = {
     StartPhase.IMPORTS: "importing and connecting",
     StartPhase.WEIGHTS: "loading weights",

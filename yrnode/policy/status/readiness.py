@@ -25,7 +25,8 @@ def should_serve(snapshot: Snapshot) -> bool:
     groups = [group for group in snapshot.groups.values() if group.kind is GroupKind.SERVING]
     if groups:
         # The loss of its ranks must not take the router's node out of a load balancer.
-        node, has_router = snapshot.node_name, ROUTER in snapshot.components
+        node = snapshot.node_name
+        has_router = ROUTER in snapshot.components
         return any(g.should_run and (has_router or node not in g.record.recovery.vacated_nodes) for g in groups)
     return any(should_run(component, snapshot) for component in snapshot.components.values())
 

@@ -80,7 +80,8 @@ def _begin_recovery(subject: str, detected_at: float, decided_at: float, phases:
 
 
 def _update_component(recovery: Recovery | None, component: ComponentView, snapshot: Snapshot) -> Recovery | None:
-    state, instance = component.state, component.instance
+    state = component.state
+    instance = component.instance
     if state is ComponentState.STOPPING and component.stop_cause is not None and component.stop_cause.is_failure:
         if recovery is not None and recovery.subject == instance:
             return replace(recovery, reached={})
@@ -103,7 +104,8 @@ def _update_group(
     recovery: Recovery | None, group: GroupView, components: Mapping[str, Recovery], snapshot: Snapshot
 ) -> Recovery:
     record = group.record
-    subject, should_recover = str(record.generation), group.should_run and record.state is not GroupState.FAILED
+    subject = str(record.generation)
+    should_recover = group.should_run and record.state is not GroupState.FAILED
     if recovery is None:
         # The present generation began before this yrnode.
         return Recovery(subject)
@@ -131,9 +133,11 @@ def _get_start_of_recovery(
 ) -> tuple[float, float]:
     """Return when the failure was first seen, and when this node decided to restart the group (0: another node
     did)."""
-    cause, read_at = group.record.cause, group.record_read_at
+    cause = group.record.cause
+    read_at = group.record_read_at
     if cause.component in group.members and cause.node in ("", snapshot.node_name):
-        culprit, recovery = snapshot.components[cause.component], components.get(cause.component)
+        culprit = snapshot.components[cause.component]
+        recovery = components.get(cause.component)
         if recovery is not None and culprit.instance in ("", recovery.subject):
             # It was stopped at once, while the group record may have waited for etcd.
             return recovery.detected_at, recovery.decided_at

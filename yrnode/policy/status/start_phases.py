@@ -23,7 +23,9 @@ _ORDER = list(StartPhase)
 
 def advance_start(start: RankStart, elapsed_s: float, markers: Iterable[StartMarker]) -> RankStart:
     """Return the start `elapsed_s` after its beginning, with the markers that have appeared since the last call."""
-    phases, position, elapsed_s = dict(start.phases), start.position, max(elapsed_s, start.duration_s)
+    phases = dict(start.phases)
+    position = start.position
+    elapsed_s = max(elapsed_s, start.duration_s)
     phases[position.phase] = phases.get(position.phase, 0.0) + (elapsed_s - start.duration_s)
     for marker in markers:
         if position.phase is StartPhase.FIRST_ANSWER:
