@@ -17,9 +17,9 @@ from typing import Any
 
 from bench.result import Peer, Row
 from tests.support.node import RunningNode, cluster_text, yrnode
-from yrnode.components import specs as components
 from yrnode.config.load import load_cluster
 from yrnode.model.spec import CheckSpec
+from yrnode.programs import specs as components
 
 NAMES = ("false-alarms",)
 FASTER = 40

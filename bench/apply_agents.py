@@ -17,10 +17,10 @@ from typing import Any
 from unittest.mock import patch
 
 from tests.support.agent import CoordinationAgent
-from yrnode.components.known_secrets import KnownSecrets
 from yrnode.model.snapshot import Snapshot
 from yrnode.node.revisions import rendering, revision_sync, startup, validation
 from yrnode.node.revisions.installation import follow_revisions
+from yrnode.programs.known_secrets import KnownSecrets
 from yrnode.store import cluster
 from yrnode.store.gateway import GatewayStore
 from yrnode.store.revisions import RevisionStore

@@ -16,7 +16,6 @@ from dataclasses import replace
 from pathlib import Path
 
 from bench import idle_children
-from yrnode.components.known_secrets import KnownSecrets
 from yrnode.model.action import Action
 from yrnode.model.layout import ROUTER
 from yrnode.model.lifecycle import ComponentOperation, Tier
@@ -25,6 +24,7 @@ from yrnode.model.spec import CheckSpec, ComponentSpec
 from yrnode.node.composition import build_node
 from yrnode.node.revisions.rendering import LoadedRevision, Renderer, render_layouts
 from yrnode.node.revisions.startup import create_library, find_local_config, load_revisions
+from yrnode.programs.known_secrets import KnownSecrets
 
 # With a short period, because each measurement waits until the child is ready.
 CHECK = CheckSpec("process", "process", 1.0, 1.0, gate=True, host_only=True, gate_period_s=0.05)

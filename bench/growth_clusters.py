@@ -8,6 +8,9 @@ from pathlib import Path
 
 from tests.support.node_state import create_node_state
 from yrnode.api.status import build_status
+from yrnode.explain.incidents.fault_reports import MAX_REPORTS, MAX_TEXT_LENGTH
+from yrnode.explain.incidents.node_health import MAX_PUBLISHED_PROBLEMS, build_health
+from yrnode.explain.incidents.open_incidents import list_open_incidents
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.check_result import CheckHistory, ok
 from yrnode.model.cluster import ClusterState, NodeRegistration, StoredRecord
@@ -20,15 +23,12 @@ from yrnode.model.routing import Backend, Role
 from yrnode.model.snapshot import Connection, NodeAbsence
 from yrnode.model.spec import CheckSpec, ComponentSpec
 from yrnode.node.state import NodeState
-from yrnode.policy import backends
-from yrnode.policy.group import phase
-from yrnode.policy.incidents.fault_reports import MAX_REPORTS, MAX_TEXT_LENGTH
-from yrnode.policy.incidents.node_health import MAX_PUBLISHED_PROBLEMS, build_health
-from yrnode.policy.incidents.open_incidents import list_open_incidents
+from yrnode.policy.components import phase
 from yrnode.policy.plan import decide_actions, get_next_deadline
+from yrnode.policy.routing import backends
 from yrnode.store import cluster, codec
-from yrnode.store.interface import KeyEvent, KeyValue
 from yrnode.store.keys import ClusterKeys
+from yrnode.store.operations import KeyEvent, KeyValue
 
 GROUP, ME, NOW = "serve", "n0", 1000.0
 CHECKS = tuple(CheckSpec(name, "x", 1.0, 1.0, gate=name == "gate") for name in ("gate", "canary", "health"))

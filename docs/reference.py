@@ -17,24 +17,24 @@ from typing import Any
 from docs import api_reference
 from docs.markdown_table import format_table
 from yrnode.cli.main import COMMANDS, create_parser
-from yrnode.components import specs
 from yrnode.config.load import validate_cluster
 from yrnode.config.yaml import parse_yaml
 from yrnode.deprecated import names as deprecated
+from yrnode.explain.incidents.service import ServiceState
+from yrnode.explain.status import restart_timing
+from yrnode.explain.status.cache_stats import CacheHistory, CacheUse
 from yrnode.model.cause import COUNTED_REASONS, Reason
 from yrnode.model.event import EventType
 from yrnode.model.group import GroupState
 from yrnode.model.known_errors import KNOWN_ERRORS
 from yrnode.model.lifecycle import ComponentState, Tier
 from yrnode.model.rank_start import StartPhase
-from yrnode.model.rendered import RecoverySettings
+from yrnode.model.rendered import RestartSettings
 from yrnode.model.snapshot import Snapshot
 from yrnode.model.spec import CheckSpec
 from yrnode.model.units import format_time_span
-from yrnode.policy import restart
-from yrnode.policy.incidents.service import ServiceState
-from yrnode.policy.status import recovery
-from yrnode.policy.status.cache_stats import CacheHistory, CacheUse
+from yrnode.policy.components import restart
+from yrnode.programs import specs
 from yrnode.telemetry.gauges import Gauges
 from yrnode.telemetry.metrics import Metrics
 
@@ -204,7 +204,8 @@ def format_labels() -> str:
         ("window", "`60s`: the last minute; `total`: since the start of the rank"),
         (
             "phase",
-            f"of a recovery, in order: `detected`, {', '.join(f'`{phase}`' for phase in recovery.GROUP_PHASES)}",
+            "of a recovery, in order: `detected`, "
+            + ", ".join(f"`{phase}`" for phase in restart_timing.GROUP_PHASES),
         ),
         ("start_phase", f"{_list_values(StartPhase)}: see [starts](how-it-decides.md#starts)"),
         ("kind", "of an incident or problem: its [reason](events.md#reasons); of leftovers: as in `yrnode clean`"),
@@ -252,7 +253,7 @@ def describe_effect(check: CheckSpec) -> str:
 
 
 def format_restarts() -> str:
-    settings, reset = RecoverySettings(), f"ready for {restart.FAILURE_RESET_S / 60:g} min"
+    settings, reset = RestartSettings(), f"ready for {restart.FAILURE_RESET_S / 60:g} min"
     limits = {
         "etcd, worker, router: each alone": settings.max_delay_s,
         "a group of ranks that was ready on all its nodes": restart.MAX_DELAY_AFTER_SERVING_S,

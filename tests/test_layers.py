@@ -18,10 +18,12 @@ LEVELS = (
     {"api"},
     {"node"},
     {"migration"},
-    {"components", "preflight"},
-    {"checks", "process", "cleanup", "telemetry", "store"},
+    {"programs"},
+    {"preflight"},
+    {"host", "checks", "process", "cleanup", "telemetry", "store"},
     {"config", "threads"},
     {"interface"},
+    {"explain"},
     {"policy"},
     {"model"},
 )
@@ -29,10 +31,10 @@ NEIGHBOURS = {
     ("checks", "process"),
     ("checks", "store"),
     ("cleanup", "process"),
-    ("preflight", "components"),
+    ("host", "process"),
 }
 LEVEL = {package: at for at, packages in enumerate(LEVELS) for package in packages}
-PURE = {"model", "policy"}
+PURE = {"model", "policy", "explain"}
 NO_IO = {
     *("os", "io", "socket", "select", "selectors", "subprocess", "shutil", "tempfile", "signal", "fcntl", "ctypes"),
     *("time", "datetime", "asyncio", "threading", "logging", "random", "secrets", "uuid"),
@@ -122,7 +124,7 @@ def test_imports_point_down() -> None:
         ("yrnode.model.lifecycle", "from yrnode.policy import plan"),
         ("yrnode.store.gateway", "from yrnode.checks import etcd"),
         ("yrnode.process.exit_watcher", "from yrnode.cleanup import stale_files as files"),
-        ("yrnode.components.specs", "from yrnode.preflight import runner as host"),
+        ("yrnode.preflight.ports", "from yrnode.programs import specs"),
         ("yrnode.api.routes", "from yrnode import cli"),
         ("yrnode.fake_vllm.engine_core", "from yrnode.model import lifecycle as state"),
         ("yrnode.cli.demo", "from yrnode.fake_vllm import engine_core as core"),

@@ -33,9 +33,9 @@ READ_ANSWERS = {
     "yrnode.store.http_transport",
     "yrnode.store.etcd3_client",
     "yrnode.cli.client",
-    "yrnode.checks.worker_kv",
+    "yrnode.programs.datasystem.worker_kv",
     "yrnode.process.systemd_job",
-    "yrnode.store.certificate_authority",
+    "yrnode.programs.etcd.certificate_authority",
 }
 """These modules limit their reads, except for the last two, which run systemd's tools and openssl on this host.
 Use `process.output` to read the output of other programs."""

@@ -17,9 +17,9 @@ from bench.about import ROOT
 from bench.outages.judge import MODEL
 from bench.outages.record import Restart
 from tests.support.cluster import address, cluster_of, free_everywhere
-from yrnode.components import specs
 from yrnode.config.load import load_cluster_to_run
 from yrnode.model.spec import ComponentSpec
+from yrnode.programs import specs
 
 STEP_S = 0.1
 """Slow steps leave the CPU to many stacks at once."""

@@ -14,11 +14,11 @@ from pathlib import Path
 
 from tests.support import vllm
 from tests.support.etcd import free_ports
-from yrnode.components.vllm_start_log import find_start_markers
+from yrnode.explain.status.start_phases import advance_start
 from yrnode.model.rank_start import RankStart
-from yrnode.policy.status.start_phases import advance_start
 from yrnode.process.instance_output import OutputReader
 from yrnode.process.shared_memory import SHARED_MEMORY_PREFIXES
+from yrnode.programs.vllm.logs.start_log import find_start_markers
 
 POLL_PERIOD_S = 0.1
 Times = dict[str, float]

@@ -11,7 +11,7 @@ from bench.result import Row
 from bench.serve_again.lab import Lab
 from tests.support import fault_tolerance, vllm
 from tests.support.fault_tolerance import API_SERVER, ENGINE, TolerantCluster, is_answering
-from yrnode.policy.group.engine_recovery import MAX_CONSECUTIVE
+from yrnode.policy.ranks.engine_recovery import MAX_CONSECUTIVE
 
 RETRY, SCALE_DOWN = "serve-again-retry", "serve-again-scale-down"
 SCALE_DOWN_TIMES_S = (0.3, 20.0)

@@ -20,10 +20,10 @@ from bench.serve_again.bare_start import Times, measure_bare_start, wait_for_ans
 from bench.serve_again.lab import Lab
 from tests.support import vllm
 from tests.support.keys import reset_failures
-from yrnode.checks.engine_processes import TITLE
 from yrnode.cli.table import format_table
 from yrnode.model.rank_start import StartPhase
 from yrnode.process.process_table import ProcessInfo, is_running
+from yrnode.programs.vllm.checks.engine_processes import TITLE
 
 NAMES = KILLED, STANDBY, HANG = "serve-again-killed", "serve-again-standby", "serve-again-hang"
 BARE = "bare start"

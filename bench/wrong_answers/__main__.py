@@ -18,8 +18,8 @@ from bench.wrong_answers.healthy import count_outcomes
 from tests.support import vllm
 from tests.support.node import RunningNode, yrnode
 from tests.support.revisions import remove_datasystem
-from yrnode.checks.answer_records import ANSWERS_FILE
 from yrnode.model.spec import CheckSpec
+from yrnode.programs.vllm.checks.answer_records import ANSWERS_FILE
 
 HERE = Path(__file__).parent
 RANK = "rank/serve/0"

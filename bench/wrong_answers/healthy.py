@@ -10,13 +10,13 @@ from typing import Any, cast
 
 import aiohttp
 
-from yrnode.checks.answer_records import AnswerRecords
-from yrnode.checks.answer_requests import Answer
-from yrnode.checks.answers import AnswersCheck
 from yrnode.checks.check_context import CheckContext, CheckTarget
-from yrnode.checks.completion import ModelServer, Prompt, request_completion
 from yrnode.model.check_result import CheckStatus
 from yrnode.model.spec import CheckSpec
+from yrnode.programs.vllm.checks.answer_records import AnswerRecords
+from yrnode.programs.vllm.checks.answer_requests import Answer
+from yrnode.programs.vllm.checks.answers import AnswersCheck
+from yrnode.programs.vllm.client.completion import ModelServer, Prompt, request_completion
 
 CHECKS = 8
 CHAT_TOKENS = 64

@@ -10,6 +10,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+from yrnode.explain.status.cache_stats import COLD_S
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.check_result import CheckHistory, fail, ok
 from yrnode.model.errors import UsageError
@@ -19,7 +20,6 @@ from yrnode.model.identity import DaemonIdentity, Requester
 from yrnode.model.lifecycle import ComponentState, Tier
 from yrnode.model.snapshot import ComponentView, GroupView, Snapshot
 from yrnode.model.spec import CheckSpec, ComponentSpec
-from yrnode.policy.status.cache_stats import COLD_S
 from yrnode.telemetry.events import EventLog
 from yrnode.telemetry.metrics import Metrics
 

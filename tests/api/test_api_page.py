@@ -18,6 +18,12 @@ from tests.api.incident_states import KILLED, PORT_IN_USE, create_restart, emit_
 from yrnode.api import cache_stats, web_page
 from yrnode.api.config_notices import NOTICES
 from yrnode.api.routes import get_current_status
+from yrnode.explain.incidents.advice import ADVICE, ERROR_ADVICE
+from yrnode.explain.incidents.repetition_advice import PATTERN_ADVICE, PATTERN_TEXTS
+from yrnode.explain.incidents.service import Condition, ServiceState
+from yrnode.explain.status.cache_stats import CacheCounts, CacheHistory, CacheUse
+from yrnode.explain.status.operation_progress import ACTIVITIES
+from yrnode.explain.status.restart_timing import GROUP_PHASES
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.check_result import CheckStatus
 from yrnode.model.event import EventType
@@ -25,12 +31,6 @@ from yrnode.model.group import Phase
 from yrnode.model.incident import Certainty
 from yrnode.model.lifecycle import ComponentState, Tier
 from yrnode.model.rank_start import StartPhase
-from yrnode.policy.incidents.advice import ADVICE, ERROR_ADVICE
-from yrnode.policy.incidents.repetition_advice import PATTERN_ADVICE, PATTERN_TEXTS
-from yrnode.policy.incidents.service import Condition, ServiceState
-from yrnode.policy.status.cache_stats import CacheCounts, CacheHistory, CacheUse
-from yrnode.policy.status.operation_progress import ACTIVITIES
-from yrnode.policy.status.recovery import GROUP_PHASES
 
 ROOT = Path(__file__).parents[2]
 WEB = Path(web_page.__file__).parent / "web"

@@ -18,6 +18,7 @@ from tests.support.node import cluster_text, yrnode
 from tests.support.rank_client import core
 from yrnode.api import event_streams
 from yrnode.api.server import ApiServer
+from yrnode.explain.status.cache_stats import CacheCounts
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.cluster import OperatorRequest
 from yrnode.model.event import EventType
@@ -25,7 +26,6 @@ from yrnode.model.lifecycle import ComponentState, Tier
 from yrnode.model.rank_start import RankStart, StartMarker, StartPhase
 from yrnode.model.revision import RolloutState
 from yrnode.model.snapshot import StartTimes
-from yrnode.policy.status.cache_stats import CacheCounts
 
 pytestmark = [
     pytest.mark.slow,

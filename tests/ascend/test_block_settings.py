@@ -7,7 +7,7 @@ import subprocess
 import pytest
 
 from tests.support.ascend import build_env
-from yrnode.components import block_settings
+from yrnode.programs.vllm.spec import block_settings
 
 pytestmark = [pytest.mark.ascend, pytest.mark.timeout(1800)]
 
@@ -22,7 +22,7 @@ parser = ServeSubcommand().subparser_init(FlexibleArgumentParser().add_subparser
 flags = {name[2:]: str(a.default) for a in parser._actions for name in a.option_strings if name.startswith("--")}
 print(json.dumps([flags, [field.name for field in dataclasses.fields(SpeculativeConfig)]]))
 """
-ADVICE = "add them to yrnode/components/block_settings.py"
+ADVICE = "add them to yrnode/programs/vllm/spec/block_settings.py"
 
 
 @pytest.fixture(scope="module")

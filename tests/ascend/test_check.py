@@ -11,11 +11,11 @@ from tests.support import netns
 from tests.support.ascend import ROOT, WITHOUT_BACKEND, create_lab
 from tests.support.ascend_cluster import RANK_PORT, build_cluster_file, build_group, running
 from tests.support.node import BIN
-from yrnode.components import specs
 from yrnode.config.load import load_cluster
 from yrnode.preflight.finding import PreflightContext
-from yrnode.preflight.vllm_flags import check_ranks
-from yrnode.preflight.yuanrong_backend import check_yuanrong_backend
+from yrnode.programs import specs
+from yrnode.programs.vllm.preflight.vllm_flags import check_ranks
+from yrnode.programs.vllm.preflight.yuanrong_backend import check_yuanrong_backend
 
 pytestmark = [pytest.mark.ascend, pytest.mark.timeout(1800)]
 OLD_MODULE = "vllm_ascend.distributed.mooncake_connector"

@@ -10,7 +10,7 @@ from tests.support import vllm
 from tests.support.ascend import EXAMPLE_ENV
 from tests.support.ascend_cluster import RANK_PORT, READY_S, build_cluster_file, build_group, running
 from tests.support.netns import address
-from yrnode.checks.engine_processes import TITLE
+from yrnode.programs.vllm.checks.engine_processes import TITLE
 
 pytestmark = [pytest.mark.ascend, pytest.mark.timeout(1800)]
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from yrnode.store.interface import KeyValue
+from yrnode.store.operations import KeyValue
 
 
 class FakeStore:

@@ -12,17 +12,17 @@ import pytest
 from aiohttp import web
 from aiohttp.test_utils import TestServer
 
-from yrnode.checks.answer_probes import _PARAPHRASES, AnswerProbe
-from yrnode.checks.answer_records import AnswerRecords, load_answers
-from yrnode.checks.answer_requests import evaluate_answer
 from yrnode.checks.check_context import Check, CheckContext, CheckTarget
-from yrnode.checks.completion import TRANSFER, ModelServer
-from yrnode.checks.registry import create_check
-from yrnode.checks.speed import SLOW_TIMINGS
 from yrnode.fake_vllm.text_model import continue_text
 from yrnode.model.check_result import CheckResult, CheckStatus
 from yrnode.model.spec import CheckSpec
-from yrnode.policy.calibration import REQUIRED_RIGHT, Calibration, Outcome
+from yrnode.policy.ranks.calibration import REQUIRED_RIGHT, Calibration, Outcome
+from yrnode.programs.check_classes import create_check
+from yrnode.programs.vllm.checks.answer_probes import _PARAPHRASES, AnswerProbe
+from yrnode.programs.vllm.checks.answer_records import AnswerRecords, load_answers
+from yrnode.programs.vllm.checks.answer_requests import evaluate_answer
+from yrnode.programs.vllm.checks.speed import SLOW_TIMINGS
+from yrnode.programs.vllm.client.completion import TRANSFER, ModelServer
 
 TARGET = CheckTarget("rank/serve/0", "i1", 1)
 KINDS = ("words", "digits", "count", "facts", "chat", "cache")

@@ -11,14 +11,14 @@ from aiohttp import web
 from prometheus_client import CollectorRegistry
 
 from tests.checks.conftest import Clock, Serve, create_context
-from yrnode.checks import cache_counters
-from yrnode.checks.cache_counters import parse_cache_counters
 from yrnode.checks.check_context import CheckTarget
-from yrnode.checks.engine_progress import EngineProgressCheck
+from yrnode.explain.status.cache_stats import CacheCounts
 from yrnode.fake_vllm.metrics_page import EngineMetrics, MetricsPage
 from yrnode.model.check_result import CheckStatus
 from yrnode.model.spec import CheckSpec
-from yrnode.policy.status.cache_stats import CacheCounts
+from yrnode.programs.vllm.checks.engine_progress import EngineProgressCheck
+from yrnode.programs.vllm.client import cache_counters
+from yrnode.programs.vllm.client.cache_counters import parse_cache_counters
 
 
 def create_engine(rank: int, created: float = 1.5, **stats: float) -> EngineMetrics:

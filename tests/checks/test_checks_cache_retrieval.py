@@ -10,11 +10,11 @@ import pytest
 
 from tests.checks.cached_ranks import PROMPT_WORDS, CachedRanks
 from tests.checks.conftest import Clock, create_context
-from yrnode.checks.cache_retrieval import MAX_PERIOD_FACTOR, CacheRetrievalCheck
 from yrnode.checks.check_context import CheckContext, CheckTarget
-from yrnode.checks.engine_activity import EngineActivity
 from yrnode.model.check_result import CheckResult, CheckStatus
 from yrnode.model.spec import CheckSpec
+from yrnode.programs.vllm.checks.cache_retrieval import MAX_PERIOD_FACTOR, CacheRetrievalCheck
+from yrnode.programs.vllm.checks.engine_activity import EngineActivity
 
 OK, FAIL, UNKNOWN = CheckStatus.OK, CheckStatus.FAIL, CheckStatus.UNKNOWN
 PERIOD_S, TIMEOUT_S = 30.0, 0.15

@@ -15,11 +15,11 @@ from aiohttp import web
 from tests.checks.conftest import COMPLETION, RANK, Clock, Serve, create_context
 from tests.process.process_lab import until
 from tests.support.etcd import free_port
-from yrnode.checks.engine_activity import EngineActivity
-from yrnode.checks.engine_progress import EngineProgressCheck
-from yrnode.checks.registry import create_check
 from yrnode.model.check_result import CheckResult, CheckStatus
 from yrnode.model.spec import CheckSpec
+from yrnode.programs.check_classes import create_check
+from yrnode.programs.vllm.checks.engine_activity import EngineActivity
+from yrnode.programs.vllm.checks.engine_progress import EngineProgressCheck
 
 OK, FAIL, UNKNOWN = CheckStatus.OK, CheckStatus.FAIL, CheckStatus.UNKNOWN
 

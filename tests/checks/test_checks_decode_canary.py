@@ -12,12 +12,12 @@ from aiohttp import web
 
 from tests.checks.conftest import COMPLETION, RANK, Clock, create_context
 from tests.support.etcd import free_port
-from yrnode.checks import completion, functional
-from yrnode.checks.completion import ModelServer
-from yrnode.checks.functional import RankTarget
-from yrnode.checks.registry import create_check
 from yrnode.model.check_result import CheckStatus
 from yrnode.model.spec import CheckSpec
+from yrnode.programs.check_classes import create_check
+from yrnode.programs.vllm.client import completion, verification
+from yrnode.programs.vllm.client.completion import ModelServer
+from yrnode.programs.vllm.client.verification import RankTarget
 
 OK, FAIL, UNKNOWN = CheckStatus.OK, CheckStatus.FAIL, CheckStatus.UNKNOWN
 PLACE = {
@@ -173,18 +173,18 @@ async def test_no_caller_can_send_an_ordinary_prompt(pair: Pair, http) -> None:
 
 async def test_verify_sends_only_the_handshake(pair: Pair) -> None:
     targets = [pair.create_target(), replace(pair.create_target(), name="rank/d/1")]
-    assert (await functional.verify_ranks(targets)).passed
+    assert (await verification.verify_ranks(targets)).passed
     assert [request["kv_transfer_params"] for request in pair.decode.requests] == [PLACE, PLACE]
 
 
 async def test_verify_names_the_prefill_rank_that_fails(pair: Pair) -> None:
     for server in pair.prefill:
         server.statuses = [500]
-    report = await functional.verify_ranks([pair.create_target()])
+    report = await verification.verify_ranks([pair.create_target()])
     assert (report.passed, pair.decode.requests) == (False, [])
     assert report.ranks[0].completion.startswith("not tested: prefill rank http://")
 
 
 async def test_verify_passes_a_decode_rank_that_has_no_handshake(pair: Pair) -> None:
-    report = await functional.verify_ranks([replace(pair.create_target(), prefill_servers=())])
-    assert (report.passed, report.ranks[0].completion, pair.decode.requests) == (True, functional.UNTESTABLE, [])
+    report = await verification.verify_ranks([replace(pair.create_target(), prefill_servers=())])
+    assert (report.passed, report.ranks[0].completion, pair.decode.requests) == (True, verification.UNTESTABLE, [])

@@ -6,8 +6,13 @@ from dataclasses import replace
 
 import pytest
 
-from yrnode.checks.engine_activity import BACKLOG_REQUESTS, EngineActivities, EngineActivity
-from yrnode.checks.engine_metrics import EngineReading, distribute_load, parse_engine_metrics, parse_metrics_by_engine
+from yrnode.programs.vllm.checks.engine_activity import BACKLOG_REQUESTS, EngineActivities, EngineActivity
+from yrnode.programs.vllm.client.engine_metrics import (
+    EngineReading,
+    distribute_load,
+    parse_engine_metrics,
+    parse_metrics_by_engine,
+)
 
 PAGE = b"""# TYPE vllm:num_requests_running gauge
 process_cpu_seconds_total 1

@@ -15,12 +15,18 @@ from tests.checks.conftest import TARGET, create_context
 from tests.checks.fake_store import FakeStore
 from tests.process.process_lab import until
 from tests.support.etcd import Etcd, start_etcd
-from yrnode.checks.etcd import EtcdAlarmCheck, EtcdReadCheck, EtcdWriteCheck, build_alarm_commands, format_alarms
 from yrnode.model.check_result import CheckResult, CheckStatus
 from yrnode.model.spec import CheckSpec
+from yrnode.programs.etcd.member_checks import (
+    EtcdAlarmCheck,
+    EtcdReadCheck,
+    EtcdWriteCheck,
+    build_alarm_commands,
+    format_alarms,
+)
 from yrnode.store.errors import StoreRejected, StoreUnavailable
 from yrnode.store.gateway import GatewayStore
-from yrnode.store.interface import Alarm, Status
+from yrnode.store.operations import Alarm, Status
 
 KEY = "/yrnode/c/probe/n0"
 MB = 1024**2

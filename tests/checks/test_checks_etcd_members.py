@@ -15,10 +15,10 @@ import pytest_asyncio
 from tests.checks.conftest import TARGET, create_context
 from tests.support.etcd import ETCD_35, Etcd, free_ports, start_etcds
 from yrnode.checks.check_context import CheckContext
-from yrnode.checks.etcd import EtcdQuorumCheck, EtcdReadCheck, EtcdWriteCheck
 from yrnode.model.check_result import CheckResult, CheckStatus
 from yrnode.model.etcd_member import MembershipNotice, SavedMembership
 from yrnode.model.spec import CheckSpec
+from yrnode.programs.etcd.member_checks import EtcdQuorumCheck, EtcdReadCheck, EtcdWriteCheck
 from yrnode.store.errors import StoreUnavailable
 from yrnode.store.etcd_member import EtcdMemberClient, MembershipAnnouncer
 from yrnode.store.gateway import GatewayStore

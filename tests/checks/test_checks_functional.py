@@ -13,23 +13,23 @@ from aiohttp import web
 from tests.checks.cached_ranks import PROMPT_WORDS, CachedRanks
 from tests.checks.conftest import COMPLETION, Serve
 from tests.support.etcd import free_port
-from yrnode.checks import functional
-from yrnode.checks.completion import ModelServer, evaluate_completion
-from yrnode.checks.functional import (
+from yrnode.explain.status.cache_stats import CacheCounts
+from yrnode.model.check_result import CheckStatus
+from yrnode.programs.vllm.client import verification
+from yrnode.programs.vllm.client.completion import ModelServer, evaluate_completion
+from yrnode.programs.vllm.client.verification import (
     NOT_CONFIGURED,
     RankReport,
     RankTarget,
     VerificationReport,
     verify_ranks,
 )
-from yrnode.model.check_result import CheckStatus
-from yrnode.policy.status.cache_stats import CacheCounts
 
 
 @pytest.fixture(autouse=True)
 def short_timeouts(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(functional, "LONG_PROMPT_TIMEOUT_S", 0.3)
-    monkeypatch.setattr(functional, "STORE_DELAYS_S", (0.01, 0.01, 0.01))
+    monkeypatch.setattr(verification, "LONG_PROMPT_TIMEOUT_S", 0.3)
+    monkeypatch.setattr(verification, "STORE_DELAYS_S", (0.01, 0.01, 0.01))
 
 
 async def verify(ranks: CachedRanks, *names: str, external: bool = True) -> VerificationReport:
@@ -78,7 +78,7 @@ async def test_a_model_that_rejects_long_prompts_gets_shorter_ones(ranks: Cached
 
 
 async def test_a_hung_rank_fails_alone(ranks: CachedRanks, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(functional, "TIMEOUT_S", 0.5)
+    monkeypatch.setattr(verification, "TIMEOUT_S", 0.5)
     ranks.hung.add("b")
     assert find_failed(await verify(ranks, "a", "b", "c")) == {"b"}
 
@@ -175,7 +175,7 @@ async def test_a_router_that_returns_an_error_fails(router: Router, answer: tupl
 
 
 async def test_a_router_that_does_not_respond_fails(router: Router, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(functional, "TIMEOUT_S", 0.3)
+    monkeypatch.setattr(verification, "TIMEOUT_S", 0.3)
     router.hangs = True
     assert not (await verify_router(router)).passed
     router.url = f"http://127.0.0.1:{free_port()}"

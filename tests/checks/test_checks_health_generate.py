@@ -7,8 +7,8 @@ import pytest
 from aiohttp import web
 
 from tests.checks.conftest import RANK, Serve, create_context
-from yrnode.checks.registry import create_check
 from yrnode.model.spec import CheckSpec
+from yrnode.programs.check_classes import create_check
 
 
 @pytest.mark.parametrize(

@@ -14,11 +14,11 @@ from aiohttp import web
 
 from tests.checks.conftest import COMPLETION, TARGET, Serve, create_context
 from tests.support.etcd import free_port
-from yrnode.checks.completion import CompletionCheck, evaluate_completion
 from yrnode.checks.http import HttpCheck, classify_request_error, describe_request_error
-from yrnode.checks.registry import CHECK_CLASSES, create_check
 from yrnode.model.check_result import CheckResult, CheckStatus
 from yrnode.model.spec import CheckSpec
+from yrnode.programs.check_classes import CHECK_CLASSES, create_check
+from yrnode.programs.vllm.client.completion import CompletionCheck, evaluate_completion
 
 
 async def get(http: aiohttp.ClientSession, url: str) -> CheckResult:

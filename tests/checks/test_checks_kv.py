@@ -17,9 +17,9 @@ import pytest_asyncio
 from tests.checks.conftest import TARGET, create_context
 from tests.checks.fake_sdk_python import FakeSdkPython
 from tests.process.process_lab import gone
-from yrnode.checks.worker_kv import HELPER, WorkerKvCheck
 from yrnode.model.check_result import CheckResult, CheckStatus
 from yrnode.model.spec import CheckSpec
+from yrnode.programs.datasystem.worker_kv import HELPER, WorkerKvCheck
 
 OK, FAIL, UNKNOWN = CheckStatus.OK, CheckStatus.FAIL, CheckStatus.UNKNOWN
 Create = Callable[..., WorkerKvCheck]

@@ -16,8 +16,8 @@ from hypothesis import strategies as st
 from tests.checks.fake_sdk_python import FakeSdkPython
 from tests.process.process_lab import until
 from tests.support.etcd import free_port
-from yrnode.checks import kv_benchmark
-from yrnode.checks.kv_benchmark import (
+from yrnode.programs.datasystem import kv_benchmark
+from yrnode.programs.datasystem.kv_benchmark import (
     PREFIX,
     BenchmarkError,
     KvBenchmark,

@@ -13,9 +13,9 @@ from tests.process.process_lab import until
 from yrnode.checks import loop_monitor
 from yrnode.checks.check_context import Check, CheckTarget
 from yrnode.checks.loop_monitor import RECOVERY_PERIOD_S, TICK_S, LoopMonitor
-from yrnode.checks.registry import CHECK_CLASSES, create_check
 from yrnode.model.check_result import CheckResult, CheckStatus, fail
 from yrnode.model.spec import CheckSpec
+from yrnode.programs.check_classes import CHECK_CLASSES, create_check
 
 
 def advance_clock(seconds: float, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -15,14 +15,14 @@ import pytest
 from tests.checks.conftest import RANK, Clock, create_context
 from tests.process.process_lab import state_of, until
 from yrnode.checks.check_context import CheckTarget
-from yrnode.checks.engine import EngineCheck
-from yrnode.checks.engine_processes import EngineProcessesCheck
 from yrnode.checks.process import ProcessCheck
 from yrnode.model.check_result import CheckResult, CheckStatus
 from yrnode.model.redaction import Redactor
 from yrnode.model.spec import CheckSpec
 from yrnode.process import process_table
 from yrnode.process.process_table import ProcessInfo
+from yrnode.programs.vllm.checks.engine import EngineCheck
+from yrnode.programs.vllm.checks.engine_processes import EngineProcessesCheck
 
 OK, FAIL, UNKNOWN = CheckStatus.OK, CheckStatus.FAIL, CheckStatus.UNKNOWN
 

@@ -11,12 +11,12 @@ import pytest_asyncio
 from aiohttp import web
 
 from tests.checks.conftest import COMPLETION, RANK, Clock, create_context
-from yrnode.checks import router_completion
-from yrnode.checks.completion import ModelServer
-from yrnode.checks.registry import create_check
 from yrnode.model.check_result import CheckResult, CheckStatus
 from yrnode.model.remedy import ServiceRoute
 from yrnode.model.spec import CheckSpec
+from yrnode.programs.check_classes import create_check
+from yrnode.programs.router import router_completion
+from yrnode.programs.vllm.client.completion import ModelServer
 
 pytestmark = pytest.mark.asyncio
 OK, FAIL, UNKNOWN = CheckStatus.OK, CheckStatus.FAIL, CheckStatus.UNKNOWN

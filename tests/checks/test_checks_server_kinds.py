@@ -11,10 +11,10 @@ import pytest
 from aiohttp import web
 
 from tests.checks.conftest import COMPLETION, Serve
-from yrnode.checks.completion import TRANSFER, ModelServer, Prompt, evaluate_completion, request_token
-from yrnode.checks.functional import RankTarget, verify_ranks
-from yrnode.checks.server_kinds import ENCODER, KINDS
 from yrnode.model.check_result import CheckStatus
+from yrnode.programs.vllm.client.completion import TRANSFER, ModelServer, Prompt, evaluate_completion, request_token
+from yrnode.programs.vllm.client.server_kinds import ENCODER, KINDS
+from yrnode.programs.vllm.client.verification import RankTarget, verify_ranks
 
 BY_NAME = {kind.name: kind for kind in (*KINDS, ENCODER)}
 NAN, INFINITE = float("nan"), float("inf")

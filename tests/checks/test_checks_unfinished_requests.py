@@ -10,7 +10,7 @@ from aiohttp import web
 
 from tests.checks.conftest import Serve
 from tests.support.etcd import free_port
-from yrnode.checks.engine_metrics import count_unfinished_requests
+from yrnode.programs.vllm.client.engine_metrics import count_unfinished_requests
 
 BUSY = b'vllm:num_requests_running{engine="0"} 2.0\nvllm:num_requests_waiting{engine="0"} 1.0\n'
 IDLE = b'vllm:num_requests_running{engine="0"} 0.0\nvllm:num_requests_waiting{engine="0"} 0.0\n'

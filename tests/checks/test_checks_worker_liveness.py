@@ -11,10 +11,10 @@ import pytest
 
 from tests.checks.conftest import TARGET, Clock, create_context
 from tests.process.process_lab import until
-from yrnode.checks import worker_liveness
-from yrnode.checks.worker_liveness import WorkerLivenessCheck
 from yrnode.model.check_result import CheckStatus
 from yrnode.model.spec import CheckSpec
+from yrnode.programs.datasystem import worker_liveness
+from yrnode.programs.datasystem.worker_liveness import WorkerLivenessCheck
 
 OK, FAIL = CheckStatus.OK, CheckStatus.FAIL
 
@@ -79,7 +79,7 @@ async def test_a_file_may_be_empty_for_a_moment(
 ) -> None:
     """The worker truncates the file before it writes, and thousands of probes read it meanwhile."""
     # This file is empty most of the time, so the pauses between reads would add up to minutes.
-    monkeypatch.setattr("yrnode.checks.worker_liveness.READ_INTERVAL_S", 0.0)
+    monkeypatch.setattr("yrnode.programs.datasystem.worker_liveness.READ_INTERVAL_S", 0.0)
     stop = threading.Event()
 
     def write_repeatedly() -> None:

@@ -8,8 +8,8 @@ from tests.checks.conftest import TARGET, create_context
 from tests.checks.fake_sdk_python import FakeSdkPython
 from tests.checks.fake_store import KeyStore
 from tests.support.ring import ACTIVE, FAILED, encode_ring, encode_topology
-from yrnode.checks.worker_peers import WorkerPeersCheck
 from yrnode.model.spec import CheckSpec
+from yrnode.programs.datasystem.worker_peers import WorkerPeersCheck
 
 NODES = {"a:1": "n1", "b:1": "n2"}
 RING, TOPOLOGY = "/datasystem/ring/", "/datasystem/topology/"

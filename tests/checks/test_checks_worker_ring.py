@@ -10,11 +10,11 @@ import pytest
 from tests.checks.conftest import TARGET, Clock, create_context
 from tests.checks.fake_store import FakeStore, KeyStore
 from tests.support.ring import ACTIVE, FAILED, encode_ring, encode_topology
-from yrnode.checks.worker_ring import WorkerRegistrationCheck, WorkerRingCheck
 from yrnode.model.check_result import CheckResult
 from yrnode.model.spec import CheckSpec
+from yrnode.programs.datasystem.worker_ring import WorkerRegistrationCheck, WorkerRingCheck
 from yrnode.store.errors import StoreRejected, StoreUnavailable
-from yrnode.store.interface import KeyValue
+from yrnode.store.operations import KeyValue
 
 ADDRESS = "10.0.0.1:1848"
 PARAMS = {"address": ADDRESS, "cluster_name": ""}

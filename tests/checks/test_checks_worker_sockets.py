@@ -9,8 +9,8 @@ import pytest
 
 from tests.checks.conftest import create_context
 from yrnode.checks.check_context import CheckTarget
-from yrnode.checks.worker_sockets import WorkerSocketsCheck, list_listening_sockets
 from yrnode.model.spec import CheckSpec
+from yrnode.programs.datasystem.worker_sockets import WorkerSocketsCheck, list_listening_sockets
 
 
 async def test_a_removed_socket_is_found_also_by_a_later_daemon(

@@ -8,16 +8,16 @@ from pathlib import Path
 
 import pytest
 
-from yrnode.checks import engine_errors
-from yrnode.checks.engine_errors import (
+from yrnode.model.known_errors import KNOWN_ERRORS, name_error
+from yrnode.process.exit import ProcessExit
+from yrnode.process.instance_output import BLOCK_BYTES, format_header, read_blocks_backwards
+from yrnode.programs.vllm.logs import engine_errors
+from yrnode.programs.vllm.logs.engine_errors import (
     find_fatal_exception,
     find_last_exception,
     find_root_cause,
     read_failure_output,
 )
-from yrnode.model.known_errors import KNOWN_ERRORS, name_error
-from yrnode.process.exit import ProcessExit
-from yrnode.process.instance_output import BLOCK_BYTES, format_header, read_blocks_backwards
 
 API, CORE = "(APIServer pid=10) ", "(EngineCore_DP0 pid=11) "
 FIRST, SECOND = "(Worker_TP0 pid=20) ", "(Worker_TP1 pid=21) "

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.etcd import start_etcd
-from yrnode.cleanup.etcd_data_dir import OWNER_FILE, find_lock_holder, find_other_owner, write_owner
+from yrnode.programs.etcd.etcd_data_dir import OWNER_FILE, find_lock_holder, find_other_owner, write_owner
 
 
 def used(path: Path, owner: str | None) -> Path:

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.etcd import ETCD_34, ETCD_35, cut_to_first_start, encoded, start_etcd
-from yrnode.cleanup import etcd_wal
+from yrnode.programs.etcd import etcd_wal
 
 each_version = pytest.mark.parametrize("binary", [pytest.param(ETCD_35, id="3.5"), pytest.param(ETCD_34, id="3.4")])
 

@@ -14,13 +14,13 @@ from tests.api.fake_node_service import FakeNodeService, snapshot, view
 from tests.cli.command_line import run_command
 from tests.support.etcd import free_ports
 from yrnode.api.server import ApiServer
+from yrnode.explain.status.cache_stats import COLD_S, CacheCounts
 from yrnode.model.check_result import CheckHistory
 from yrnode.model.cluster import ClusterState, NodeRegistration
 from yrnode.model.identity import DaemonIdentity
 from yrnode.model.lifecycle import ComponentState, Tier
 from yrnode.model.snapshot import ComponentView
 from yrnode.model.spec import CheckSpec
-from yrnode.policy.status.cache_stats import COLD_S, CacheCounts
 
 R0 = "rank/serve/0"
 WORKER_STARTED_TICKS = int(100 * (1000 - 2 * COLD_S))

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from yrnode.checks.kv_benchmark import SizeResult
 from yrnode.cli.kv_check import format_text
+from yrnode.programs.datasystem.kv_benchmark import SizeResult
 
 
 def test_each_size_has_a_row_with_its_counts_and_latencies() -> None:

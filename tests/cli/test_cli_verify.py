@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from yrnode.checks.functional import NOT_CONFIGURED, RankReport, VerificationReport
 from yrnode.cli.verify import format_text
+from yrnode.programs.vllm.client.verification import NOT_CONFIGURED, RankReport, VerificationReport
 
 GOOD, DOWN = RankReport("rank/a/0", "ok", "ok"), RankReport("rank/a/1", "Connection refused", "not tested")
 NO_HITS = RankReport("rank/a/2", "ok", "ok", uses_external_cache=True)

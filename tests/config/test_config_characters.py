@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from yrnode.components.environment import source_scripts
 from yrnode.config.load import load_cluster
 from yrnode.config.local_node import identify_node
+from yrnode.host.environment import source_scripts
 from yrnode.model.errors import UsageError
 from yrnode.script_importer.cluster_file import ImportResult, import_scripts
 

@@ -12,7 +12,7 @@ from pydantic import BaseModel, ValidationError
 from yrnode.config.cluster import Cluster
 from yrnode.config.load import load_cluster, validate_cluster
 from yrnode.config.yaml import parse_yaml
-from yrnode.preflight.ascend_versions import CANN_SCRIPTS
+from yrnode.programs.vllm.preflight.ascend_versions import CANN_SCRIPTS
 
 EXAMPLES = Path(__file__).resolve().parents[2] / "config"
 ALL_KEYS = """\

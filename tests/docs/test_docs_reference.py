@@ -7,9 +7,9 @@ import re
 import pytest
 import reference
 
-from yrnode.components.check_settings import CHECKS_BY_KIND
 from yrnode.model.cause import Reason
 from yrnode.model.event import EventType
+from yrnode.programs.check_settings import CHECKS_BY_KIND
 
 PAGES = {page.name: page.read_text("utf-8") for page in sorted(reference.DOCS.glob("*.md"))}
 

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from yrnode.policy.incidents.advice import ADVICE, CANNOT_START, AdviceTemplate
-from yrnode.policy.incidents.repetition_advice import PATTERN_ADVICE
+from yrnode.explain.incidents.advice import ADVICE, CANNOT_START, AdviceTemplate
+from yrnode.explain.incidents.repetition_advice import PATTERN_ADVICE
 
 ROOT = Path(__file__).resolve().parents[2]
 RUNBOOK = (ROOT / "docs/runbook.md").read_text("utf-8")

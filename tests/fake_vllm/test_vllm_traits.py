@@ -15,14 +15,14 @@ from pathlib import Path
 import pytest
 
 from tests.support.ascend import RELEASES
-from yrnode.checks.cache_counters import parse_cache_counters
-from yrnode.checks.engine_errors import find_fatal_exception
-from yrnode.checks.engine_metrics import parse_engine_metrics
-from yrnode.components.vllm import explain_exit
-from yrnode.components.vllm_start_log import find_start_markers
 from yrnode.model.cause import Reason
 from yrnode.model.rank_start import StartPhase
 from yrnode.process.exit import ProcessExit
+from yrnode.programs.vllm.client.cache_counters import parse_cache_counters
+from yrnode.programs.vllm.client.engine_metrics import parse_engine_metrics
+from yrnode.programs.vllm.logs.engine_errors import find_fatal_exception
+from yrnode.programs.vllm.logs.start_log import find_start_markers
+from yrnode.programs.vllm.spec.rank_spec import explain_exit
 
 ON_CPU = pytest.param("vllm", marks=[pytest.mark.vllm, pytest.mark.timeout(900)])
 ASCEND = [pytest.param(release, marks=[pytest.mark.ascend, pytest.mark.timeout(900)]) for release in RELEASES]

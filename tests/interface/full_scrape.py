@@ -9,13 +9,13 @@ from tests.api.fake_node_service import BAD, R0, rank, snapshot
 from tests.api.incident_states import PORT_IN_USE, create_restart
 from tests.revisions.two_revisions import TwoRevisions
 from tests.support.certs import make_certs
+from yrnode.explain.status.cache_stats import CacheCounts
+from yrnode.explain.status.restart_timing import RecoveryStep
 from yrnode.model.rank_start import RankStart, StartMarker, StartPhase
 from yrnode.model.resources import Resource, ResourceUse
 from yrnode.model.snapshot import StartTimes
 from yrnode.model.standby import StandbyState, StandbyStatus
 from yrnode.model.weights import WeightStatus
-from yrnode.policy.status.cache_stats import CacheCounts
-from yrnode.policy.status.recovery import RecoveryStep
 from yrnode.telemetry.metrics import Metrics
 
 

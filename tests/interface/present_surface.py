@@ -16,12 +16,12 @@ from tests.interface.surface_lines import SURFACES, describe_file_schema, descri
 from yrnode import __version__
 from yrnode.api.control import REQUESTS, create_control_app
 from yrnode.cli.main import COMMANDS, create_parser
-from yrnode.components.check_settings import CHECKS_BY_KIND
 from yrnode.config.cluster import Cluster
 from yrnode.deprecated import names, reload
 from yrnode.deprecated.commands import HIDDEN_COMMANDS, parse_arguments
 from yrnode.deprecated.json_keys import add_deprecated_keys, translate_request
 from yrnode.model.event import EventType
+from yrnode.programs.check_settings import CHECKS_BY_KIND
 
 PRESENT = SURFACES / f"{__version__}.txt"
 

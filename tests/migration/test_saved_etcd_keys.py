@@ -18,8 +18,8 @@ from yrnode.model.cluster import ClusterState, KnownNames, NodeRegistration
 from yrnode.store import codec
 from yrnode.store.cluster import apply_events
 from yrnode.store.gateway import GatewayStore
-from yrnode.store.interface import KeyEvent, Put
 from yrnode.store.keys import ClusterKeys
+from yrnode.store.operations import KeyEvent, Put
 
 OLD, NEW = (json.loads((DATA / commit / "etcd.json").read_text()) for commit in (FORMAT_1, FORMAT_2))
 FENCE = {"fenced/n1": '{"at":5.0,"by":"root","why":"burnt"}'}

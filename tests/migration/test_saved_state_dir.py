@@ -23,7 +23,7 @@ from yrnode.model.group import GroupKind
 from yrnode.model.snapshot import GroupView
 from yrnode.node.persisted_state import PersistedState
 from yrnode.node.revisions.files import RevisionFiles
-from yrnode.node.runtime.start_times import load_start_times
+from yrnode.node.runner.start_times import load_start_times
 from yrnode.policy.group.decision import create_first_record
 from yrnode.process import process_table
 from yrnode.store.codec import load_record

@@ -27,11 +27,11 @@ from yrnode.model.snapshot import Connection, WriteRejection
 from yrnode.node import background
 from yrnode.node.coordination.absent_nodes import probe_port
 from yrnode.node.coordination.cluster_sync import WriteConflict
-from yrnode.policy import cluster_sync
+from yrnode.policy.cluster import cluster_sync
 from yrnode.store import cluster, codec
 from yrnode.store.datasystem import DatasystemKeys
 from yrnode.store.errors import StoreUnavailable
-from yrnode.store.interface import Delete
+from yrnode.store.operations import Delete
 
 EXITED = Cause(Reason.EXITED, "was killed by SIGKILL", "", "rank/serve/n0")
 

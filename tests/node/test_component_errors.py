@@ -18,14 +18,14 @@ from yrnode.model.lifecycle import ComponentOperation, ComponentState, Tier
 from yrnode.model.snapshot import ComponentView
 from yrnode.model.spec import ComponentSpec
 from yrnode.node import background
-from yrnode.node.runtime.component_runner import ComponentRunner
+from yrnode.node.runner.component_runner import ComponentRunner
 from yrnode.node.state import NodeState
 from yrnode.process import exit_watcher, instance_record, instance_token
 from yrnode.process.launch import InstanceOwner
 from yrnode.process.termination import kill_until_gone, signal_processes
 from yrnode.telemetry.events import EventLog
 
-RUNNER = "yrnode.node.runtime.component_runner:"
+RUNNER = "yrnode.node.runner.component_runner:"
 INSTANCE = "yrnode.process.instance:Instance."
 WITH_CHILD = ("sh", "-c", "sleep 300 & wait")
 LAUNCHER = ("sh", "-c", "setsid sleep 300 & sleep 0.1")
@@ -129,7 +129,7 @@ async def component(tmp_path, monkeypatch):
     [
         "yrnode.checks.disk:find_unwritable",
         "yrnode.cleanup.component_cleanup:clean_up_component",
-        "yrnode.cleanup.etcd_data_dir:claim_data_dir",
+        "yrnode.programs.etcd.etcd_data_dir:claim_data_dir",
         "yrnode.process.directories:prepare_directories",
         "yrnode.node.state:NodeState.record_cleanup",
     ],
@@ -289,7 +289,7 @@ def test_a_daemon_that_cannot_watch_etcd_reports_it_and_leaves_nothing():
     "function",
     [
         "yrnode.process.standby:launch_instance",
-        "yrnode.checks.registry:create_check",
+        "yrnode.programs.check_classes:create_check",
         RUNNER + "ComponentRunner._record_launch",
     ],
 )
@@ -306,7 +306,7 @@ def test_a_node_becomes_ready_when_the_error_has_ended(function):
 @pytest.mark.parametrize(
     "function",
     [
-        "yrnode.policy.incidents.group_incident:create_incident",
+        "yrnode.explain.incidents.group_incident:create_incident",
         "yrnode.node.warning_events:WarningEvents.emit_changes",
     ],
 )

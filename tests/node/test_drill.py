@@ -12,7 +12,7 @@ import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 from tests.support.node import RunningNode, cluster_text, yrnode
-from yrnode.policy.status.recovery import COMPONENT_PHASES, GROUP_PHASES
+from yrnode.explain.status.restart_timing import COMPONENT_PHASES, GROUP_PHASES
 
 pytestmark = pytest.mark.long
 RANKS = ["rank/serve/0", "rank/serve/1"]

@@ -15,6 +15,7 @@ import pytest
 
 from tests.policy.snapshots import DEATH, ME, TIERS, cluster_state, record, spec
 from tests.support.node_state import create_node_state
+from yrnode.explain.status.readiness import is_fully_stopped
 from yrnode.model.action import Action
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.errors import RequestRejected, UsageError
@@ -22,10 +23,9 @@ from yrnode.model.identity import Requester
 from yrnode.model.layout import GroupLayout
 from yrnode.model.lifecycle import ComponentOperation, ComponentState
 from yrnode.model.spec import ComponentSpec
-from yrnode.node.operations import drill, operator_requests
-from yrnode.node.operations.drill import FaultInjector
+from yrnode.node.operator import drill, operator_requests
+from yrnode.node.operator.drill import FaultInjector
 from yrnode.node.state import NodeState
-from yrnode.policy.status.readiness import is_fully_stopped
 from yrnode.process import process_table
 from yrnode.process.instance import Instance
 from yrnode.telemetry.events import EventLog

@@ -21,10 +21,10 @@ from yrnode.model.action import Action
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.cluster import NodeRegistration
 from yrnode.model.group import GroupOperation, GroupRecord, GroupState, Phase, PhaseReport
-from yrnode.model.rendered import RecoverySettings
+from yrnode.model.rendered import RestartSettings
 from yrnode.node.coordination import node_registrar
 from yrnode.store import codec
-from yrnode.store.interface import Delete, Put
+from yrnode.store.operations import Delete, Put
 
 Network = tuple[RunningCluster, Switch]
 pytestmark = [pytest.mark.long, pytest.mark.timeout(400)]
@@ -112,7 +112,7 @@ async def test_a_second_daemon_writes_nothing_until_the_name_has_been_free_for_a
     first = await start_holder(etcd_url, tmp_path)
     keys = await first.store.list(first.keys.root)
     second = CoordinationAgent("n0", ("n0",), etcd_url, tmp_path / "second-host")
-    second.state.settings = RecoverySettings(network_timeout_s=3.0)
+    second.state.settings = RestartSettings(network_timeout_s=3.0)
     await second.start()
     second.restart()
     await until("the conflict", lambda: "name" in second.state.node_checks)

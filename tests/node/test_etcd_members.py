@@ -35,8 +35,8 @@ from yrnode.model.cause import Reason
 from yrnode.model.check_result import fail, unknown
 from yrnode.model.lifecycle import ComponentState, Tier
 from yrnode.model.spec import CheckSpec, ComponentSpec
-from yrnode.policy import component
-from yrnode.policy.etcd_member import UNREACHABLE_TIMEOUT_S
+from yrnode.policy.components import component
+from yrnode.policy.components.etcd_member import UNREACHABLE_TIMEOUT_S
 
 pytestmark = pytest.mark.long
 

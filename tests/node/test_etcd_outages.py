@@ -25,7 +25,7 @@ from yrnode.node.etcd.availability import EtcdMonitor
 from yrnode.node.state import NodeState
 from yrnode.store.errors import StoreUnavailable
 from yrnode.store.etcd import Store
-from yrnode.store.interface import Alarm, Status
+from yrnode.store.operations import Alarm, Status
 from yrnode.telemetry.events import EventLog
 
 pytestmark = pytest.mark.long

@@ -13,7 +13,7 @@ from yrnode.cli.control import format_impact
 from yrnode.model.layout import GroupLayout
 from yrnode.model.lifecycle import ComponentState
 from yrnode.model.snapshot import StartTimes
-from yrnode.node.operations.operator_requests import describe_impact, validate_request
+from yrnode.node.operator.operator_requests import describe_impact, validate_request
 from yrnode.node.state import NodeState
 
 START_TIMES = {"etcd": 2.0, "worker": 6.0, "rank/serve/0": 100.0, "rank/serve/1": 110.0}

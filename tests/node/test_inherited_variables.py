@@ -12,7 +12,7 @@ import pytest
 
 from tests.support.etcd import ETCD_34, ETCD_35
 from tests.support.node import BIN, RunningNode, cluster_text, yrnode
-from yrnode.components.inherited_variables import REPORTED_PREFIXES
+from yrnode.host.inherited_variables import REPORTED_PREFIXES
 from yrnode.process import process_table
 
 LINK = "tcp://10.0.0.2:8000"

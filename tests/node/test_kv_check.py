@@ -18,11 +18,11 @@ import pytest
 from tests.support.cluster import RunningCluster, cluster, cluster_of
 from tests.support.node import BIN
 from tests.support.rank_client import ask, url
-from yrnode.checks import kv_benchmark
-from yrnode.checks.kv_benchmark import PREFIX, KvBenchmark, run_benchmark
-from yrnode.checks.worker_kv import HELPER
 from yrnode.config.layout import get_worker_address
 from yrnode.config.load import load_cluster
+from yrnode.programs.datasystem import kv_benchmark
+from yrnode.programs.datasystem.kv_benchmark import PREFIX, KvBenchmark, run_benchmark
+from yrnode.programs.datasystem.worker_kv import HELPER
 
 pytestmark = pytest.mark.long
 EXIST = """

@@ -12,11 +12,11 @@ import pytest
 from tests.policy.snapshots import DEATH, RANKS, record, serve, view
 from tests.support.node import RunningNode, cluster_text, yrnode
 from tests.support.rank_client import generation
-from yrnode.components.lockstep import works_in_lockstep
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.group import GroupState
 from yrnode.policy.group.serving import is_stopping_after_failure
 from yrnode.process.shared_memory import list_mapped_memory
+from yrnode.programs.vllm.spec.lockstep import works_in_lockstep
 
 PARALLEL = ("--data-parallel-size", "2")
 

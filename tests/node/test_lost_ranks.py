@@ -18,14 +18,14 @@ from yrnode.model.group import GroupOperation, GroupState
 from yrnode.model.incident import NodeTime
 from yrnode.model.lifecycle import ComponentState
 from yrnode.model.limits import END
-from yrnode.node.operations.drill import describe_drill_impact
-from yrnode.node.operations.operator_requests import apply_request, describe_impact, validate_request
-from yrnode.node.runtime.start_times import StartTimeHistory
+from yrnode.node.operator.drill import describe_drill_impact
+from yrnode.node.operator.operator_requests import apply_request, describe_impact, validate_request
+from yrnode.node.runner.start_times import StartTimeHistory
+from yrnode.policy.cluster.operator_requests import choose_draining_node
 from yrnode.policy.group.decision import decide_action
-from yrnode.policy.operator_requests import choose_draining_node
-from yrnode.policy.read_ahead import list_weight_uses
+from yrnode.policy.ranks.read_ahead import list_weight_uses
+from yrnode.policy.ranks.standby import may_start_standby
 from yrnode.policy.revisions.rollout_plan import find_rejection, plan_rollout
-from yrnode.policy.standby import may_start_standby
 from yrnode.telemetry.metrics import Metrics
 
 RANKS = {"a": "rank/blue/0", "b": "rank/blue/1"}

@@ -30,11 +30,14 @@ def find_first_event(node: RunningNode, target: str, event: str) -> int:
 
 
 def kill_and_recover(node: RunningNode, name: str, pid: int) -> None:
-    """Kill a process, and wait until the node is ready again. The cause must be the exit, not a failed check."""
+    """Kill a process, and wait until the node is ready again. The cause must be an exit, not a failed check."""
     generation = node.component(name)["generation"]
     last = node.events()[-1]["seq"]
     os.kill(pid, signal.SIGKILL)
-    assert node.wait_for_event(name, "stopping", last)["reason"] in ("killed", "exited")
+    node.wait_for_event(name, "stopping", last)
+    # A rank that loses its peer may exit before the peer's own loss is noticed.
+    reasons = {event["reason"] for event in node.events() if event["seq"] > last and event["type"] == "stopping"}
+    assert reasons - {"group"} <= {"killed", "exited"}
     node.wait(
         f"{name} ready again",
         lambda: (s := node.status())["ready"] and s["components"][name]["generation"] > generation,

@@ -14,7 +14,6 @@ import pytest
 
 from tests.policy.snapshots import record
 from tests.support.agent import until
-from yrnode.components.known_secrets import KnownSecrets
 from yrnode.config.layout import list_group_backends
 from yrnode.model.cluster import PROTOCOL_VERSION, ClusterState, NodeRegistration, RestartRequest
 from yrnode.model.errors import RequestRejected, UsageError
@@ -29,9 +28,10 @@ from yrnode.node.revisions.startup import create_library, find_local_config, loa
 from yrnode.node.routing.draining import Draining
 from yrnode.node.routing.router_access import RouterAccess
 from yrnode.node.warning_events import WarningEvents
-from yrnode.policy import operator_requests as policy
-from yrnode.policy.backends import evaluate_backends
+from yrnode.policy.cluster import operator_requests as policy
+from yrnode.policy.routing.backends import evaluate_backends
 from yrnode.process import json_file
+from yrnode.programs.known_secrets import KnownSecrets
 from yrnode.telemetry.events import EventLog
 
 ROOT = Requester("root", "root (uid 0, pid 71: yrnode)")

@@ -13,7 +13,7 @@ import pytest
 
 from tests.support.cluster import cluster, cluster_of
 from tests.support.node import RunningNode, cluster_text, yrnode
-from yrnode.node.runtime.devices import READ_PERIOD_S
+from yrnode.node.runner.devices import READ_PERIOD_S
 from yrnode.process import process_table
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(400)]

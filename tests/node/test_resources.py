@@ -15,11 +15,11 @@ import pytest
 
 from tests.policy.incident_snapshots import cluster, get_status
 from tests.policy.snapshots import RANKS
+from yrnode.explain.incidents.low_resources import RULES, explain_low_resource, mark_low
 from yrnode.model.resources import Resource, ResourceUse
 from yrnode.node.incidents.resource_monitor import ResourceMonitor
 from yrnode.node.incidents.resource_readings import RunningInstance, read_resources
 from yrnode.node.state import NodeState
-from yrnode.policy.incidents.low_resources import RULES, explain_low_resource, mark_low
 from yrnode.process.control_group import ControlGroup
 from yrnode.telemetry.events import EventLog
 

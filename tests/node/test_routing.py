@@ -11,15 +11,15 @@ from typing import Any
 import pytest
 
 from tests.support.node_state import create_node_state
-from yrnode.components import specs
-from yrnode.components.routers.base import RouterError
 from yrnode.config.layout import list_backends
 from yrnode.config.load import load_cluster
 from yrnode.model.lifecycle import ComponentState
 from yrnode.model.routing import Backend, Desired, DesiredBackend, RouterStatus
 from yrnode.node.routing import router_backends, router_reconciler, routing
 from yrnode.node.routing.router_reconciler import RouterReconciler
-from yrnode.policy.backends import Operation
+from yrnode.policy.routing.backends import Operation
+from yrnode.programs import specs
+from yrnode.programs.router.router_api import RouterError
 from yrnode.telemetry.events import EventLog
 
 CLUSTER_FILE = """
@@ -172,7 +172,7 @@ async def test_a_backend_that_its_own_node_has_removed_is_added_again_only_later
     lab.router.backends.discard(D)
     assert await lab.reconcile() == ""
     assert lab.list_events()[-1] == "backend-removed rank/d/0"
-    monkeypatch.setattr("yrnode.policy.backends.READD_DELAY_S", 0.0)
+    monkeypatch.setattr("yrnode.policy.routing.backends.READD_DELAY_S", 0.0)
     assert await lab.reconcile() == "+d"
 
 

@@ -10,7 +10,7 @@ import pytest
 
 from tests.policy.snapshots import record, serve, snapshot, spec, view
 from yrnode.model.snapshot import ComponentView
-from yrnode.node.runtime.start_times import START_TIMES_FILE, StartTimeHistory
+from yrnode.node.runner.start_times import START_TIMES_FILE, StartTimeHistory
 
 
 @pytest.fixture

@@ -18,7 +18,6 @@ from tests.support.cluster import cluster_of
 from tests.support.node_state import create_node_state
 from yrnode.api.status import build_status
 from yrnode.cli import status as shown
-from yrnode.components.known_secrets import KnownSecrets
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.cluster import Fence, NodeRegistration, OperatorRequest
 from yrnode.model.event import EventType
@@ -40,14 +39,15 @@ from yrnode.node.persisted_state import ETCD_DATA_FILE, REQUESTS_FILE, Persisted
 from yrnode.node.revisions.files import RevisionFiles, SavedRevisions
 from yrnode.node.revisions.installation import follow_revisions, set_current_revision
 from yrnode.node.revisions.startup import create_library, find_local_config, load_revisions
-from yrnode.node.runtime.start_times import load_start_times
+from yrnode.node.runner.start_times import load_start_times
 from yrnode.policy.plan import decide_actions, get_next_deadline
 from yrnode.policy.revisions.current import choose_current, list_needed_revisions, should_store_current
 from yrnode.process import instance_record, json_file
+from yrnode.programs.known_secrets import KnownSecrets
 from yrnode.store import codec, wire
 from yrnode.store.cluster import apply_events
-from yrnode.store.interface import KeyEvent, KeyValue
 from yrnode.store.keys import ClusterKeys
+from yrnode.store.operations import KeyEvent, KeyValue
 from yrnode.telemetry.event_file import parse_event
 from yrnode.telemetry.events import EventLog
 from yrnode.telemetry.metrics import Metrics

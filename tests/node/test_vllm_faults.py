@@ -21,9 +21,9 @@ from tests.support.keys import reset_failures
 from tests.support.node import RunningNode
 from tests.support.rank_client import Watched
 from tests.support.vllm import READY_S, RealNode, ask, check, generation, member, paths_mapped
-from yrnode.checks.engine_metrics import parse_engine_metrics
 from yrnode.process import instance_record, process_table
 from yrnode.process.instance import list_instance_processes
+from yrnode.programs.vllm.client.engine_metrics import parse_engine_metrics
 
 pytestmark = [pytest.mark.vllm, pytest.mark.timeout(900)]
 RANKS = ("rank/serve/0", "rank/serve/1")

@@ -17,8 +17,6 @@ from yrnode.api.routes import _ROUTES
 from yrnode.cli import probe, run
 from yrnode.cli.daemon import estimate_stop_time
 from yrnode.cli.main import CommandParser, add_common_options
-from yrnode.components import specs as components
-from yrnode.components.specs import create_host
 from yrnode.config.cluster import Cluster
 from yrnode.config.layout import get_api_settings, get_node_directories
 from yrnode.config.load import load_cluster, validate_cluster
@@ -26,6 +24,8 @@ from yrnode.config.local_node import identify_node
 from yrnode.config.paths import DEFAULT_FILE
 from yrnode.config.yaml import parse_yaml
 from yrnode.preflight.memory import BROADCAST, RESPONSE
+from yrnode.programs import specs as components
+from yrnode.programs.specs import create_host
 
 ROOT = Path(__file__).resolve().parents[2]
 PACKAGING = ROOT / "packaging"

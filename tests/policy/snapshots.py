@@ -14,7 +14,7 @@ from yrnode.model.group import GroupRecord, GroupState, PhaseReport
 from yrnode.model.lifecycle import IN_SERVICE, ComponentState, Tier
 from yrnode.model.snapshot import ComponentView, GroupView, Snapshot
 from yrnode.model.spec import CheckSpec, ComponentSpec
-from yrnode.policy.group import phase
+from yrnode.policy.components import phase
 
 GATE = CheckSpec("gate", "http", 1.0, 1.0, gate=True)
 ACTS = CheckSpec("acts", "http", 1.0, 1.0)

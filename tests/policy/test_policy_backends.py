@@ -13,7 +13,7 @@ from yrnode.model.group import GroupState, Phase, PhaseReport
 from yrnode.model.lifecycle import ComponentState
 from yrnode.model.routing import Backend, BackendStatus, Desired, DesiredBackend, DrainStatus, Role
 from yrnode.model.snapshot import NodeAbsence, Snapshot
-from yrnode.policy import backends
+from yrnode.policy.routing import backends
 
 PRESENT, ABSENT, UNCHANGED = Desired
 P, S = Phase, ComponentState

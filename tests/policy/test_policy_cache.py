@@ -17,7 +17,7 @@ from yrnode.model.group import GroupKind, GroupOperation, GroupRecord, GroupStat
 from yrnode.model.lifecycle import ComponentOperation, ComponentState, Tier
 from yrnode.model.snapshot import ComponentView, GroupView, Snapshot, WriteRejection
 from yrnode.model.spec import CheckSpec, ComponentSpec
-from yrnode.policy.group import phase
+from yrnode.policy.components import phase
 from yrnode.policy.plan import decide_actions
 
 START = Cause(Reason.START, "first start")

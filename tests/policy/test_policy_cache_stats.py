@@ -11,8 +11,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from yrnode.policy.status import cache_stats
-from yrnode.policy.status.cache_stats import (
+from yrnode.explain.status import cache_stats
+from yrnode.explain.status.cache_stats import (
     COLD_S,
     MAX_SAMPLES,
     MAX_WINDOW_S,

@@ -7,7 +7,7 @@ import pytest
 from tests.policy.snapshots import cluster_state, record, serve
 from yrnode.model.cluster import ClusterState
 from yrnode.model.group import GroupState
-from yrnode.policy.cluster_sync import RESTORE_PERIOD_S, KnownEtcdData
+from yrnode.policy.cluster.cluster_sync import RESTORE_PERIOD_S, KnownEtcdData
 
 OWN = serve(record(n=4))
 SAME = cluster_state(OWN, {})

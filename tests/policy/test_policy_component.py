@@ -24,9 +24,9 @@ from yrnode.model.cause import Cause, Reason
 from yrnode.model.check_result import CheckHistory
 from yrnode.model.group import GroupState
 from yrnode.model.lifecycle import RUNNING, TRANSITIONS, ComponentOperation, ComponentState
-from yrnode.model.rendered import RecoverySettings
+from yrnode.model.rendered import RestartSettings
 from yrnode.model.snapshot import ComponentView, Snapshot, WriteRejection
-from yrnode.policy import component
+from yrnode.policy.components import component
 
 S, Op, R = ComponentState, ComponentOperation, Reason
 RESTART = Cause(R.OPERATOR, "restart worker by root")
@@ -312,7 +312,7 @@ def test_the_cause_of_a_restart_keeps_the_failure_and_adds_the_delay() -> None:
 
 def test_a_component_fails_at_a_configured_limit() -> None:
     stopping = view("worker", S.STOPPING, fully_stopped=True, stop_cause=DEATH, failure_count=5)
-    action = component.decide_action(stopping, snapshot(stopping, settings=RecoverySettings(restart_limit=5)))
+    action = component.decide_action(stopping, snapshot(stopping, settings=RestartSettings(restart_limit=5)))
     assert action is not None
     assert action.cause.message.startswith(DEATH.message)
     assert action.operation is Op.FAIL

@@ -16,9 +16,9 @@ from yrnode.model.cluster import OperatorRequest, StoredRecord
 from yrnode.model.group import GroupOperation, GroupRecord, GroupState
 from yrnode.model.layout import GroupLayout
 from yrnode.model.lifecycle import ComponentOperation, ComponentState
-from yrnode.model.rendered import RecoverySettings
+from yrnode.model.rendered import RestartSettings
 from yrnode.model.snapshot import GroupView, Snapshot
-from yrnode.node.operations import operator_requests
+from yrnode.node.operator import operator_requests
 from yrnode.policy import plan
 from yrnode.policy.group import coupling, decision
 
@@ -76,7 +76,7 @@ def test_the_next_generation_follows_the_newer_record() -> None:
 
 
 def test_a_group_fails_alone() -> None:
-    group, s = create_failed_group(record(n=8), settings=RecoverySettings(restart_limit=2))
+    group, s = create_failed_group(record(n=8), settings=RestartSettings(restart_limit=2))
     group = replace(group, record=replace(group.record, failures=2))
     s = replace(s, groups={"serve": group}, cluster=s.cluster.with_record("serve", group.record, 1))
     action = decide(group, s)

@@ -24,13 +24,13 @@ from tests.policy.incident_snapshots import (
     stopping,
 )
 from tests.policy.snapshots import ME, RANKS, view
+from yrnode.explain.incidents import fault_reports, group_incident
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.group import GroupRecord
 from yrnode.model.incident import ComponentIncident, FaultReport, NodeTime
 from yrnode.model.lifecycle import ComponentState
 from yrnode.model.snapshot import Connection, Snapshot
 from yrnode.policy.group import decision
-from yrnode.policy.incidents import fault_reports, group_incident
 
 R = Reason
 VICTIM, KILL = fault(ME), fault("n1", 88.2, R.KILLED, signal=9)

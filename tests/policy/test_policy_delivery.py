@@ -16,9 +16,9 @@ from yrnode.model.group import GroupState, Phase, PhaseReport
 from yrnode.model.lifecycle import ComponentOperation, ComponentState
 from yrnode.model.routing import Backend, Desired, Role
 from yrnode.model.snapshot import MountOutage
-from yrnode.policy import component, mounts
-from yrnode.policy.backends import evaluate_backends
-from yrnode.policy.rank_faults import has_sleeping_rank
+from yrnode.policy.components import component, mounts
+from yrnode.policy.ranks.rank_faults import has_sleeping_rank
+from yrnode.policy.routing.backends import evaluate_backends
 
 RANK = RANKS[0]
 WAITS, HUNG, FAILED = Reason.NOT_ANSWERING, Reason.HUNG, Reason.CHECK_FAILED

@@ -12,7 +12,6 @@ from tests.policy.incident_snapshots import NODES, change_group, cluster, fault,
 from tests.policy.snapshots import DEATH, ME, RANKS, record, view
 from tests.policy.test_policy_hang import NO_CPU, missed, stalled
 from tests.policy.test_policy_hang import create as checked
-from yrnode.components.fault_tolerance import parse_engine_status
 from yrnode.model.action import Action
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.check_result import fail, ok
@@ -23,8 +22,9 @@ from yrnode.model.lifecycle import ComponentOperation, ComponentState
 from yrnode.model.snapshot import ComponentView, Snapshot
 from yrnode.node.transitions import apply_operation
 from yrnode.policy import plan
-from yrnode.policy.delivery import find_fault
 from yrnode.policy.group import decision
+from yrnode.policy.ranks.delivery import find_fault
+from yrnode.programs.vllm.client.fault_tolerance import parse_engine_status
 
 PLACES = {f"rank/serve/{number}": NODES[number // 2] for number in range(6)}
 HEALTHY, WAITING = EngineStatus(EngineState.HEALTHY), EngineStatus(EngineState.UNHEALTHY, "RuntimeError")

@@ -8,6 +8,7 @@ import pytest
 
 from tests.policy.snapshots import DEATH, ME, RANKS, record, serve, snapshot, spec, view
 from tests.support.node_state import create_node_state
+from yrnode.explain.incidents import culprit, fault_reports, group_incident
 from yrnode.model.action import Action
 from yrnode.model.cause import Reason
 from yrnode.model.event import EventType
@@ -19,9 +20,10 @@ from yrnode.model.revision import RolloutState
 from yrnode.node import background
 from yrnode.node.state import NodeState
 from yrnode.node.step_errors import StepErrors
-from yrnode.policy import component, operator_requests, plan
+from yrnode.policy import plan
+from yrnode.policy.cluster import operator_requests
+from yrnode.policy.components import component
 from yrnode.policy.group import serving
-from yrnode.policy.incidents import culprit, fault_reports, group_incident
 from yrnode.policy.revisions import component_revision
 from yrnode.telemetry.events import EventLog
 

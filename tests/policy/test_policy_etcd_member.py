@@ -24,7 +24,7 @@ from yrnode.model.etcd_member import (
 )
 from yrnode.model.lifecycle import ComponentOperation, ComponentState
 from yrnode.model.spec import CheckSpec
-from yrnode.policy import component, etcd_member
+from yrnode.policy.components import component, etcd_member
 
 Op = EtcdMemberOperation
 URLS = {f"n{i}": f"http://10.0.0.{i}:2380" for i in range(5)}

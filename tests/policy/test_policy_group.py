@@ -10,7 +10,7 @@ from tests.policy.snapshots import DEATH, FAILING, ME, RANKS, record, serve, sna
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.group import GroupOperation, GroupRecord, GroupState
 from yrnode.model.lifecycle import ComponentOperation, ComponentState
-from yrnode.model.rendered import RecoverySettings
+from yrnode.model.rendered import RestartSettings
 from yrnode.model.snapshot import ComponentView, GroupView
 from yrnode.policy import plan
 from yrnode.policy.group import decision
@@ -139,7 +139,7 @@ def test_a_group_restarts_ever_later_up_to_a_configured_limit(
 ) -> None:
     ranks = [view(RANKS[0], generation=7), view(RANKS[1], generation=7, exit_cause=DEATH)]
     found = decide(
-        serve(record(n=7, failures=failures, nodes=("n0",))), *ranks, settings=RecoverySettings(restart_limit=20)
+        serve(record(n=7, failures=failures, nodes=("n0",))), *ranks, settings=RestartSettings(restart_limit=20)
     )
     assert found is not None
     new = found[1]
@@ -234,7 +234,7 @@ def test_long_delays_are_only_for_starts_that_fail(
     ready_since: float | None, previous_s: float, limit_s: float, backoff_s: float
 ) -> None:
     group = serve(record(failures=30, backoff_s=previous_s), ready_since=ready_since)
-    found = decide(group, view(RANKS[0], exit_cause=DEATH), settings=RecoverySettings(group_max_delay_s=limit_s))
+    found = decide(group, view(RANKS[0], exit_cause=DEATH), settings=RestartSettings(group_max_delay_s=limit_s))
     assert found is not None
     assert (found[1].failures, found[1].backoff_s) == (31, backoff_s)
 

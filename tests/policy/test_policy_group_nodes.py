@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 
 from tests.policy.snapshots import DEATH, ME, RANKS, cluster_state, record, serve, snapshot, view
+from yrnode.explain.status import readiness
 from yrnode.model.action import Action
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.cluster import ClusterOperation, ClusterState, Fence, OperatorRequest, StoredRecord
@@ -15,10 +16,11 @@ from yrnode.model.group import GroupOperation, GroupRecord, GroupState, Phase, P
 from yrnode.model.lifecycle import ComponentOperation, ComponentState
 from yrnode.model.snapshot import ComponentView, Connection, GroupView, NodeAbsence, Snapshot
 from yrnode.node.state import NodeState
-from yrnode.policy import component, operator_requests, plan
-from yrnode.policy.group import decision, phase, prerequisites
+from yrnode.policy import plan
+from yrnode.policy.cluster import operator_requests
+from yrnode.policy.components import component, phase
+from yrnode.policy.group import decision, prerequisites
 from yrnode.policy.group.decision import MAX_GENERATIONS_AHEAD, PROGRESS_DELAY_S
-from yrnode.policy.status import readiness
 
 G, P, S = GroupOperation, Phase, ComponentState
 NODES = (ME, "n1", "n2")

@@ -11,19 +11,20 @@ from hypothesis import strategies as st
 
 from tests.policy.snapshots import DEATH, RANKS, serve, snapshot, view
 from tests.policy.snapshots import record as group_record
-from yrnode.components.check_settings import CHECKS_BY_KIND
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.check_result import CheckHistory, CheckName, CheckResult, CheckStatus, fail, ok, unknown
 from yrnode.model.group import GroupOperation
 from yrnode.model.lifecycle import ComponentOperation, ComponentState
 from yrnode.model.snapshot import ComponentView
 from yrnode.model.spec import CheckSpec
-from yrnode.policy import component, stall_limit
-from yrnode.policy.component import find_failure
-from yrnode.policy.delivery import UNTESTED_FROZEN_S
-from yrnode.policy.excuses import SETTLED_S
+from yrnode.policy.components import component
+from yrnode.policy.components.component import find_failure
+from yrnode.policy.components.hang import CORROBORATING_CHECKS, find_hang
 from yrnode.policy.group import decision
-from yrnode.policy.hang import CORROBORATING_CHECKS, find_hang
+from yrnode.policy.ranks import stall_limit
+from yrnode.policy.ranks.delivery import UNTESTED_FROZEN_S
+from yrnode.policy.ranks.excuses import SETTLED_S
+from yrnode.programs.check_settings import CHECKS_BY_KIND
 
 CHECKS = {
     "etcd": ("process", "read"),

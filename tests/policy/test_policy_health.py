@@ -6,7 +6,7 @@ import pytest
 
 from yrnode.model.check_result import CheckHistory, fail, ok, unknown
 from yrnode.model.spec import CheckSpec
-from yrnode.policy.health import add_result
+from yrnode.policy.components.health import add_result
 
 RESULTS = {"+": ok("fine"), "-": fail("bad"), "?": unknown("cannot tell")}
 

@@ -15,17 +15,18 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, precondition,
 
 from tests.policy.snapshots import RANKS, TIERS, spec
 from tests.support.node_state import create_node_state
+from yrnode.explain.status.readiness import is_fully_stopped
 from yrnode.model.action import Action
 from yrnode.model.cause import FAILURE_REASONS, Cause, Reason
 from yrnode.model.check_result import fail, ok
 from yrnode.model.cluster import ClusterOperation, ClusterState
 from yrnode.model.group import GroupOperation, GroupState, Phase
 from yrnode.model.lifecycle import RUNNING, TRANSITIONS, WITH_PROCESS, ComponentOperation, ComponentState, Tier
-from yrnode.model.rendered import RecoverySettings
+from yrnode.model.rendered import RestartSettings
 from yrnode.model.snapshot import ComponentView, Snapshot
-from yrnode.node.operations import operator_requests
-from yrnode.policy import component, plan
-from yrnode.policy.status.readiness import is_fully_stopped
+from yrnode.node.operator import operator_requests
+from yrnode.policy import plan
+from yrnode.policy.components import component
 
 PORT = Cause(Reason.LEFTOVERS, "port 1 is not free")
 NAMES = st.sampled_from(list(TIERS))
@@ -33,7 +34,7 @@ VERBS = st.sampled_from(["start", "start", "stop", "restart"])
 PAUSES = st.sampled_from([0.001, 0.5, 3.0, 15.0, 70.0, 650.0, 2000.0])
 
 
-SETTINGS = RecoverySettings(restart_limit=2)
+SETTINGS = RestartSettings(restart_limit=2)
 
 
 class NodeHistory(RuleBasedStateMachine):

@@ -20,6 +20,7 @@ from tests.policy.incident_snapshots import (
 from tests.policy.snapshots import ME, record, view
 from yrnode.api.incidents import list_incidents
 from yrnode.api.timestamps import WallClock
+from yrnode.explain.incidents import history
 from yrnode.model.cause import Reason
 from yrnode.model.event import Event, EventType
 from yrnode.model.incident import ComponentIncident, IncidentSummary
@@ -27,7 +28,6 @@ from yrnode.model.lifecycle import ComponentState
 from yrnode.model.snapshot import Snapshot
 from yrnode.node.incidents.incident_tracker import IncidentTracker
 from yrnode.node.state import NodeState
-from yrnode.policy.incidents import history
 from yrnode.telemetry.events import EventLog
 
 KILL = fault("n1", reason=Reason.KILLED)

@@ -9,6 +9,7 @@ import pytest
 
 from tests.policy.incident_snapshots import add_health, change_cluster, fault, get_status, incident
 from tests.policy.snapshots import ME, record, serve, snapshot, view
+from yrnode.explain.incidents import group_incident, node_health, open_incidents
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.check_result import CheckHistory, CheckResult, CheckStatus
 from yrnode.model.cluster import ClusterState, NodeRegistration, OperatorRequest
@@ -23,11 +24,10 @@ from yrnode.model.routing import RouterStatus
 from yrnode.model.snapshot import NodeAbsence, Snapshot
 from yrnode.model.spec import CheckSpec
 from yrnode.model.versions import SECOND_VERSION, ClusterVersion
-from yrnode.policy import component
+from yrnode.policy.components import component
 from yrnode.policy.group import decision
-from yrnode.policy.incidents import group_incident, node_health, open_incidents
-from yrnode.policy.ladder import MIN_INTERVAL_S, decide_change
-from yrnode.policy.route import find_route
+from yrnode.policy.routing.ladder import MIN_INTERVAL_S, decide_change
+from yrnode.policy.routing.route import find_route
 from yrnode.store import codec
 
 NODES = {"pre": "n1", "dec": "n2", "cache": "n1"}

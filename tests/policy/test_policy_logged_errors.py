@@ -9,10 +9,10 @@ import pytest
 
 from tests.policy.incident_snapshots import cluster, fault, get_status, starting, stopping
 from tests.policy.snapshots import ME, RANKS, view
+from yrnode.explain.incidents import fault_reports
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.incident import FaultReport, NodeTime
-from yrnode.policy.error_causes import classify_rank_error
-from yrnode.policy.incidents import fault_reports
+from yrnode.policy.ranks.error_causes import classify_rank_error
 
 R = Reason
 OWN, GLOO = "KeyError: 1", "RuntimeError: [gloo] Connection closed by peer"

@@ -14,7 +14,7 @@ from yrnode.model.group import GroupKind, GroupOperation, GroupState
 from yrnode.model.lifecycle import ComponentOperation, ComponentState
 from yrnode.model.memory import MemoryRequirement, MemoryStatus, RetainedMemory
 from yrnode.model.snapshot import ComponentView, Failure
-from yrnode.policy.memory import RELEASE_TIMEOUT_S, find_shortage, get_missing_bytes
+from yrnode.policy.components.memory import RELEASE_TIMEOUT_S, find_shortage, get_missing_bytes
 from yrnode.policy.plan import decide_actions
 
 MIB = 1024**2

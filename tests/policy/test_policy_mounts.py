@@ -10,9 +10,9 @@ from yrnode.model.group import GroupOperation
 from yrnode.model.lifecycle import ComponentOperation as Op
 from yrnode.model.lifecycle import ComponentState as S
 from yrnode.model.snapshot import MountOutage
-from yrnode.policy import component
+from yrnode.policy.components import component
+from yrnode.policy.components.mounts import end_outage
 from yrnode.policy.group import decision
-from yrnode.policy.mounts import end_outage
 
 OUTAGE = MountOutage("log_dir", "/mnt/logs", tuple(TIERS), 10.0)
 FAILS = view("router", checks={"acts": FAILING})

@@ -6,11 +6,11 @@ from dataclasses import replace
 
 from tests.policy.snapshots import spec
 from tests.support.node_state import create_node_state
+from yrnode.explain.status.postponed_work import describe_postponed_work
 from yrnode.model.action import Action
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.lifecycle import ComponentOperation, ComponentState
 from yrnode.model.snapshot import ComponentView, Failure
-from yrnode.policy.status.postponed_work import describe_postponed_work
 
 Op, S = ComponentOperation, ComponentState
 RESTART = Cause(Reason.OPERATOR, "restart etcd by root")

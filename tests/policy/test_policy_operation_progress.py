@@ -9,11 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tests.policy.snapshots import record, serve, snapshot, view
-from yrnode.model.group import GroupState
-from yrnode.model.lifecycle import ComponentState
-from yrnode.model.rank_start import RankStart, StartMarker, StartPhase
-from yrnode.model.snapshot import StartTimes
-from yrnode.policy.status.operation_progress import (
+from yrnode.explain.status.operation_progress import (
     SAVED_START_COUNT,
     OperationProgress,
     compute_typical_time,
@@ -21,6 +17,10 @@ from yrnode.policy.status.operation_progress import (
     get_component_progress,
     get_group_progress,
 )
+from yrnode.model.group import GroupState
+from yrnode.model.lifecycle import ComponentState
+from yrnode.model.rank_start import RankStart, StartMarker, StartPhase
+from yrnode.model.snapshot import StartTimes
 
 S = ComponentState
 

@@ -24,6 +24,8 @@ from tests.policy.incident_snapshots import (
     stopping,
 )
 from tests.policy.snapshots import FAILING, ME, RANKS, record, view
+from yrnode.explain.incidents import node_health
+from yrnode.explain.incidents.advice import ADVICE
 from yrnode.model.cause import HOST_PROBLEMS, Cause, Reason
 from yrnode.model.cluster import Fence, OperatorRequest
 from yrnode.model.group import GroupState
@@ -33,8 +35,6 @@ from yrnode.model.limits import END
 from yrnode.model.remedy import Ladder
 from yrnode.model.routing import Backend, BackendStatus, Desired, DesiredBackend, Role, RouterStatus
 from yrnode.model.snapshot import Connection, Snapshot, StartTimes, WriteRejection
-from yrnode.policy.incidents import node_health
-from yrnode.policy.incidents.advice import ADVICE
 
 R, S = Reason, ComponentState
 KILL = fault("n1", reason=R.KILLED)

@@ -8,14 +8,15 @@ from typing import Any
 import pytest
 
 from tests.policy.snapshots import DEATH, FAILING, ME, RANKS, record, serve, snapshot, view
+from yrnode.explain.status import postponed_work
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.cluster import PROTOCOL_VERSION, ClusterState, NodeRegistration, OperatorRequest
 from yrnode.model.group import GroupKind, GroupOperation, GroupState
 from yrnode.model.lifecycle import ComponentState
-from yrnode.model.rendered import RecoverySettings
+from yrnode.model.rendered import RestartSettings
 from yrnode.model.snapshot import ComponentView, Snapshot
-from yrnode.policy import cluster_sync, plan
-from yrnode.policy.status import postponed_work
+from yrnode.policy import plan
+from yrnode.policy.cluster import cluster_sync
 
 
 def without_etcd(*views: ComponentView, **fields: Any) -> Snapshot:
@@ -86,7 +87,7 @@ def test_a_postponed_restart_names_the_failed_rank() -> None:
 
 def test_a_postponed_failure_and_a_postponed_start() -> None:
     last_failure = without_etcd(
-        view(RANKS[0], exit_cause=DEATH), group=serve(record(failures=2)), settings=RecoverySettings(restart_limit=2)
+        view(RANKS[0], exit_cause=DEATH), group=serve(record(failures=2)), settings=RestartSettings(restart_limit=2)
     )
     assert "failed" in find_line(last_failure, "serve")
     clean = [view(name, ComponentState.CLEANING, cleanup_done=True) for name in RANKS]

@@ -23,13 +23,14 @@ from yrnode.model.group import GroupOperation, GroupState, Phase
 from yrnode.model.incident import Incident, NodeTime
 from yrnode.model.layout import GroupLayout
 from yrnode.model.lifecycle import ComponentOperation, ComponentState
-from yrnode.model.rendered import RecoverySettings, RevisionView
+from yrnode.model.rendered import RestartSettings, RevisionView
 from yrnode.model.revision import RolloutState
 from yrnode.model.snapshot import Snapshot
 from yrnode.model.versions import ClusterVersion
 from yrnode.node import state
-from yrnode.node.operations import operator_requests
-from yrnode.policy import plan, protocol
+from yrnode.node.operator import operator_requests
+from yrnode.policy import plan
+from yrnode.policy.cluster import protocol
 from yrnode.policy.group import prerequisites
 
 G, C = GroupOperation, ClusterOperation
@@ -55,7 +56,7 @@ def with_cluster(s: Snapshot, **fields: object) -> Snapshot:
 WRITING = {
     G.RESTART: snapshot(view(RANKS[0], exit_cause=DEATH)),
     G.FAIL: snapshot(
-        view(RANKS[0], exit_cause=DEATH), group=serve(record(failures=2)), settings=RecoverySettings(restart_limit=2)
+        view(RANKS[0], exit_cause=DEATH), group=serve(record(failures=2)), settings=RestartSettings(restart_limit=2)
     ),
     "requested restart": snapshot(group=serve(record(), restart_request=RESTART)),
     G.START: snapshot(*CLEAN, group=serve(record(GroupState.STOPPING))),

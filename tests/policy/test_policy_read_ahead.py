@@ -13,7 +13,7 @@ from yrnode.model.memory import MemoryRequirement, MemoryStatus
 from yrnode.model.rendered import RenderedRevision, RevisionView
 from yrnode.model.snapshot import GroupView
 from yrnode.model.weights import WeightSource
-from yrnode.policy.read_ahead import compute_budget, list_weight_uses
+from yrnode.policy.ranks.read_ahead import compute_budget, list_weight_uses
 
 GB = 1024**3
 OLD, NEW = WeightSource("/old", "auto"), WeightSource("/new", "auto")

@@ -8,12 +8,12 @@ from typing import Any
 import pytest
 
 from tests.policy.snapshots import DEATH, FAILING, PASSED, RANKS, record, serve, snapshot, view
+from yrnode.explain.status.restart_timing import RecoveryState, RecoveryStep, track_recoveries
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.group import GroupState
 from yrnode.model.lifecycle import ComponentState
 from yrnode.model.routing import Backend, BackendStatus, Desired, DesiredBackend, Role, RouterStatus
 from yrnode.model.snapshot import ComponentView, GroupView, NodeAbsence, Snapshot
-from yrnode.policy.status.recovery import RecoveryState, RecoveryStep, track_recoveries
 
 S = ComponentState
 A, B = RANKS

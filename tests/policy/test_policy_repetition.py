@@ -12,6 +12,9 @@ import pytest
 from tests.policy.incident_snapshots import add_problem, cluster, fault, get_status, incident, starting
 from tests.policy.snapshots import ME
 from yrnode.cli.status_summary import format_summary
+from yrnode.explain.incidents.repetition import find_repetitions
+from yrnode.explain.incidents.repetition_advice import PATTERN_ADVICE, PATTERN_TEXTS, describe_pattern
+from yrnode.explain.incidents.signature import DEVICE_ERRORS, REQUEST_ERRORS, compute_signature
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.event import Event, EventType
 from yrnode.model.incident import Affected, Certainty, Incident, IncidentSummary, NodeTime
@@ -22,9 +25,6 @@ from yrnode.model.repetition import NeighbourKind, PatternKind
 from yrnode.model.snapshot import Snapshot
 from yrnode.node.incidents.incident_tracker import IncidentTracker
 from yrnode.node.state import NodeState
-from yrnode.policy.incidents.repetition import find_repetitions
-from yrnode.policy.incidents.repetition_advice import PATTERN_ADVICE, PATTERN_TEXTS, describe_pattern
-from yrnode.policy.incidents.signature import DEVICE_ERRORS, REQUEST_ERRORS, compute_signature
 from yrnode.telemetry.events import EventLog
 
 T, HOUR = EventType, 3600.0

@@ -17,13 +17,13 @@ from tests.policy.incident_snapshots import (
     stopping,
 )
 from tests.policy.snapshots import ME, RANKS, record, snapshot, view
+from yrnode.explain.incidents.service import has_unrouted_group
 from yrnode.model.cluster import OperatorRequest, RestartRequest
 from yrnode.model.group import GroupState, Phase, PhaseReport
 from yrnode.model.layout import RouterLayout
 from yrnode.model.lifecycle import ComponentState
 from yrnode.model.snapshot import Snapshot
-from yrnode.policy.component import find_unready_dependencies
-from yrnode.policy.incidents.service import has_unrouted_group
+from yrnode.policy.components.component import find_unready_dependencies
 
 BOTH = ("serve", "green")
 UP, DOWN = cluster(), cluster(stopping(fault("n1")))

@@ -12,11 +12,11 @@ from tests.policy.snapshots import DEATH, FAILING, snapshot, view
 from yrnode.model.action import Action
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.lifecycle import ComponentOperation, ComponentState
-from yrnode.model.rendered import RecoverySettings
+from yrnode.model.rendered import RestartSettings
 from yrnode.model.snapshot import Failure
 from yrnode.node.transitions import apply_operation
-from yrnode.policy import component
-from yrnode.policy.restart import RETRY_DELAY_S, compute_backoff, decide_restart
+from yrnode.policy.components import component
+from yrnode.policy.components.restart import RETRY_DELAY_S, compute_backoff, decide_restart
 
 
 @pytest.mark.parametrize(
@@ -57,7 +57,7 @@ def test_what_follows_a_failure(
     reason: Reason, before: int, limit: int | None, after: int, delay_s: float | None
 ) -> None:
     decision = decide_restart(
-        Cause(reason, "failed"), before, 60, snapshot(settings=RecoverySettings(restart_limit=limit))
+        Cause(reason, "failed"), before, 60, snapshot(settings=RestartSettings(restart_limit=limit))
     )
     assert (decision.failure_count, decision.delay_s) == (after, delay_s)
 

@@ -10,7 +10,7 @@ from tests.policy.snapshots import DEATH, RANKS, snapshot, view
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.lifecycle import ComponentState
 from yrnode.model.snapshot import ComponentView
-from yrnode.policy.standby import find_end_reason, may_start_standby
+from yrnode.policy.ranks.standby import find_end_reason, may_start_standby
 
 RANK, PEER = RANKS
 

@@ -11,10 +11,10 @@ import pytest
 from tests.policy.snapshots import snapshot, view
 from yrnode.api.starts import build_rank_starts
 from yrnode.cli.starts import format_rank
-from yrnode.components.vllm_start_log import find_start_markers
+from yrnode.explain.status.start_phases import advance_start
 from yrnode.model.rank_start import RankStart, StartMarker, StartOutcome, StartPhase
 from yrnode.model.snapshot import StartTimes
-from yrnode.policy.status.start_phases import advance_start
+from yrnode.programs.vllm.logs.start_log import find_start_markers
 
 RANK = "rank/serve/0"
 LOADING = "(Worker_DP0 pid=7) INFO 12-25 11:56:18 [cpu_model_runner.py:68] Starting to load model /models/tiny..."

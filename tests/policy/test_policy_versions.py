@@ -11,7 +11,7 @@ from yrnode.model.cluster import ClusterOperation, NodeRegistration
 from yrnode.model.layout import GroupLayout
 from yrnode.model.rendered import RevisionView
 from yrnode.model.versions import ClusterVersion, is_before
-from yrnode.policy.versions import decide_version_action
+from yrnode.policy.cluster.versions import decide_version_action
 
 OLD, NEW, NEXT = "0.1.0", "0.2.0", "0.10.0"
 NODES = (ME, "n8", "n9")

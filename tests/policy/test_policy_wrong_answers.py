@@ -8,18 +8,18 @@ from functools import reduce
 import pytest
 
 from tests.policy.snapshots import PASSED, record, serve, snapshot, view
+from yrnode.explain.incidents.node_health import build_health
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.check_result import CheckHistory, fail
 from yrnode.model.lifecycle import ComponentState
 from yrnode.model.revision import RolloutState
 from yrnode.model.snapshot import ComponentView
 from yrnode.model.spec import SWITCHED_OFF, CheckSpec
-from yrnode.policy import calibration, component, speed
-from yrnode.policy.calibration import Calibration, Outcome
-from yrnode.policy.group import phase
-from yrnode.policy.incidents.node_health import build_health
+from yrnode.policy.components import component, phase
+from yrnode.policy.ranks import calibration, speed
+from yrnode.policy.ranks.calibration import Calibration, Outcome
+from yrnode.policy.ranks.speed import SpeedHistory, Timing
 from yrnode.policy.revisions import trial
-from yrnode.policy.speed import SpeedHistory, Timing
 
 OUTCOMES = {"+": Outcome.RIGHT, "-": Outcome.WRONG, "u": Outcome.UNFIT, "?": Outcome.UNANSWERED}
 ONE_KIND = CheckHistory(fail("facts", broken=1), failing=True, passed=True, failing_since=90.0)

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterable
 from pathlib import Path
 
-from yrnode.components import specs
 from yrnode.config.load import load_cluster
 from yrnode.preflight.finding import Finding, PreflightContext
+from yrnode.programs import specs
 
 CLUSTER = """
 cluster: c

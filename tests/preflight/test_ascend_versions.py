@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 
 from tests.preflight.contexts import CLUSTER, create_context, list_severities
-from yrnode.preflight import ascend_versions, npus
 from yrnode.preflight.command import CommandResult
-from yrnode.preflight.npu_smi import parse_npu_info
+from yrnode.programs.vllm.preflight import ascend_versions, npus
+from yrnode.programs.vllm.preflight.npu_smi import parse_npu_info
 
 HEAD = """+------------------------------------------------------------------------------------------------+
 | npu-smi 25.2.3                   Version: 25.2.3                                               |

@@ -8,13 +8,13 @@ from pathlib import Path
 import pytest
 
 from tests.preflight.contexts import CLUSTER, create_context, list_severities
-from yrnode.preflight import certificates, etcd_access
-from yrnode.store.certificate_authority import issue_certificates
+from yrnode.programs.etcd import preflight_access, preflight_certificates
+from yrnode.programs.etcd.certificate_authority import issue_certificates
 
 OPEN = CLUSTER.replace(
     "nodes: {n0: {address: 127.0.0.1}}", "nodes: {n0: {address: 10.0.0.1}, n1: {address: 10.0.0.2}}"
 )
-DAY = certificates.DAY_S
+DAY = preflight_certificates.DAY_S
 FILE = Path("/c/node.crt")
 
 
@@ -31,7 +31,7 @@ FILE = Path("/c/node.crt")
     ],
 )
 def test_access_to_etcd(tmp_path: Path, text: str, verdict: str, words: str) -> None:
-    (found,) = etcd_access.check_etcd_access(create_context(tmp_path, text))
+    (found,) = preflight_access.check_etcd_access(create_context(tmp_path, text))
     assert (found.severity.value, words in found.message) == (verdict, True), found
     if verdict == "warning":
         assert "web page" in found.needed
@@ -51,7 +51,7 @@ def test_access_to_etcd(tmp_path: Path, text: str, verdict: str, words: str) -> 
 )
 def test_the_expiry_of_a_certificate(left: float, verdict: str, words: str) -> None:
     now = 1e9
-    found = certificates.evaluate_certificates(FILE, now + left, now, "renew it")
+    found = preflight_certificates.evaluate_certificates(FILE, now + left, now, "renew it")
     assert (found.severity.value, words in found.message) == (verdict, True), found
     # Running components must be adopted, whatever has expired.
     assert not found.blocks_start
@@ -62,7 +62,7 @@ def test_files_of_another_node_or_another_ca(tmp_path: Path) -> None:
     issue_certificates(tmp_path / "other", {"n0": "10.0.0.1"})
 
     def blockers(directory: Path, more: str = "") -> list[str]:
-        found = certificates.check_certificates(
+        found = preflight_certificates.check_certificates(
             create_context(tmp_path, OPEN + f"etcd: {{tls: {directory}{more}}}\n")
         )
         return [f.line for f in found if f.severity.value == "blocker"]
@@ -79,10 +79,10 @@ def test_files_of_another_node_or_another_ca(tmp_path: Path) -> None:
 
 
 def test_missing_files_and_a_cluster_without_certificates(tmp_path: Path) -> None:
-    found = certificates.check_certificates(create_context(tmp_path, OPEN + f"etcd: {{tls: {tmp_path}}}\n"))
+    found = preflight_certificates.check_certificates(create_context(tmp_path, OPEN + f"etcd: {{tls: {tmp_path}}}\n"))
     assert list_severities(found) == ["warning", "warning"]
     assert "ca.crt cannot be read" in found[0].message
-    assert list_severities(certificates.check_certificates(create_context(tmp_path))) == ["not here"]
+    assert list_severities(preflight_certificates.check_certificates(create_context(tmp_path))) == ["not here"]
 
 
 @pytest.mark.parametrize(("behind_s", "blocked"), [(300, False), (14 * 3600, False), (2 * DAY, True)])
@@ -91,6 +91,8 @@ def test_a_node_whose_clock_is_behind(tmp_path, monkeypatch, behind_s, blocked):
     with monkeypatch.context() as patch:
         patch.setattr(time, "time", lambda: issued_at)
         issue_certificates(tmp_path / "ca", {"n0": "10.0.0.1"})
-    found = certificates.check_certificates(create_context(tmp_path, OPEN + f"etcd: {{tls: {tmp_path}/ca/n0}}\n"))
+    found = preflight_certificates.check_certificates(
+        create_context(tmp_path, OPEN + f"etcd: {{tls: {tmp_path}/ca/n0}}\n")
+    )
     blockers = [finding for finding in found if finding.severity.value == "blocker"]
     assert ["clock" in blocker.message and "clock" in blocker.advice for blocker in blockers] == [True] * blocked

@@ -3,7 +3,7 @@
 import pytest
 
 from tests.preflight.contexts import create_context
-from yrnode.preflight.etcd_upgrade import check_etcd_upgrade, evaluate_etcd_upgrade
+from yrnode.programs.etcd.preflight_upgrade import check_etcd_upgrade, evaluate_etcd_upgrade
 
 
 @pytest.mark.parametrize(

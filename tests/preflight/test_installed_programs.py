@@ -8,10 +8,11 @@ import sys
 import pytest
 
 from tests.preflight.contexts import CLUSTER, create_context, install_distribution, write_files
-from yrnode.preflight import backend_source, runner
-from yrnode.preflight.datasystem_client import check_datasystem_client
-from yrnode.preflight.router_imports import check_router_imports
-from yrnode.preflight.yuanrong_backend import check_yuanrong_backend
+from yrnode.programs import host_checks
+from yrnode.programs.datasystem.preflight_client import check_datasystem_client
+from yrnode.programs.router.preflight_imports import check_router_imports
+from yrnode.programs.vllm.preflight import backend_source
+from yrnode.programs.vllm.preflight.yuanrong_backend import check_yuanrong_backend
 
 STORE = "vllm_ascend/distributed/store"
 CALLER = """
@@ -121,15 +122,15 @@ def test_another_backend_needs_no_datasystem(tmp_path):
 
 
 def test_a_start_warns_of_the_backend_and_a_revision_that_adds_it_is_rejected(tmp_path, monkeypatch):
-    monkeypatch.setattr(runner, "run_start_checks", lambda _: [])
-    monkeypatch.setattr(runner, "FULL_TIMEOUT_S", 60.0)
+    monkeypatch.setattr(host_checks, "run_start_checks", lambda _: [])
+    monkeypatch.setattr(host_checks, "FULL_TIMEOUT_S", 60.0)
     context = install_ascend(tmp_path)
-    reasons, warnings = runner.evaluate_start(context.host, context.specs)
+    reasons, warnings = host_checks.evaluate_start(context.host, context.specs)
     assert reasons == []
     assert any("run: sed -i" in warning for warning in warnings)
     without = create_context(tmp_path, CLUSTER.replace("ascend_store: {}", ""))
-    assert "run: sed -i" in runner.find_revision_problem(context, without, ())
-    assert runner.find_revision_problem(context, context, ()) == ""
+    assert "run: sed -i" in host_checks.find_revision_problem(context, without, ())
+    assert host_checks.find_revision_problem(context, context, ()) == ""
 
 
 @pytest.mark.parametrize(

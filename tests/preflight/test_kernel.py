@@ -12,7 +12,8 @@ from tests.preflight.contexts import CLUSTER, create_context, list_severities
 from yrnode.config.ports import PortUsage
 from yrnode.model.memory import MemoryRequirement, MemoryStatus
 from yrnode.model.spec import NIC_PLACEHOLDER
-from yrnode.preflight import clock_sync, file_systems, hash_seed, memory, network, npu_copy, ports
+from yrnode.preflight import clock_sync, file_systems, memory, network, ports
+from yrnode.programs.vllm.preflight import hash_seed, npu_copy
 
 MIB = 1024**2
 GIB = 1024**3

@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 
 from tests.preflight.contexts import CLUSTER, create_context, list_severities
-from yrnode.preflight import model_files
 from yrnode.preflight.finding import Finding
+from yrnode.programs.vllm.preflight import model_files
 
 GLM5 = {"model_type": "glm_moe_dsa", "max_position_embeddings": 202752}
 PARTS = ("model-00001-of-00002.safetensors", "model-00002-of-00002.safetensors")

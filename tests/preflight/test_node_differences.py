@@ -12,11 +12,11 @@ import pytest
 import yrnode
 from tests.preflight.contexts import create_context, list_severities
 from tests.support.etcd import ETCD_35, free_port, start_etcd
+from yrnode.explain.status.node_differences import compare_nodes
 from yrnode.model.cluster import PROTOCOL_VERSION, NodeRegistration
-from yrnode.policy.status.node_differences import compare_nodes
-from yrnode.preflight import node_differences, node_facts, runner
 from yrnode.preflight.finding import Finding, PreflightContext
-from yrnode.preflight.node_differences import OtherNode
+from yrnode.programs import host_checks, node_differences, node_facts
+from yrnode.programs.node_differences import OtherNode
 from yrnode.store import codec
 from yrnode.store.gateway import GatewayStore
 from yrnode.store.keys import ClusterKeys
@@ -168,7 +168,7 @@ def test_a_check_that_hangs_or_fails_does_not_affect_others(tmp_path: Path) -> N
         raise ZeroDivisionError("x")
 
     checks = {"one": lambda at: [Finding.ok("one", "fine")], "two": hangs, "three": breaks, "four": lambda at: []}
-    found = runner.run_concurrently(checks, create_context(tmp_path), 2.0)
+    found = host_checks.run_concurrently(checks, create_context(tmp_path), 2.0)
     over.set()
     assert [(f.name, f.severity.value) for f in found] == [("one", "good"), ("two", "warning"), ("three", "warning")]
     assert "no result within" in found[1].message

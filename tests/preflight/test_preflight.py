@@ -18,12 +18,13 @@ import pytest
 from tests.process.process_lab import PATH, marks_of
 from tests.support.etcd import ETCD_35, free_port, start_etcd
 from yrnode.cleanup import inventory, orphans
-from yrnode.components import specs as node
-from yrnode.components.host import Host
 from yrnode.config.load import load_cluster
-from yrnode.preflight import ascend_versions, directories, npus
+from yrnode.host.host import Host
+from yrnode.preflight import directories
 from yrnode.preflight.finding import PreflightContext
-from yrnode.preflight.runner import QUICK_CHECKS, evaluate_start, run_concurrently, run_start_checks
+from yrnode.programs import specs as node
+from yrnode.programs.host_checks import QUICK_CHECKS, evaluate_start, run_concurrently, run_start_checks
+from yrnode.programs.vllm.preflight import ascend_versions, npus
 
 CALLER = {"PATH": "/usr/bin:/bin", "HOME": "/root"}
 AS_ROOT = pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
@@ -246,10 +247,10 @@ def test_a_missing_model(place: Place) -> None:
 PRINT_BLOCKERS = """
 import json, sys
 from pathlib import Path
-from yrnode.components import specs
+from yrnode.programs import specs
 from yrnode.config.load import load_cluster
 from yrnode.preflight.finding import PreflightContext
-from yrnode.preflight.runner import run_start_checks
+from yrnode.programs.host_checks import run_start_checks
 host = specs.create_host(load_cluster(Path(sys.argv[1])), "n0", json.loads(sys.argv[2]))
 found = run_start_checks(PreflightContext(host, specs.build_specs(host)))
 print(json.dumps([finding.line for finding in found if finding.blocks_start]))

@@ -8,7 +8,12 @@ from typing import Any
 import pytest
 
 from tests.preflight.contexts import CLUSTER, create_context
-from yrnode.preflight.fault_tolerance import ENGINE_TIMEOUT, PEER_TIMEOUT, check_fault_tolerance, evaluate_timeouts
+from yrnode.programs.vllm.preflight.fault_tolerance import (
+    ENGINE_TIMEOUT,
+    PEER_TIMEOUT,
+    check_fault_tolerance,
+    evaluate_timeouts,
+)
 
 CONFIG = "fault-tolerance-config"
 GOOD = "serve has 90 s to recover inside its engines"

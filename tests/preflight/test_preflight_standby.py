@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 from tests.preflight.contexts import CLUSTER, create_context, list_severities
-from yrnode.components.vllm_python import VLLM_MODULE
 from yrnode.preflight.memory import STANDBY, check_memory
+from yrnode.programs.vllm.spec.vllm_python import VLLM_MODULE
 
 
 @pytest.mark.parametrize(

@@ -12,9 +12,10 @@ import pytest
 
 from tests.preflight.contexts import CLUSTER, create_context, install_distribution
 from tests.support.etcd import ETCD_35
-from yrnode.preflight import program_versions, python_packages
+from yrnode.preflight import program_versions
 from yrnode.preflight.command import CommandResult, run_command, run_commands
 from yrnode.process import process_table
+from yrnode.programs.vllm.preflight import python_packages
 
 GLM5 = '{"model_type": "glm_moe_dsa"}'
 

@@ -6,12 +6,12 @@ from pathlib import Path
 
 import pytest
 
-from yrnode.components.specs import create_host
 from yrnode.config import layout
 from yrnode.config.load import load_cluster
 from yrnode.node.coordination.absent_nodes import list_group_ports
 from yrnode.preflight.finding import PreflightContext, Severity
-from yrnode.preflight.rank_servers import check_listen_addresses, check_metrics
+from yrnode.programs.specs import create_host
+from yrnode.programs.vllm.preflight.rank_servers import check_listen_addresses, check_metrics
 
 NODES = "cluster: c\nstate_dir: /var/lib/y\nnodes: {a: {address: 192.0.2.1}, b: {address: 192.0.2.2}}\n"
 DECODE = "  decode: {ranks: {b: 1}, model: m, role: consumer, peer: serve}"

@@ -6,10 +6,10 @@ from dataclasses import replace
 import pytest
 
 from tests.preflight.contexts import CLUSTER, create_context, write_files
-from yrnode.components.vllm_python import VLLM_MODULE
 from yrnode.model.flag_check import FlagResult
-from yrnode.preflight.vllm_config import check_vllm_config
-from yrnode.preflight.vllm_flags import check_flags, check_ranks
+from yrnode.programs.vllm.preflight.vllm_config import check_vllm_config
+from yrnode.programs.vllm.preflight.vllm_flags import check_flags, check_ranks
+from yrnode.programs.vllm.spec.vllm_python import VLLM_MODULE
 
 SERVE = """
 import os

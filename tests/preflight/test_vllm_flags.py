@@ -15,13 +15,14 @@ import pytest
 
 from tests.support.guides import DEPLOYMENTS
 from tests.support.vllm import LAB, lab_env
-from yrnode.components.vllm_python import VLLM_MODULE
 from yrnode.fake_vllm.options import parse_options
 from yrnode.model.flag_check import FlagCheck, FlagResult
 from yrnode.model.lifecycle import Tier
 from yrnode.model.spec import RPC_PORT_PLACEHOLDER, Account, ComponentSpec
-from yrnode.preflight import probe, vllm_flags
-from yrnode.preflight.vllm_flags import check_flags
+from yrnode.preflight import probe
+from yrnode.programs.vllm.preflight import vllm_flags
+from yrnode.programs.vllm.preflight.vllm_flags import check_flags
+from yrnode.programs.vllm.spec.vllm_python import VLLM_MODULE
 
 FAKE = (sys.executable, "-m", "yrnode.fake_vllm")
 ACCEPTED = FlagCheck(FlagResult.ACCEPTED)

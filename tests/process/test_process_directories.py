@@ -12,10 +12,10 @@ from pathlib import Path
 
 import pytest
 
-from yrnode.cleanup import etcd_data_dir
 from yrnode.model.lifecycle import Tier
 from yrnode.model.spec import Account, ComponentSpec
 from yrnode.process.directories import allow_connecting, give_tree, prepare_directories
+from yrnode.programs.etcd import etcd_data_dir
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="changes owners")
 USER, OTHER = 65534, 65533

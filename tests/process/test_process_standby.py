@@ -16,7 +16,6 @@ from typing import Any
 import pytest
 
 from tests.support.agent import until
-from yrnode.components.vllm_python import VLLM_MODULE, UnknownProgram, find_standby_python
 from yrnode.model.lifecycle import Tier
 from yrnode.model.spec import ComponentSpec
 from yrnode.model.standby import StandbyState
@@ -25,6 +24,7 @@ from yrnode.process.exit import ProcessExit
 from yrnode.process.instance_output import read_instance_output
 from yrnode.process.launch import InstanceOwner, launch_instance
 from yrnode.process.standby import Standby
+from yrnode.programs.vllm.spec.vllm_python import VLLM_MODULE, UnknownProgram, find_standby_python
 
 SCRIPT = f"#!{sys.executable}\nfrom {VLLM_MODULE} import main\nif __name__ == '__main__':\n    main()\n"
 MAIN = """

@@ -10,12 +10,12 @@ from pathlib import Path
 import pytest
 
 from tests.support.attacker import UID, needs_root, open_directory
-from yrnode.cleanup import etcd_data_dir
 from yrnode.model.spec import Account
 from yrnode.process.directories import allow_connecting, give_tree
 from yrnode.process.log_rotation import rotate_log
 from yrnode.process.paths import remove_tree, walk_files
 from yrnode.process.user_rights import use_rights_of
+from yrnode.programs.etcd import etcd_data_dir
 
 pytestmark = needs_root
 ACCOUNT = Account("nobody", UID, UID, (UID,))

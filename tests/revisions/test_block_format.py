@@ -7,18 +7,18 @@ from pathlib import Path
 import pytest
 
 from tests.revisions.two_revisions import Edits, TwoRevisions
-from yrnode.components import block_settings
-from yrnode.components.block_format import compute_block_format
 from yrnode.config.diff import diff_clusters
 from yrnode.config.load import load_cluster
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.errors import RequestRejected
 from yrnode.model.revision import RolloutState
-from yrnode.node.operations.operator_requests import apply_request
-from yrnode.node.operations.rollout import RolloutStep, request_rollout
+from yrnode.node.operator.operator_requests import apply_request
+from yrnode.node.operator.rollout import RolloutStep, request_rollout
 from yrnode.policy.revisions.effects import describe_effects
 from yrnode.policy.revisions.rollout_plan import plan_rollout
 from yrnode.policy.revisions.start_request import create_start_rollout
+from yrnode.programs.vllm.spec import block_settings
+from yrnode.programs.vllm.spec.block_format import compute_block_format
 
 OPERATOR = Cause(Reason.OPERATOR, "requested")
 STORE = {"kv_connector": "AscendStoreConnector", "kv_role": "kv_both"}

@@ -8,10 +8,10 @@ import tempfile
 from pathlib import Path
 
 from tests.support.node import cluster_text
-from yrnode.components.specs import build_specs, create_host
 from yrnode.config.load import parse_cluster_file
 from yrnode.preflight.finding import PreflightContext
-from yrnode.preflight.runner import find_revision_problem
+from yrnode.programs.host_checks import find_revision_problem
+from yrnode.programs.specs import build_specs, create_host
 
 
 def test_only_the_ports_of_the_running_revision_count_as_free() -> None:

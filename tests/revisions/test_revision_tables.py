@@ -9,9 +9,9 @@ from typing import Any
 import pytest
 
 from tests.revisions.two_revisions import Edits, TwoRevisions, load
-from yrnode.components.known_secrets import find_secret_comment, find_secret_key
 from yrnode.config.diff import diff_clusters
 from yrnode.config.fixed_keys import list_fixed_changes, merge_current_keys
+from yrnode.explain.incidents.node_health import may_wait_for_next_write
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.cluster import NodeRegistration
 from yrnode.model.errors import RequestRejected
@@ -20,13 +20,13 @@ from yrnode.model.group import GroupOperation
 from yrnode.model.incident import NodeHealth
 from yrnode.model.lifecycle import ComponentOperation, ComponentState
 from yrnode.model.revision import RevisionCheck, RevisionReport, RolloutState
-from yrnode.node.operations.operator_requests import apply_request
-from yrnode.node.operations.rollout import RolloutStep, request_rollout
+from yrnode.node.operator.operator_requests import apply_request
+from yrnode.node.operator.rollout import RolloutStep, request_rollout
 from yrnode.node.revisions.installation import add_group
-from yrnode.policy.incidents.node_health import may_wait_for_next_write
 from yrnode.policy.plan import decide_actions
 from yrnode.policy.revisions.effects import describe_effects
 from yrnode.policy.revisions.report import RolloutProgress, build_revision_report, list_target_statuses
+from yrnode.programs.known_secrets import find_secret_comment, find_secret_key
 
 FLAG = {"groups.blue.args.max-num-seqs": 16}
 NEW_NODE = {"nodes.d": {"address": "10.0.0.4"}}

@@ -8,11 +8,11 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from yrnode.components.environment import filter_environment
 from yrnode.config.load import validate_cluster
 from yrnode.config.yaml import parse_yaml
+from yrnode.host.environment import filter_environment
 from yrnode.model.errors import UsageError
-from yrnode.preflight.ascend_versions import CANN_SCRIPTS
+from yrnode.programs.vllm.preflight.ascend_versions import CANN_SCRIPTS
 from yrnode.script_importer.cluster_file import ImportResult, import_scripts
 from yrnode.script_importer.rank_settings import INHERITED_VARIABLES
 from yrnode.script_importer.yaml_writer import write_yaml

@@ -8,9 +8,9 @@ import pytest
 
 from tests.support.guide_scripts import Bash, ScriptRun, list_template_parameters
 from yrnode.cli.render import render_node
-from yrnode.components import specs as components
 from yrnode.config.load import validate_cluster
 from yrnode.config.yaml import parse_yaml
+from yrnode.programs import specs as components
 from yrnode.script_importer.cluster_file import ImportResult, import_scripts
 from yrnode.script_importer.kv_connectors import convert_connectors
 

@@ -11,7 +11,7 @@ from tests.simulation.simulated_cluster import SimulatedCluster, SyncRules
 from tests.simulation.simulated_node import RECONCILE_PERIOD_S, SimulatedNode
 from yrnode.model.cluster import ClusterState
 from yrnode.model.revision import Revision
-from yrnode.policy import cluster_sync
+from yrnode.policy.cluster import cluster_sync
 
 FIRST_START_S, FAULTS_S = 60.0, 200.0
 """How long the first start may take, and how long faults are injected after it."""

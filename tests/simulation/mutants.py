@@ -16,7 +16,8 @@ from yrnode.model.cause import Cause, Reason
 from yrnode.model.cluster import ClusterOperation
 from yrnode.model.group import GroupOperation, GroupRecord, GroupState
 from yrnode.model.snapshot import ComponentView, Connection, GroupView, Snapshot
-from yrnode.policy import component, operator_requests, protocol
+from yrnode.policy.cluster import operator_requests, protocol
+from yrnode.policy.components import component
 from yrnode.policy.group import coupling, decision, prerequisites, serving
 
 

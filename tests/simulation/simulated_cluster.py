@@ -18,7 +18,7 @@ from yrnode.model.check_result import ok
 from yrnode.model.cluster import PROTOCOL_VERSION, ClusterOperation, ClusterState
 from yrnode.model.group import GroupOperation, GroupRecord
 from yrnode.model.incident import Incident
-from yrnode.policy import cluster_sync
+from yrnode.policy.cluster import cluster_sync
 
 HISTORY_LENGTH = 4000
 

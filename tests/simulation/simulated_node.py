@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 from tests.simulation import invariants
 from tests.simulation.processes import CACHE, GROUP, START_TIMEOUT_S, Process, create_spec
 from tests.support.node_state import create_node_state
+from yrnode.explain.incidents import fault_reports
 from yrnode.model.action import Action
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.check_result import fail, ok
@@ -17,11 +18,11 @@ from yrnode.model.group import GroupOperation, Phase
 from yrnode.model.layout import GroupLayout
 from yrnode.model.lifecycle import RUNNING, ComponentOperation, ComponentState, Tier
 from yrnode.model.snapshot import Connection, GroupView, Snapshot
-from yrnode.node.operations import operator_requests
+from yrnode.node.operator import operator_requests
 from yrnode.node.state import NodeState
-from yrnode.policy import cluster_sync, plan
+from yrnode.policy import plan
+from yrnode.policy.cluster import cluster_sync
 from yrnode.policy.group import prerequisites
-from yrnode.policy.incidents import fault_reports
 
 if TYPE_CHECKING:
     from tests.simulation.simulated_cluster import SimulatedCluster

@@ -14,7 +14,7 @@ from tests.simulation.faults import FIRST_START_S, FaultInjection
 from tests.simulation.processes import GROUP
 from tests.simulation.simulated_cluster import SimulatedCluster, SyncRules
 from tests.simulation.simulated_node import SimulatedNode
-from yrnode.policy.incidents import culprit
+from yrnode.explain.incidents import culprit
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
 

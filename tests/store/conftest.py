@@ -21,8 +21,8 @@ from yrnode.store.errors import StoreUnavailable
 from yrnode.store.etcd import Store
 from yrnode.store.etcd3_client import Etcd3Store
 from yrnode.store.gateway import GatewayStore
-from yrnode.store.interface import Delete, KeyEvent, Listing, StartTask
 from yrnode.store.lease import PersistentLease
+from yrnode.store.operations import Delete, KeyEvent, Listing, StartTask
 from yrnode.store.watch import Watch
 
 StoreFactory = Callable[..., Store]

@@ -16,16 +16,16 @@ from aiohttp import web
 from aiohttp.test_utils import TestServer
 
 from tests.checks.conftest import TARGET, create_context
-from yrnode.checks.completion import CompletionCheck
-from yrnode.checks.engine_metrics import count_unfinished_requests
-from yrnode.checks.engine_progress import EngineProgressCheck
 from yrnode.checks.http import HttpCheck
 from yrnode.cli.client import DaemonClient, DaemonLocation, DaemonUnreachable
-from yrnode.components.routers.base import RouterError, request_router
 from yrnode.model.check_result import CheckStatus
 from yrnode.model.spec import CheckSpec
 from yrnode.preflight import command
 from yrnode.process.command_output import read_command_output
+from yrnode.programs.router.router_api import RouterError, request_router
+from yrnode.programs.vllm.checks.engine_progress import EngineProgressCheck
+from yrnode.programs.vllm.client.completion import CompletionCheck
+from yrnode.programs.vllm.client.engine_metrics import count_unfinished_requests
 from yrnode.store.errors import StoreUnavailable
 from yrnode.store.etcd_member import EtcdMemberClient
 from yrnode.store.gateway import GatewayStore

@@ -21,7 +21,7 @@ from tests.store.conftest import (
 from tests.support.etcd import Etcd
 from tests.support.proxy import proxy_to
 from yrnode.store.errors import LeaseExpired, RevisionCompacted, StoreRejected, StoreUnavailable
-from yrnode.store.interface import (
+from yrnode.store.operations import (
     Compare,
     Delete,
     Get,

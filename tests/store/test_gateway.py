@@ -29,7 +29,7 @@ from yrnode.store.credentials import Credentials
 from yrnode.store.errors import LeaseExpired, RevisionCompacted, StoreError, StoreRejected, StoreUnavailable
 from yrnode.store.etcd import Store
 from yrnode.store.gateway import GatewayStore
-from yrnode.store.interface import Put, absent, mod_is
+from yrnode.store.operations import Put, absent, mod_is
 
 
 class OtherServer:
@@ -264,7 +264,7 @@ async def test_proxies_of_the_environment_are_ignored(
 
 
 def test_the_interface_does_not_import_an_http_client() -> None:
-    code = "import sys, yrnode.store.interface, yrnode.store.watch; sys.exit('aiohttp' in sys.modules)"
+    code = "import sys, yrnode.store.operations, yrnode.store.watch; sys.exit('aiohttp' in sys.modules)"
     assert subprocess.run([sys.executable, "-c", code], timeout=30, check=False).returncode == 0
 
 

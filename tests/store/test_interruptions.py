@@ -11,7 +11,7 @@ from tests.support.etcd import Etcd
 from tests.support.proxy import Proxy, http_answer, proxy_to
 from yrnode.store.errors import StoreUnavailable
 from yrnode.store.etcd import Store
-from yrnode.store.interface import KeyValue
+from yrnode.store.operations import KeyValue
 
 TTL_S = 8
 """Much longer than the short interruptions, which take longer on a busy machine."""

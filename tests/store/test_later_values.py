@@ -25,7 +25,7 @@ from yrnode.node.revisions.installation import follow_revisions
 from yrnode.policy.plan import decide_actions
 from yrnode.store import codec
 from yrnode.store.cluster import apply_events
-from yrnode.store.interface import KeyEvent, KeyValue
+from yrnode.store.operations import KeyEvent, KeyValue
 from yrnode.telemetry.events import EventLog
 
 LOSS = RankLoss(("rank/serve/1",), RECORD.cause, RECORD.began_at)

@@ -13,7 +13,7 @@ from tests.support.users import enable_auth
 from yrnode.store.credentials import NO_CREDENTIALS, Credentials
 from yrnode.store.errors import StoreUnavailable
 from yrnode.store.etcd import Store
-from yrnode.store.interface import Put, absent
+from yrnode.store.operations import Put, absent
 
 ROUNDS = 20
 

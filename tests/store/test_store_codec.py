@@ -17,8 +17,8 @@ from yrnode.model.limits import DAY_S, END, MAX_NAME_LENGTH
 from yrnode.model.revision import RolloutState
 from yrnode.store import codec
 from yrnode.store.cluster import apply_events
-from yrnode.store.interface import KeyEvent, KeyValue
 from yrnode.store.keys import ClusterKeys
+from yrnode.store.operations import KeyEvent, KeyValue
 
 KEYS = ClusterKeys("c")
 NAMES = KnownNames(frozenset({"n0"}), frozenset({"serve", "n0"}))

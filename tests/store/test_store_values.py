@@ -15,8 +15,8 @@ from yrnode.store.backoff import Backoff
 from yrnode.store.cluster import apply_events
 from yrnode.store.codec import encode
 from yrnode.store.datasystem import DatasystemKeys, parse_ring, parse_topology
-from yrnode.store.interface import Delete, KeyEvent, KeyValue, Listing
 from yrnode.store.keys import ClusterKeys, get_range_end
+from yrnode.store.operations import Delete, KeyEvent, KeyValue, Listing
 from yrnode.store.watch import diff_listing
 
 # Written by two workers of openyuanrong-datasystem 0.8.1 at 127.0.0.1:2184 and 127.0.0.1:21840.

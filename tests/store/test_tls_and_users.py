@@ -23,7 +23,7 @@ from tests.support.users import PASSWORD, enable_auth
 from yrnode.store.credentials import NO_CREDENTIALS, Credentials
 from yrnode.store.errors import StoreRejected, StoreUnavailable
 from yrnode.store.gateway import GatewayStore
-from yrnode.store.interface import Put, mod_is
+from yrnode.store.operations import Put, mod_is
 
 OTHER = "/other/"
 

@@ -16,7 +16,7 @@ from tests.store.conftest import OpenLease, OpenWatch, read_events_until, wait_u
 from yrnode.store import lease
 from yrnode.store.errors import StoreUnavailable
 from yrnode.store.etcd import Store
-from yrnode.store.interface import KeyEvent, KeyValue, Listing
+from yrnode.store.operations import KeyEvent, KeyValue, Listing
 from yrnode.store.watch import compute_fingerprint
 from yrnode.store.wire import Fingerprint
 

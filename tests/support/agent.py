@@ -20,6 +20,7 @@ from functools import partial
 from pathlib import Path
 
 from tests.support.node_state import create_node_state
+from yrnode.explain.incidents.node_health import build_health
 from yrnode.model.action import Action
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.check_result import ok
@@ -37,14 +38,13 @@ from yrnode.node.etcd.availability import ALARM_PERIOD_S, EtcdMonitor
 from yrnode.node.persisted_state import PersistedState
 from yrnode.node.supervisor import MIN_PAUSE_S
 from yrnode.node.warning_events import WarningEvents
-from yrnode.policy.incidents.node_health import build_health
 from yrnode.policy.plan import decide_actions
 from yrnode.store import codec
 from yrnode.store.datasystem import DatasystemKeys
 from yrnode.store.gateway import GatewayStore
 from yrnode.store.http_transport import run_with_timeout
-from yrnode.store.interface import Put, absent
 from yrnode.store.keys import ClusterKeys
+from yrnode.store.operations import Put, absent
 from yrnode.telemetry.events import EventLog
 
 GROUP = "serve"

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 
 from tests.support.node import RunningNode
-from yrnode.policy.calibration import EARLY_RIGHT
+from yrnode.policy.ranks.calibration import EARLY_RIGHT
 
 
 def wait_for_first_rounds(node: RunningNode, rank: str) -> None:

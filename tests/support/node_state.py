@@ -12,7 +12,7 @@ from yrnode.model.group import GroupKind
 from yrnode.model.layout import GroupLayout
 from yrnode.model.lifecycle import ComponentState
 from yrnode.model.redaction import Redactor
-from yrnode.model.rendered import RecoverySettings
+from yrnode.model.rendered import RestartSettings
 from yrnode.model.snapshot import (
     ComponentView,
     GroupView,
@@ -20,7 +20,7 @@ from yrnode.model.snapshot import (
 from yrnode.model.spec import ComponentSpec
 from yrnode.node import transitions
 from yrnode.node.state import NodeState
-from yrnode.policy import operator_requests
+from yrnode.policy.cluster import operator_requests
 from yrnode.policy.group.decision import create_first_record
 
 
@@ -31,7 +31,7 @@ def create_node_state(
     layouts: Mapping[str, GroupLayout] | None = None,
     names: KnownNames | None = None,
     redact: Callable[[str], str] | None = None,
-    settings: RecoverySettings | None = None,
+    settings: RestartSettings | None = None,
 ) -> NodeState:
     """The state before anything runs. `layouts`: by group; a group without one runs on this node alone. `names`: what
     operators' requests may be for; else everything that `specs` and `layouts` name."""
@@ -63,5 +63,5 @@ def create_node_state(
         names=names or KnownNames(frozenset(nodes), targets),
         redact=redact or Redactor(),
         etcd_status_since=now,
-        settings=settings or RecoverySettings(),
+        settings=settings or RestartSettings(),
     )

@@ -31,7 +31,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(400), needs_prometheus]
 
 
 SHORT_COLD_PERIOD = (
-    "import runpy, sys; import yrnode.policy.status.cache_stats as stats; stats.COLD_S = 5.0; "
+    "import runpy, sys; import yrnode.explain.status.cache_stats as stats; stats.COLD_S = 5.0; "
     "sys.argv = sys.argv[1:]; runpy.run_path(sys.argv[0], run_name='__main__')"
 )
 """A worker may have an empty cache for 5 s instead of 10 minutes."""

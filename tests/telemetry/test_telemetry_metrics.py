@@ -12,12 +12,12 @@ from prometheus_client.parser import text_string_to_metric_families
 from tests.api.fake_node_service import BAD, snapshot, view
 from tests.support.certs import make_certs
 from tests.support.prometheus import PROMTOOL, needs_promtool
+from yrnode.explain.status import restart_timing
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.check_result import CheckHistory
 from yrnode.model.cluster import ClusterState, NodeRegistration
 from yrnode.model.group import GroupKind, GroupRecord, GroupState, Phase, PhaseReport
 from yrnode.model.lifecycle import ComponentState, Tier
-from yrnode.policy.status import recovery
 from yrnode.telemetry.metrics import Metrics
 
 KILLED = Cause(Reason.EXITED, "was killed by SIGKILL")
@@ -57,7 +57,7 @@ def metrics():
 
 
 def observe(metrics, known, current):
-    known, steps = recovery.track_recoveries(known, current)
+    known, steps = restart_timing.track_recoveries(known, current)
     metrics.observe_recoveries(steps, current)
     return known
 
@@ -74,7 +74,7 @@ def track_recovery(metrics):
         stop_cause=KILLED,
         instance="a",
     )
-    known = recovery.RecoveryState()
+    known = restart_timing.RecoveryState()
     for worker in (stopping, view("worker", Tier.CACHE, instance="b")):
         known = observe(metrics, known, replace(snapshot(worker), now=999.997))
 
@@ -151,7 +151,7 @@ def test_every_series_has_a_node_and_every_component_one_state(metrics):
 def test_the_recovery_of_a_group_has_the_tier_of_its_members(kind, tier):
     name, members = ("serve", ("rank/serve/0",)) if kind is GroupKind.SERVING else ("cache", ("worker",))
     metrics = Metrics("n0", "1", snapshot)
-    known = recovery.RecoveryState()
+    known = restart_timing.RecoveryState()
     for n in (1, 2):
         state = snapshot(record=GroupRecord(n, GroupState.STOPPING, KILLED))
         known = observe(

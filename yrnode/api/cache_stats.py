@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from yrnode.explain.status.cache_stats import CacheCounts, CacheHistory, list_cache_stats, sum_counts
 from yrnode.model.identity import DaemonIdentity
 from yrnode.model.snapshot import Snapshot
-from yrnode.policy.status.cache_stats import CacheCounts, CacheHistory, list_cache_stats, sum_counts
 
 if TYPE_CHECKING:
     from yrnode.interface.cache import CacheJson, HitRatesJson, TokenCountsJson

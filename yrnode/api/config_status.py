@@ -8,10 +8,10 @@ from yrnode.api.config_notices import list_config_notices
 from yrnode.config.diff import format_config_change
 from yrnode.model.revision import get_number
 from yrnode.model.snapshot import Snapshot
-from yrnode.policy.operator_requests import get_group_record
+from yrnode.policy.cluster.operator_requests import get_group_record
+from yrnode.policy.components.start_blockers import describe_first_revision
 from yrnode.policy.revisions.current import choose_current, find_change_blocker
 from yrnode.policy.revisions.report import TargetStatus, collect_revision_reports, list_target_statuses
-from yrnode.policy.revisions.start_blockers import describe_first_revision
 from yrnode.policy.revisions.start_request import list_unapplied_notes
 
 if TYPE_CHECKING:

@@ -21,8 +21,8 @@ from yrnode.interface.doc import Doc
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.event import EventType
 from yrnode.node.node_service import LocalNodeService
-from yrnode.node.operations.apply import ApplyRequest
-from yrnode.node.operations.rollout import RolloutStep
+from yrnode.node.operator.apply import ApplyRequest
+from yrnode.node.operator.rollout import RolloutStep
 from yrnode.node.revisions.history import HistoryRequest
 from yrnode.store import codec
 

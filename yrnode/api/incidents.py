@@ -8,6 +8,14 @@ from typing import TYPE_CHECKING
 
 from yrnode.api.starts import list_incident_starts
 from yrnode.api.timestamps import WallClock, format_timestamp
+from yrnode.explain.incidents import history, outlook
+from yrnode.explain.incidents.culprit import describe_culprits
+from yrnode.explain.incidents.overview import Overview, build_overview
+from yrnode.explain.incidents.problems import describe_problem
+from yrnode.explain.incidents.repetition import list_recent_repetitions
+from yrnode.explain.incidents.repetition_advice import describe_pattern
+from yrnode.explain.incidents.service import Condition, ServiceState, list_phases
+from yrnode.explain.status.operation_progress import estimate_remaining_time
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.event import Event, EventType
 from yrnode.model.incident import IncidentSummary, Problem
@@ -16,16 +24,8 @@ from yrnode.model.repetition import Repetition
 from yrnode.model.revision import get_number
 from yrnode.model.snapshot import Snapshot
 from yrnode.model.units import format_time_span
-from yrnode.policy.incidents import history, outlook
-from yrnode.policy.incidents.culprit import describe_culprits
-from yrnode.policy.incidents.overview import Overview, build_overview
-from yrnode.policy.incidents.problems import describe_problem
-from yrnode.policy.incidents.repetition import list_recent_repetitions
-from yrnode.policy.incidents.repetition_advice import describe_pattern
-from yrnode.policy.incidents.service import Condition, ServiceState, list_phases
-from yrnode.policy.ladder import FAILURE
-from yrnode.policy.operator_requests import get_group_record
-from yrnode.policy.status.operation_progress import estimate_remaining_time
+from yrnode.policy.cluster.operator_requests import get_group_record
+from yrnode.policy.routing.ladder import FAILURE
 
 if TYPE_CHECKING:
     from yrnode.interface.incidents import (

@@ -13,15 +13,15 @@ from annotated_types import Ge, Le
 from yrnode import __version__
 from yrnode.api.control import CONTROL_VERBS, DRILLS, TIMED_REQUESTS, ControlRequest, DrainRequest
 from yrnode.api.routes import MAX_DIGITS, MAX_EVENT_WAIT_S
+from yrnode.explain.status.cache_stats import DEFAULT_WINDOW_S, MAX_WINDOW_S, MIN_WINDOW_S
 from yrnode.interface import control, outputs, revisions, status
 from yrnode.interface.cache import CacheJson, CacheSeriesJson
 from yrnode.interface.doc import Doc
 from yrnode.interface.schemas import build_schemas
 from yrnode.model.event import Event
-from yrnode.node.operations.apply import ApplyRequest
-from yrnode.node.operations.rollout import RolloutStep
+from yrnode.node.operator.apply import ApplyRequest
+from yrnode.node.operator.rollout import RolloutStep
 from yrnode.node.revisions.history import HistoryRequest
-from yrnode.policy.status.cache_stats import DEFAULT_WINDOW_S, MAX_WINDOW_S, MIN_WINDOW_S
 
 JSON = "application/json"
 STREAM = "text/event-stream"

@@ -19,11 +19,11 @@ from yrnode.api.starts import build_rank_starts
 from yrnode.api.status import build_status, list_unready_reasons
 from yrnode.api.timestamps import WallClock
 from yrnode.deprecated.json_keys import add_deprecated_keys
+from yrnode.explain.incidents.history import build_timeline
+from yrnode.explain.incidents.overview import build_overview, list_unserved_reasons
+from yrnode.explain.status.cache_stats import DEFAULT_WINDOW_S, MAX_WINDOW_S, MIN_WINDOW_S
 from yrnode.model.errors import RequestRejected, UsageError
 from yrnode.node.node_service import LocalNodeService
-from yrnode.policy.incidents.history import build_timeline
-from yrnode.policy.incidents.overview import build_overview, list_unserved_reasons
-from yrnode.policy.status.cache_stats import DEFAULT_WINDOW_S, MAX_WINDOW_S, MIN_WINDOW_S
 from yrnode.telemetry.exposition import CONTENT_TYPE
 from yrnode.threads import Lane
 

@@ -6,11 +6,11 @@ from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING
 
 from yrnode.api.timestamps import format_timestamp
+from yrnode.explain.status import start_phases
+from yrnode.explain.status.operation_progress import compute_typical_time
 from yrnode.model.incident import IncidentSummary
 from yrnode.model.rank_start import RankStart, StartPhase
 from yrnode.model.snapshot import Snapshot
-from yrnode.policy.status import start_phases
-from yrnode.policy.status.operation_progress import compute_typical_time
 
 if TYPE_CHECKING:
     from yrnode.interface.starts import RankStartsJson, StartJson, TypicalStartJson

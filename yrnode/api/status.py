@@ -8,6 +8,10 @@ from yrnode.api.config_status import build_config_status
 from yrnode.api.incidents import build_cluster_status
 from yrnode.api.timestamps import WallClock, format_timestamp
 from yrnode.api.versions import build_versions
+from yrnode.explain.incidents.overview import Overview, build_overview, list_unserved_reasons
+from yrnode.explain.incidents.service import list_phases
+from yrnode.explain.status import operation_progress, postponed_work, readiness
+from yrnode.explain.status.node_differences import compare_nodes
 from yrnode.model.check_result import CheckHistory
 from yrnode.model.group import GroupState, Phase
 from yrnode.model.identity import DaemonIdentity
@@ -15,13 +19,9 @@ from yrnode.model.lifecycle import ComponentState
 from yrnode.model.routing import BackendStatus, DrainStatus, RouterStatus
 from yrnode.model.snapshot import ComponentView, GroupView, Snapshot, WriteRejection
 from yrnode.model.weights import WeightStatus
-from yrnode.policy import component as component_policy
+from yrnode.policy.cluster.operator_requests import find_pending_restarts
+from yrnode.policy.components import component as component_policy
 from yrnode.policy.group import prerequisites
-from yrnode.policy.incidents.overview import Overview, build_overview, list_unserved_reasons
-from yrnode.policy.incidents.service import list_phases
-from yrnode.policy.operator_requests import find_pending_restarts
-from yrnode.policy.status import operation_progress, postponed_work, readiness
-from yrnode.policy.status.node_differences import compare_nodes
 
 if TYPE_CHECKING:
     from yrnode.interface.status import (

@@ -10,7 +10,7 @@ from yrnode.model.group import GroupRecord, GroupState
 from yrnode.model.layout import CACHE_GROUP
 from yrnode.model.snapshot import Snapshot
 from yrnode.model.versions import COMMAND_CHANGES, is_before, parse_version
-from yrnode.policy import versions
+from yrnode.policy.cluster import versions
 
 if TYPE_CHECKING:
     from yrnode.interface.status import VersionsJson

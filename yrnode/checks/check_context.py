@@ -10,20 +10,20 @@ from typing import TYPE_CHECKING
 
 import aiohttp
 
-from yrnode.checks.answer_records import AnswerRecords
-from yrnode.checks.engine_activity import EngineActivities, EngineActivity
 from yrnode.checks.loop_monitor import LoopMonitor
+from yrnode.explain.status.cache_stats import CacheHistory
 from yrnode.model.check_result import CheckResult, CheckStatus, unknown
 from yrnode.model.redaction import Redactor
 from yrnode.model.remedy import ServiceRoute
 from yrnode.model.spec import CheckSpec
-from yrnode.policy.status.cache_stats import CacheHistory
+from yrnode.programs.vllm.checks.answer_records import AnswerRecords
+from yrnode.programs.vllm.checks.engine_activity import EngineActivities, EngineActivity
 from yrnode.store.etcd import Store
 from yrnode.store.etcd_member import EtcdMemberClient
 from yrnode.threads import Lane
 
 if TYPE_CHECKING:
-    from yrnode.checks.completion import ModelServer
+    from yrnode.programs.vllm.client.completion import ModelServer
 
 
 @dataclass(frozen=True)

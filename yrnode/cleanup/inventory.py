@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from yrnode.cleanup import directory_users, etcd_data_dir, orphans, ports
+from yrnode.cleanup import directory_users, orphans, ports
 from yrnode.cleanup.leftover import Leftover, LeftoverStatus
 from yrnode.cleanup.shared_memory import load_remaining_memory, read_memory_users
 from yrnode.model.spec import ComponentSpec
@@ -24,6 +24,7 @@ from yrnode.process.ownership import list_instance_processes
 from yrnode.process.paths import get_owner, list_directory, walk_files
 from yrnode.process.process_table import ProcessInfo, describe_process
 from yrnode.process.shared_memory import SHARED_MEMORY_PREFIXES, SharedMemorySegment, find_segment, list_shared_memory
+from yrnode.programs.etcd import etcd_data_dir
 
 PROCESSES = "processes"
 PORT = "port"

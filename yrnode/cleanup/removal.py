@@ -6,13 +6,14 @@ import asyncio
 import os
 from pathlib import Path
 
-from yrnode.cleanup import directory_users, etcd_data_dir, inventory, orphans, shared_memory, stale_files
+from yrnode.cleanup import directory_users, inventory, orphans, shared_memory, stale_files
 from yrnode.cleanup.inventory import InventoryScope
 from yrnode.cleanup.leftover import Leftover
 from yrnode.process import termination
 from yrnode.process.ownership import list_instance_processes
 from yrnode.process.paths import rename_aside
 from yrnode.process.process_table import ProcessInfo
+from yrnode.programs.etcd import etcd_data_dir
 
 GRACE_S = 20.0
 

@@ -11,10 +11,8 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from yrnode import __version__
-from yrnode.cleanup import etcd_data_dir
 from yrnode.cli.changes import format_changes, print_progress
 from yrnode.cli.control import require_confirmation
-from yrnode.components.specs import create_host
 from yrnode.config.cluster import Cluster
 from yrnode.config.diff import diff_clusters, format_config_change
 from yrnode.config.layout import get_etcd_peer_urls, get_node_directories
@@ -22,12 +20,14 @@ from yrnode.model.errors import CommandFailed, UsageError
 from yrnode.model.layout import ETCD_COMPONENT
 from yrnode.model.revision import Revision, RolloutRequest
 from yrnode.node.etcd.etcd_member import MEMBERSHIP_FILE
-from yrnode.node.operations.apply import reject_fixed_changes
+from yrnode.node.operator.apply import reject_fixed_changes
 from yrnode.node.revisions.files import RevisionFiles
 from yrnode.node.revisions.rendering import LoadedRevision
 from yrnode.node.revisions.startup import LocalConfig, find_local_config
 from yrnode.preflight.directories import is_node_running
 from yrnode.process.lock import NodeLock, is_node_locked
+from yrnode.programs.etcd import etcd_data_dir
+from yrnode.programs.specs import create_host
 
 if TYPE_CHECKING:
     from yrnode.interface.commands import LocalApplyJson

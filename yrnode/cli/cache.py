@@ -11,9 +11,9 @@ from typing import TYPE_CHECKING, Any
 from yrnode.cli.argument_types import add_time_option
 from yrnode.cli.client import DaemonClient, locate_daemon, read_response
 from yrnode.cli.table import format_table, print_result, sanitize_text
+from yrnode.explain.status.cache_stats import CACHE_PROBLEMS, MAX_WINDOW_S, MIN_WINDOW_S, CacheCounts, sum_counts
 from yrnode.model.errors import UsageError
 from yrnode.model.units import format_time_span
-from yrnode.policy.status.cache_stats import CACHE_PROBLEMS, MAX_WINDOW_S, MIN_WINDOW_S, CacheCounts, sum_counts
 
 if TYPE_CHECKING:
     from yrnode.interface.commands import ClusterCacheJson

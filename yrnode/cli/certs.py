@@ -17,7 +17,7 @@ from yrnode.config.load import load_cluster
 from yrnode.config.local_node import find_interface
 from yrnode.config.paths import find_file
 from yrnode.model.errors import UsageError
-from yrnode.store.certificate_authority import CA_KEY, issue_certificates
+from yrnode.programs.etcd.certificate_authority import CA_KEY, issue_certificates
 
 if TYPE_CHECKING:
     from yrnode.interface.commands import CertificatesJson

@@ -13,22 +13,25 @@ from yrnode.checks.address import check_address
 from yrnode.cli.client import CONTROL_SOCKET, DaemonClient, locate_daemon
 from yrnode.cli.running_config import describe_file_difference
 from yrnode.cli.table import print_result, sanitize_text
-from yrnode.components import specs as components
-from yrnode.components.host import Host
-from yrnode.components.inherited_variables import describe_inherited_variables
-from yrnode.components.proxy_variables import describe_proxy_variables
 from yrnode.config.cluster import Cluster
 from yrnode.config.load import load_cluster_to_run
 from yrnode.config.local_node import find_interface, identify_node, list_local_nodes, list_saved_nodes
 from yrnode.config.paths import find_file
+from yrnode.host.host import Host
+from yrnode.host.inherited_variables import describe_inherited_variables
+from yrnode.host.proxy_variables import describe_proxy_variables
 from yrnode.migration.format_mark import reject_later_format
 from yrnode.migration.processes import describe_old_processes
 from yrnode.model.errors import CommandFailed, UsageError
-from yrnode.preflight import etcd_access, node_differences, rank_devices, secret_files, vllm_config
-from yrnode.preflight import runner as preflight
+from yrnode.preflight import secret_files
 from yrnode.preflight.directories import get_owner, is_node_running
 from yrnode.preflight.finding import Finding, PreflightContext
 from yrnode.process.lock import is_node_locked
+from yrnode.programs import host_checks as preflight
+from yrnode.programs import node_differences
+from yrnode.programs import specs as components
+from yrnode.programs.etcd import preflight_access
+from yrnode.programs.vllm.preflight import rank_devices, vllm_config
 from yrnode.store.connect import check_client_settings
 
 if TYPE_CHECKING:
@@ -143,7 +146,7 @@ def _check_host(cluster: Cluster, args: argparse.Namespace) -> tuple[list[Findin
 def _report_unchecked_host(cluster: Cluster, problem: str, *, is_node: bool) -> list[Finding]:
     """`is_node`: yrnode is meant to run here. On other hosts it is usual to check only the file."""
     create = Finding.blocker if is_node else Finding.warning
-    found = [etcd_access.evaluate_etcd_settings(cluster), *rank_devices.evaluate_rank_devices(cluster)]
+    found = [preflight_access.evaluate_etcd_settings(cluster), *rank_devices.evaluate_rank_devices(cluster)]
     return [*found, create("this host", f"only the file was checked: {problem}")]
 
 

@@ -23,7 +23,6 @@ from yrnode.cli.table import format_bytes, print_result, sanitize_text
 from yrnode.collect.archive import create_archive
 from yrnode.collect.collector import Entry, Source, SourceUnavailable, collect_sources, read_command
 from yrnode.collect.sources import CollectedNode, list_sources
-from yrnode.components import known_secrets
 from yrnode.config.load import load_cluster_to_run
 from yrnode.model.errors import CommandFailed, UsageError
 from yrnode.model.redaction import Redactor, find_secret_values
@@ -32,6 +31,7 @@ from yrnode.process import process_table
 from yrnode.process.launch import InstanceOwner
 from yrnode.process.lock import is_node_locked
 from yrnode.process.python_command import build_yrnode_command
+from yrnode.programs import known_secrets
 
 if TYPE_CHECKING:
     from yrnode.interface.commands import ArchiveJson

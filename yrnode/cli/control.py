@@ -13,7 +13,7 @@ from yrnode.cli.table import print_result, sanitize_text
 from yrnode.model.errors import CommandFailed, UsageError
 from yrnode.model.event import EventType
 from yrnode.model.units import format_time_span
-from yrnode.policy.operator_requests import ACCEPT_TIMEOUT_S
+from yrnode.policy.cluster.operator_requests import ACCEPT_TIMEOUT_S
 
 REQUEST_TIMEOUT_S = 5.0
 """A pause may take longer, since the daemon waits until the other nodes have accepted it."""

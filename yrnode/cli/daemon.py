@@ -21,8 +21,6 @@ from yrnode.api.server import ApiServer
 from yrnode.api.status import list_unready_reasons
 from yrnode.checks.mount import find_mount_point, ping_mount
 from yrnode.cli.client import CONTROL_SOCKET
-from yrnode.components import specs as components
-from yrnode.components.known_secrets import KnownSecrets
 from yrnode.config.cluster import Cluster
 from yrnode.config.file_permissions import find_world_writable_files
 from yrnode.config.layout import get_api_settings, get_node_directories
@@ -40,13 +38,15 @@ from yrnode.node.revisions.library import RevisionLibrary
 from yrnode.node.revisions.rendering import LoadedRevision
 from yrnode.node.revisions.startup import LocalConfig, create_library, find_local_config, load_revisions
 from yrnode.node.supervisor import Supervisor
-from yrnode.preflight import runner as preflight
 from yrnode.preflight import secret_files
 from yrnode.preflight.directories import is_node_running
 from yrnode.process.launch import InstanceOwner
 from yrnode.process.lock import NodeLock
 from yrnode.process.paths import make_passable
 from yrnode.process.systemd_job import STOP_JOB, SystemdUnit, get_unit_job
+from yrnode.programs import host_checks as preflight
+from yrnode.programs import specs as components
+from yrnode.programs.known_secrets import KnownSecrets
 from yrnode.store.connect import check_client_settings
 from yrnode.telemetry.log import configure_logging
 from yrnode.telemetry.systemd_notify import SystemdNotifier, get_watchdog_s, send_notification

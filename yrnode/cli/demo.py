@@ -13,7 +13,6 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from yrnode.checks.functional import VerificationReport
 from yrnode.cli.client import DaemonClient, DaemonLocation, locate_daemon
 from yrnode.cli.status import format_text
 from yrnode.cli.table import format_table, print_result
@@ -21,6 +20,7 @@ from yrnode.cli.verify import run_verification
 from yrnode.demo.stack import MAX_NODES, DemoStack
 from yrnode.model.errors import CommandFailed, UsageError
 from yrnode.process.python_command import build_yrnode_command
+from yrnode.programs.vllm.client.verification import VerificationReport
 
 if TYPE_CHECKING:
     from yrnode.interface.commands import DemoJson

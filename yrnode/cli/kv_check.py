@@ -11,19 +11,25 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from yrnode.checks.kv_benchmark import MAX_CONCURRENCY, BenchmarkError, KvBenchmark, explain_size_limit, run_benchmark
 from yrnode.cli.running_config import find_running_config
 from yrnode.cli.table import format_table, print_result, sanitize_text
-from yrnode.components import environment, proxy_variables
-from yrnode.components.datasystem import find_sdk_python
 from yrnode.config.cluster import Cluster
 from yrnode.config.error_messages import suggest_word
 from yrnode.config.fixed_keys import merge_current_keys
 from yrnode.config.layout import get_worker_address
 from yrnode.config.load import load_cluster_to_run
+from yrnode.host import environment, proxy_variables
 from yrnode.model.errors import CommandFailed, UsageError
 from yrnode.model.layout import CACHE_GROUP
 from yrnode.model.units import format_size, parse_size
+from yrnode.programs.datasystem.kv_benchmark import (
+    MAX_CONCURRENCY,
+    BenchmarkError,
+    KvBenchmark,
+    explain_size_limit,
+    run_benchmark,
+)
+from yrnode.programs.datasystem.worker_spec import find_sdk_python
 
 if TYPE_CHECKING:
     from yrnode.interface.commands import KvCheckJson

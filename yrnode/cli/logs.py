@@ -20,10 +20,10 @@ from yrnode.cli.client import DaemonClient, DaemonUnreachable, locate_daemon
 from yrnode.cli.log_follower import LogFollower
 from yrnode.cli.names import reject_remote_component
 from yrnode.cli.running_config import list_configured_secrets
-from yrnode.components.known_secrets import list_running_secrets
 from yrnode.model.errors import CommandFailed, UsageError
 from yrnode.model.redaction import Redactor
 from yrnode.process.log_rotation import list_rotated_files
+from yrnode.programs.known_secrets import list_running_secrets
 from yrnode.telemetry.log import escape_control_characters
 
 if TYPE_CHECKING:

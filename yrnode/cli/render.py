@@ -11,9 +11,6 @@ from typing import TYPE_CHECKING
 
 from yrnode.cli.running_config import describe_file_difference
 from yrnode.cli.table import print_result
-from yrnode.components import specs as components
-from yrnode.components.compiled_files import choose_compile_variables
-from yrnode.components.vllm_watchdog import choose_watchdog_arguments
 from yrnode.config.cluster import Cluster
 from yrnode.config.layout import get_node_directories
 from yrnode.config.load import load_cluster_to_run
@@ -21,6 +18,9 @@ from yrnode.config.local_node import identify_node
 from yrnode.model.secrets import redact_argv, redact_env, redact_text
 from yrnode.model.spec import NIC_PLACEHOLDER, RPC_PORT_PLACEHOLDER, ComponentSpec
 from yrnode.process.process_table import InstanceMarks
+from yrnode.programs import specs as components
+from yrnode.programs.vllm.spec.compiled_files import choose_compile_variables
+from yrnode.programs.vllm.spec.vllm_watchdog import choose_watchdog_arguments
 
 if TYPE_CHECKING:
     from yrnode.interface.commands import AdditionsJson, RenderedComponentJson, RenderedNodeJson

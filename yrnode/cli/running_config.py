@@ -12,8 +12,6 @@ from pathlib import Path
 
 from yrnode import threads
 from yrnode.cli.client import DaemonClient, DaemonLocation, locate_daemon
-from yrnode.components.known_secrets import list_file_secrets
-from yrnode.components.specs import build_specs, create_host
 from yrnode.config.cluster import Cluster
 from yrnode.config.file_permissions import find_world_writable_files
 from yrnode.config.fixed_keys import merge_current_keys
@@ -29,6 +27,8 @@ from yrnode.model.spec import ComponentSpec
 from yrnode.node.revisions.files import RevisionFiles
 from yrnode.node.revisions.library import combine_revisions
 from yrnode.node.revisions.rendering import Renderer
+from yrnode.programs.known_secrets import list_file_secrets
+from yrnode.programs.specs import build_specs, create_host
 
 _TIMEOUT_S = 5.0
 """For `state_dir`, in commands that also work without it."""

@@ -7,22 +7,22 @@ from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any
 
-from yrnode.checks import functional
-from yrnode.checks.completion import ModelServer
-from yrnode.checks.functional import NOT_CONFIGURED, RankTarget, VerificationReport
 from yrnode.cli.running_config import RunningConfig, find_running_config, list_configured_secrets
 from yrnode.cli.table import format_table, print_result
-from yrnode.components import specs as components
-from yrnode.components.decode_ranks import list_prefill_backends
-from yrnode.components.known_secrets import list_spec_secrets
-from yrnode.components.router import find_prompt_hazard, get_completion_target
-from yrnode.components.vllm import create_model_server, create_rank_target
 from yrnode.config.cluster import Cluster
 from yrnode.config.layout import get_router_url, list_router_groups
 from yrnode.model.errors import UsageError
 from yrnode.model.layout import ROUTER
 from yrnode.model.redaction import Redactor
 from yrnode.model.spec import ComponentSpec
+from yrnode.programs import specs as components
+from yrnode.programs.known_secrets import list_spec_secrets
+from yrnode.programs.router.router_spec import find_prompt_hazard, get_completion_target
+from yrnode.programs.vllm.client import verification
+from yrnode.programs.vllm.client.completion import ModelServer
+from yrnode.programs.vllm.client.verification import NOT_CONFIGURED, RankTarget, VerificationReport
+from yrnode.programs.vllm.spec.decode_ranks import list_prefill_backends
+from yrnode.programs.vllm.spec.rank_spec import create_model_server, create_rank_target
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -47,7 +47,7 @@ def run_verification(config: str | None, *nodes: str | None) -> VerificationRepo
         raise UsageError("verify: this node has no ranks; run it on a node with ranks")
     hazard = find_prompt_hazard(cluster)
     router = _create_router_target(configs[0], url) if url and not hazard else None
-    report = asyncio.run(functional.verify_ranks(targets, router))
+    report = asyncio.run(verification.verify_ranks(targets, router))
     redact = Redactor([*list_configured_secrets(configs[0].location), *list_spec_secrets(specs)])
     ranks = (replace(r, health=redact(r.health), completion=redact(r.completion)) for r in report.ranks)
     return replace(report, ranks=tuple(ranks), router=f"not tested: {hazard}" if hazard else redact(report.router))

@@ -11,15 +11,15 @@ from functools import partial
 from importlib.metadata import distributions
 from pathlib import Path
 
-from yrnode.checks.stack_dumps import list_dumps
 from yrnode.collect.collector import Source, SourceUnavailable, read_command, read_tail
-from yrnode.components.environment import find_program
-from yrnode.components.specs import list_client_logs, list_output_files, list_own_log_dirs
 from yrnode.config.cluster import Cluster
+from yrnode.host.environment import find_program
 from yrnode.model.revision import Revision
 from yrnode.model.spec import Account, ComponentSpec
 from yrnode.process import instance_token, process_table
 from yrnode.process.user_rights import use_rights_of
+from yrnode.programs.specs import list_client_logs, list_output_files, list_own_log_dirs
+from yrnode.programs.vllm.logs.stack_dumps import list_dumps
 from yrnode.store.connect import connect
 from yrnode.store.errors import StoreError
 from yrnode.store.keys import ClusterKeys

@@ -10,7 +10,7 @@ from yrnode.config.etcd import Etcd
 from yrnode.config.fields import Address, Argv, Env, FilePath, Model, Name, PositiveDuration, Seq
 from yrnode.config.group import Group
 from yrnode.config.paths import DEFAULT_RUN_DIR
-from yrnode.config.recovery import Network, Restarts
+from yrnode.config.restarts import Network, Restarts
 from yrnode.config.router import Router
 
 COMPONENT_KINDS = ("etcd", "worker", "rank", "router", "node")

@@ -4,8 +4,8 @@ from typing import Annotated
 
 from typing_extensions import TypedDict
 
+from yrnode.explain.status.cache_stats import CacheUse
 from yrnode.interface.doc import Doc
-from yrnode.policy.status.cache_stats import CacheUse
 
 
 class TokenCountsJson(TypedDict):

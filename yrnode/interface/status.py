@@ -4,6 +4,7 @@ from typing import Annotated
 
 from typing_extensions import TypedDict
 
+from yrnode.explain.incidents.service import Condition, ServiceState
 from yrnode.interface.doc import Doc
 from yrnode.interface.incidents import OpenIncidentJson, ProblemJson, RepetitionJson
 from yrnode.interface.revisions import ConfigJson
@@ -12,7 +13,6 @@ from yrnode.model.group import GroupState
 from yrnode.model.lifecycle import ComponentState, Tier
 from yrnode.model.routing import Desired, Role
 from yrnode.model.standby import StandbyState
-from yrnode.policy.incidents.service import Condition, ServiceState
 
 
 class ServicePartJson(TypedDict):

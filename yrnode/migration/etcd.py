@@ -18,8 +18,8 @@ from yrnode.model.cluster import OperatorRequest, is_later
 from yrnode.store import codec
 from yrnode.store.errors import StoreRejected
 from yrnode.store.etcd import Store
-from yrnode.store.interface import Compare, Delete, KeyValue, Listing, Op, Put, absent
 from yrnode.store.keys import ClusterKeys
+from yrnode.store.operations import Compare, Delete, KeyValue, Listing, Op, Put, absent
 
 log = logging.getLogger("yrnode.migration")
 

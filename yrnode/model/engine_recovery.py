@@ -1,4 +1,4 @@
-"""The recovery of a group inside its engines, by vLLM's fault tolerance. See `policy/group/engine_recovery.py`."""
+"""The recovery of a group inside its engines, by vLLM's fault tolerance. See `policy/ranks/engine_recovery.py`."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""This node's etcd member before it starts: what `policy/etcd_member.py` reads and decides."""
+"""This node's etcd member before it starts: what `policy/components/etcd_member.py` reads and decides."""
 
 from __future__ import annotations
 

@@ -38,7 +38,7 @@ class GroupRecord(Extensible):
     `failures`: consecutive failures. `backoff_s`: the delay between reading this record and starting the group.
     `rpc_port`: the data-parallel port of this generation, if the cluster file has none. `etcd_data_id`:
     as of the start. `nodes`: the nodes that may run this generation or an earlier one.
-    `longest_stall_s`: the longest time without progress that a restart has ended (`policy/stall_limit.py`).
+    `longest_stall_s`: the longest time without progress that a restart has ended (`policy/ranks/stall_limit.py`).
     `began_at`: the beginning of the generation. `incident`: until the group serves again.
     `recovery`: of a running generation inside its engines. `started_as`: the lowest version of yrnode on its nodes at
     its start, whose commands all ranks get. Version 0.1.0 leaves it empty.

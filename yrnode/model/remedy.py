@@ -1,4 +1,4 @@
-"""The ladder of remedies for a service that fails although no rank reports a fault (`policy/ladder.py`)."""
+"""The ladder of remedies for a service that fails although no rank reports a fault (`policy/routing/ladder.py`)."""
 
 from __future__ import annotations
 

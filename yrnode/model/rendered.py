@@ -11,7 +11,7 @@ from yrnode.model.spec import CheckLimits, ComponentSpec
 
 
 @dataclass(frozen=True)
-class RecoverySettings:
+class RestartSettings:
     """The values of `restarts` and `network` in the cluster file."""
 
     max_delay_s: float = 60.0
@@ -36,7 +36,7 @@ class RenderedRevision:
     router: RouterLayout = field(default_factory=RouterLayout)
     changes: Mapping[str, tuple[ConfigChange, ...]] = field(default_factory=dict)
     component_nodes: Mapping[str, Mapping[str, tuple[str, ...]]] = field(default_factory=dict)
-    settings: RecoverySettings = RecoverySettings()
+    settings: RestartSettings = RestartSettings()
     error: str = ""
 
     def list_specs(self, target: str) -> list[ComponentSpec]:

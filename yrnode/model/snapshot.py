@@ -20,7 +20,7 @@ from yrnode.model.limits import END
 from yrnode.model.memory import MemoryStatus
 from yrnode.model.rank_start import RankStart
 from yrnode.model.remedy import Ladder
-from yrnode.model.rendered import RecoverySettings, RevisionView
+from yrnode.model.rendered import RestartSettings, RevisionView
 from yrnode.model.repetition import Repetition
 from yrnode.model.resources import ResourceUse
 from yrnode.model.routing import DrainStatus, RouterStatus
@@ -302,7 +302,7 @@ class Snapshot:
     operator_requests: Mapping[str, OperatorRequest] = field(default_factory=dict)
     pending_writes: frozenset[str] = frozenset()
     absent_nodes: Mapping[str, NodeAbsence] = field(default_factory=dict)
-    settings: RecoverySettings = field(default_factory=RecoverySettings)
+    settings: RestartSettings = field(default_factory=RestartSettings)
     may_use_address: bool = True
     """False after a start without running components, until no other machine is found with this node's address."""
     holds_name: bool = True

@@ -13,9 +13,7 @@ from functools import partial
 
 from yrnode import threads
 from yrnode.checks.address import needs_address_check
-from yrnode.checks.answer_records import ANSWERS_FILE, AnswerRecords
 from yrnode.checks.check_context import CheckContext
-from yrnode.checks.completion import ModelServer
 from yrnode.checks.http import ServerConnector
 from yrnode.config import layout
 from yrnode.config.certificates import list_certificate_files
@@ -42,7 +40,7 @@ from yrnode.node.incidents.incident_tracker import IncidentTracker
 from yrnode.node.incidents.resource_monitor import ResourceMonitor
 from yrnode.node.incidents.system_details import SAMPLE_PERIOD_S, SystemDetails
 from yrnode.node.node_service import LocalNodeService
-from yrnode.node.operations.drill import FaultInjector
+from yrnode.node.operator.drill import FaultInjector
 from yrnode.node.persisted_state import PersistedState
 from yrnode.node.restore import restore_node
 from yrnode.node.revisions.installation import follow_revisions
@@ -51,28 +49,30 @@ from yrnode.node.revisions.revision_sync import RevisionSync
 from yrnode.node.revisions.validation import RevisionValidator
 from yrnode.node.routing.router_access import RouterAccess
 from yrnode.node.routing.routing import Routing
-from yrnode.node.runtime.component_runner import ComponentRunner
-from yrnode.node.runtime.devices import DeviceMonitor
-from yrnode.node.runtime.directory_monitor import DirectoryMonitor
-from yrnode.node.runtime.maintenance import Maintenance
-from yrnode.node.runtime.read_ahead import ReadAhead
-from yrnode.node.runtime.runner_set import RunnerSet
-from yrnode.node.runtime.standbys import Standbys
-from yrnode.node.runtime.start_tracker import StartTracker
-from yrnode.node.runtime.worker_reconnect import reconnect_after_outages
+from yrnode.node.runner.component_runner import ComponentRunner
+from yrnode.node.runner.devices import DeviceMonitor
+from yrnode.node.runner.directory_monitor import DirectoryMonitor
+from yrnode.node.runner.maintenance import Maintenance
+from yrnode.node.runner.read_ahead import ReadAhead
+from yrnode.node.runner.runner_set import RunnerSet
+from yrnode.node.runner.standbys import Standbys
+from yrnode.node.runner.start_tracker import StartTracker
+from yrnode.node.runner.worker_reconnect import reconnect_after_outages
 from yrnode.node.scheduling import spread_offsets
 from yrnode.node.state import NodeState
 from yrnode.node.step_errors import StepErrors
 from yrnode.node.supervisor import Supervisor
 from yrnode.node.warning_events import WarningEvents
-from yrnode.policy.group import phase
-from yrnode.policy.rank_faults import has_sleeping_rank
-from yrnode.policy.route import find_route
+from yrnode.policy.components import phase
+from yrnode.policy.ranks.rank_faults import has_sleeping_rank
+from yrnode.policy.routing.route import find_route
 from yrnode.preflight.finding import PreflightContext
 from yrnode.process import subreaper
 from yrnode.process.control_group import ControlGroup
 from yrnode.process.launch import InstanceOwner
 from yrnode.process.reaper import Reaper
+from yrnode.programs.vllm.checks.answer_records import ANSWERS_FILE, AnswerRecords
+from yrnode.programs.vllm.client.completion import ModelServer
 from yrnode.store.connect import connect
 from yrnode.store.datasystem import DatasystemKeys
 from yrnode.store.http_responses import open_session
@@ -266,7 +266,7 @@ def _list_worker_addresses(library: RevisionLibrary) -> dict[str, str]:
 
 def _collect_node_facts(context: PreflightContext) -> NodeFacts:
     # Imported here, because the daemon does not need it for its start.
-    from yrnode.preflight import node_facts
+    from yrnode.programs import node_facts
 
     return node_facts.collect_node_facts(context)
 

@@ -9,7 +9,7 @@ from yrnode.model.check_result import CheckHistory, CheckResult
 from yrnode.model.event import EventType
 from yrnode.model.spec import CheckSpec
 from yrnode.node.state import NodeState
-from yrnode.policy import health
+from yrnode.policy.components import health
 from yrnode.telemetry.events import EventLog
 
 _THRESHOLDS = CheckSpec("node", "node", 0.0, 0.0, failure_threshold=1)

@@ -9,19 +9,19 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from yrnode.components.specs import list_output_files
 from yrnode.model.errors import RequestRejected, UsageError
 from yrnode.model.event import EventType
 from yrnode.model.identity import DaemonIdentity, Requester
 from yrnode.model.revision import name_revision
 from yrnode.model.snapshot import Snapshot
-from yrnode.node.operations import operator_requests, targets
-from yrnode.node.operations.apply import ApplyRequest, apply_revision
-from yrnode.node.operations.drill import FaultInjector
-from yrnode.node.operations.rollout import RolloutStep, request_rollout
+from yrnode.node.operator import operator_requests, targets
+from yrnode.node.operator.apply import ApplyRequest, apply_revision
+from yrnode.node.operator.drill import FaultInjector
+from yrnode.node.operator.rollout import RolloutStep, request_rollout
 from yrnode.node.revisions.history import HistoryRequest, describe_revisions
 from yrnode.node.routing.draining import MAX_DRAIN_TIMEOUT_S
 from yrnode.node.supervisor import Supervisor
+from yrnode.programs.specs import list_output_files
 from yrnode.store.errors import StoreError
 from yrnode.telemetry.events import EventLog
 from yrnode.telemetry.metrics import Metrics

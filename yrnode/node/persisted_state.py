@@ -46,7 +46,7 @@ class _SavedGroup(Extensible):
 
 @dataclass(frozen=True)
 class _SavedEtcdData(Extensible):
-    """See `policy.cluster_sync.KnownEtcdData`."""
+    """See `policy.cluster.cluster_sync.KnownEtcdData`."""
 
     etcd_data_id: Name = ""
     restoring: bool = False

@@ -10,6 +10,7 @@ import logging
 import time
 from dataclasses import replace
 
+from yrnode.explain.incidents import fault_reports
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.event import EventType
 from yrnode.model.group import GroupKind, GroupRecord, GroupState
@@ -17,9 +18,8 @@ from yrnode.model.lifecycle import ComponentState
 from yrnode.model.revision import RolloutState
 from yrnode.model.snapshot import ComponentView, GroupView
 from yrnode.node.persisted_state import PersistedState
-from yrnode.node.runtime.component_runner import ComponentRunner, Runners
+from yrnode.node.runner.component_runner import ComponentRunner, Runners
 from yrnode.node.state import NodeState
-from yrnode.policy.incidents import fault_reports
 from yrnode.process import adoption, instance_record, json_file, process_table
 from yrnode.process.instance import Instance
 from yrnode.telemetry.events import EventLog

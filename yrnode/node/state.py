@@ -7,6 +7,7 @@ from collections.abc import Callable, Mapping
 from contextlib import nullcontext
 from dataclasses import dataclass, field, fields, replace
 
+from yrnode.explain.incidents import fault_reports
 from yrnode.model.action import Action, Catch
 from yrnode.model.cause import MAX_DETAIL_LENGTH, Cause, Reason
 from yrnode.model.check_result import CheckHistory, CheckResult
@@ -25,7 +26,7 @@ from yrnode.model.lifecycle import ComponentOperation, ComponentState
 from yrnode.model.memory import MemoryStatus
 from yrnode.model.redaction import Redactor, shorten_text
 from yrnode.model.remedy import Ladder
-from yrnode.model.rendered import RecoverySettings, RevisionView
+from yrnode.model.rendered import RestartSettings, RevisionView
 from yrnode.model.repetition import Repetition
 from yrnode.model.resources import ResourceUse
 from yrnode.model.routing import DrainStatus, RouterStatus
@@ -46,9 +47,8 @@ from yrnode.model.versions import ClusterVersion
 from yrnode.model.weights import WeightStatus
 from yrnode.node import transitions
 from yrnode.node.etcd.rejected_writes import RejectedWrites
-from yrnode.policy import health, operator_requests
-from yrnode.policy.group import phase
-from yrnode.policy.incidents import fault_reports
+from yrnode.policy.cluster import operator_requests
+from yrnode.policy.components import health, phase
 
 
 @dataclass
@@ -69,7 +69,7 @@ class NodeState:
     group_layouts: Mapping[str, GroupLayout] = field(default_factory=dict)
     router_layout: RouterLayout = field(default_factory=RouterLayout)
     names: KnownNames = field(default_factory=KnownNames)
-    settings: RecoverySettings = field(default_factory=RecoverySettings)
+    settings: RestartSettings = field(default_factory=RestartSettings)
 
     # constant
     node_name: str = ""

@@ -8,6 +8,8 @@ import random
 import time
 from dataclasses import dataclass, field
 
+from yrnode.explain.incidents.node_health import build_health
+from yrnode.explain.status.readiness import is_fully_stopped
 from yrnode.model.action import Action
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.event import COMPONENT_EVENTS, EventType
@@ -19,19 +21,17 @@ from yrnode.node.coordination.cluster_sync import ClusterSync
 from yrnode.node.coordination.engine_recovery import EngineMonitors
 from yrnode.node.coordination.group_coordinator import GroupCoordinator
 from yrnode.node.incidents.incident_tracker import IncidentTracker
-from yrnode.node.operations.operator_requests import list_stop_requests
+from yrnode.node.operator.operator_requests import list_stop_requests
 from yrnode.node.revisions.installation import follow_revisions
 from yrnode.node.revisions.revision_sync import RevisionSync
 from yrnode.node.routing.routing import Routing
-from yrnode.node.runtime.runner_set import RunnerSet
-from yrnode.node.runtime.start_tracker import StartTracker
+from yrnode.node.runner.runner_set import RunnerSet
+from yrnode.node.runner.start_tracker import StartTracker
 from yrnode.node.scheduling import compute_delay
 from yrnode.node.state import NodeState
 from yrnode.node.step_errors import StepErrors
 from yrnode.node.warning_events import WarningEvents
-from yrnode.policy.incidents.node_health import build_health
 from yrnode.policy.plan import decide_actions, get_next_deadline
-from yrnode.policy.status.readiness import is_fully_stopped
 from yrnode.telemetry.events import EventLog
 from yrnode.telemetry.metrics import Metrics
 

@@ -13,8 +13,8 @@ from yrnode.model.group import GroupRecord, GroupState
 from yrnode.model.lifecycle import ComponentOperation, get_next_state
 from yrnode.model.snapshot import ComponentView, Failure, GroupView
 from yrnode.model.spec import ComponentSpec
-from yrnode.policy.group.phase import get_ready_since
-from yrnode.policy.restart import FAILURE_RESET_S
+from yrnode.policy.components.phase import get_ready_since
+from yrnode.policy.components.restart import FAILURE_RESET_S
 
 
 def create_check_histories(spec: ComponentSpec) -> Mapping[str, CheckHistory]:

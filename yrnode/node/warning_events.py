@@ -5,15 +5,15 @@ Examples: the node becomes ready, a check fails that does not restart its compon
 
 from __future__ import annotations
 
+from yrnode.explain.status import operation_progress, readiness
 from yrnode.model.cause import HOST_PROBLEMS, Cause, Reason
 from yrnode.model.check_result import CheckStatus
 from yrnode.model.event import EventType
 from yrnode.model.lifecycle import ComponentState
 from yrnode.model.snapshot import ComponentView, Connection, Snapshot
-from yrnode.policy import protocol
-from yrnode.policy.component import get_loss
-from yrnode.policy.excuses import is_explained_by_recovery
-from yrnode.policy.status import operation_progress, readiness
+from yrnode.policy.cluster import protocol
+from yrnode.policy.components.component import get_loss
+from yrnode.policy.ranks.excuses import is_explained_by_recovery
 from yrnode.telemetry.events import EventLog
 
 CHECKED_STATES = (ComponentState.READY, ComponentState.UNHEALTHY)

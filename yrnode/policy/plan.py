@@ -10,11 +10,13 @@ from yrnode.model.cluster import ClusterOperation
 from yrnode.model.group import GroupOperation
 from yrnode.model.lifecycle import ComponentOperation
 from yrnode.model.snapshot import GroupView, Snapshot
-from yrnode.policy import component, operator_requests
-from yrnode.policy.group import decision, engine_recovery
+from yrnode.policy.cluster import operator_requests
+from yrnode.policy.cluster.versions import decide_version_action
+from yrnode.policy.components import component
+from yrnode.policy.group import decision
+from yrnode.policy.ranks import engine_recovery
 from yrnode.policy.revisions.component_revision import decide_rollout_actions
 from yrnode.policy.revisions.withdrawal import decide_withdrawals
-from yrnode.policy.versions import decide_version_action
 
 
 def decide_actions(snapshot: Snapshot, catch: Catch = nullcontext) -> list[Action]:

@@ -9,11 +9,11 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from yrnode.components import datasystem
-from yrnode.components.account import list_missing_capabilities
+from yrnode.host.account import list_missing_capabilities
 from yrnode.model.spec import Account, ComponentSpec
 from yrnode.preflight.finding import Finding, PreflightContext
 from yrnode.process.directories import is_private
+from yrnode.programs.datasystem import worker_spec
 
 NAME = "users"
 DEVICES = Path("/dev")
@@ -77,7 +77,7 @@ def get_user_key(spec: ComponentSpec) -> str:
 def list_required_paths(spec: ComponentSpec) -> Iterator[Path]:
     """The program, its interpreter, the files that its command line names (all of a model), and a rank's NPUs."""
     yield Path(spec.argv[0])
-    yield Path(datasystem.find_sdk_python(spec.argv[:1]))
+    yield Path(worker_spec.find_sdk_python(spec.argv[:1]))
     for argument in spec.argv[1:]:
         path = Path(argument.partition("=")[2] if argument.startswith("--") and "=" in argument else argument)
         if not path.is_absolute() or path in (spec.data_dir, *spec.created_dirs):

@@ -7,10 +7,10 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from yrnode.cleanup import inventory
-from yrnode.components import datasystem
-from yrnode.components.host import Host
+from yrnode.host.host import Host
 from yrnode.preflight.finding import Finding, PreflightContext
 from yrnode.process.launch import InstanceOwner
+from yrnode.programs.datasystem import worker_spec
 
 NAME = "directories"
 MIN_FREE_BYTES = 64 * 1024**2
@@ -54,8 +54,8 @@ def _list_socket_paths(context: PreflightContext) -> Iterator[tuple[str, Path, i
             longest = max(spec.created_dirs, key=lambda directory: len(os.fsencode(directory)))
             yield f"sockets of {spec.name}", longest / _ENGINE_SOCKET, MAX_SOCKET_PATH_BYTES
         if spec.kind == "worker":
-            directory = datasystem.get_socket_dir(spec)
-            limit = datasystem.MAX_SOCKET_DIR_BYTES
+            directory = worker_spec.get_socket_dir(spec)
+            limit = worker_spec.MAX_SOCKET_DIR_BYTES
             yield "the directory of the worker's sockets", directory, limit
 
 

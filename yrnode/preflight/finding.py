@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from enum import Enum
 from pathlib import Path
 
-from yrnode.components.host import Host
+from yrnode.host.host import Host
 from yrnode.model.spec import ComponentSpec
 from yrnode.process.paths import read_text
 

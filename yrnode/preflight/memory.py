@@ -6,12 +6,12 @@ import os
 from collections.abc import Iterable
 
 from yrnode.cleanup import memory
-from yrnode.components.vllm_python import UnknownProgram, find_standby_python
 from yrnode.config.layout import get_devices_per_rank, list_node_servers
 from yrnode.model.memory import MemoryRequirement, MemoryStatus
 from yrnode.model.standby import STANDBY_BYTES
-from yrnode.policy.read_ahead import compute_budget
+from yrnode.policy.ranks.read_ahead import compute_budget
 from yrnode.preflight.finding import Finding, PreflightContext
+from yrnode.programs.vllm.spec.vllm_python import UnknownProgram, find_standby_python
 
 HUGE = "huge pages"
 PLAIN = "memory"

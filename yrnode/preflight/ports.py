@@ -13,7 +13,7 @@ from yrnode.config.layout import get_api_settings
 from yrnode.config.ports import PortUsage, find_possible_overlaps, get_random_mooncake_ports, list_node_ports
 from yrnode.config.yaml import format_key_path
 from yrnode.model.spec import RPC_PORT_PLACEHOLDER
-from yrnode.policy.kv_connectors import KV_TRANSFER_FLAG
+from yrnode.policy.ranks.kv_connectors import KV_TRANSFER_FLAG
 from yrnode.preflight.directories import get_owner
 from yrnode.preflight.finding import UNVERIFIED_ON_HARDWARE, Finding, PreflightContext
 from yrnode.process import instance_token

@@ -16,7 +16,6 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from yrnode.components.vllm_python import locate_word
 from yrnode.model.redaction import shorten_text
 from yrnode.model.spec import NIC_PLACEHOLDER, ComponentSpec
 from yrnode.preflight.accounts import DEVICES
@@ -24,9 +23,11 @@ from yrnode.preflight.command import KILL_WAIT_S, MAX_OUTPUT_BYTES
 from yrnode.process.command_output import OutputTooLong, read_command_output
 from yrnode.process.python_command import build_script_command
 from yrnode.process.spawn import spawn_process
+from yrnode.programs.vllm.spec.vllm_python import locate_word
 
 SANDBOX = Path(__file__).with_name("sandbox.py")
 MAIN = Path(__file__).with_name("probe_main.py")
+PYTHON_PROBE = Path(__file__).with_name("python_probe.py")
 MAX_ERROR_LENGTH = 200
 
 

@@ -5,14 +5,14 @@ from __future__ import annotations
 import os
 from pathlib import Path
 
-from yrnode.components.environment import find_program
-from yrnode.components.host import Host
-from yrnode.components.router import find_program as find_router_program
 from yrnode.config.file_permissions import find_world_writable_files
 from yrnode.config.layout import list_etcd_nodes, list_node_servers
 from yrnode.config.programs import resolve_program
+from yrnode.host.environment import find_program
+from yrnode.host.host import Host
 from yrnode.model.errors import UsageError
 from yrnode.preflight.finding import Finding, PreflightContext
+from yrnode.programs.router.router_spec import find_program as find_router_program
 
 NAME = "programs"
 WRITABLE = "writable programs"

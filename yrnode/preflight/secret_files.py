@@ -7,9 +7,9 @@ import stat
 from collections.abc import Iterator
 from pathlib import Path
 
-from yrnode.components.environment import find_program
 from yrnode.config.cluster import Cluster
 from yrnode.config.file_permissions import find_writers
+from yrnode.host.environment import find_program
 from yrnode.model.redaction import Redactor, find_secret_values
 from yrnode.preflight.finding import Finding
 

@@ -26,7 +26,7 @@ from yrnode.config.group import Group
 from yrnode.config.load import validate_cluster
 from yrnode.config.yaml import KeyPath, parse_yaml
 from yrnode.model.errors import UsageError
-from yrnode.preflight.ascend_versions import CANN_SCRIPTS
+from yrnode.programs.vllm.preflight.ascend_versions import CANN_SCRIPTS
 from yrnode.script_importer import partial_values
 from yrnode.script_importer.cluster_services import ServiceSections
 from yrnode.script_importer.groups import GroupEntry, YamlTable, compare_connector_sizes, group_servers

@@ -21,8 +21,8 @@ from yrnode.model.group import GroupRecord, PhaseReport
 from yrnode.model.revision import CurrentRevision, get_number
 from yrnode.model.versions import ClusterVersion
 from yrnode.store.codec import InvalidValueError, NewerValueError, decode_as, decode_data_id
-from yrnode.store.interface import KeyEvent, KeyValue
 from yrnode.store.keys import ClusterKeys
+from yrnode.store.operations import KeyEvent, KeyValue
 
 log = logging.getLogger("yrnode.store")
 

@@ -11,7 +11,7 @@ from typing import ClassVar
 from yrnode.store import wire
 from yrnode.store.credentials import NO_CREDENTIALS, Credentials
 from yrnode.store.errors import LeaseExpired, RevisionCompacted, StoreUnavailable
-from yrnode.store.interface import Alarm, Compare, KeyEvent, KeyValue, Listing, Op, Status, TxnResult
+from yrnode.store.operations import Alarm, Compare, KeyEvent, KeyValue, Listing, Op, Status, TxnResult
 from yrnode.store.transport import EtcdTransport, WatchMessages, format_error, parse_response
 
 

@@ -10,7 +10,7 @@ from collections.abc import Awaitable, Callable
 from yrnode.store.backoff import Backoff
 from yrnode.store.errors import StoreError
 from yrnode.store.etcd import Store
-from yrnode.store.interface import StartTask
+from yrnode.store.operations import StartTask
 
 _log = logging.getLogger(__name__)
 _MIN_RETRY_DELAY_S = 0.05

@@ -10,8 +10,8 @@ from yrnode.model.cluster import ClusterState
 from yrnode.model.revision import CurrentRevision, Revision, get_number
 from yrnode.store import codec
 from yrnode.store.etcd import Store
-from yrnode.store.interface import Delete, KeyValue, Put, mod_is
 from yrnode.store.keys import ClusterKeys
+from yrnode.store.operations import Delete, KeyValue, Put, mod_is
 
 KEPT_REVISIONS = 20
 """Apart from those that are in use."""

@@ -12,7 +12,7 @@ from typing import Any
 from yrnode.store.backoff import Backoff
 from yrnode.store.errors import ResponseTooLong, RevisionCompacted, StoreClosed, StoreError, StoreUnavailable
 from yrnode.store.etcd import Store, WatchStream
-from yrnode.store.interface import KeyEvent, KeyValue, Listing, StartTask
+from yrnode.store.operations import KeyEvent, KeyValue, Listing, StartTask
 from yrnode.store.wire import Fingerprint
 
 _log = logging.getLogger(__name__)

@@ -10,8 +10,8 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Generic, TypeVar
 
-from yrnode.store.interface import Alarm, Compare, Get, KeyEvent, KeyValue, Listing, Op, Put, Status, TxnResult
 from yrnode.store.keys import get_range_end
+from yrnode.store.operations import Alarm, Compare, Get, KeyEvent, KeyValue, Listing, Op, Put, Status, TxnResult
 
 Json = Mapping[str, Any]
 MALFORMED = (LookupError, TypeError, ValueError, AttributeError, ArithmeticError, RecursionError)

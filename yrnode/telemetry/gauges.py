@@ -15,6 +15,13 @@ from pathlib import Path
 
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 
+from yrnode.explain.incidents import outlook
+from yrnode.explain.incidents.low_resources import list_present_uses
+from yrnode.explain.incidents.overview import build_overview
+from yrnode.explain.incidents.service import ServiceState
+from yrnode.explain.status import readiness
+from yrnode.explain.status.cache_stats import DEFAULT_WINDOW_S, CacheHistory, CacheUse, list_cache_stats
+from yrnode.explain.status.node_differences import compare_nodes
 from yrnode.model.cause import Reason
 from yrnode.model.check_result import CheckHistory, CheckStatus
 from yrnode.model.flag_check import FlagResult
@@ -24,17 +31,10 @@ from yrnode.model.lifecycle import ComponentState, Tier
 from yrnode.model.rank_start import StartOutcome
 from yrnode.model.revision import get_number
 from yrnode.model.snapshot import ComponentView, GroupView, Snapshot
-from yrnode.policy import component
+from yrnode.policy.components import component
 from yrnode.policy.group import prerequisites
-from yrnode.policy.incidents import outlook
-from yrnode.policy.incidents.low_resources import list_present_uses
-from yrnode.policy.incidents.overview import build_overview
-from yrnode.policy.incidents.service import ServiceState
 from yrnode.policy.revisions.current import choose_current
 from yrnode.policy.revisions.report import list_target_statuses
-from yrnode.policy.status import readiness
-from yrnode.policy.status.cache_stats import DEFAULT_WINDOW_S, CacheHistory, CacheUse, list_cache_stats
-from yrnode.policy.status.node_differences import compare_nodes
 
 MAX_PENDING_KEYS = 10
 GAUGES = {

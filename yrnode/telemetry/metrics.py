@@ -11,12 +11,12 @@ from prometheus_client import CollectorRegistry, Counter, Histogram, disable_cre
 
 from yrnode.config.certificates import read_expiry
 from yrnode.deprecated.metrics import add_deprecated_metrics
+from yrnode.explain.status import restart_timing
+from yrnode.explain.status.cache_stats import CacheHistory
 from yrnode.model.cause import Reason
 from yrnode.model.layout import CACHE_GROUP
 from yrnode.model.lifecycle import Tier
 from yrnode.model.snapshot import Snapshot
-from yrnode.policy.status import recovery
-from yrnode.policy.status.cache_stats import CacheHistory
 from yrnode.telemetry.exposition import Exposition
 from yrnode.telemetry.gauges import Gauges
 from yrnode.threads import Lane
@@ -64,7 +64,7 @@ class Metrics:
         """May be called from any thread."""
         self._leftovers.labels(self._node, component, tier, kind).inc(count)
 
-    def observe_recoveries(self, steps: Sequence[recovery.RecoveryStep], snapshot: Snapshot) -> None:
+    def observe_recoveries(self, steps: Sequence[restart_timing.RecoveryStep], snapshot: Snapshot) -> None:
         for step in steps:
             group_tier = Tier.CACHE if step.group == CACHE_GROUP else Tier.ENGINE
             tier = snapshot.components[step.component].tier if step.component else group_tier

@@ -16,7 +16,6 @@ from tests.simulation.processes import GROUP
 from tests.simulation.recovery.engines import SimulatedEngines
 from tests.simulation.simulated_cluster import SimulatedCluster
 from tests.simulation.simulated_node import SimulatedNode
-from yrnode.components.fault_tolerance import build_instruction
 from yrnode.model.action import Action
 from yrnode.model.check_result import fail, ok
 from yrnode.model.cluster import ClusterState
@@ -24,8 +23,9 @@ from yrnode.model.engine_recovery import EnginePoll, EngineRecovery, EngineState
 from yrnode.model.group import GroupOperation, GroupRecord
 from yrnode.model.snapshot import GroupView, Snapshot
 from yrnode.node.state import NodeState
-from yrnode.policy import operator_requests, protocol
-from yrnode.policy.group import engine_recovery
+from yrnode.policy.cluster import operator_requests, protocol
+from yrnode.policy.ranks import engine_recovery
+from yrnode.programs.vllm.client.fault_tolerance import build_instruction
 
 POLL_PERIOD_S = 1.0
 LIMIT_MARGIN_S = 20.0

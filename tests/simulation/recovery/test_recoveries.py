@@ -18,7 +18,7 @@ from yrnode.model.cause import Cause, Reason
 from yrnode.model.check_result import ok
 from yrnode.model.engine_recovery import EngineState
 from yrnode.model.snapshot import GroupView, Snapshot
-from yrnode.policy.group import engine_recovery
+from yrnode.policy.ranks import engine_recovery
 
 pytestmark = pytest.mark.timeout(600)
 

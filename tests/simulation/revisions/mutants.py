@@ -16,8 +16,9 @@ from yrnode.model.action import Action
 from yrnode.model.cluster import OperatorRequest
 from yrnode.model.snapshot import GroupView, Snapshot
 from yrnode.node.state import NodeState
-from yrnode.policy import component, plan
-from yrnode.policy.revisions import assignment, group_revision, start_blockers, trial
+from yrnode.policy import plan
+from yrnode.policy.components import component, start_blockers
+from yrnode.policy.revisions import assignment, group_revision, trial
 
 
 def inject(*changes: Change) -> Callable[[int], object]:

@@ -22,11 +22,11 @@ from yrnode.model.lifecycle import ComponentOperation
 from yrnode.model.rendered import RenderedRevision, RevisionView
 from yrnode.model.revision import Revision, RevisionCheck, get_number
 from yrnode.model.snapshot import Snapshot
-from yrnode.node.operations.apply import CONFIRM_ATTEMPTS, CONFIRM_DELAY_S
+from yrnode.node.operator.apply import CONFIRM_ATTEMPTS, CONFIRM_DELAY_S
 from yrnode.node.revisions import installation
 from yrnode.node.revisions.files import SavedRevisions
 from yrnode.node.state import NodeState
-from yrnode.policy import cluster_sync, operator_requests
+from yrnode.policy.cluster import cluster_sync, operator_requests
 from yrnode.policy.revisions import current as policy
 from yrnode.policy.revisions.report import build_revision_report
 

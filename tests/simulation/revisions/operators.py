@@ -11,8 +11,8 @@ from tests.simulation.revisions.node import RevisionNode, Task
 from tests.simulation.revisions.steps import Step
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.errors import RequestRejected, UsageError
-from yrnode.node.operations import operator_requests
-from yrnode.node.operations.rollout import RolloutStep, request_rollout
+from yrnode.node.operator import operator_requests
+from yrnode.node.operator.rollout import RolloutStep, request_rollout
 from yrnode.policy.revisions.report import RolloutProgress, list_target_statuses
 
 POLL_S, MAX_POLLS = 4.0, 40

@@ -1,4 +1,4 @@
-/* The advice of policy/incidents/advice.py in Chinese, by kind and with the same placeholders. */
+/* The advice of explain/incidents/advice.py in Chinese, by kind and with the same placeholders. */
 const ADVICE_ZH = {
   "exited": "无需处理：将自动重启；日志位于 {node}。",
   "check-failed": "无需处理：将自动重启；日志位于 {node}。",
@@ -75,7 +75,7 @@ const NOTICES_ZH = {
   "unused": "{nodes} 可以关机：修订版本 {current} 和各组均已不再使用；以下命令只能在相应节点上执行。",
 };
 
-/* The same for policy/incidents/repetition_advice.py. */
+/* The same for explain/incidents/repetition_advice.py. */
 const PATTERNS_ZH = {
   "time-of-day": "均发生在不同日期的 {value} 前后",
   "device": "同一设备出错：{value}",

@@ -25,14 +25,15 @@ from yrnode.node import background
 from yrnode.node.coordination.node_registrar import NodeRegistrar
 from yrnode.node.persisted_state import PersistedState, describe_save_error
 from yrnode.node.state import NodeState
-from yrnode.policy import cache, cluster_sync
+from yrnode.policy.cluster import cluster_sync
+from yrnode.policy.components import cache
 from yrnode.policy.group import prerequisites
 from yrnode.store import cluster, codec
 from yrnode.store.datasystem import DatasystemKeys
 from yrnode.store.errors import StoreError
 from yrnode.store.etcd import Store
-from yrnode.store.interface import Compare, Delete, Get, KeyEvent, Op, Put, absent, mod_is, not_put_since, value_is
 from yrnode.store.keys import ClusterKeys
+from yrnode.store.operations import Compare, Delete, Get, KeyEvent, Op, Put, absent, mod_is, not_put_since, value_is
 from yrnode.store.watch import Watch
 from yrnode.telemetry.events import EventLog
 

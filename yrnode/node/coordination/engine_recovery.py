@@ -11,10 +11,6 @@ from dataclasses import replace
 
 import aiohttp
 
-from yrnode.checks.completion import ModelServer, create_server
-from yrnode.checks.handshake import NotTested
-from yrnode.components.fault_tolerance import FaultToleranceClient, build_instruction
-from yrnode.components.vllm import create_model_server
 from yrnode.config.arguments import merge_node_args
 from yrnode.config.cluster import Cluster
 from yrnode.config.layout import list_group_backends
@@ -28,7 +24,11 @@ from yrnode.node import background
 from yrnode.node.coordination.group_coordinator import find_unused_port
 from yrnode.node.coordination.prefill_servers import list_ready_prefill_servers
 from yrnode.node.state import NodeState
-from yrnode.policy.group import engine_recovery
+from yrnode.policy.ranks import engine_recovery
+from yrnode.programs.vllm.client.completion import ModelServer, create_server
+from yrnode.programs.vllm.client.fault_tolerance import FaultToleranceClient, build_instruction
+from yrnode.programs.vllm.client.handshake import NotTested
+from yrnode.programs.vllm.spec.rank_spec import create_model_server
 from yrnode.store.backoff import run_with_timeout
 
 HEALTHY_PERIOD_S = 0.5
@@ -37,7 +37,7 @@ TEST_PERIOD_S = 0.3
 
 
 class EngineMonitor:
-    """For one generation of one group. Each decision is that of `policy/group/engine_recovery.py`."""
+    """For one generation of one group. Each decision is that of `policy/ranks/engine_recovery.py`."""
 
     def __init__(
         self, name: str, node_state: NodeState, get_cluster: Callable[[], Cluster], http: aiohttp.ClientSession

@@ -14,6 +14,7 @@ from yrnode.config.layout import (
     get_head_node,
 )
 from yrnode.config.ports import list_node_ports
+from yrnode.explain.incidents.culprit import describe_culprits
 from yrnode.model.action import Action
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.cluster import ClusterOperation
@@ -23,12 +24,11 @@ from yrnode.model.revision import RolloutOperation, RolloutState, name_revision
 from yrnode.model.snapshot import GroupView
 from yrnode.node.coordination.cluster_sync import ClusterSync
 from yrnode.node.coordination.node_registrar import NodeRegistrar
-from yrnode.node.operations import operator_requests
+from yrnode.node.operator import operator_requests
 from yrnode.node.persisted_state import PersistedState, describe_save_error
 from yrnode.node.state import NodeState
 from yrnode.node.warning_events import WarningEvents
-from yrnode.policy.group.engine_recovery import describe_step
-from yrnode.policy.incidents.culprit import describe_culprits
+from yrnode.policy.ranks.engine_recovery import describe_step
 from yrnode.telemetry.events import EventLog
 
 SAVE_RETRY_S = 5.0

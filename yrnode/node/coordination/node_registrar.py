@@ -18,6 +18,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import replace
 from pathlib import Path
 
+from yrnode.explain.incidents import node_health
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.check_result import fail, ok
 from yrnode.model.cluster import NodeRegistration
@@ -27,14 +28,13 @@ from yrnode.model.remedy import LadderReport
 from yrnode.node import background
 from yrnode.node.node_checks import record_node_check
 from yrnode.node.state import NodeState
-from yrnode.policy.cluster_sync import LEASE_TTL_S
-from yrnode.policy.incidents import node_health
+from yrnode.policy.cluster.cluster_sync import LEASE_TTL_S
 from yrnode.process import process_table
 from yrnode.store import codec
 from yrnode.store.errors import StoreError
 from yrnode.store.etcd import Store
-from yrnode.store.interface import Compare, KeyValue, Put, mod_is
 from yrnode.store.lease import PersistentLease
+from yrnode.store.operations import Compare, KeyValue, Put, mod_is
 from yrnode.telemetry.events import EventLog
 
 log = logging.getLogger("yrnode.node")

@@ -6,14 +6,14 @@ import time
 from collections.abc import Sequence
 from dataclasses import replace
 
-from yrnode.checks.completion import ModelServer
-from yrnode.components.decode_ranks import is_decode_group, list_prefill_backends
-from yrnode.components.vllm import create_model_server
 from yrnode.config.cluster import Cluster
 from yrnode.config.layout import list_group_backends
 from yrnode.model.routing import Backend, Desired
 from yrnode.node.state import NodeState
-from yrnode.policy.backends import evaluate_backends
+from yrnode.policy.routing.backends import evaluate_backends
+from yrnode.programs.vllm.client.completion import ModelServer
+from yrnode.programs.vllm.spec.decode_ranks import is_decode_group, list_prefill_backends
+from yrnode.programs.vllm.spec.rank_spec import create_model_server
 
 
 def list_ready_prefill_servers(node_state: NodeState, cluster: Cluster, group: str) -> list[ModelServer]:

@@ -9,17 +9,17 @@ import uuid
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import replace
 
-from yrnode.checks.etcd import build_alarm_commands, format_alarms
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.event import EventType
 from yrnode.model.snapshot import Failure, WriteRejection
 from yrnode.node.etcd.rejected_writes import build_grant_commands
 from yrnode.node.scheduling import compute_delay
 from yrnode.node.state import NodeState
+from yrnode.programs.etcd.member_checks import build_alarm_commands, format_alarms
 from yrnode.store import codec
 from yrnode.store.errors import StoreError, StoreRejected
 from yrnode.store.etcd import Store
-from yrnode.store.interface import KeyValue, Put, mod_is
+from yrnode.store.operations import KeyValue, Put, mod_is
 from yrnode.telemetry.events import EventLog
 
 PERIOD_S = 1.0

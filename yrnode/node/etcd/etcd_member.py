@@ -1,4 +1,4 @@
-"""Prepare the start of this node's etcd member: take the steps that `yrnode.policy.etcd_member` decides on.
+"""Prepare the start of this node's etcd member: take the steps of `policy/components/etcd_member.py`.
 
 Example: node c has lost its data while a and b were running. Its old entry is removed from etcd's member list, a new
 one is added, and etcd starts as a new member. A single member starts with its data, unless they are empty.
@@ -17,7 +17,6 @@ from dataclasses import replace
 from typing import Any
 
 from yrnode.checks.check_context import CheckContext
-from yrnode.cleanup import etcd_data_dir, etcd_wal
 from yrnode.config.cluster import Cluster
 from yrnode.config.layout import get_etcd_client_urls, get_etcd_peer_urls, get_node_directories
 from yrnode.model.cause import Cause, Reason
@@ -34,8 +33,9 @@ from yrnode.model.layout import ETCD_COMPONENT
 from yrnode.model.lifecycle import ComponentState
 from yrnode.model.snapshot import ComponentView
 from yrnode.node.state import NodeState
-from yrnode.policy import etcd_member as policy
+from yrnode.policy.components import etcd_member as policy
 from yrnode.process import json_file
+from yrnode.programs.etcd import etcd_data_dir, etcd_wal
 from yrnode.store import codec
 from yrnode.store.connect import connect, load_credentials
 from yrnode.store.errors import StoreError

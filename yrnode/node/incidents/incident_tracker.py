@@ -6,18 +6,18 @@ from collections import deque
 from collections.abc import Sequence
 from dataclasses import replace
 
+from yrnode.explain.incidents import history, open_incidents, service
+from yrnode.explain.incidents.culprit import describe_culprits
+from yrnode.explain.incidents.neighbours import is_needed_for_repetitions
+from yrnode.explain.incidents.repetition import find_repetitions
+from yrnode.explain.status import restart_timing
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.event import EventType
 from yrnode.model.incident import Affected, IncidentSummary
 from yrnode.model.snapshot import Snapshot
 from yrnode.model.units import format_time_span
 from yrnode.node.state import NodeState
-from yrnode.policy.incidents import history, open_incidents, service
-from yrnode.policy.incidents.culprit import describe_culprits
-from yrnode.policy.incidents.neighbours import is_needed_for_repetitions
-from yrnode.policy.incidents.repetition import find_repetitions
-from yrnode.policy.operator_requests import get_group_record
-from yrnode.policy.status import recovery
+from yrnode.policy.cluster.operator_requests import get_group_record
 from yrnode.telemetry.events import EventLog
 
 MAX_KEPT_EVENTS = 1000
@@ -34,7 +34,7 @@ class IncidentTracker:
         self._merged: set[str] = set()
         self._recovering: set[str] = set()
         """The incidents whose group recovers inside its engines."""
-        self._recoveries = recovery.RecoveryState()
+        self._recoveries = restart_timing.RecoveryState()
         self._phases: dict[str, dict[str, float]] = {}
         """By incident and phase: when it was reached, in monotonic seconds."""
         self._kept = deque(events.read_earlier_events(MAX_KEPT_EVENTS, is_needed_for_repetitions), MAX_KEPT_EVENTS)
@@ -46,7 +46,7 @@ class IncidentTracker:
             if affected.node == node_state.node_name == summary.incident.origin
         }
 
-    def update_incidents(self, snapshot: Snapshot) -> list[recovery.RecoveryStep]:
+    def update_incidents(self, snapshot: Snapshot) -> list[restart_timing.RecoveryStep]:
         """Called on each reconcile. Return the phases of recoveries that were reached since the previous one."""
         state = self._node_state
         state.component_incidents = open_incidents.update_component_incidents(snapshot, self._events.last_seq + 1)
@@ -59,7 +59,7 @@ class IncidentTracker:
         for name, summary in current.items():
             if name not in self._merged:
                 self._record_open(name, summary, snapshot)
-        self._recoveries, steps = recovery.track_recoveries(self._recoveries, snapshot)
+        self._recoveries, steps = restart_timing.track_recoveries(self._recoveries, snapshot)
         self._record_phases(steps, snapshot.now)
         self._record_engine_recoveries(snapshot)
         for name in [name for name in self._open if name not in current]:
@@ -101,7 +101,7 @@ class IncidentTracker:
             event = EventType.INCIDENT_CORRECTED if known else EventType.INCIDENT_OPENED
             self._events.emit(name, event, Cause(first.reason, text, first.detail), incident=summary)
 
-    def _record_phases(self, steps: Sequence[recovery.RecoveryStep], now: float) -> None:
+    def _record_phases(self, steps: Sequence[restart_timing.RecoveryStep], now: float) -> None:
         """After a failed attempt, the phases of the last one count."""
         for step in steps:
             target = Affected(step.group) if step.group else Affected(step.component, self._node_state.node_name)

@@ -7,14 +7,14 @@ import time
 from collections.abc import Sequence
 from dataclasses import replace
 
+from yrnode.explain.incidents import low_resources
+from yrnode.explain.incidents.neighbours import NODE
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.event import EventType
 from yrnode.model.lifecycle import RUNNING
 from yrnode.model.resources import ResourceUse
 from yrnode.node.incidents.resource_readings import RunningInstance, read_resources
 from yrnode.node.state import NodeState
-from yrnode.policy.incidents import low_resources
-from yrnode.policy.incidents.neighbours import NODE
 from yrnode.process.control_group import ControlGroup
 from yrnode.telemetry.events import EventLog
 

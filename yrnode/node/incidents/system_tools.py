@@ -9,9 +9,9 @@ import re
 import time
 from collections.abc import Collection, Mapping
 
-from yrnode.preflight import npus
 from yrnode.preflight.command import run_command, run_commands
-from yrnode.preflight.npu_smi import parse_npu_info
+from yrnode.programs.vllm.preflight import npus
+from yrnode.programs.vllm.preflight.npu_smi import parse_npu_info
 
 MAX_KERNEL_LINES = 5000
 _UPTIME = re.compile(r"\[\s*(\d+\.\d+)\]")

@@ -8,7 +8,6 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Annotated
 
-from yrnode.components.known_secrets import create_redactor
 from yrnode.config.diff import diff_clusters, format_config_change
 from yrnode.interface.doc import Doc
 from yrnode.model.errors import UsageError
@@ -16,6 +15,7 @@ from yrnode.model.limits import Count
 from yrnode.model.revision import Revision
 from yrnode.node.revisions.library import RevisionLibrary
 from yrnode.node.revisions.revision_sync import RevisionSync
+from yrnode.programs.known_secrets import create_redactor
 from yrnode.store.errors import StoreError
 
 if TYPE_CHECKING:

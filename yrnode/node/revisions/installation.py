@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import replace
 
-from yrnode.components.datasystem import WORKER_COMPONENT
 from yrnode.model.check_result import CheckHistory
 from yrnode.model.cluster import KnownNames
 from yrnode.model.group import GroupKind
@@ -15,10 +14,11 @@ from yrnode.model.rendered import RenderedRevision
 from yrnode.model.revision import RolloutState
 from yrnode.model.snapshot import ComponentView, GroupView, Snapshot
 from yrnode.node.state import NodeState
+from yrnode.policy.cluster.operator_requests import ALL_TARGETS
 from yrnode.policy.group.decision import create_first_record
-from yrnode.policy.operator_requests import ALL_TARGETS
 from yrnode.policy.revisions import assignment
 from yrnode.policy.revisions.changed_checks import get_limits, postpone_limits
+from yrnode.programs.datasystem.worker_spec import WORKER_COMPONENT
 
 
 def set_current_revision(state: NodeState, current: str, rendered: Mapping[str, RenderedRevision]) -> None:

@@ -6,7 +6,6 @@ from collections.abc import Mapping
 from concurrent.futures import Future
 
 from yrnode import threads
-from yrnode.components.known_secrets import KnownSecrets
 from yrnode.config.cluster import Cluster
 from yrnode.config.fixed_keys import merge_current_keys
 from yrnode.config.layout import list_router_groups
@@ -16,6 +15,7 @@ from yrnode.model.rendered import RenderedRevision
 from yrnode.node.revisions.files import RevisionFiles, SavedRevisions
 from yrnode.node.revisions.rendering import LoadedRevision, Renderer
 from yrnode.node.state import NodeState
+from yrnode.programs.known_secrets import KnownSecrets
 from yrnode.threads import Lane
 
 

@@ -6,12 +6,6 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
-from yrnode.components import environment
-from yrnode.components.block_format import compute_block_format
-from yrnode.components.check_settings import reject_unknown_checks
-from yrnode.components.datasystem import WORKER_COMPONENT
-from yrnode.components.host import Host
-from yrnode.components.specs import build_specs
 from yrnode.config import layout
 from yrnode.config.cluster import Cluster
 from yrnode.config.file_permissions import find_world_writable_files
@@ -28,12 +22,18 @@ from yrnode.config.target_settings import (
     diff_target_settings,
     select_target_settings,
 )
+from yrnode.host import environment
+from yrnode.host.host import Host
 from yrnode.model.errors import UsageError
 from yrnode.model.layout import CACHE_GROUP, ETCD_COMPONENT, ROUTER, GroupLayout
-from yrnode.model.rendered import RecoverySettings, RenderedRevision
+from yrnode.model.rendered import RenderedRevision, RestartSettings
 from yrnode.model.revision import Revision, name_revision
 from yrnode.model.versions import SECOND_VERSION, is_before
 from yrnode.policy.group.coupling import resolve_coupled_groups
+from yrnode.programs.check_settings import reject_unknown_checks
+from yrnode.programs.datasystem.worker_spec import WORKER_COMPONENT
+from yrnode.programs.specs import build_specs
+from yrnode.programs.vllm.spec.block_format import compute_block_format
 
 
 @dataclass(frozen=True)
@@ -124,7 +124,7 @@ def render_layouts(loaded: LoadedRevision, current: LoadedRevision) -> RenderedR
         build_router_layout(cluster),
         {target: diff_target_settings(old.get(target, {}), new.get(target, {})) for target in old | new},
         _list_component_nodes(cluster, nodes),
-        RecoverySettings(
+        RestartSettings(
             restarts.max_delay,
             restarts.group_max_delay,
             restarts.limit,

@@ -9,7 +9,6 @@ from collections.abc import Callable, Iterable, Mapping
 from dataclasses import replace
 
 from yrnode import __version__
-from yrnode.components.known_secrets import find_secret_comment, find_secret_key
 from yrnode.config.cluster import Cluster
 from yrnode.config.fixed_keys import list_fixed_changes
 from yrnode.model.cause import Cause, Reason
@@ -25,6 +24,7 @@ from yrnode.node.revisions.library import RevisionLibrary
 from yrnode.node.revisions.rendering import LoadedRevision
 from yrnode.node.revisions.validation import RevisionValidator
 from yrnode.policy.revisions import current as policy
+from yrnode.programs.known_secrets import find_secret_comment, find_secret_key
 from yrnode.store import codec
 from yrnode.store.backoff import run_with_timeout
 from yrnode.store.errors import StoreError

@@ -12,7 +12,6 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from yrnode import __version__
-from yrnode.components.known_secrets import KnownSecrets
 from yrnode.config.cluster import Cluster
 from yrnode.config.fixed_keys import merge_current_keys
 from yrnode.config.layout import get_node_directories
@@ -28,6 +27,7 @@ from yrnode.node.revisions.installation import install_saved_revisions
 from yrnode.node.revisions.library import RevisionLibrary
 from yrnode.node.revisions.rendering import LoadedRevision, Renderer
 from yrnode.node.state import NodeState
+from yrnode.programs.known_secrets import KnownSecrets
 
 WaitForMount = Callable[[str, Path], None]
 

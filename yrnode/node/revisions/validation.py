@@ -20,7 +20,7 @@ from yrnode.node import background
 from yrnode.node.revisions.library import RevisionLibrary
 from yrnode.policy.revisions.current import choose_current
 from yrnode.preflight.finding import PreflightContext
-from yrnode.preflight.runner import find_revision_problem
+from yrnode.programs.host_checks import find_revision_problem
 from yrnode.store.backoff import run_with_timeout
 from yrnode.telemetry.events import EventLog
 from yrnode.threads import Lane
@@ -143,6 +143,6 @@ class RevisionValidator:
 
 def _check_flags(new: ComponentSpec, running: ComponentSpec | None) -> FlagCheck:
     # Imported here, because the daemon does not need it for its start.
-    from yrnode.preflight.vllm_flags import check_flags
+    from yrnode.programs.vllm.preflight.vllm_flags import check_flags
 
     return check_flags(new, running)

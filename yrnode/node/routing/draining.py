@@ -11,8 +11,6 @@ import time
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
-from yrnode.checks.engine_metrics import count_unfinished_requests
-from yrnode.components.routers.base import RouterError, RouterUnreachable
 from yrnode.config.layout import list_group_backends, list_node_groups
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.errors import UsageError
@@ -21,15 +19,17 @@ from yrnode.model.identity import Requester
 from yrnode.model.routing import Backend, DrainStatus
 from yrnode.node import background
 from yrnode.node.coordination.group_coordinator import GroupCoordinator
-from yrnode.node.operations import operator_requests
+from yrnode.node.operator import operator_requests
 from yrnode.node.routing.router_access import RouterAccess
-from yrnode.policy.backends import find_drain_end
-from yrnode.policy.operator_requests import (
+from yrnode.policy.cluster.operator_requests import (
     choose_draining_node,
     find_draining_groups,
     find_draining_nodes,
     get_group_record,
 )
+from yrnode.policy.routing.backends import find_drain_end
+from yrnode.programs.router.router_api import RouterError, RouterUnreachable
+from yrnode.programs.vllm.client.engine_metrics import count_unfinished_requests
 
 if TYPE_CHECKING:
     from yrnode.interface.control import DrainImpactJson

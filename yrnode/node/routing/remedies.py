@@ -1,4 +1,4 @@
-"""Keep the state of the ladder of remedies (`policy/ladder.py`), and publish this node's part of it."""
+"""Keep the state of the ladder of remedies (`policy/routing/ladder.py`), and publish this node's part of it."""
 
 from __future__ import annotations
 
@@ -11,8 +11,8 @@ from yrnode.model.remedy import LadderReport
 from yrnode.model.snapshot import Snapshot
 from yrnode.node.coordination.group_coordinator import SAVE_RETRY_S, GroupCoordinator
 from yrnode.node.persisted_state import describe_save_error
-from yrnode.policy.ladder import decide_change
-from yrnode.policy.route import list_answering_groups
+from yrnode.policy.routing.ladder import decide_change
+from yrnode.policy.routing.route import list_answering_groups
 
 TARGET = "service"
 """Of the events."""

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import aiohttp
 
-from yrnode.components.router import create_client
 from yrnode.config.cluster import Cluster
 from yrnode.config.layout import list_backends
 from yrnode.model.routing import Backend
 from yrnode.node.revisions.library import RevisionLibrary
+from yrnode.programs.router.router_spec import create_client
 
 
 class RouterAccess:

@@ -7,8 +7,6 @@ import contextlib
 import time
 from dataclasses import dataclass, replace
 
-from yrnode.components.router import NAME as ROUTER
-from yrnode.components.routers.base import RouterClient, RouterError
 from yrnode.config.layout import get_router_url
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.event import EventType
@@ -18,7 +16,9 @@ from yrnode.model.snapshot import Snapshot
 from yrnode.node.routing.router_access import RouterAccess
 from yrnode.node.routing.router_backends import ObservedBackends
 from yrnode.node.state import NodeState
-from yrnode.policy.backends import BackendChange, Operation, evaluate_backends, plan_changes
+from yrnode.policy.routing.backends import BackendChange, Operation, evaluate_backends, plan_changes
+from yrnode.programs.router.router_api import RouterClient, RouterError
+from yrnode.programs.router.router_spec import NAME as ROUTER
 from yrnode.store.http_transport import run_with_timeout
 from yrnode.telemetry.events import EventLog
 

@@ -10,8 +10,6 @@ import asyncio
 import logging
 import time
 
-from yrnode.components.router import NAME as ROUTER
-from yrnode.components.routers.base import RouterClient, RouterError
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.event import EventType
 from yrnode.model.lifecycle import RUNNING
@@ -23,6 +21,8 @@ from yrnode.node.routing.draining import Draining
 from yrnode.node.routing.remedies import Remedies
 from yrnode.node.routing.router_access import RouterAccess
 from yrnode.node.routing.router_reconciler import RouterReconciler
+from yrnode.programs.router.router_api import RouterClient, RouterError
+from yrnode.programs.router.router_spec import NAME as ROUTER
 
 log = logging.getLogger("yrnode.node")
 

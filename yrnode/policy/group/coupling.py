@@ -12,7 +12,7 @@ from dataclasses import replace
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.group import GroupRecord, GroupState
 from yrnode.model.snapshot import GroupView, Snapshot
-from yrnode.policy import operator_requests
+from yrnode.policy.cluster import operator_requests
 
 
 def build_records(group: GroupView, record: GroupRecord, snapshot: Snapshot) -> dict[str, GroupRecord]:

@@ -23,27 +23,20 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from yrnode.explain.incidents import culprit, group_incident
 from yrnode.model.action import Action
 from yrnode.model.cause import HOST_PROBLEMS, Cause, Reason
 from yrnode.model.cluster import StoredRecord
 from yrnode.model.engine_recovery import EngineRecovery
 from yrnode.model.group import GroupKind, GroupOperation, GroupRecord, GroupState, Phase
 from yrnode.model.snapshot import GroupView, Snapshot
-from yrnode.policy import (
-    cache,
-    cluster_sync,
-    component,
-    operator_requests,
-    protocol,
-    remedy_steps,
-    restart,
-    stall_limit,
-)
-from yrnode.policy.group import coupling, engine_recovery, phase, prerequisites, serving
-from yrnode.policy.incidents import culprit, group_incident
+from yrnode.policy.cluster import cluster_sync, operator_requests, protocol
+from yrnode.policy.cluster.versions import find_lowest_version
+from yrnode.policy.components import cache, component, phase, remedy_steps, restart
+from yrnode.policy.group import coupling, prerequisites, serving
+from yrnode.policy.ranks import engine_recovery, stall_limit
 from yrnode.policy.revisions import group_revision, trial
 from yrnode.policy.revisions.withdrawal import is_serving
-from yrnode.policy.versions import find_lowest_version
 
 PROGRESS_DELAY_S = 0.5
 """`stopping` and `starting` are published only if they last this long. No node waits for them, and every node has to

@@ -10,7 +10,8 @@ from yrnode.model.cluster import ClusterState
 from yrnode.model.group import GroupKind, Phase, PhaseReport
 from yrnode.model.lifecycle import ComponentState
 from yrnode.model.snapshot import GroupView, Snapshot
-from yrnode.policy import component, protocol
+from yrnode.policy.cluster import protocol
+from yrnode.policy.components import component
 
 _WITHOUT_PROCESS = frozenset({Phase.CLEAN, Phase.STOPPED, Phase.FAILED})
 

@@ -14,9 +14,10 @@ from dataclasses import replace
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.lifecycle import IN_SERVICE, RUNNING, ComponentState
 from yrnode.model.snapshot import ComponentView, Connection, GroupView, NodeAbsence, Snapshot
-from yrnode.policy import cluster_sync, component, memory, mounts
-from yrnode.policy.group.engine_recovery import get_tolerant_ranks
-from yrnode.policy.group.phase import BEFORE_READY
+from yrnode.policy.cluster import cluster_sync
+from yrnode.policy.components import component, memory, mounts
+from yrnode.policy.components.phase import BEFORE_READY
+from yrnode.policy.ranks.engine_recovery import get_tolerant_ranks
 
 NODE_LOST_AFTER_S = 2.0 * cluster_sync.LEASE_TTL_S
 """How long a node's registration must be missing, if its ports refuse connections."""

@@ -9,7 +9,7 @@ from yrnode.model.layout import ETCD_COMPONENT, ROUTER, ROUTER_PROCESS
 from yrnode.model.lifecycle import WITH_PROCESS, ComponentState
 from yrnode.model.revision import RolloutState
 from yrnode.model.snapshot import ComponentView, Snapshot
-from yrnode.policy.operator_requests import find_requested_rollouts, get_group_record, is_stopped
+from yrnode.policy.cluster.operator_requests import find_requested_rollouts, get_group_record, is_stopped
 from yrnode.policy.revisions.current import list_component_rollouts
 from yrnode.policy.revisions.joined_groups import get_group_rollout
 

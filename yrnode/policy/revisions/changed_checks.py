@@ -13,7 +13,7 @@ from dataclasses import replace
 from yrnode.model.check_result import CheckResult, CheckStatus
 from yrnode.model.snapshot import ComponentView
 from yrnode.model.spec import SWITCHED_OFF, CheckLimits, CheckSpec, ComponentSpec
-from yrnode.policy.stall_limit import STALL_PERIODS
+from yrnode.policy.ranks.stall_limit import STALL_PERIODS
 
 TIMEOUT_SHARE = 0.5
 """A result has to arrive within this share of the new timeout. Some checks give a request no more."""

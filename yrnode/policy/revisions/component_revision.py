@@ -13,7 +13,7 @@ from yrnode.model.cause import Cause, Reason
 from yrnode.model.lifecycle import ComponentState
 from yrnode.model.revision import RolloutOperation, RolloutState
 from yrnode.model.snapshot import Snapshot
-from yrnode.policy.operator_requests import is_paused
+from yrnode.policy.cluster.operator_requests import is_paused
 from yrnode.policy.revisions import trial
 
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 from yrnode.model.layout import ETCD_COMPONENT, ROUTER
 from yrnode.model.revision import ComponentRollout, get_number
 from yrnode.model.snapshot import Snapshot
-from yrnode.policy import protocol
+from yrnode.policy.cluster import protocol
 
 MAX_REVISIONS_AHEAD = 10**6
 """No node can have missed more. A number that is further ahead is replaced, or none would be left for `apply`."""

@@ -8,7 +8,7 @@ from yrnode.model.layout import CACHE_GROUP, ROUTER
 from yrnode.model.revision import ConfigChange
 from yrnode.model.snapshot import Snapshot
 from yrnode.model.units import format_time_span
-from yrnode.policy.operator_requests import is_stopped
+from yrnode.policy.cluster.operator_requests import is_stopped
 from yrnode.policy.revisions.joined_groups import describe_block_change, list_active_groups
 from yrnode.policy.revisions.report import list_target_statuses
 from yrnode.policy.revisions.rollout_plan import RolloutPlan, plan_rollout

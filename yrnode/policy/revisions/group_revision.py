@@ -14,7 +14,7 @@ from yrnode.model.group import GroupOperation
 from yrnode.model.layout import CACHE_GROUP
 from yrnode.model.revision import RolloutState, get_number, name_revision
 from yrnode.model.snapshot import GroupView, Snapshot
-from yrnode.policy import operator_requests
+from yrnode.policy.cluster import operator_requests
 from yrnode.policy.revisions import trial
 from yrnode.policy.revisions.joined_groups import (
     find_joined_groups,

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from yrnode.model.layout import CACHE_GROUP, GroupLayout
 from yrnode.model.revision import RolloutState
 from yrnode.model.snapshot import Snapshot
-from yrnode.policy.operator_requests import get_group_record, is_stopped
+from yrnode.policy.cluster.operator_requests import get_group_record, is_stopped
 
 
 def get_group_rollout(name: str, snapshot: Snapshot) -> RolloutState:

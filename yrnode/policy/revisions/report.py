@@ -11,9 +11,10 @@ from yrnode.model.layout import CACHE_GROUP, ETCD_COMPONENT, ROUTER
 from yrnode.model.lifecycle import RUNNING, ComponentState
 from yrnode.model.revision import ComponentRollout, ConfigChange, RevisionReport, RolloutState
 from yrnode.model.snapshot import Snapshot
-from yrnode.policy import operator_requests, route
+from yrnode.policy.cluster import operator_requests
 from yrnode.policy.revisions.current import list_component_rollouts
 from yrnode.policy.revisions.withdrawal import is_serving
+from yrnode.policy.routing import route
 
 
 class RolloutProgress(str, Enum):

@@ -10,8 +10,8 @@ from yrnode.model.group import GroupState, Phase
 from yrnode.model.layout import CACHE_GROUP, ETCD_COMPONENT, ROUTER, ROUTER_PROCESS
 from yrnode.model.revision import name_revision
 from yrnode.model.snapshot import Snapshot
-from yrnode.policy.group.lost_ranks import find_restart_blocker
-from yrnode.policy.operator_requests import ALL_TARGETS, find_requested_rollouts, get_group_record, is_paused
+from yrnode.policy.cluster.operator_requests import ALL_TARGETS, find_requested_rollouts, get_group_record, is_paused
+from yrnode.policy.ranks.lost_ranks import find_restart_blocker
 from yrnode.policy.revisions.current import choose_current
 from yrnode.policy.revisions.joined_groups import find_joined_groups
 from yrnode.policy.revisions.report import RolloutProgress, collect_revision_reports, list_target_statuses

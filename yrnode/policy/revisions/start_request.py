@@ -8,7 +8,7 @@ from yrnode.model.errors import RequestRejected
 from yrnode.model.layout import CACHE_GROUP, GroupLayout
 from yrnode.model.revision import RolloutRequest, name_revision
 from yrnode.model.snapshot import Snapshot
-from yrnode.policy.operator_requests import is_stopped
+from yrnode.policy.cluster.operator_requests import is_stopped
 from yrnode.policy.revisions.group_revision import get_last_attempt
 from yrnode.policy.revisions.joined_groups import (
     describe_block_change,

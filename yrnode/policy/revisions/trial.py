@@ -14,8 +14,9 @@ from yrnode.model.group import GroupKind, GroupState
 from yrnode.model.lifecycle import ComponentState
 from yrnode.model.revision import RolloutState
 from yrnode.model.snapshot import ComponentView, GroupView, Snapshot
-from yrnode.policy import restart, wrong_answers
-from yrnode.policy.component import find_exemption
+from yrnode.policy.components import restart
+from yrnode.policy.components.component import find_exemption
+from yrnode.policy.ranks import wrong_answers
 
 MAX_FAILURES = 3
 _START_FAILURES = (Reason.CONFIGURATION, Reason.START_FAILED, Reason.START_TIMEOUT)

@@ -13,9 +13,9 @@ from yrnode.model.layout import CACHE_GROUP
 from yrnode.model.limits import END
 from yrnode.model.revision import RolloutRequest
 from yrnode.model.snapshot import Snapshot
-from yrnode.policy import operator_requests
-from yrnode.policy.group.phase import describe_unready_nodes
-from yrnode.policy.protocol import describe_mismatch
+from yrnode.policy.cluster import operator_requests
+from yrnode.policy.cluster.protocol import describe_mismatch
+from yrnode.policy.components.phase import describe_unready_nodes
 
 
 def is_serving(name: str, snapshot: Snapshot) -> bool:

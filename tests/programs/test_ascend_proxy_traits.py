@@ -1,0 +1,208 @@
+"""How vLLM Ascend's sample proxy adds and removes backends: the fake one, and the real one of each release."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import subprocess
+import sys
+import time
+from collections.abc import AsyncIterator, Awaitable, Callable
+from pathlib import Path
+from typing import Any
+
+import aiohttp
+import pytest
+from aiohttp import web
+
+from tests.support.ascend import PROXY, RELEASES, build_env, find_installation
+from tests.support.etcd import free_ports
+from yrnode.model.routing import Backend, Role
+from yrnode.programs.router.ascend_proxy import AscendProxy, ReplicaAscendProxy
+from yrnode.programs.router.router_api import RouterError
+
+FAKE = [sys.executable, Path(__file__).parents[1] / "support" / "ascend_proxy.py"]
+REAL = [
+    pytest.param(release, marks=[pytest.mark.ascend, pytest.mark.ci, pytest.mark.timeout(300)])
+    for release in RELEASES
+]
+HOST = "127.0.0.2"
+DONE = {"choices": [{"text": "x", "finish_reason": "length"}], "usage": {"completion_tokens": 1}}
+
+
+def build_command(kind):
+    if kind.startswith("fake"):
+        return FAKE if kind == "fake" else [*FAKE, "--fake-v018"]
+    installation = find_installation(kind)
+    return [installation / "bin" / "python", installation / PROXY]
+
+
+class Lab:
+    """The proxy with two prefill servers and two decode servers. Only the first of each is running."""
+
+    def __init__(self, http: aiohttp.ClientSession, kind: str) -> None:
+        self.is_old = kind.endswith("0.18.0")
+        port, *ports = free_ports(5)
+        self.http, self.url = http, f"http://{HOST}:{port}"
+        self.client = AscendProxy(http, self.url)
+        roles = [Role.PREFILL, Role.PREFILL, Role.DECODE, Role.DECODE]
+        self.routes = [
+            Backend(f"r{p}", r.value, "n", r, f"http://{HOST}:{p}") for r, p in zip(roles, ports, strict=True)
+        ]
+        self.p, self.dead_p, self.d, self.dead_d = self.routes
+        self.polls, self.models_status = 0, 200
+        self.has_request = asyncio.Event()
+        self.release = asyncio.Event()
+        self.release.set()
+        self.runners: list[web.AppRunner] = []
+        hosts = [HOST, HOST]
+        words = ["--host", HOST, "--port", port, "--prefiller-hosts", *hosts, "--prefiller-ports", *ports[:2]]
+        words += ["--decoder-hosts", *hosts, "--decoder-ports", *ports[2:], "--waiting-retry-interval", "0.3"]
+        self.process = subprocess.Popen(
+            [*build_command(kind), *map(str, words)],
+            env=build_env(),
+            stdout=subprocess.DEVNULL,
+            stderr=subprocess.DEVNULL,
+        )
+
+    async def start(self) -> None:
+        for route in (self.p, self.d):
+            await self.serve(route)
+        # The real one may import vLLM.
+        await self.until(self.lists, {r.url for r in self.routes}, 100.0)
+
+    async def serve(self, route: Backend) -> None:
+        async def complete(_: web.Request) -> web.Response:
+            self.has_request.set()
+            await self.release.wait()
+            return web.json_response(DONE)
+
+        app = web.Application()
+        app.router.add_post("/v1/completions", complete)
+        app.router.add_get("/v1/models", self._models)
+        runner = web.AppRunner(app, shutdown_timeout=0.1)
+        await runner.setup()
+        self.runners.append(runner)
+        await web.TCPSite(runner, HOST, int(route.url.rpartition(":")[2])).start()
+
+    async def lists(self) -> set[str]:
+        try:
+            return set(await self.client.list_backends(2.0))
+        except RouterError:
+            return set()
+
+    async def _models(self, _: web.Request) -> web.Response:
+        self.polls += 1
+        await asyncio.sleep(0)
+        return web.json_response({"object": "list", "data": []}, status=self.models_status)
+
+    async def until(self, what: Callable[[], Awaitable[set[str]]], wanted: set[str], seconds: float = 20.0) -> None:
+        deadline = time.monotonic() + seconds
+        while (found := await what()) != wanted:
+            assert time.monotonic() < deadline, (found, wanted)
+            await asyncio.sleep(0.05)
+
+    async def ask(self) -> tuple[int, bytes]:
+        body = {"model": "m", "prompt": "a", "max_tokens": 1}
+        async with self.http.post(f"{self.url}/v1/completions", json=body) as answer:
+            return answer.status, await answer.read()
+
+    async def close(self) -> None:
+        self.release.set()
+        self.process.kill()
+        self.process.wait(30)
+        for runner in self.runners:
+            await runner.cleanup()
+
+
+@pytest.fixture(params=["fake", pytest.param("fake-0.18.0", marks=pytest.mark.ascend), *REAL])
+async def lab(request) -> AsyncIterator[Lab]:
+    async with aiohttp.ClientSession(connector=aiohttp.TCPConnector(force_close=True)) as http:
+        found = Lab(http, request.param)
+        try:
+            await found.start()
+            yield found
+        finally:
+            await found.close()
+
+
+async def test_the_health_check_counts_the_configured_backends_without_requests_to_them(lab: Lab) -> None:
+    async with lab.http.get(f"{lab.url}/healthcheck") as answer:
+        found: dict[str, Any] = await answer.json()
+    assert (found["status"], found["prefill_instances"], found["decode_instances"]) == ("ok", 2, 2)
+
+
+async def test_an_idle_proxy_removes_a_backend_at_once_and_adds_one_at_its_next_poll(lab: Lab) -> None:
+    await lab.client.remove_backend(lab.d, 2.0)
+    left = {r.url for r in lab.routes} - {lab.d.url}
+    assert await lab.lists() == left
+    await lab.client.add_backend(lab.d, 2.0)
+    await lab.until(lab.lists, left | {lab.d.url})
+
+
+async def test_a_new_backend_that_does_not_answer_is_silently_forgotten(lab: Lab) -> None:
+    await lab.client.remove_backend(lab.dead_d, 2.0)
+    left = {r.url for r in lab.routes} - {lab.dead_d.url}
+    lab.models_status = 503
+    await lab.serve(lab.dead_d)
+    await lab.client.add_backend(lab.dead_d, 2.0)
+    seen, since = 0, time.monotonic()
+    while seen < 3 or time.monotonic() - since < 1.5:
+        await asyncio.sleep(0.05)
+        if lab.polls != seen:
+            seen, since = lab.polls, time.monotonic()
+        assert seen < 10
+    lab.models_status = 200
+    await asyncio.sleep(1.0)
+    assert (lab.polls, await lab.lists()) == (seen, left)
+
+
+async def test_a_busy_proxy_removes_a_backend_later_even_if_it_is_added_again(lab: Lab) -> None:
+    await lab.client.remove_backend(lab.dead_p, 2.0)
+    backends = await lab.lists()
+    lab.release.clear()
+    busy = asyncio.create_task(lab.ask())
+    await lab.has_request.wait()
+    await lab.client.remove_backend(lab.dead_d, 2.0)
+    await lab.client.add_backend(lab.dead_d, 2.0)
+    await asyncio.sleep(1.0)
+    assert await lab.lists() == backends
+    lab.release.set()
+    assert (await busy)[0] == 200
+    await lab.until(lab.lists, backends - {lab.dead_d.url})
+    # The removed backend got no requests in the meantime.
+    assert b"choices" in (await lab.ask())[1]
+
+
+async def test_without_a_decode_server_answers_are_empty_and_without_a_prefill_server_errors(lab: Lab) -> None:
+    for gone, status, body in ((lab.d, 200, b""), (lab.p, 500, None)):
+        await lab.client.remove_backend(gone, 2.0)
+        found = [await lab.ask() for _ in range(3)]
+        assert [s for s, _ in found] == [status] * 3
+        assert body is None or [b for _, b in found] == [body] * 3
+
+
+async def test_an_unknown_role_is_rejected(lab: Lab) -> None:
+    route = Backend("r", "g", "n", Role.REGULAR, "http://10.0.0.1:1")
+    with pytest.raises(RouterError, match="not supported"):
+        await lab.client.add_backend(route, 2.0)
+
+
+async def test_a_replica_gets_both_roles_and_returns_only_to_an_old_proxy_that_is_busy(lab: Lab) -> None:
+    client = ReplicaAscendProxy(lab.http, lab.url)
+    assert not await client.list_backends(20.0)
+    for backend in lab.routes:
+        await client.remove_backend(backend, 20.0)
+    await client.add_backend(lab.p, 20.0)
+    assert await client.list_backends(20.0) == {lab.p.url}
+    lab.release.clear()
+    busy = asyncio.create_task(lab.ask())
+    await lab.has_request.wait()
+    await client.remove_backend(lab.p, 20.0)
+    with contextlib.nullcontext() if lab.is_old else pytest.raises(RouterError, match="must be idle first"):
+        await client.add_backend(lab.p, 20.0)
+    lab.release.set()
+    assert b"choices" in (await busy)[1]
+    await lab.until(lab.lists, {lab.p.url} if lab.is_old else set())
+    with pytest.raises(RouterError, match="not listed as a prefill server"):
+        await client.add_backend(lab.dead_p, 2.0)

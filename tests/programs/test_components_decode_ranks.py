@@ -1,0 +1,105 @@
+"""Which ranks count as decode ranks, and which checks may send them test requests."""
+
+from __future__ import annotations
+
+import json
+
+import pytest
+
+from tests.programs.conftest import HostOf, by_name
+from yrnode.model.errors import UsageError
+from yrnode.model.spec import SWITCHED_OFF
+from yrnode.programs.vllm.spec.decode_ranks import list_prefill_backends
+
+TEXT = """
+cluster: c
+nodes: {{n0: {{address: 10.0.0.1}}, n1: {{address: 10.0.0.2}}}}
+groups:
+  p: {{ranks: {{n0: 2}}, model: m, {p}}}
+  d: {{ranks: {{n1: 1}}, model: m, {d}}}
+router: {{node: n1, script: /proxy.py, {router}}}
+"""
+PRODUCER, CONSUMER = "role: producer, peer: d", "role: consumer, peer: p"
+MOONCAKE, STORE = ", kv_connector: {mooncake: {}}", ", kv_connector: {ascend_store: {}}"
+LOADING = ", kv_connector: {mooncake: {}, ascend_store: {extra: {consumer_is_to_load: true}}}"
+PD = "prefill: p, decode: d"
+
+
+def write(connector: str, role: str, flag: str = "kv-transfer-config") -> str:
+    return f"args: {{{flag}: {json.dumps({'kv_connector': connector, 'kv_role': f'kv_{role}'})}}}"
+
+
+def get_kinds(create_host: HostOf, p: str, d: str, router: str = PD, more: str = "", node: str = "n1") -> dict:
+    specs = by_name(create_host(TEXT.format(p=p, d=d, router=router) + more, node)).values()
+    return {f"{spec.kind}.{check.name}": check.kind for spec in specs for check in spec.checks}
+
+
+V1, LAYERWISE = "MooncakeConnectorV1", "MooncakeLayerwiseConnector"
+DOTTED = f"args: {{kv-transfer-config.kv_connector: {V1}, kv-transfer-config.kv_role: kv_consumer}}"
+AS_TEXT = f"args: {{kv-transfer-config: '{json.dumps({'kv_connector': V1, 'kv_role': 'kv_consumer'})}'}}"
+
+
+@pytest.mark.parametrize(
+    ("p", "d", "kind"),
+    [
+        (PRODUCER + MOONCAKE, CONSUMER + MOONCAKE, "decode-canary"),
+        (PRODUCER + MOONCAKE, CONSUMER + MOONCAKE + ", mode: headless", "decode-canary"),
+        (write(V1, "producer"), write(V1, "consumer"), "decode-canary"),
+        (write(V1, "producer"), write(V1, "consumer", "kv_transfer_config"), "decode-canary"),
+        (write(V1, "producer"), f"nodes: {{n1: {{{write(V1, 'consumer')}}}}}", "decode-canary"),
+        (write(V1, "producer"), DOTTED, "decode-canary"),
+        (write(V1, "producer"), AS_TEXT, "decode-canary"),
+        (write(LAYERWISE, "producer"), write(LAYERWISE, "consumer"), SWITCHED_OFF),
+        (write(LAYERWISE, "producer"), write(V1, "consumer"), SWITCHED_OFF),
+        (write(V1, "consumer"), write(V1, "consumer"), SWITCHED_OFF),
+        (PRODUCER + STORE, CONSUMER + STORE, SWITCHED_OFF),
+        (PRODUCER, CONSUMER + ", args: {config: /vllm.yaml}", SWITCHED_OFF),
+        # A wrapper may add the connector.
+        (PRODUCER, CONSUMER, SWITCHED_OFF),
+        (write(V1, "producer"), write(V1, "consumer", "kv-transfer"), "decode-canary"),
+        (write(V1, "both"), write(V1, "both"), "canary"),
+    ],
+)
+def test_the_canary_of_a_decode_rank(create_host: HostOf, p: str, d: str, kind: str) -> None:
+    assert get_kinds(create_host, p, d)["rank.canary"] == kind
+
+
+def test_prefill_keeps_its_ordinary_checks_and_decode_gets_no_long_prompt(create_host: HostOf) -> None:
+    prefill = get_kinds(create_host, PRODUCER + LOADING, CONSUMER + LOADING, node="n0")
+    assert (prefill["rank.canary"], prefill["rank.cache"]) == ("canary", "cache-retrieval")
+    assert get_kinds(create_host, PRODUCER + LOADING, CONSUMER + LOADING)["rank.cache"] == SWITCHED_OFF
+
+
+def test_every_prefill_server_can_be_used(create_host: HostOf) -> None:
+    cluster = create_host(TEXT.format(p=PRODUCER + MOONCAKE, d=CONSUMER + MOONCAKE, router=PD), "n1").cluster
+    assert [b.url for b in list_prefill_backends(cluster, "d")] == ["http://10.0.0.1:6600", "http://10.0.0.1:6601"]
+    assert list_prefill_backends(cluster, "p") == ()
+
+
+@pytest.mark.parametrize(
+    ("router", "kind"),
+    [(PD, "completion"), ("groups: [p, d]", SWITCHED_OFF), ("prefill: d, decode: p", SWITCHED_OFF)],
+)
+def test_no_prompt_goes_through_a_router_that_gives_it_to_decode(create_host: HostOf, router: str, kind: str) -> None:
+    kinds = get_kinds(create_host, write(V1, "producer"), write(V1, "consumer"), router)
+    assert kinds["router.completion"] == kind
+
+
+@pytest.mark.parametrize(
+    ("name", "off"),
+    [
+        ("rank.canary", {"rank.canary", "rank.cache", "rank.answers", "rank.speed", "rank.template"}),
+        ("rank.answers", {"rank.answers"}),
+        ("rank.cache", {"rank.cache"}),
+        ("rank.generate", {"rank.generate"}),
+        ("router.completion", {"router.completion"}),
+    ],
+)
+def test_every_test_request_can_be_switched_off(create_host: HostOf, name: str, off: set[str]) -> None:
+    kinds = get_kinds(create_host, "port: 6600", STORE[2:], "groups: [p, d]", f"checks: {{{name}: {{mode: off}}}}")
+    assert {check for check, kind in kinds.items() if kind == SWITCHED_OFF} == off
+
+
+def test_other_checks_cannot_be_switched_off(create_host: HostOf) -> None:
+    with pytest.raises(UsageError, match=r"checks\.rank\.health\.mode: only rank\.canary, .* can be off"):
+        get_kinds(create_host, PRODUCER, CONSUMER, more="checks: {rank.health: {mode: off}}")

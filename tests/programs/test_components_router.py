@@ -1,0 +1,153 @@
+"""The command line of each kind of router, from the cluster file."""
+
+from __future__ import annotations
+
+import site
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.programs.conftest import HostOf, by_name
+from yrnode.model.errors import UsageError
+from yrnode.model.spec import ComponentSpec, RequiredPort
+from yrnode.preflight import programs
+from yrnode.programs import specs
+
+NODES = """
+cluster: c
+nodes: {n0: {address: 10.0.0.1}, n1: {address: 10.0.0.2}}
+bin: {python: [/bin/sh, -u], vllm_router: /bin/sh}
+groups:
+"""
+SPLIT = f"""{NODES}
+  p: {{ranks: {{n0: 1, n1: 1}}, port: 6600, model: m, PMORE}}
+  d: {{ranks: {{n1: 2}}, devices: {{n1: [2, 3]}}, port: 6700, model: m, DMORE}}
+router: {{node: n0, prefill: p, decode: d, port: 8000, """
+ONE = f"{NODES}  g: {{ranks: {{n0: 1, n1: 1}}, model: m}}\nrouter: {{node: n0, "
+
+
+def router(host_of: HostOf, text: str) -> ComponentSpec:
+    return by_name(host_of(text.replace(", PMORE", "").replace(", DMORE", "") + "}\n"))["router"]
+
+
+def test_the_sample_proxy_starts_with_all_backends(create_host: HostOf) -> None:
+    spec = router(create_host, SPLIT + "script: /opt/proxy.py, args: {workers: 2, waiting-retry-interval: false}")
+    words = " ".join(spec.argv)
+    assert words == (
+        "/bin/sh -u /opt/proxy.py --host 10.0.0.1 --port 8000 --prefiller-hosts 10.0.0.1 10.0.0.2 "
+        "--prefiller-ports 6600 6600 --decoder-hosts 10.0.0.2 10.0.0.2 --decoder-ports 6700 6701 --workers 2"
+    )
+    assert [c.params["url"] for c in spec.gates] == ["http://10.0.0.1:8000/healthcheck"]
+    assert "OPENAI_API_KEY" not in spec.env
+    again = router(create_host, SPLIT + "script: /opt/proxy.py")
+    assert " ".join(again.argv).endswith("--waiting-retry-interval 1")
+
+
+def test_the_sample_proxy_has_time_to_import_vllm(create_host):
+    assert router(create_host, SPLIT + "script: /opt/proxy.py").start_timeout_s == 300
+    assert router(create_host, SPLIT + "kind: vllm-router").start_timeout_s == 60
+
+
+def test_the_sample_proxy_gets_the_key_of_its_backends(create_host: HostOf) -> None:
+    keyed = SPLIT.replace("PMORE", "args: {api-key: sk}").replace("DMORE", "env: {VLLM_API_KEY: sk}")
+    assert router(create_host, keyed + "script: /p.py").env["OPENAI_API_KEY"] == "sk"
+    other = SPLIT.replace("PMORE", "args: {api-key: sk}").replace("DMORE", "env: {VLLM_API_KEY: no}")
+    with pytest.raises(UsageError, match=r"one key for all its servers; give both groups the same$"):
+        router(create_host, other + "script: /p.py")
+
+
+def test_vllm_router_gets_the_key_of_the_prefill_servers(create_host: HostOf) -> None:
+    keyed = SPLIT.replace("PMORE", "args: {api-key: sk}").replace("DMORE", "env: {VLLM_API_KEY: no}")
+    assert router(create_host, keyed + "kind: vllm-router").env["OPENAI_API_KEY"] == "sk"
+    assert "OPENAI_API_KEY" not in router(create_host, keyed + "kind: command, argv: /bin/sh").env
+
+
+@pytest.mark.parametrize("more", ["args: {ssl-certfile: /c}", "args: {root-path: /x}"])
+def test_backends_that_the_sample_proxy_does_not_support_are_rejected(create_host: HostOf, more: str) -> None:
+    with pytest.raises(UsageError, match=r"plain http without a path; use vllm-router$"):
+        router(create_host, SPLIT.replace("DMORE", more) + "script: /p.py")
+
+
+def test_vllm_router_starts_without_backends(create_host: HostOf) -> None:
+    spec = router(create_host, SPLIT + "kind: vllm-router, args: {policy: round_robin, prometheus-port: 29100}")
+    words = " ".join(spec.argv)
+    assert words == ("/bin/sh --host 10.0.0.1 --port 8000 --enable-igw --policy round_robin --prometheus-port 29100")
+    assert [c.params["url"] for c in spec.gates] == ["http://10.0.0.1:8000/health"]
+    metrics = RequiredPort("127.0.0.1", 29100, "router.args.prometheus-port")
+    assert spec.required_ports == (RequiredPort("10.0.0.1", 8000, "router.port"), metrics)
+    # Otherwise the process title overwrites the mark in the environment.
+    assert spec.env["SPT_NOENV"] == "1"
+
+
+def test_vllm_router_of_one_group(create_host: HostOf) -> None:
+    spec = router(create_host, ONE + "kind: vllm-router, args: {host: 0.0.0.0}")
+    assert " ".join(spec.argv) == "/bin/sh --host 0.0.0.0 --port 8000"
+    assert (spec.url, spec.required_ports[1].port) == ("http://10.0.0.1:8000", 29000)
+
+
+def test_another_node_has_no_router(create_host: HostOf) -> None:
+    text = ONE + "kind: vllm-router}\n"
+    assert "router" not in {s.name for s in specs.build_specs(create_host(text, "n1"))}
+
+
+def test_a_missing_router_is_reported_before_the_start(create_host: HostOf) -> None:
+    lacking = NODES.replace("/bin/sh}", "/none/vllm-router}").replace("[/bin/sh, -u]", "/none/python")
+    text = lacking + ONE.partition("groups:\n")[2]
+    found = programs.evaluate_programs(create_host(text + "kind: vllm-router}\n"))
+    assert any("bin.vllm_router" in f.message and "/none/vllm-router" in f.message for f in found)
+    split = lacking + SPLIT.partition("groups:\n")[2].replace(", PMORE", "").replace(", DMORE", "")
+    found = programs.evaluate_programs(create_host(split + "script: /none/proxy.py}\n"))
+    assert any("bin.python" in f.message and "/none/python" in f.message for f in found)
+    assert any("router.script" in f.message and "/none/proxy.py" in f.message for f in found)
+
+
+def write_program(path: Path, text: str = "") -> Path:
+    path.parent.mkdir(parents=True, exist_ok=True)
+    path.write_text(text)
+    path.chmod(0o755)
+    return path
+
+
+@pytest.mark.parametrize(
+    ("programs", "expected"),
+    [
+        ("vllm: DIR/vllm", "DIR/python3.11"),
+        ("vllm: [taskset, -c, '0', DIR/vllm]", "DIR/python3.11"),
+        ("vllm: [DIR/python3.11, -u, -m, vllm.entrypoints.cli.main]", "DIR/python3.11"),
+        ("vllm: [env, PATH=DIR, vllm]", "DIR/python3.11"),
+        ("vllm: DIR/vllm, python: /bin/sh", "/bin/sh"),
+        ("vllm: DIR/vllm, python: python3", "OWN"),
+        ("vllm: DIR/missing", "OWN"),
+        ("vllm: DIR/wrapper", "OWN"),
+        ("vllm: /bin/true", "OWN"),
+        ("vllm: [docker, exec, c, DIR/vllm]", "OWN"),
+    ],
+)
+def test_the_python_of_the_sample_proxy(
+    create_host: HostOf, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, programs: str, expected: str
+) -> None:
+    monkeypatch.setattr(site, "getsitepackages", list)
+    write_program(tmp_path / "vllm", f"#!{write_program(tmp_path / 'python3.11')}\n")
+    write_program(tmp_path / "wrapper", '#!/bin/bash\nexec vllm "$@"\n')
+    text = SPLIT.replace("python: [/bin/sh, -u]", programs.replace("DIR", str(tmp_path)))
+    own = str(Path(sys.executable).with_name("python3"))
+    python = expected.replace("DIR", str(tmp_path)).replace("OWN", own)
+    assert router(create_host, text + "script: /p.py").argv[:2] == (python, "/p.py")
+
+
+def test_the_sample_proxy_keeps_a_python_that_has_its_packages(
+    create_host: HostOf, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    write_program(tmp_path / "vllm", f"#!{write_program(tmp_path / 'python3.11')}\n")
+    for package in ("fastapi", "httpx", "uvicorn"):
+        write_program(tmp_path / "site" / package / "__init__.py")
+    text = SPLIT.replace("python: [/bin/sh, -u]", f"vllm: {tmp_path}/vllm") + "script: /p.py"
+    own = str(Path(sys.executable).with_name("python3"))
+    assert router(create_host, f"{text}, env: {{PYTHONPATH: {tmp_path}/site}}").argv[0] == own
+    monkeypatch.setattr(site, "getsitepackages", lambda: [str(tmp_path / "site")])
+    assert router(create_host, text).argv[0] == own
+    script = write_program(tmp_path / "proxy.py", "import json\nfrom fastapi import FastAPI\n")
+    assert router(create_host, text.replace("/p.py", str(script))).argv[0] == own
+    script.write_text("from vllm_ascend.patch import helper\n")
+    assert router(create_host, text.replace("/p.py", str(script))).argv[0] == f"{tmp_path}/python3.11"

@@ -1,0 +1,138 @@
+"""The KV connector configuration that is passed to vLLM."""
+
+from __future__ import annotations
+
+import json
+from typing import Any
+
+import pytest
+
+from tests.programs.conftest import HostOf, by_name, flags
+from tests.support.rendering import compute_group_digest
+from yrnode.programs.vllm.spec import rank_spec
+
+PD = """
+cluster: c
+nodes: {{n0: {{address: 10.0.0.1}}, n1: {{address: 10.0.0.2}}}}
+groups:
+  p:
+    ranks: {{n0: 1}}
+    model: m
+    tensor_parallel: 8
+    role: producer
+    peer: d
+    kv_connector: {{{p}}}
+  d:
+    ranks: {{n1: 2}}
+    model: m
+    tensor_parallel: 4
+    role: consumer
+    peer: p
+    kv_connector: {{{d}}}
+"""
+STORE = """
+cluster: c
+nodes: {{n0: {{address: 10.0.0.1}}}}
+groups: {{s: {{ranks: {{n0: 2}}, model: m, role: {role}, kv_connector: {{ascend_store: {{}}}}}}}}
+"""
+MOONCAKE = "mooncake: {kv_port: 30100}"
+
+
+def transfer(host_of: HostOf, rank: str, node: str, p: str = MOONCAKE, d: str = MOONCAKE) -> Any:
+    return json.loads(flags(by_name(host_of(PD.format(p=p, d=d), node))[rank].argv)["kv-transfer-config"])
+
+
+def mooncake(role: str, **more: Any) -> dict[str, Any]:
+    sizes = {"prefill": {"dp_size": 1, "tp_size": 8}, "decode": {"dp_size": 2, "tp_size": 4}}
+    return {
+        "kv_connector": "MooncakeConnectorV1",
+        "kv_role": role,
+        "kv_port": "30100",
+        "kv_connector_extra_config": {"use_ascend_direct": True, **sizes, **more},
+    }
+
+
+def test_a_single_mooncake_connector(create_host: HostOf) -> None:
+    assert transfer(create_host, "rank/p/0", "n0") == mooncake("kv_producer")
+    given = 'mooncake: {engine_id: "7", use_ascend_direct: false, extra: {a: 1}, kv_port: 30100}'
+    expected = {**mooncake("kv_producer", use_ascend_direct=False, a=1), "engine_id": "7"}
+    assert transfer(create_host, "rank/p/0", "n0", p=given) == expected
+
+
+def test_a_single_store_connector(create_host: HostOf) -> None:
+    text = STORE.format(role="consumer")
+    found = json.loads(flags(by_name(create_host(text))["rank/s/1"].argv)["kv-transfer-config"])
+    assert found == {
+        "kv_connector": "AscendStoreConnector",
+        "kv_role": "kv_consumer",
+        "kv_connector_extra_config": {"lookup_rpc_port": "1", "backend": "yuanrong"},
+    }
+
+
+def test_two_connectors_are_nested_in_a_multi_connector(create_host: HostOf) -> None:
+    found = transfer(create_host, "rank/d/1", "n1", MOONCAKE, f"{MOONCAKE}, ascend_store: {{extra: {{b: 2}}}}")
+    assert found == {
+        "kv_connector": "MultiConnector",
+        "kv_role": "kv_consumer",
+        "kv_connector_extra_config": {
+            "connectors": [
+                # the sizes are the same on both sides, whichever group names the other
+                mooncake("kv_consumer"),
+                {
+                    "kv_connector": "AscendStoreConnector",
+                    "kv_role": "kv_consumer",
+                    "kv_connector_extra_config": {"lookup_rpc_port": "1", "backend": "yuanrong", "b": 2},
+                },
+            ]
+        },
+    }
+
+
+def test_the_engine_id_belongs_to_the_outer_connector(create_host: HostOf) -> None:
+    found = transfer(create_host, "rank/p/0", "n0", 'mooncake: {engine_id: "0"}, ascend_store: {}', MOONCAKE)
+    assert found["engine_id"] == "0"
+    assert not any("engine_id" in part for part in found["kv_connector_extra_config"]["connectors"])
+    other = transfer(create_host, "rank/d/0", "n1", 'mooncake: {engine_id: "0"}, ascend_store: {}', MOONCAKE)
+    assert "engine_id" not in other
+
+
+@pytest.mark.parametrize(
+    ("prefill", "decode", "asked"),
+    [
+        (MOONCAKE, MOONCAKE, [False, False]),
+        (f"{MOONCAKE}, ascend_store: {{}}", f"{MOONCAKE}, ascend_store: {{}}", [True, False]),
+        (MOONCAKE, f"{MOONCAKE}, ascend_store: {{extra: {{consumer_is_to_load: true}}}}", [False, True]),
+    ],
+)
+def test_only_ranks_that_read_the_external_cache_have_the_cache_check(
+    create_host: HostOf, prefill: str, decode: str, asked: list[bool]
+) -> None:
+    """A transfer connector stores no blocks, and a consumer reads the cache only if loading is enabled."""
+    text = PD.format(p=prefill, d=decode)
+    specs = [by_name(create_host(text))["rank/p/0"], by_name(create_host(text, "n1"))["rank/d/0"]]
+    assert [any(c.name == "cache" for c in spec.checks) for spec in specs] == asked
+    assert [rank_spec.create_rank_target(spec).uses_external_cache for spec in specs] == asked
+    # Ranks without the store connector get no variables of the datasystem.
+    expected = ["ascend_store" in connectors for connectors in (prefill, decode)]
+    assert ["DS_WORKER_ADDR" in spec.env for spec in specs] == expected
+
+
+def test_the_size_of_the_peer_group_is_part_of_the_config_digest(create_host: HostOf) -> None:
+    text = PD.format(p=MOONCAKE, d=MOONCAKE)
+    host = create_host(text)
+    before = compute_group_digest(host.cluster, "p")
+    for changed in (text.replace("n1: 2", "n1: 3"), text.replace("tensor_parallel: 4", "tensor_parallel: 2")):
+        assert compute_group_digest(create_host(changed).cluster, "p") != before
+    other = text.replace("tensor_parallel: 4", "tensor_parallel: 4\n    port: 7000")
+    assert compute_group_digest(create_host(other).cluster, "p") == before
+
+
+@pytest.mark.parametrize(("given", "sent"), [("my.connector", "my.connector"), ('""', None)])
+def test_a_module_path_is_sent_only_if_it_is_set(create_host: HostOf, given: str, sent: str | None) -> None:
+    found = transfer(create_host, "rank/p/0", "n0", p=f"mooncake: {{module_path: {given}}}")
+    assert found.get("kv_connector_module_path") == sent
+
+
+def test_both_groups_may_have_the_same_engine_id(create_host: HostOf) -> None:
+    same = 'mooncake: {engine_id: "0"}'
+    assert transfer(create_host, "rank/d/0", "n1", same, same)["engine_id"] == "0"

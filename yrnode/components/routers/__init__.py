@@ -1,1 +1,0 @@
-"""The APIs of the supported routers, to add and remove their backends."""

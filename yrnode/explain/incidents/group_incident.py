@@ -1,0 +1,95 @@
+"""Decide when the incident of a group begins and ends. In between, each new generation inherits it."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from yrnode.explain.incidents import culprit
+from yrnode.explain.incidents.service import find_service_failure
+from yrnode.model.action import Action
+from yrnode.model.cause import Cause, Reason
+from yrnode.model.engine_recovery import EngineRecovery
+from yrnode.model.group import GroupKind, GroupOperation, GroupState, Phase
+from yrnode.model.incident import Certainty, Incident
+from yrnode.model.limits import DAY_S
+from yrnode.model.snapshot import GroupView, Snapshot
+from yrnode.policy.cluster.cluster_sync import LEASE_TTL_S
+
+ROUTING_TIMEOUT_S = 10.0
+"""A group that has been ready for this long has recovered. If the router lacks it, that is another problem."""
+
+
+def create_incident(group: GroupView, cause: Cause, snapshot: Snapshot) -> Incident | None:
+    """Return the incident that begins with the group's next generation. A requested restart is none."""
+    follows_failure = cause.reason is Reason.WORKER_RESTARTED and snapshot.components[cause.component].last_fault
+    if not cause.is_problem and not follows_failure:
+        return None
+    has_ranks = group.kind is GroupKind.SERVING and group.record.state is GroupState.RUNNING
+    may_be_victim = has_ranks and cause.component in ("", *group.members)
+    name = f"{group.name}/{group.record.generation + 1}"
+    typical_s = snapshot.start_times.groups.get(group.name)
+    absence = snapshot.absent_nodes.get(cause.node)
+    began_at = snapshot.to_node_time(absence.since - LEASE_TTL_S if absence else snapshot.now)
+    incident = Incident(name, began_at, (cause,), is_final=not may_be_victim)
+    return replace(incident, typical_start_s=typical_s and min(typical_s, DAY_S))
+
+
+def inherit_incident(group: GroupView) -> Incident | None:
+    """Return the open incident for the next generation. After an exception, the reports may still name a culprit."""
+    incident = group.record.incident
+    recovery = group.record.recovery
+    if incident is None or not recovery.is_active or recovery.ranks_to_remove:
+        return incident
+    return replace(incident, is_final=False)
+
+
+def follow_recovery(group: GroupView, recovery: EngineRecovery, snapshot: Snapshot) -> Incident | None:
+    """Return the incident for a step of a recovery inside the engines: `serve/5.1` is the first of generation 5."""
+    incident = group.record.incident
+    if recovery.cause is None:
+        return incident
+    losses = tuple(loss.cause for loss in recovery.losses[recovery.recovered_loss_count :])[: culprit.MAX_CULPRITS]
+    if incident is None or not group.record.recovery.is_active:
+        name = f"{group.name}/{group.record.generation}.{recovery.count}"
+        incident = Incident(name, snapshot.to_node_time(snapshot.now), (recovery.cause,), Certainty.UNKNOWN)
+    return replace(incident, culprits=losses, certainty=Certainty.CERTAIN) if losses else incident
+
+
+def decide_close(group: GroupView, snapshot: Snapshot) -> Action | None:
+    """Close the incident when the group serves again, or when an operator has stopped it."""
+    incident = group.record.incident
+    is_running = group.record.state is GroupState.RUNNING
+    if incident is None:
+        return None
+    is_stopped = group.stop_cause is not None and group.stop_cause.reason is Reason.OPERATOR
+    if not (_has_recovered(group, snapshot) if is_running else is_stopped):
+        return None
+    if is_running and _is_needed_by_coupled_group(group, incident, snapshot):
+        return None
+    cause = Cause(Reason.RECOVERED, f"{incident.name} is over")
+    return Action(GroupOperation.CLOSE_INCIDENT, group.name, cause, record=replace(group.record, incident=None))
+
+
+def _is_needed_by_coupled_group(group: GroupView, incident: Incident, snapshot: Snapshot) -> bool:
+    """The origin needs the reports of the other groups until it starts. They then need its final culprit."""
+    records = culprit.list_records(incident, snapshot)
+    if incident.origin == group.name:
+        return len(records) > 1
+    return incident.origin in records and records[incident.origin].needs_reports
+
+
+def _has_recovered(group: GroupView, snapshot: Snapshot) -> bool:
+    if group.kind is GroupKind.CACHE:
+        # The cache also works without the workers that are stopped or absent.
+        final = {(group.record.generation, phase) for phase in (Phase.READY, Phase.STOPPED)}
+        reports = snapshot.cluster.phase_reports(group.name)
+        phases = {(reports[node].generation, reports[node].phase) for node in group.nodes if node in reports}
+        return bool(phases) and phases <= final
+    if group.ready_since is None:
+        return False
+    router = snapshot.cluster.nodes.get(snapshot.router_layout.node)
+    if router and group.name in snapshot.router_layout.groups and find_service_failure(router.health.problems):
+        return False
+    is_routed = router is not None and group.name in (router.health.routed_groups or ())
+    is_late = snapshot.now - group.ready_since >= ROUTING_TIMEOUT_S
+    return is_routed or is_late or group.name not in snapshot.router_layout.groups

@@ -1,0 +1,107 @@
+"""Read from the events of this node the facts by which incidents are compared."""
+
+from __future__ import annotations
+
+import re
+from bisect import bisect_right
+from collections import defaultdict
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+
+from yrnode.explain.incidents import history
+from yrnode.explain.incidents.neighbours import Neighbour
+from yrnode.explain.incidents.signature import Signature, compute_signature
+from yrnode.model.cause import Cause
+from yrnode.model.event import Event, EventType
+from yrnode.model.incident import Affected, Certainty, IncidentSummary
+
+NEIGHBOUR_S = 300.0
+"""An event is a neighbour of an incident that begins within this time."""
+_REPORTED_NPU = re.compile(r"NPU (\d+): (?!health unknown)")
+
+
+@dataclass(frozen=True)
+class Occurrence:
+    """One incident. `began_at`: wall seconds. `uptime_s`: since the last start, if this node has seen that.
+
+    `rank`, `node`: of the culprit, if there is only one. `device`: see `Signature`.
+    """
+
+    name: str
+    target: Affected
+    cause: Cause
+    signature: Signature
+    began_at: float
+    uptime_s: float | None
+    neighbours: frozenset[Neighbour]
+    rank: str
+    node: str
+    device: str | None
+
+
+def list_occurrences(events: Sequence[Event], neighbours: Mapping[Neighbour, Sequence[float]]) -> list[Occurrence]:
+    """The oldest one is first. Incidents that follow a drill on this node are left out."""
+    starts: dict[str, list[float]] = defaultdict(list)
+    for event in sorted((e for e in events if e.type is EventType.GROUP_STARTING), key=lambda e: e.at):
+        starts[event.target].append(event.at)
+    drills = sorted(event.at for event in events if event.type is EventType.DRILL)
+    reports = [e for e in events if e.type is EventType.SYSTEM_DETAIL and _REPORTED_NPU.match(e.message)]
+    occurrences = []
+    ends = dict[Affected, float]()
+    for name, event in history.find_last_events(events).items():
+        summary = event.incident
+        if summary is None or not summary.affected or event.type is EventType.INCIDENT_MERGED:
+            continue
+        target = summary.affected[0]
+        began_at = event.at - summary.duration_s
+        previous_end = ends.get(target, 0.0)
+        ends[target] = event.at
+        # What happened during the previous incident is more likely its effect.
+        since = max(began_at - NEIGHBOUR_S, previous_end)
+        # The event of a drill follows its signal.
+        if _find_last(drills, began_at + 1.0) > since:
+            continue
+        near = (n for n, times in neighbours.items() if _find_last(times, began_at) > since)
+        started_at = previous_end if target.node else _find_last(starts[target.name], began_at)
+        cause = summary.incident.culprits[0]
+        signature = compute_signature(cause)
+        (rank, node) = _find_place(summary)
+        occurrences.append(
+            Occurrence(
+                name,
+                target,
+                cause,
+                signature,
+                began_at,
+                began_at - started_at if started_at else None,
+                frozenset(n for n in near if not _follows_from(n, summary)),
+                rank,
+                node,
+                _find_reported_npu(cause, began_at, reports) or signature.device,
+            )
+        )
+    return occurrences
+
+
+def _find_last(times: Sequence[float], until: float) -> float:
+    """0 if there is none."""
+    index = bisect_right(times, until)
+    return times[index - 1] if index else 0.0
+
+
+def _follows_from(neighbour: Neighbour, summary: IncidentSummary) -> bool:
+    return any(neighbour.concerns(name) for affected in summary.affected for name in (affected.name, str(affected)))
+
+
+def _find_place(summary: IncidentSummary) -> tuple[str, str]:
+    incident = summary.incident
+    cause = summary.incident.culprits[0]
+    if incident.certainty not in (Certainty.CERTAIN, Certainty.PROBABLE) or len(incident.culprits) > 1:
+        return "", ""
+    return cause.culprit if "/" in cause.component else "", cause.node
+
+
+def _find_reported_npu(cause: Cause, began_at: float, reports: Sequence[Event]) -> str:
+    """The NPU of the culprit that the driver's tools have reported as faulty just after the failure."""
+    own = (e for e in reports if e.target == cause.component and 0 <= e.at - began_at <= history.LOOKBACK_S)
+    return next((found[1] for e in own if (found := _REPORTED_NPU.match(e.message))), "")

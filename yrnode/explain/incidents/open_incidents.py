@@ -1,0 +1,98 @@
+"""List the open incidents of the whole cluster, one for each event."""
+
+from __future__ import annotations
+
+from collections.abc import Container, Iterator
+from dataclasses import replace
+
+from yrnode.explain.incidents import culprit, fault_reports, group_incident
+from yrnode.model.group import GroupState
+from yrnode.model.incident import Affected, Incident, IncidentSummary
+from yrnode.model.layout import ROUTER
+from yrnode.model.lifecycle import RUNNING, ComponentState
+from yrnode.model.limits import DAY_S
+from yrnode.model.snapshot import ComponentView, GroupView, Snapshot
+from yrnode.policy.cluster.operator_requests import get_group_record
+
+
+def list_open_incidents(snapshot: Snapshot) -> list[IncidentSummary]:
+    """Incidents with the same node or worker as their culprit are one. That of a group gives it its name."""
+    summaries: dict[str, IncidentSummary] = {}
+    for incident, affected in (*_find_group_incidents(snapshot), *_find_component_incidents(snapshot)):
+        key = _identify_event(incident, summaries)
+        duration_s = snapshot.now - snapshot.to_monotonic(incident.began_at)
+        first = summaries.get(key) or IncidentSummary(incident, (), duration_s)
+        merged = first.merged if incident.name == first.incident.name else (*first.merged, incident.name)
+        summaries[key] = replace(first, affected=(*first.affected, affected), merged=merged)
+    return list(summaries.values())
+
+
+def _identify_event(incident: Incident, known: Container[str]) -> str:
+    """Return the node or the single component that has caused the incident, or else its name."""
+    cause = incident.culprits[0]
+    if not cause.node or "/" in cause.component:
+        return incident.name
+    # A worker kills itself, or fails its checks, after its node was cut off.
+    return cause.node if not cause.component or cause.node in known else cause.culprit
+
+
+def _find_group_incidents(snapshot: Snapshot) -> Iterator[tuple[Incident, Affected]]:
+    found: dict[str, Incident] = {}
+    for name in sorted({*snapshot.groups, *(snapshot.group_layouts if snapshot.cluster_synced else ())}):
+        record = get_group_record(name, snapshot)
+        group = snapshot.groups.get(name)
+        if incident := (record and record.incident) or (group and _preview_incident(group, snapshot)):
+            found[name] = incident
+    for name, incident in sorted(found.items(), key=lambda item: item[0] != item[1].origin):
+        # A coupled group has only a copy, without the final culprit.
+        original = found.get(incident.origin, incident)
+        yield (
+            culprit.find_culprits(original if original.name == incident.name else incident, snapshot),
+            Affected(name),
+        )
+
+
+def _preview_incident(group: GroupView, snapshot: Snapshot) -> Incident | None:
+    """Return the incident of a fault on this node whose record is not written yet, as during an outage of etcd."""
+    if not group.ended or not group.should_run or group.record.state is not GroupState.RUNNING:
+        return None
+    reports = fault_reports.list_reports(group, snapshot)
+    incident = group_incident.create_incident(group, reports[0].cause, snapshot) if reports else None
+    return incident and culprit.apply_reports(incident, reports, snapshot)
+
+
+def _find_component_incidents(snapshot: Snapshot) -> Iterator[tuple[Incident, Affected]]:
+    found = [
+        (incident, Affected(name, snapshot.node_name)) for name, incident in snapshot.component_incidents.items()
+    ]
+    for node, registration in snapshot.cluster.nodes.items() if snapshot.cluster_synced else ():
+        if registration.health.incidents and node != snapshot.node_name:
+            found += [(item.incident, Affected(item.component, node)) for item in registration.health.incidents]
+    yield from sorted(found, key=lambda item: item[1].node)
+
+
+def update_component_incidents(snapshot: Snapshot, next_number: int) -> dict[str, Incident]:
+    """Return the incidents of the components that restart alone. `next_number`: that of the next event."""
+    incidents: dict[str, Incident] = {}
+    for name, component in snapshot.components.items():
+        incident = snapshot.component_incidents.get(name)
+        fault = component.last_fault
+        is_untested = name == ROUTER and incident is not None and snapshot.ladder.failing_since
+        is_over = component.state is ComponentState.READY and not is_untested
+        if component.spec.group or not component.should_run or is_over:
+            continue
+        if incident is None and fault is not None and _has_failed(component):
+            typical_s = snapshot.start_times.components.get(name)
+            incident = Incident(f"{snapshot.node_name}/{next_number}", fault.at, (fault.cause,))
+            incident = replace(incident, typical_start_s=typical_s and min(typical_s, DAY_S))
+            next_number += 1
+        if incident is not None and fault is not None and fault.at == incident.began_at:
+            incident = replace(incident, culprits=(fault_reports.attribute_to_host(fault, snapshot).cause,))
+        if incident is not None:
+            incidents[name] = incident
+    return incidents
+
+
+def _has_failed(component: ComponentView) -> bool:
+    is_down = component.state not in RUNNING and component.restart_request is None
+    return is_down and component.stop_cause is not None and component.stop_cause.is_problem

@@ -1,0 +1,85 @@
+"""The whole cluster as every node shows it: service, incidents and problems. Status, page and metrics use it."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+
+from yrnode.explain.incidents import node_health, service
+from yrnode.explain.incidents.open_incidents import list_open_incidents
+from yrnode.explain.incidents.problems import list_problems
+from yrnode.explain.incidents.service import Condition, Service, ServicePart, ServiceState
+from yrnode.model.cause import Reason
+from yrnode.model.group import GroupKind
+from yrnode.model.incident import IncidentSummary, Problem
+from yrnode.model.layout import CACHE_GROUP, ROUTER
+from yrnode.model.snapshot import Connection, Snapshot
+
+START_GRACE_S = 30.0
+"""While the cluster starts, etcd and other nodes are missing at first. For this long that is no problem."""
+_EXPECTED_AT_START = (Reason.ETCD_UNAVAILABLE, Reason.DAEMON_ABSENT)
+
+
+@dataclass(frozen=True)
+class Overview:
+    """`groups`: with the cache. `router`: None if the cluster has none."""
+
+    service: Service
+    groups: Mapping[str, ServicePart]
+    router: ServicePart | None
+    incidents: Sequence[IncidentSummary]
+    problems: Sequence[Problem]
+
+
+def build_overview(snapshot: Snapshot) -> Overview:
+    health = node_health.collect_health(snapshot)
+    incidents = list_open_incidents(snapshot)
+    problems = list_problems(snapshot, health)
+    by_target = {affected.name: summary for summary in incidents for affected in summary.affected}
+    caches = {}
+    groups = {}
+    router = None
+    for name in {**snapshot.group_layouts, **snapshot.groups}:
+        if name == CACHE_GROUP:
+            caches[name] = service.evaluate_cache(name, snapshot, by_target.get(name))
+        else:
+            groups[name] = service.evaluate_group(name, snapshot, problems, by_target.get(name))
+    if node := snapshot.router_layout.node:
+        router = service.evaluate_router(snapshot, health.get(node), groups, by_target.get(ROUTER))
+        unrouted = service.find_unrouted_replicas(router, health.get(node), groups, snapshot.router_layout)
+        problems += filter(None, [service.find_routing_problem(router, tuple(unrouted), snapshot, problems)])
+        if unrouted:
+            groups = groups | unrouted
+            router = ServicePart(Condition.READY)
+    result = service.evaluate_service({**groups, ROUTER: router} if router else groups, snapshot)
+    if result.state is ServiceState.STARTING and not incidents:
+        problems = [problem for problem in problems if not _is_expected_at_start(problem, snapshot)]
+    if incidents or any(absence.unreachable_groups for absence in snapshot.absent_nodes.values()):
+        # Every other worker reports the one that has failed.
+        problems = [p for p in problems if not (p.cause.reason is Reason.CHECK_WARNING and p.cause.is_symptom)]
+    return Overview(result, caches | groups, router, incidents, problems)
+
+
+def _is_expected_at_start(problem: Problem, snapshot: Snapshot) -> bool:
+    age_s = snapshot.now - snapshot.to_monotonic(problem.since)
+    return problem.cause.reason in _EXPECTED_AT_START and age_s < START_GRACE_S
+
+
+def list_unserved_reasons(overview: Overview, snapshot: Snapshot) -> list[str]:
+    """Return why requests do not reach this node, or are not answered, even if its own components are ready.
+
+    What is only unknown is no reason: an outage of etcd must not take serving nodes out of a load balancer.
+    """
+    layout = snapshot.router_layout
+    names = [name for name, group in snapshot.groups.items() if group.kind is GroupKind.SERVING and group.should_run]
+    is_routed = layout.node == snapshot.node_name or set(names) & set(layout.groups)
+    names += service.list_required_groups(overview.groups, layout) if is_routed else ()
+    parts = {name: overview.groups[name] for name in names}
+    if overview.router is not None and is_routed:
+        is_silent = (
+            overview.router.condition is Condition.UNKNOWN and snapshot.router_connection is Connection.NO_ANSWER
+        )
+        parts[f"{ROUTER} on {layout.node}"] = ServicePart(Condition.UNREACHABLE) if is_silent else overview.router
+    return [
+        f"{name} is {part.condition.value}" for name, part in parts.items() if part.condition not in service.WORKING
+    ]

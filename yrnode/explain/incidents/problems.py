@@ -1,0 +1,119 @@
+"""List the present problems of the cluster: those that nodes publish, and those that this node observes."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+
+from yrnode.explain.status.postponed_work import describe_postponed_work
+from yrnode.model.cause import Cause, Reason
+from yrnode.model.group import GroupState
+from yrnode.model.incident import NodeHealth, NodeTime, Problem
+from yrnode.model.layout import ETCD_COMPONENT, ROUTER
+from yrnode.model.snapshot import Connection, Snapshot
+from yrnode.policy.cluster import protocol
+from yrnode.policy.cluster.cluster_sync import LEASE_TTL_S
+from yrnode.policy.cluster.operator_requests import ALL_TARGETS, get_group_record
+
+_ABSENCES = {
+    Connection.ACCEPTED: (Reason.DAEMON_ABSENT, "yrnode does not report, but its ranks still accept connections"),
+    Connection.REFUSED: (Reason.DAEMON_ABSENT, "the machine answers, but yrnode and its ranks do not"),
+    Connection.NO_ANSWER: (Reason.NODE_LOST, "unreachable, no answer from the machine"),
+    Connection.UNKNOWN: (Reason.DAEMON_ABSENT, "yrnode does not report"),
+}
+
+
+def list_problems(snapshot: Snapshot, health: Mapping[str, NodeHealth]) -> list[Problem]:
+    """A problem that may explain others precedes them."""
+    published = [problem for node in sorted(health) for problem in health[node].problems]
+    return [
+        *_find_absent_nodes(snapshot),
+        *_find_removed_nodes(snapshot),
+        *(problem for problem in published if problem.blocks or problem.interrupts),
+        *_find_etcd_problems(snapshot),
+        *_find_requests(snapshot),
+        *_find_lost_ranks(snapshot),
+        *(problem for problem in published if not problem.blocks and not problem.interrupts),
+    ]
+
+
+def _list_groups(node: str, snapshot: Snapshot) -> tuple[str, ...]:
+    """Return the groups that need the node."""
+    names = (name for name, layout in snapshot.group_layouts.items() if node in layout.node_set)
+    records = {name: get_group_record(name, snapshot) for name in names}
+    return tuple(name for name, record in records.items() if not record or node not in record.recovery.vacated_nodes)
+
+
+def _find_lost_ranks(snapshot: Snapshot) -> Iterator[Problem]:
+    for name in snapshot.group_layouts:
+        record = get_group_record(name, snapshot)
+        # During another recovery the group does not serve, and its incident has the advice.
+        for loss in record.recovery.losses if record and not record.recovery.is_active else ():
+            message = f"lost; the other ranks of {name} continue without it"
+            for rank in loss.ranks:
+                yield Problem(
+                    Cause(Reason.SCALED_DOWN, message, loss.cause.describe(rank), rank, loss.cause.node), loss.at
+                )
+
+
+def _find_absent_nodes(snapshot: Snapshot) -> Iterator[Problem]:
+    for node, absence in sorted(snapshot.absent_nodes.items()):
+        (reason, message) = _ABSENCES[absence.connection]
+        groups = _list_groups(node, snapshot)
+        if fence := snapshot.cluster.fences.get(node):
+            reason = Reason.NODE_LOST
+            message = f"declared powered off by {fence.requested_by}"
+            groups = tuple(name for name in groups if snapshot.group_layouts[name].rank_count)
+        since = absence.since - (LEASE_TTL_S if absence.connection is Connection.NO_ANSWER else 0.0)
+        yield Problem(Cause(reason, message, node=node), snapshot.to_node_time(since), groups)
+
+
+def _find_removed_nodes(snapshot: Snapshot) -> Iterator[Problem]:
+    """A start also waits for nodes that have left the cluster file, until they report or are fenced."""
+    for name, stored in snapshot.cluster.records.items() if snapshot.cluster_synced else ():
+        if stored.record.state is not GroupState.STOPPING or name not in snapshot.group_layouts:
+            continue
+        known = {*snapshot.group_layouts[name].nodes, *snapshot.cluster.fences, *snapshot.cluster.phase_reports(name)}
+        for node in sorted(set(stored.record.nodes) - known):
+            cause = Cause(Reason.NODE_LOST, f"has left {name}, but is not fenced", node=node)
+            yield Problem(cause, stored.record.began_at or snapshot.to_node_time(snapshot.now), (name,))
+
+
+def _find_etcd_problems(snapshot: Snapshot) -> Iterator[Problem]:
+    blocks = tuple(name for name in (*snapshot.group_layouts, *snapshot.components, ROUTER) if name != ETCD_COMPONENT)
+    if rejection := snapshot.shown_rejection:
+        cause = Cause(Reason.ETCD_FULL, "etcd rejects writes", rejection.message)
+        yield Problem(cause, snapshot.to_node_time(rejection.since), blocks)
+    if postponed := describe_postponed_work(snapshot):
+        reason = Reason.NODES_DIFFER if protocol.describe_mismatch(snapshot) else Reason.ETCD_DATA_LOST
+        reason = reason if snapshot.etcd_available and snapshot.cluster_synced else Reason.ETCD_UNAVAILABLE
+        since = snapshot.etcd_status_since if postponed.since is None else postponed.since
+        # Records are restored within seconds, which is no obstacle.
+        blocks = () if reason is Reason.ETCD_DATA_LOST else blocks
+        yield Problem(Cause(reason, postponed.reason, postponed.effects[0]), snapshot.to_node_time(since), blocks)
+
+
+def _find_requests(snapshot: Snapshot) -> Iterator[Problem]:
+    """Pauses and stops, which may have been forgotten."""
+    for target, request in sorted(snapshot.operator_requests.items()):
+        if target in snapshot.cluster.records and target not in snapshot.group_layouts:
+            # The group was removed, and its stop was the last step of that.
+            continue
+        since = NodeTime(request.requested_by, request.requested_at)
+        if request.paused:
+            cause = Cause(Reason.PAUSED, "healing paused", request.reason, target)
+            yield Problem(cause, since, _list_paused(target, snapshot))
+        if not request.should_run:
+            groups = [name for name in _list_groups(target, snapshot) if snapshot.group_layouts[name].rank_count]
+            cause = Cause(Reason.OPERATOR, "stopped by an operator", request.reason, target)
+            yield Problem(cause, since, (target, *groups))
+
+
+def _list_paused(target: str, snapshot: Snapshot) -> tuple[str, ...]:
+    if target == ALL_TARGETS:
+        return tuple(snapshot.names.targets)
+    return (target, *(snapshot.groups[target].members if target in snapshot.groups else ()))
+
+
+def describe_problem(cause: Cause) -> str:
+    """Example: "rank/serve/1 on b: port 8000 is in use"."""
+    return ": ".join(filter(None, (cause.culprit, cause.message.removeprefix("was "))))

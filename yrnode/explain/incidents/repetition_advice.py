@@ -1,0 +1,66 @@
+"""The texts for what incidents have in common, and what an operator should do about it."""
+
+from __future__ import annotations
+
+from yrnode.explain.incidents.advice import AdviceTemplate
+from yrnode.model.repetition import NeighbourKind, Pattern, PatternKind
+
+RUNBOOK = "The same fault returns"
+
+PATTERN_TEXTS: dict[PatternKind | NeighbourKind, str] = {
+    PatternKind.TIME_OF_DAY: "at about {value}, on different days",
+    PatternKind.DEVICE: "a fault of the same device: {value}",
+    PatternKind.EXHAUSTION: "the same lack of a resource: {value}",
+    PatternKind.UPTIME: "about {value} after the start",
+    PatternKind.EXCEPTION: "the same exception, each time after a good start: {value}",
+    PatternKind.RANK: "the same rank: {value}",
+    PatternKind.NODE: "the same node: {value}",
+    PatternKind.FAULT: "the same fault: {value}",
+    NeighbourKind.RESTART: "shortly after a restart of {value}",
+    NeighbourKind.ETCD_OUTAGE: "shortly after an outage of etcd",
+    NeighbourKind.MOUNT_OUTAGE: "shortly after an outage of the mount {value}",
+    NeighbourKind.NODE_OUTAGE: "shortly after node {value} became unreachable",
+    NeighbourKind.NODE_CHECK: "shortly after the node's check of {value} failed",
+    NeighbourKind.RESOURCE_WARNING: "shortly after a resource was nearly used up",
+    NeighbourKind.CLOCK_CHANGE: "shortly after a change of the clock, or a standstill of the host",
+    NeighbourKind.OPERATOR_COMMAND: "shortly after the command yrnode {value}",
+}
+
+
+def _suggest(text: str, command: str) -> AdviceTemplate:
+    return AdviceTemplate(False, f"to prevent the next one, {text}", RUNBOOK, (command,))
+
+
+_LOGS = "yrnode logs {component}"
+_TIMELINE = "yrnode incidents {incident}"
+
+PATTERN_ADVICE = {
+    PatternKind.NEIGHBOUR: _suggest(
+        "remove the cause of the event before it, which is the likely trigger", _TIMELINE
+    ),
+    PatternKind.TIME_OF_DAY: _suggest("find the job or the client that runs at that time", "systemctl list-timers"),
+    PatternKind.DEVICE: AdviceTemplate(
+        True,
+        "action needed: the hardware is the likely cause; test that NPU on {node}, and replace it or leave it out",
+        RUNBOOK,
+        ("npu-smi info", _LOGS),
+    ),
+    PatternKind.EXHAUSTION: _suggest("raise the limit on {node}, or find what keeps growing", _LOGS),
+    PatternKind.UPTIME: _suggest("search for a leak or an expiry; until then, plan an earlier restart", _LOGS),
+    PatternKind.EXCEPTION: AdviceTemplate(
+        True,
+        "action needed: a request is the likely cause, because each start was good; find it in the log on {node}, "
+        "and stop the client that sends it",
+        RUNBOOK,
+        (_LOGS,),
+    ),
+    PatternKind.RANK: _suggest("find what sets this rank apart on {node}: devices, links or other programs", _LOGS),
+    PatternKind.NODE: _suggest("check the hardware, the network and the other programs of {node}", "journalctl -e"),
+    PatternKind.FAULT: _suggest("find the cause on {node}; restarts do not remove it", _TIMELINE),
+}
+"""By the kind of the first pattern. The placeholders are those of `ADVICE`, and the name of the `incident`."""
+
+
+def describe_pattern(pattern: Pattern) -> str:
+    """Example: "the same rank: rank/serve/1 on b"."""
+    return PATTERN_TEXTS[pattern.neighbour or pattern.kind].format(value=pattern.value)

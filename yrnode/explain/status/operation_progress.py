@@ -1,0 +1,123 @@
+"""How long a start, a stop or a cleanup has taken, and how long starts usually take. Only shown, nothing depends on
+it."""
+
+from __future__ import annotations
+
+import statistics
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+
+from yrnode.explain.status import readiness
+from yrnode.model.group import GroupKind, GroupState, Phase
+from yrnode.model.lifecycle import ComponentState, Tier
+from yrnode.model.rank_start import StartPhase
+from yrnode.model.snapshot import ComponentView, GroupView, Snapshot
+from yrnode.policy.components import phase
+
+SAVED_START_COUNT = 5
+"""The typical time is the median of this many starts."""
+# A start is slow if it exceeds the typical time by this factor and by this many seconds.
+SLOW_START_FACTOR = 2.0
+SLOW_START_MARGIN_S = 10.0
+ACTIVITIES = {
+    StartPhase.IMPORTS: "importing and connecting",
+    StartPhase.WEIGHTS: "loading weights",
+    StartPhase.COMPILATION: "compiling",
+    StartPhase.WARM_UP: "warming up",
+    StartPhase.FIRST_ANSWER: "waiting for its first answer",
+}
+
+
+@dataclass(frozen=True)
+class OperationProgress:
+    """`operation`: start, stop or clean. `typical_s` is only known for starts. `activity`: what a starting rank
+    does. `percent`: how much of that is done."""
+
+    operation: str
+    elapsed_s: float
+    typical_s: float | None = None
+    activity: str = ""
+    percent: int | None = None
+
+    @property
+    def is_slow(self) -> bool:
+        if self.typical_s is None:
+            return False
+        return self.elapsed_s >= max(SLOW_START_FACTOR * self.typical_s, self.typical_s + SLOW_START_MARGIN_S)
+
+
+def compute_typical_time(seconds: Sequence[float]) -> float | None:
+    """Return the median of the last starts, on which a single slow one has little influence."""
+    return statistics.median(seconds[-SAVED_START_COUNT:]) if seconds else None
+
+
+def get_component_progress(component: ComponentView, snapshot: Snapshot) -> OperationProgress | None:
+    """Return None if no operation is in progress, for example if the component is clean and waits for its start."""
+    elapsed_s = max(0.0, snapshot.now - component.since)
+    match component.state:
+        case ComponentState.STARTING:
+            typical_s = snapshot.start_times.components.get(component.name)
+            starts = snapshot.start_times.ranks.get(component.name)
+            if not starts or starts[-1].instance != component.instance:
+                return OperationProgress("start", elapsed_s, typical_s)
+            position = starts[-1].position
+            return OperationProgress("start", elapsed_s, typical_s, ACTIVITIES[position.phase], position.percent)
+        case ComponentState.STOPPING:
+            return OperationProgress("stop", elapsed_s)
+        case ComponentState.CLEANING if not component.cleanup_done:
+            return OperationProgress("clean", elapsed_s)
+    return None
+
+
+def get_group_progress(group: GroupView, snapshot: Snapshot) -> OperationProgress | None:
+    """Return the progress of the group's restart, since this yrnode has read its record. If the group should not run
+    again, only this node's members count."""
+    if not group.should_run or group.record.state is GroupState.FAILED:
+        stopping = (member for member in snapshot.list_members(group) if member.state is ComponentState.STOPPING)
+        stopping_since = [member.since for member in stopping]
+        return OperationProgress("stop", max(0.0, snapshot.now - min(stopping_since))) if stopping_since else None
+    elapsed_s = max(0.0, snapshot.now - group.record_read_at)
+    if group.record.state is GroupState.STOPPING:
+        return OperationProgress("stop", elapsed_s)
+    if group.kind is GroupKind.CACHE:
+        # Workers also start alone, long after their generation began.
+        return None
+    # This node's own phase may not be published yet.
+    reports = {**snapshot.cluster.phase_reports(group.name), snapshot.node_name: phase.build_report(group, snapshot)}
+    starting = (group.record.generation, Phase.STARTING)
+    if any((report.generation, report.phase) == starting for report in reports.values()):
+        times = snapshot.start_times
+        return OperationProgress(
+            "start", elapsed_s, None if group.name in times.outdated else times.groups.get(group.name)
+        )
+    return None
+
+
+def estimate_start_time(components: Iterable[str], groups: Iterable[str], snapshot: Snapshot) -> float | None:
+    """Return how long it usually takes until all of these are ready, or None if one has never started.
+
+    Tiers start one after the other, so the slowest member of each tier counts.
+    """
+    slowest: dict[Tier, float] = {}
+    for component in (snapshot.components[name] for name in components if name in snapshot.components):
+        seconds = snapshot.start_times.components.get(component.name)
+        if seconds is None:
+            return None
+        slowest[component.tier] = max(slowest.get(component.tier, 0.0), seconds)
+    for group in (snapshot.groups[name] for name in groups if name in snapshot.groups):
+        tiers = [snapshot.components[name].tier for name in group.members if name in snapshot.components]
+        if tiers and group.name in snapshot.start_times.groups.keys() - snapshot.start_times.outdated:
+            slowest[tiers[0]] = max(slowest.get(tiers[0], 0.0), snapshot.start_times.groups[group.name])
+    return sum(slowest.values()) if slowest else None
+
+
+def estimate_remaining_time(snapshot: Snapshot) -> float | None:
+    """Return how long it usually takes from now until this node is ready. None if that is not known, or overdue."""
+    unready = readiness.list_unready_components(snapshot)
+    if any(component.state is ComponentState.UNHEALTHY for component in unready):
+        return None
+    total_s = estimate_start_time(
+        [c.name for c in unready], [c.spec.group for c in unready if c.spec.group], snapshot
+    )
+    elapsed_s = max((snapshot.now - c.since for c in unready if c.state is ComponentState.STARTING), default=0.0)
+    return total_s - elapsed_s if total_s is not None and total_s > elapsed_s else None

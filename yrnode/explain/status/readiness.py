@@ -1,0 +1,87 @@
+"""Determine whether this node is ready, which of its components are not, and why."""
+
+from __future__ import annotations
+
+from yrnode.model.cause import Cause, Reason
+from yrnode.model.group import GroupKind
+from yrnode.model.layout import ROUTER
+from yrnode.model.lifecycle import RUNNING, WITH_PROCESS, ComponentState
+from yrnode.model.snapshot import ComponentView, Snapshot
+from yrnode.policy.components.component import get_loss, should_run
+
+
+def list_unready_components(snapshot: Snapshot) -> list[ComponentView]:
+    """Return the components that should run, but are not ready or have just exited."""
+    return [
+        component
+        for component in snapshot.components.values()
+        if should_run(component, snapshot)
+        and (component.state is not ComponentState.READY or component.exit_cause is not None)
+    ]
+
+
+def should_serve(snapshot: Snapshot) -> bool:
+    """Whether a serving group should run on this node. Without such groups: whether any component should."""
+    groups = [group for group in snapshot.groups.values() if group.kind is GroupKind.SERVING]
+    if groups:
+        # The loss of its ranks must not take the router's node out of a load balancer.
+        node = snapshot.node_name
+        has_router = ROUTER in snapshot.components
+        return any(g.should_run and (has_router or node not in g.record.recovery.vacated_nodes) for g in groups)
+    return any(should_run(component, snapshot) for component in snapshot.components.values())
+
+
+def explain_idle_node(snapshot: Snapshot) -> Cause:
+    """Return why the node should not serve."""
+    if not snapshot.components:
+        return Cause(Reason.OPERATOR, "no component runs on this node")
+    for group in snapshot.groups.values():
+        if group.should_run and snapshot.node_name in group.record.recovery.vacated_nodes:
+            return Cause(Reason.SCALED_DOWN, f"{group.name} has lost all its ranks on this node")
+    return Cause(Reason.OPERATOR, f"all {'groups' if snapshot.groups else 'components'} are stopped by an operator")
+
+
+def explain_unready_node(snapshot: Snapshot) -> Cause:
+    """Return why the node has ceased to be ready. A rollout or another requested restart is no failure."""
+    unready = list_unready_components(snapshot)
+    if not unready:
+        return explain_idle_node(snapshot)
+    states = (f"{c.name} {'has exited' if c.exit_cause else f'is {c.state.value}'}" for c in unready)
+    is_requested = all(_restarts_on_request(component, snapshot) for component in unready)
+    return Cause(Reason.OPERATOR if is_requested else Reason.CHECK_FAILED, ", ".join(states))
+
+
+def _restarts_on_request(component: ComponentView, snapshot: Snapshot) -> bool:
+    if component.exit_cause is not None or component.state is ComponentState.UNHEALTHY:
+        return False
+    group = snapshot.groups.get(component.spec.group or component.spec.cache_group or "")
+    if group is not None and (group.must_stop(component) or not component.generation):
+        return not group.record.cause.is_problem and group.record.incident is None
+    # A component that a rollout has added has never been stopped.
+    return component.stop_cause is None or component.stop_cause.reason is Reason.OPERATOR
+
+
+def is_node_ready(snapshot: Snapshot) -> bool:
+    return not snapshot.shutting_down and should_serve(snapshot) and not list_unready_components(snapshot)
+
+
+def get_current_cause(component: ComponentView, snapshot: Snapshot) -> Cause | None:
+    """Return why the component is in its present state. None if nothing has happened yet."""
+    if not should_run(component, snapshot) and component.state not in WITH_PROCESS:
+        group = snapshot.groups.get(component.spec.group or "")
+        return (
+            (group.stop_cause if group else component.stop_request)
+            or get_loss(component, snapshot)
+            or component.cause
+        )
+    if component.state is ComponentState.CLEANING and component.cleanup_blocker:
+        return component.cleanup_blocker
+    if component.state in RUNNING and component.exit_cause:
+        return component.exit_cause
+    # The end of a stop does not explain why there was one.
+    has_stopped = component.cause is not None and component.cause.reason is Reason.STOPPED
+    return component.stop_cause if has_stopped else component.cause
+
+
+def is_fully_stopped(snapshot: Snapshot) -> bool:
+    return all(component.state is ComponentState.STOPPED for component in snapshot.components.values())

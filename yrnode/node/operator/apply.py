@@ -1,0 +1,247 @@
+"""Make a text the current revision. That stops and restarts nothing."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import time
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING, Annotated
+
+from yrnode import __version__, threads
+from yrnode.config.cluster import Cluster
+from yrnode.config.diff import diff_clusters, format_config_change
+from yrnode.config.fixed_keys import IDENTITY_KEYS, list_fixed_changes
+from yrnode.config.newer_settings import find_newer_settings
+from yrnode.interface.doc import Doc
+from yrnode.model.cause import Cause, Reason
+from yrnode.model.cluster import ClusterState
+from yrnode.model.errors import RequestRejected, UsageError
+from yrnode.model.event import CONFIG, EventType
+from yrnode.model.identity import Requester
+from yrnode.model.limits import Count, Name, Text
+from yrnode.model.revision import CurrentRevision, Revision, get_number, name_revision
+from yrnode.model.snapshot import Snapshot
+from yrnode.node.revisions.files import hash_scripts
+from yrnode.node.revisions.history import find_revision
+from yrnode.node.revisions.library import RevisionLibrary
+from yrnode.node.revisions.rendering import LoadedRevision, render_layouts
+from yrnode.node.revisions.revision_sync import RevisionSync, find_storage_problem
+from yrnode.node.state import NodeState
+from yrnode.policy.cluster.versions import list_awaited_nodes
+from yrnode.policy.revisions import current as policy
+from yrnode.policy.revisions.effects import describe_effects
+from yrnode.store.errors import StoreError
+from yrnode.store.revisions import RevisionStore
+
+if TYPE_CHECKING:
+    from yrnode.interface.revisions import (
+        AppliedJson,
+        ChangeEffectJson,
+        ComparedRevisionJson,
+        ComparisonJson,
+        NodeAnswersJson,
+    )
+
+ANSWER_TIMEOUT_S = 30.0
+ANSWER_POLL_S = 0.1
+CONFIRM_ATTEMPTS = 3
+CONFIRM_DELAY_S = 1.0
+
+
+@dataclass(frozen=True)
+class ApplyRequest:
+    """Either the text of a file, or the number of an earlier revision."""
+
+    text: Annotated[str, Doc("the new cluster file")] = ""
+    file: Annotated[Text, Doc("its name, for messages")] = ""
+    number: Annotated[Count, Doc("the earlier revision to apply again")] = 0
+    compared: Annotated[Name | None, Doc("apply only while the revision with this ID is current")] = None
+    dry_run: Annotated[bool, Doc("only compare")] = False
+
+
+async def apply_revision(
+    sync: RevisionSync, request: ApplyRequest, requester: Requester
+) -> ComparisonJson | AppliedJson:
+    """Return the comparison, and unless it is a dry run the answers of the nodes. UsageError or RequestRejected if
+    nothing was changed."""
+    state = sync.library.node_state
+    if request.number:
+        request = replace(
+            request, text=(await find_revision(sync, request.number)).text, file=f"revision {request.number}"
+        )
+    async with sync.lock:
+        snapshot = await _read_current(sync, request)
+        stored = snapshot.cluster.current_revision
+        current = sync.library.current
+        applied_by = f"{requester.user} on {state.node_name}"
+        number = get_number(stored.id if stored else "") + 1
+        revision = Revision(number, request.text, applied_by, time.time(), version=__version__)
+        new = await asyncio.to_thread(_prepare_revision, sync.library, revision, request.file)
+        is_same = (new.revision.text, new.revision.scripts_changed_in) == (
+            current.revision.text,
+            current.revision.scripts_changed_in,
+        )
+        is_changed = not is_same or stored is None or stored.id != current.revision.id
+        if is_changed and (problem := find_storage_problem(new.revision, new.cluster, current.cluster)):
+            raise UsageError(f"{request.file}: {problem}")
+        await asyncio.to_thread(_reject_newer_settings, new, current, request.file, snapshot)
+        answer: ComparisonJson = {
+            "file": request.file,
+            "changed": is_changed,
+            "revision": new.revision.number if is_changed else current.revision.number,
+            "compared": _describe_compared(stored) if stored else None,
+            "changes": await asyncio.to_thread(_list_changes, sync.library, new, snapshot) if is_changed else [],
+        }
+        if request.dry_run or not is_changed:
+            return answer
+        await _store_revision(sync, new.revision, snapshot.cluster)
+        sync.events.emit(
+            CONFIG,
+            EventType.OPERATOR_APPLY,
+            Cause(Reason.OPERATOR, f"revision {revision.number}, by {requester.identity}"),
+        )
+        await sync.load_revisions(new.revision.id)
+    with contextlib.suppress(StoreError):
+        await sync.store.remove_old_revisions(policy.list_needed_revisions(state.create_snapshot(0.0)))
+    applied: AppliedJson = {**answer, **await _wait_for_answers(sync, new.revision.id, tuple(new.cluster.nodes))}
+    return applied
+
+
+def _describe_compared(stored: CurrentRevision) -> ComparedRevisionJson:
+    return {
+        "id": stored.id,
+        "applied_by": stored.applied_by,
+        "applied_at": stored.applied_at,
+        "mod_revision": stored.mod_revision,
+        "number": get_number(stored.id),
+    }
+
+
+async def _read_current(sync: RevisionSync, request: ApplyRequest) -> Snapshot:
+    """Return the snapshot that the change is based on."""
+    state = sync.library.node_state
+    snapshot = state.create_snapshot(time.monotonic())
+    stored = snapshot.cluster.current_revision
+    if blocker := policy.find_change_blocker(snapshot):
+        raise RequestRejected(f"apply: {blocker}")
+    if request.compared not in (None, stored.id if stored else ""):
+        raise RequestRejected(_OVERTAKEN)
+    if stored is not None and stored.id != state.revisions.current:
+        await sync.load_revisions(stored.id)
+    if waiting := sync.library.next_current:
+        raise RequestRejected(
+            f"apply: this node cannot use {name_revision(waiting)}: {state.revisions.unavailable.get(waiting)}"
+        )
+    return replace(snapshot, revisions=state.revisions)
+
+
+_OVERTAKEN = "apply: another revision has just been applied; run this command again to compare with it"
+
+
+def _prepare_revision(library: RevisionLibrary, revision: Revision, file: str) -> LoadedRevision:
+    """Validate the text without running its scripts. Blocks."""
+    renderer = library.renderer
+    current = library.current
+    cluster = renderer.parse_text(revision.text, file)
+    reject_fixed_changes(renderer.parse_text(current.revision.text, file), cluster, file)
+    is_edited = (
+        cluster.env_from == current.cluster.env_from and hash_scripts(cluster.env_from) != library.scripts_digest
+    )
+    revision = replace(
+        revision, scripts_changed_in=revision.number if is_edited else current.revision.scripts_changed_in
+    )
+    new = LoadedRevision(revision, renderer.keep_state_dir(cluster))
+    try:
+        renderer.render_revision(new, new)
+    except ValueError as e:
+        raise UsageError(f"{file}: {e}") from None
+    return new
+
+
+def _reject_newer_settings(new: LoadedRevision, current: LoadedRevision, file: str, snapshot: Snapshot) -> None:
+    reached = snapshot.cluster_version.version
+    applied = find_newer_settings(current.cluster, current.revision.text, reached)
+    for setting, version in find_newer_settings(new.cluster, new.revision.text, reached).items():
+        if setting not in applied and (nodes := list_awaited_nodes(version, snapshot)):
+            advice = f"it does not run on node {nodes[0]}" + (f" and {len(nodes) - 1} more" if nodes[1:] else "")
+            raise UsageError(f"{file}: {setting} needs yrnode {version} on all nodes; {advice}")
+
+
+def reject_fixed_changes(old: Cluster, new: Cluster, file: str, *, is_stopped: bool = False) -> None:
+    """`is_stopped`: nothing runs on this node."""
+    keys = list_fixed_changes(old, new)
+    for key in keys:
+        if key.rpartition(".")[2] in IDENTITY_KEYS:
+            raise UsageError(f"{file}: {key} can never change: that would be another cluster")
+    if keys and not is_stopped:
+        advice = "stop yrnode on all nodes, run yrnode apply --local FILE on each, and start them"
+        raise UsageError(f"{file}: {', '.join(keys)} cannot change while the cluster runs; {advice}")
+
+
+def _list_changes(library: RevisionLibrary, new: LoadedRevision, snapshot: Snapshot) -> list[ChangeEffectJson]:
+    rendered = {revision: render_layouts(loaded, new) for revision, loaded in library.loaded.items()}
+    rendered[new.revision.id] = library.renderer.render_revision(new, new)
+    after = replace(snapshot, revisions=replace(snapshot.revisions, current=new.revision.id, rendered=rendered))
+    effects = describe_effects(diff_clusters(library.current.cluster, new.cluster), snapshot.revisions.current, after)
+    return [{**format_config_change(change), "effect": effect} for change, effect in effects]
+
+
+async def _store_revision(sync: RevisionSync, revision: Revision, seen: ClusterState) -> None:
+    """First on this node's disk: otherwise an accepted change could vanish when etcd loses its last writes."""
+    library = sync.library
+    try:
+        await asyncio.to_thread(library.files.save_text, revision)
+        library.next_current = revision.id
+        await threads.wait_until_done(save := library.save_state())
+        save.result()
+        await _make_current(sync.store, revision, seen)
+    except (OSError, RequestRejected) as e:
+        library.next_current = ""
+        await threads.wait_until_done(library.save_state())
+        await asyncio.to_thread(library.files.remove_text, revision.id)
+        if isinstance(e, OSError):
+            raise RequestRejected(f"apply: cannot save {e.filename}: {e.strerror}; nothing was changed") from None
+        raise
+
+
+async def _make_current(store: RevisionStore, revision: Revision, seen: ClusterState) -> None:
+    try:
+        if not await store.make_current(revision, seen):
+            raise RequestRejected(_OVERTAKEN)
+    except StoreError as e:
+        # Only the answer may have been lost.
+        for _ in range(CONFIRM_ATTEMPTS):
+            with contextlib.suppress(StoreError):
+                if await store.read_current() == revision.id:
+                    return
+            await asyncio.sleep(CONFIRM_DELAY_S)
+        raise RequestRejected(f"apply: etcd did not confirm the write: {e}; run this command again") from None
+
+
+def _is_replaced(state: NodeState, revision: str) -> bool:
+    return get_number(state.revisions.current) > get_number(revision)
+
+
+async def _wait_for_answers(sync: RevisionSync, revision: str, nodes: Sequence[str]) -> NodeAnswersJson:
+    """Absent nodes are not waited for."""
+    state = sync.library.node_state
+    deadline = time.monotonic() + ANSWER_TIMEOUT_S
+    accepted = dict[str, str]()
+    while True:
+        await asyncio.sleep(ANSWER_POLL_S)
+        with contextlib.suppress(StoreError):
+            accepted = await sync.store.list_acceptances()
+        present = {name: node.health.revisions.check for name, node in state.cluster.nodes.items()}
+        answers = {name: "" for name in present if accepted.get(name) == revision}
+        answers |= {name: check.problem for name, check in present.items() if check.revision == revision}
+        # A rollout is rejected until this node's watch has delivered the revision.
+        is_watched = state.cluster.current_revision is not None and state.cluster.current_revision.id == revision
+        is_complete = is_watched and answers.keys() >= present.keys()
+        if is_complete or time.monotonic() >= deadline or _is_replaced(state, revision):
+            return {
+                "accepted": [node for node in nodes if answers.get(node) == ""],
+                "rejected": {node: answers[node] for node in nodes if answers.get(node)},
+                "unanswered": [node for node in nodes if node not in answers],
+            }

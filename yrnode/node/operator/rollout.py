@@ -1,0 +1,115 @@
+"""Request that one target restarts with the current revision. `yrnode rollout` does so for each target."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Annotated
+
+from yrnode.interface.doc import Doc
+from yrnode.model.cause import Cause
+from yrnode.model.cluster import RestartRequest
+from yrnode.model.errors import RequestRejected, UsageError
+from yrnode.model.layout import ROUTER
+from yrnode.model.limits import Delay, Name, Text
+from yrnode.model.revision import RolloutRequest, name_revision
+from yrnode.model.snapshot import Snapshot
+from yrnode.node.operator.operator_requests import record_request
+from yrnode.node.state import NodeState
+from yrnode.policy.revisions import rollout_plan
+from yrnode.policy.revisions.current import find_change_blocker
+from yrnode.policy.revisions.effects import describe_outage
+from yrnode.policy.revisions.group_revision import get_last_attempt
+from yrnode.policy.revisions.report import RolloutProgress, list_target_statuses
+
+if TYPE_CHECKING:
+    from yrnode.interface.revisions import RolloutPlanJson
+
+
+@dataclass(frozen=True)
+class RolloutStep:
+    target: Annotated[Name, Doc("a group, `cache`, `router` or `etcd`")]
+    node: Annotated[Name, Doc("the node, for a member of etcd")] = ""
+    revision: Annotated[Name, Doc("restart only while the revision with this ID is current")] = ""
+    drain_s: Annotated[Delay, Doc("how long ranks may finish their requests")] = 60.0
+    force: Annotated[bool, Doc("ignore the results of the checks")] = False
+    allow_outage: Annotated[bool, Doc("restart also if no other group serves meanwhile")] = False
+    reason: Annotated[Text, Doc("why, for the events")] = ""
+    dry_run: Annotated[bool, Doc("only return the plan")] = False
+
+
+def request_rollout(
+    state: NodeState, step: RolloutStep, cause: Cause, now: float, accepted: Mapping[str, str] | None = None
+) -> RolloutPlanJson:
+    """Return the plan. `accepted`: see `RevisionStore.list_acceptances`."""
+    snapshot = state.create_snapshot(now)
+    if blocker := find_change_blocker(snapshot):
+        raise RequestRejected(f"rollout {step.target}: {blocker}")
+    statuses = [status for status in list_target_statuses(snapshot) if status.name == step.target]
+    if not any(status.node == step.node for status in statuses):
+        raise UsageError(f"rollout: there is no target {step.target}{step.node and f' on {step.node}'}")
+    plan = rollout_plan.plan_rollout(step.target, snapshot)
+    unfinished = _validate_step(step, plan, snapshot, accepted or {})
+    drain_s = step.drain_s if set(plan.interrupted) & {step.target, *plan.joined} else 0.0
+    answer: RolloutPlanJson = {
+        "target": plan.target,
+        "joined": dict(plan.joined),
+        "interrupted": list(plan.interrupted),
+        "substitutes": list(plan.substitutes),
+        "has_outage": plan.has_outage,
+        "typical_s": plan.typical_s,
+        "node": step.node,
+        "outage": describe_outage(plan, snapshot) if plan.has_outage else "",
+        "waiting_for": unfinished,
+        "attempt": 0,
+        "drain_s": drain_s,
+    }
+    if step.dry_run or unfinished:
+        return answer
+    attempt = 1 + max(get_last_attempt(step.target, snapshot), *(status.rollout.attempt for status in statuses))
+    request = RolloutRequest(
+        snapshot.revisions.current, attempt, tuple(plan.joined), step.node, avoids_outage=bool(plan.substitutes)
+    )
+    restart = RestartRequest(0, drain_s, tuple(plan.joined), state.node_name, cause.message)
+    record_request(
+        state, step.target, cause, restart=restart if step.target in state.group_layouts else None, rollout=request
+    )
+    return {**answer, "attempt": attempt}
+
+
+def _validate_step(
+    step: RolloutStep, plan: rollout_plan.RolloutPlan, snapshot: Snapshot, accepted: Mapping[str, str]
+) -> list[str]:
+    """Raise RequestRejected, or return the checks that have not ended yet."""
+    current = snapshot.revisions.current
+    if step.revision not in ("", current):
+        raise RequestRejected(
+            f"rollout {step.target}: {name_revision(current)} was applied meanwhile; run this command again"
+        )
+    if rejection := rollout_plan.find_rejection(plan, step.node, snapshot):
+        raise RequestRejected(f"rollout {step.target}: {rejection}")
+    problems, unfinished = (
+        ([], []) if step.force else rollout_plan.evaluate_checks(plan, step.node, snapshot, accepted)
+    )
+    if problems:
+        raise RequestRejected(
+            f"rollout {step.target}: {problems[0]}; {step.target} was not restarted (--force skips this check)"
+        )
+    if plan.has_outage and not step.allow_outage and not step.dry_run:
+        raise RequestRejected(
+            f"rollout {step.target}: no other group serves any more; {step.target} was not restarted"
+        )
+    # Not in a dry run: an earlier step of the same rollout may start these groups.
+    if step.target == ROUTER and not step.dry_run and not step.force:
+        unfinished += _list_awaited_groups(snapshot)
+    return unfinished
+
+
+def _list_awaited_groups(snapshot: Snapshot) -> list[str]:
+    missing = rollout_plan.list_missing_backends(snapshot)
+    for status in list_target_statuses(snapshot):
+        if status.name in missing and status.progress in (RolloutProgress.FAILING, RolloutProgress.STOPPED):
+            raise RequestRejected(
+                f"rollout router: {status.name} does not serve; the router keeps its present groups"
+            )
+    return [f"{name} to serve" for name in missing]

@@ -1,0 +1,369 @@
+"""Run one component: clean up, start, check and stop its instances, or adopt a running one.
+
+The reconcile loop decides on the operations. The runner carries them out in the background, records the results in
+NodeState, and wakes the loop, which decides on the next operation. Example: a worker is restarted.
+
+    operation   what the runner does                                           what it records
+    stop        stop the checks, end all processes, remove leftovers           fully_stopped
+    clean       wait until nothing prevents the start, such as a port in use   cleanup_done, or cleanup_blocker
+    start       launch the program, and start its checks                       instance, pid
+                run the checks                                                 checks; exit_cause if the process exits
+    ready       save that it has been ready, for an adoption
+
+A rank is also removed from the router before it stops. When yrnode is restarted, the components keep running, and the
+new runner adopts the instance: it watches the processes and runs the checks as if it had started them.
+
+An error of yrnode itself is an event at once. A clean-up or stop is then repeated, and a start counts as failed.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import time
+from collections.abc import Awaitable, Callable, Mapping
+from concurrent.futures import Future
+from dataclasses import replace
+from functools import partial
+
+from yrnode import threads
+from yrnode.checks.check_context import CheckContext
+from yrnode.cleanup import component_cleanup
+from yrnode.cleanup.component_cleanup import LeftoverKind, remove_instance_leftovers
+from yrnode.explain.incidents.fault_reports import add_logged_error, answers_with_errors
+from yrnode.model.cause import Cause, Reason
+from yrnode.model.check_result import CheckResult
+from yrnode.model.lifecycle import ComponentOperation, ComponentState
+from yrnode.model.snapshot import ComponentView
+from yrnode.model.spec import ComponentSpec
+from yrnode.node import background
+from yrnode.node.etcd.etcd_member import EtcdMembership
+from yrnode.node.runner.devices import DeviceMonitor
+from yrnode.node.runner.prober import Prober
+from yrnode.node.runner.start_preparation import StartPreparation
+from yrnode.node.state import NodeState
+from yrnode.policy.components import mounts
+from yrnode.policy.group.serving import is_stopping_after_failure
+from yrnode.process import process_table, termination
+from yrnode.process.adoption import adopt_instance
+from yrnode.process.exit import ProcessExit
+from yrnode.process.instance import SAVE_TIMEOUT_S, Instance
+from yrnode.process.instance_output import read_instance_output
+from yrnode.process.instance_record import InstanceRecord
+from yrnode.process.launch import HandOver, InstanceOwner, LaunchError, create_instance_id, launch_instance
+from yrnode.process.process_table import ProcessInfo
+from yrnode.programs.base.exit_causes import create_exit_cause
+from yrnode.programs.specs import explain_exit
+from yrnode.programs.vllm.logs.engine_errors import find_fatal_exception, find_last_exception, read_failure_output
+from yrnode.programs.vllm.spec.lockstep import works_in_lockstep
+
+RETRY_DELAY_S = 1.0
+EXPLAIN_TIMEOUT_S = 2.0
+"""How long decisions wait for the log of an instance that has exited."""
+
+
+class ComponentRunner:
+    """`turns`, `check_offset_s`: see `scheduling`. `member`: etcd's membership, for etcd. `report_removed`: counts
+    removed leftovers, by component, tier and kind; it may be called in a thread. `pre_stop_hook`: called with the
+    component's name before a running instance is stopped, and whether it is killed at once."""
+
+    def __init__(
+        self,
+        name: str,
+        node_state: NodeState,
+        context: CheckContext,
+        owner: InstanceOwner,
+        turns: asyncio.Lock,
+        check_offset_s: float,
+        member: EtcdMembership | None,
+        devices: DeviceMonitor,
+        report_removed: Callable[[str, str, str, int], None],
+        pre_stop_hook: Callable[[str, bool], Awaitable[None]],
+        prepare_hand_over: Callable[[ComponentSpec], HandOver | None],
+    ) -> None:
+        self.name = name
+        self._node_state = node_state
+        self.owner = owner
+        self._member = member
+        self._context = context if member is None else member.add_member_clients(context)
+        self._turns = turns
+        self._check_offset_s = check_offset_s
+        self._report_removed = report_removed
+        self._pre_stop_hook = pre_stop_hook
+        self._prepare_hand_over = prepare_hand_over
+        self._preparation = StartPreparation(name, node_state, owner, member, devices, self._count_removed)
+        self.instance: Instance | None = None
+        """The present instance. None once it is being stopped."""
+        self._stopping_instance: Instance | None = None
+        self._may_have_strays = False
+        """After an error, processes may run that no instance knows."""
+        self._prober: Prober | None = None
+        self._operation: asyncio.Task[None] | None = None
+        self._saving_ready: asyncio.Task[None] | None = None
+        self._lockstep: Future[bool] = Future()
+        self.is_launching = False
+        self.explaining_exit: asyncio.Task[None] | None = None
+        """Reads the log after an exit, for a limited time. Meanwhile the exit's cause is provisional."""
+
+    @property
+    def view(self) -> ComponentView:
+        return self._node_state.components[self.name]
+
+    @property
+    def watched_pids(self) -> set[int]:
+        """The processes whose exit codes the instances read themselves."""
+        instances = (self.instance, self._stopping_instance)
+        return {pid for instance in instances if instance is not None for pid in instance.watched_pids}
+
+    def start_operation(self, operation: ComponentOperation, values: Mapping[str, str]) -> None:
+        """Begin an operation and return. `values` replace placeholders in the command line."""
+        match operation:
+            case ComponentOperation.CLEAN:
+                self._run_in_background("clean-up", self._preparation.clean_up)
+            case ComponentOperation.START:
+                # The event of the start names the instance.
+                self._node_state.record_launch(self.name, create_instance_id(), None, process_table.read_ticks())
+                self._run_in_background("start", partial(self._start, self._select_command(), values))
+            case ComponentOperation.MARK_READY:
+                self._node_state.reset_checks(self.name)
+            case ComponentOperation.STOP:
+                self._stopping_instance = self.instance
+                self._run_in_background("stop", partial(self._stop, self._operation, self._prober))
+                self.instance = self._prober = self._saving_ready = None
+
+    def _run_in_background(self, step: str, work: background.Work) -> None:
+        self._operation = background.start_task(f"{self.name} {step}", work, may_end=True)
+        self._operation.add_done_callback(lambda _: self._node_state.wake.set())
+
+    # A running instance
+
+    def _select_command(self) -> ComponentSpec:
+        spec = self.view.spec
+        return spec.select_command(self._node_state.groups[spec.group].record.started_as) if spec.group else spec
+
+    async def _start(self, spec: ComponentSpec, values: Mapping[str, str]) -> None:
+        try:
+            await self._launch(spec, values)
+        except LaunchError as e:
+            self._record_exit(Cause(e.reason, str(e), "", self.name), time.monotonic())
+        except Exception as e:
+            self._fail_instance("start", e)
+
+    def _fail_instance(self, step: str, error: BaseException) -> None:
+        """An instance that cannot be watched counts as exited, so that it is stopped and replaced."""
+        self._may_have_strays = True
+        background.report_error(f"{self.name} {step}", error, f"stopping {self.name}")
+        if self.view.exit_cause is None:
+            cause = Cause(Reason.INTERNAL_ERROR, f"cannot run: its {step} failed with {error!r}", "", self.name)
+            self._record_exit(cause, time.monotonic())
+
+    async def _launch(self, spec: ComponentSpec, values: Mapping[str, str]) -> None:
+        view = self.view
+        argv = (*spec.argv, *self._preparation.extra_arguments)
+        spec = replace(spec, argv=argv, env={**self._preparation.extra_env, **spec.env})
+        if self._member is not None:
+            values = {**values, **self._member.argument_values}
+        hand_over = self._prepare_hand_over(spec)
+        arguments = self.owner, self._handle_exit, values, view.group_generation, view.instance, hand_over
+        self.is_launching = True
+        try:
+            instance, process = await asyncio.to_thread(launch_instance, spec, view.generation, *arguments)
+        finally:
+            self.is_launching = False
+        # Stored first, so that the stop after an error finds it.
+        if self.view.state is ComponentState.STOPPING:
+            self._stopping_instance = instance
+        else:
+            self.instance = instance
+        instance.watch_launched(process)
+        self._record_launch(instance)
+        if instance is self.instance:
+            self._supervise(instance)
+
+    def _record_launch(self, instance: Instance) -> None:
+        self._node_state.record_launch(self.name, instance.id, instance.pid, instance.record.started_ticks)
+
+    def adopt_instance(self, record: InstanceRecord) -> Instance | None:
+        """Continue with an instance that an earlier yrnode has left running. None if it does not run any more."""
+        try:
+            instance = adopt_instance(self.view.spec, record, self.owner, self._handle_exit)
+            if instance is not None:
+                self._supervise(instance)
+        except Exception:
+            self._may_have_strays = True
+            raise
+        self.instance = instance
+        return instance
+
+    def _supervise(self, instance: Instance) -> None:
+        instance.on_error = partial(self._fail_instance, "watch")
+        self._lockstep = threads.POOL.submit(works_in_lockstep, instance.spec.arguments)
+        threads.call_when_done(self._lockstep, self._lockstep.result)
+        self._prober = Prober(
+            instance, self._context, self._record_result, lambda: self.view.checks, self._turns, self._check_offset_s
+        )
+
+    def update_checks(self) -> None:
+        """Follow the settings of the checks, which change without a restart."""
+        if self._prober is not None:
+            self._prober.update_checks(self.view.spec.checks)
+
+    def _record_result(self, instance: str, check: str, result: CheckResult) -> None:
+        if self.instance is not None and self.view.pid != self.instance.pid:
+            # A launcher has started the main process meanwhile.
+            self._record_launch(self.instance)
+        if self._node_state.record_result(self.name, instance, check, result, time.monotonic()):
+            self._node_state.wake.set()
+
+    def _handle_exit(self, process_exit: ProcessExit) -> None:
+        try:
+            self._explain_exit(process_exit)
+        except Exception as e:
+            self._fail_instance("watch", e)
+
+    def _explain_exit(self, process_exit: ProcessExit) -> None:
+        """Record why the instance has exited, unless it is being stopped."""
+        exited_at = time.monotonic()
+        instance = self.instance
+        view = self.view
+        if instance is None or view.exit_cause is not None:
+            return
+        was_ready = view.ready_at is not None
+        pid = instance.record.main.pid if instance.record.main else None
+
+        def read_cause() -> Cause:
+            read = read_failure_output if view.spec.group else read_instance_output
+            lines = read(view.spec.log_file, instance.id)
+            return explain_exit(view.spec, process_exit, was_ready, lines, pid)
+
+        async def explain() -> None:
+            try:
+                if await threads.wait_until_done(reading, EXPLAIN_TIMEOUT_S):
+                    self._record_exit(reading.result(), exited_at)
+            finally:
+                self.explaining_exit = None
+
+        self._record_exit(create_exit_cause(process_exit, was_ready, "", self.name), exited_at)
+        if not mounts.list_outages(view, self._node_state.create_snapshot(exited_at)):
+            reading = threads.POOL.submit(read_cause)
+            self.explaining_exit = background.start_once(f"{self.name} exit", explain())
+
+    def _record_exit(self, cause: Cause, at: float) -> None:
+        self._node_state.record_exit(self.name, cause, at)
+        self._node_state.wake.set()
+
+    def save_ready_at(self, now: float) -> bool:
+        """Return False while it is being saved. If that fails, a later yrnode adopts the instance as starting."""
+        if self._saving_ready is None and self.instance is not None:
+            self._saving_ready = background.start_once(f"{self.name} record", _save_ready_at(self.instance, now))
+            self._saving_ready.add_done_callback(lambda _: self._node_state.wake.set())
+        return self._saving_ready is None or self._saving_ready.done()
+
+    async def save_membership(self) -> None:
+        """For etcd: save which cluster the member belongs to."""
+        if self._member is not None:
+            await self._member.save_membership()
+
+    # Stop
+
+    async def _stop(self, previous: asyncio.Task[None] | None, prober: Prober | None) -> None:
+        """End the instance and everything that belongs to it. Never gives up: no other instance may start before."""
+        if previous is not None:
+            # A clean-up or launch in progress is completed first.
+            await asyncio.wait([previous])
+        if prober is not None:
+            with background.continue_after_error(f"{self.name} checks"):
+                await prober.close()
+        if (instance := self._stopping_instance) is not None:
+            await self._stop_instance(instance)
+        self._stopping_instance = None
+        await self._end_strays()
+        self._node_state.record_full_stop(self.name)
+
+    async def _stop_instance(self, instance: Instance) -> None:
+        must_kill = False
+        reading = None
+        with background.continue_after_error(f"{self.name} log"):
+            reading = self._begin_reading_error(instance)
+        with background.continue_after_error(f"{self.name} pre-stop"):
+            in_lockstep = self._lockstep.done() and not self._lockstep.exception() and self._lockstep.result()
+            must_kill = in_lockstep and is_stopping_after_failure(self.view, self._node_state.groups)
+            await self._pre_stop_hook(self.name, must_kill)
+        while remaining := await self._end_processes(instance, must_kill):
+            await self._wait_for_remaining(remaining)
+        if reading is not None:
+            # The group may start, and so name its culprit, as soon as all ranks have stopped.
+            await asyncio.wait([reading])
+        with background.continue_after_error(f"{self.name} leftovers"):
+            instance.close()
+            await asyncio.to_thread(remove_instance_leftovers, instance, self.owner, self._count_removed)
+
+    def _begin_reading_error(self, instance: Instance) -> asyncio.Task[None] | None:
+        """The log of each rank of a failed group may show the culprit. The stop adds errors, so it is read first."""
+        view = self.view
+        state = self._node_state
+        if not view.spec.group or not (view.last_fault or state.groups[view.spec.group].record.needs_reports):
+            return None
+        if mounts.list_outages(view, state.create_snapshot(time.monotonic())):
+            return None
+        find = find_last_exception if answers_with_errors(view) else find_fatal_exception
+        reading = threads.POOL.submit(lambda: find(read_failure_output(view.spec.log_file, instance.id)))
+
+        async def record() -> None:
+            if await threads.wait_until_done(reading, EXPLAIN_TIMEOUT_S) and reading.result():
+                error = state.redact(reading.result())
+                snapshot = state.create_snapshot(time.monotonic())
+                state.record_fault(self.name, add_logged_error(view, error, snapshot), view.last_fault)
+
+        return background.start_once(f"{self.name} log", record())
+
+    async def _end_processes(self, instance: Instance, must_kill: bool) -> list[ProcessInfo]:
+        """Return the processes that remain."""
+        try:
+            return await (instance.kill() if must_kill else instance.stop(instance.spec.stop_grace_s))
+        except Exception as e:
+            background.report_error(f"{self.name} stop", e, "ending its processes directly")
+        processes = await asyncio.to_thread(instance.list_processes)
+        return await termination.end_processes(processes, instance.list_processes, instance.spec.stop_grace_s)
+
+    async def _end_strays(self) -> None:
+        end = partial(component_cleanup.end_marked_processes, self.view.spec, self.owner, self._count_removed)
+        while self._may_have_strays and (remaining := await end()):
+            await self._wait_for_remaining(remaining)
+        self._may_have_strays = False
+
+    async def _wait_for_remaining(self, processes: list[ProcessInfo]) -> None:
+        problem = f"did not end after SIGKILL: {', '.join(map(str, processes))}"
+        self._node_state.set_cause(self.name, Cause(Reason.LEFTOVERS, problem, "", self.name))
+        self._node_state.wake.set()
+        await asyncio.sleep(RETRY_DELAY_S)
+
+    def _count_removed(self, kind: LeftoverKind, count: int) -> None:
+        self._report_removed(self.name, self.view.tier.value, kind.value, count)
+
+    async def close(self) -> None:
+        """Stop watching the component, which keeps running."""
+        if self.is_launching and self._operation is not None:
+            self._operation.cancel()
+        if self._node_state.shutting_down and self._may_have_strays:
+            # A component that could not be adopted counts as stopped.
+            with background.continue_after_error(f"{self.name} stop"):
+                await self._end_strays()
+        if self._prober is not None:
+            await self._prober.close()
+        if self.instance is not None:
+            self.instance.close()
+        if self._member is not None:
+            await self._member.close()
+
+
+async def _save_ready_at(instance: Instance, now: float) -> None:
+    saving = instance.save_record(replace(instance.record, ready_at=now))
+    # A check of the node reports a disk that is full.
+    with contextlib.suppress(OSError):
+        if await threads.wait_until_done(saving, SAVE_TIMEOUT_S):
+            saving.result()
+
+
+Runners = Mapping[str, ComponentRunner]
+"""Those of a node, by component."""

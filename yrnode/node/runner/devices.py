@@ -1,0 +1,47 @@
+"""Delay the start of a rank while the memory of its NPUs is in use. The driver frees it some time after an exit."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Mapping
+
+from yrnode.model.cause import Cause, Reason
+from yrnode.model.snapshot import ComponentView
+from yrnode.preflight.command import run_command
+from yrnode.programs.vllm.preflight import npus
+from yrnode.programs.vllm.preflight.npu_smi import NpuDevice, parse_npu_info
+
+READ_PERIOD_S = 2.0
+ERROR_PERIOD_S = 60.0
+MAX_WAIT_S = 120.0
+"""Then the start is tried anyway: a container may number its devices differently from npu-smi."""
+
+
+class DeviceMonitor:
+    """Runs one `npu-smi info` at a time for all ranks. Without a result, no device counts as busy."""
+
+    def __init__(self) -> None:
+        self._lock = asyncio.Lock()
+        self._devices: Mapping[int, NpuDevice] = {}
+        self._valid_until = 0.0
+
+    async def find_busy_device(self, rank: ComponentView) -> Cause | None:
+        if not rank.spec.device_shares or time.monotonic() - rank.since >= MAX_WAIT_S:
+            return None
+        async with self._lock:
+            if time.monotonic() >= self._valid_until:
+                self._devices = await asyncio.to_thread(_read_devices, rank.spec.env)
+                self._valid_until = time.monotonic() + (READ_PERIOD_S if self._devices else ERROR_PERIOD_S)
+        for number, share in rank.spec.device_shares.items():
+            device = self._devices.get(number)
+            if device is not None and device.lacks_memory(share):
+                users = ", ".join(device.processes) or "an unknown process"
+                message = f"cannot start: the memory of NPU {number} is still in use by {users}"
+                return Cause(Reason.DEVICE_BUSY, message, f"{device.used_mb} of {device.total_mb} MB", rank.name)
+        return None
+
+
+def _read_devices(env: Mapping[str, str]) -> dict[int, NpuDevice]:
+    tool = npus.find_driver_tool(env, npus.TOOL)
+    return parse_npu_info(run_command([tool, "info"], env).output) if tool else {}

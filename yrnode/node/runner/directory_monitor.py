@@ -1,0 +1,110 @@
+"""Check the directories that the components need: whether they can be written, and whether their mounts answer."""
+
+from __future__ import annotations
+
+import contextlib
+import time
+from collections.abc import Callable
+from functools import partial
+from pathlib import Path
+
+from yrnode.checks import disk
+from yrnode.checks.mount import DirectoryWatcher, find_mount_point
+from yrnode.config import layout
+from yrnode.config.cluster import Cluster
+from yrnode.model.check_result import CheckResult, fail, ok
+from yrnode.model.layout import ETCD_COMPONENT
+from yrnode.model.snapshot import MountOutage
+from yrnode.node import background
+from yrnode.node.node_checks import record_node_check
+from yrnode.node.state import NodeState
+from yrnode.policy.components import mounts
+from yrnode.process.paths import make_passable
+from yrnode.telemetry.events import EventLog
+
+PERIOD_S = 1.0
+OUTAGE_AFTER_S = 1.0
+REPORT_AFTER_S = 5.0
+"""A shorter outage only postpones decisions: a busy disk is not worth an event."""
+
+
+class DirectoryMonitor:
+    """Each directory is a check of the node, named by its key in the cluster file."""
+
+    def __init__(self, get_cluster: Callable[[], Cluster], node_state: NodeState, events: EventLog) -> None:
+        self._node_state = node_state
+        self._events = events
+        self.disk_growth = disk.DiskGrowth()
+        self._get_cluster = get_cluster
+        self._watchers: dict[str, DirectoryWatcher] = {}
+        self._recorded: dict[str, CheckResult] = {}
+        self._own = layout.get_node_directories(get_cluster(), node_state.node_name)
+        self._update_watchers()
+        self._task = background.start_periodic_task("directories", self._read_watchers, PERIOD_S)
+
+    def _list_directories(self) -> dict[str, tuple[Path, tuple[str, ...]]]:
+        """By key: the path, and the components that use it."""
+        own = self._own
+        state = self._node_state
+        found = {key: (getattr(own, key), tuple(state.components)) for key in ("state_dir", "run_dir", "log_dir")}
+        if ETCD_COMPONENT in state.components and own.etcd_data_dir.parent != own.state_dir:
+            found["etcd.data_dir"] = own.etcd_data_dir, (ETCD_COMPONENT,)
+        for name, group in self._get_cluster().groups.items():
+            if name in state.groups and group.model.startswith("/"):
+                found[f"groups.{name}.model"] = Path(group.model), state.groups[name].members
+        return found
+
+    def _update_watchers(self) -> dict[str, tuple[str, ...]]:
+        """Follow the models of the revisions that run. Return by key the components that use the directory."""
+        directories = self._list_directories()
+        state = self._node_state
+        for key, watcher in list(self._watchers.items()):
+            if key not in directories or directories[key][0] != watcher.path:
+                self._watchers.pop(key).close()
+                state.mount_outages = {name: outage for name, outage in state.mount_outages.items() if name != key}
+                state.node_checks = {name: history for name, history in state.node_checks.items() if name != key}
+        for key, (path, _) in directories.items():
+            if key not in self._watchers:
+                is_written = not key.startswith("groups.")
+                check = (
+                    partial(self._check_space, key, path)
+                    if is_written
+                    else partial(ok, f"{key} {path}: mount answers")
+                )
+                self._watchers[key] = DirectoryWatcher(path, is_written, check)
+        return {key: components for key, (_, components) in directories.items()}
+
+    def _check_space(self, key: str, path: Path) -> CheckResult:
+        """Runs in a thread."""
+        with contextlib.suppress(OSError):
+            # It may not exist before the first start.
+            make_passable(path)
+        _, writer = self.disk_growth.find_fastest_writer(disk.get_device(path))
+        return disk.probe_directory(key, path, writer)
+
+    async def _read_watchers(self) -> None:
+        now = time.monotonic()
+        for key, components in self._update_watchers().items():
+            watcher = self._watchers[key]
+            called_at = watcher.called_at
+            result = watcher.result
+            outage = self._node_state.mount_outages.get(key)
+            if called_at is not None and now - called_at >= OUTAGE_AFTER_S:
+                if outage is None or outage.ended_at is not None:
+                    mount = find_mount_point(watcher.real_path)
+                    recovered_by = outage.recovered_by if outage else 0.0
+                    outage = MountOutage(key, mount, components, called_at, recovered_by=recovered_by)
+                    self._node_state.record_mount_outage(outage)
+                if now - called_at >= REPORT_AFTER_S:
+                    problem = f"no answer from mount {outage.mount} for {now - called_at:.0f} s"
+                    result = fail(f"{key} {watcher.path}: {problem}; starts wait; check its server or disk")
+            elif outage is not None and outage.ended_at is None:
+                self._node_state.record_mount_outage(mounts.end_outage(outage, now))
+            if result is not None and result is not self._recorded.get(key):
+                self._recorded[key] = result
+                record_node_check(self._node_state, self._events, key, result)
+
+    async def close(self) -> None:
+        for watcher in self._watchers.values():
+            watcher.close()
+        await background.cancel_tasks(self._task)

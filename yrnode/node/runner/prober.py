@@ -1,0 +1,115 @@
+"""Run the checks of one instance, each with its own period."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import sys
+import time
+from collections.abc import Callable, Mapping
+from dataclasses import replace
+from functools import partial
+
+from yrnode.checks.check_context import Check, CheckContext, CheckTarget
+from yrnode.checks.cpu_starvation import CpuStarvationGuard
+from yrnode.model.check_result import CheckHistory, CheckResult, fail, unknown
+from yrnode.model.spec import CheckSpec
+from yrnode.node import background
+from yrnode.node.scheduling import compute_delay, wait_turn
+from yrnode.process.instance import Instance
+
+if sys.version_info >= (3, 11):
+    from asyncio import timeout
+else:
+    from async_timeout import timeout
+
+STALL_THRESHOLD_S = 0.5
+"""If a timeout fires this late, the daemon itself was stalled, and the timeout says nothing about the component."""
+
+
+class Prober:
+    """`report`: receives (instance, check, result). `get_histories`: the present state of the checks. `turns`,
+    `offset_s`: see `scheduling`."""
+
+    def __init__(
+        self,
+        instance: Instance,
+        context: CheckContext,
+        report: Callable[[str, str, CheckResult], None],
+        get_histories: Callable[[], Mapping[str, CheckHistory]],
+        turns: asyncio.Lock,
+        offset_s: float,
+    ) -> None:
+        self._instance = instance
+        self._context = context
+        self._report = report
+        self._get_histories = get_histories
+        self._turns = turns
+        self._offset_s = offset_s
+        self._closed = False
+        self._running: dict[str, tuple[CheckSpec, asyncio.Task[None]]] = {}
+        self._checks: tuple[CheckSpec, ...] = ()
+        self.update_checks(instance.spec.checks)
+
+    def update_checks(self, checks: tuple[CheckSpec, ...]) -> None:
+        """Replace the checks whose settings have changed."""
+        if checks is self._checks:
+            return
+        self._checks = checks
+        for name in [name for name, (spec, _) in self._running.items() if spec not in checks]:
+            self._running.pop(name)[1].cancel()
+        for check in [check for check in checks if check.name not in self._running]:
+            name = f"{self._instance.spec.name} {check.name}"
+            self._running[check.name] = check, background.start_task(name, partial(self._run, check), may_end=True)
+
+    async def _run(self, spec: CheckSpec) -> None:
+        check = registry.create_check(spec, self._context)
+        guard = CpuStarvationGuard(check)
+        try:
+            while not self._closed:
+                if self._may_run(spec):
+                    with guard.measure_probe(spec.timeout_s):
+                        result = await self._probe(check, spec)
+                    self._report(self._instance.id, spec.name, guard.adjust_result(result))
+                passed = self._get_histories()[spec.name].passed
+                if passed and not spec.runs_when_ready:
+                    return
+                # A gate delays the start, so it is repeated without waiting for the next common turn.
+                is_gate = spec.gate and not passed
+                delay_s = compute_delay(time.monotonic(), spec.period_s, self._offset_s)
+                await asyncio.sleep(spec.gate_period_s if is_gate else delay_s)
+                await wait_turn(self._turns)
+        finally:
+            with contextlib.suppress(Exception):
+                await check.close()
+
+    def _may_run(self, spec: CheckSpec) -> bool:
+        """Not before a launcher has started the main process, and the checks that it depends on have passed."""
+        histories = self._get_histories()
+        return self._instance.pid is not None and all(histories[name].passed for name in spec.depends_on)
+
+    async def _probe(self, check: Check, spec: CheckSpec) -> CheckResult:
+        histories = self._get_histories()
+        is_ready = all(histories[other.name].passed for other in self._checks if other.gate)
+        target = CheckTarget(self._instance.spec.name, self._instance.id, self._instance.pid, is_ready=is_ready)
+        started_at = time.monotonic()
+        try:
+            async with timeout(spec.timeout_s):
+                result = await check.run(target)
+        except asyncio.TimeoutError:
+            late_s = time.monotonic() - started_at - spec.timeout_s
+            if late_s > STALL_THRESHOLD_S:
+                result = unknown(f"yrnode itself was stalled for {late_s:.1f} s")
+            elif spec.host_only:
+                result = unknown(f"reading this host's processes or files took more than {spec.timeout_s:g} s")
+            else:
+                result = fail(f"no answer within {spec.timeout_s:g} s", timed_out=1)
+        except Exception as e:
+            # An error of the check says nothing about the component.
+            result = unknown(f"the check itself failed: {e!r}")
+        return replace(result, duration_s=time.monotonic() - started_at)
+
+    async def close(self) -> None:
+        """End all checks."""
+        self._closed = True
+        await background.cancel_tasks(*(task for _, task in self._running.values()))

@@ -1,0 +1,116 @@
+"""Save how long components and groups take to become ready on this node, to show how long a start usually takes."""
+
+from __future__ import annotations
+
+import hashlib
+import logging
+import time
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Annotated
+
+from pydantic import BaseModel, Field, TypeAdapter, ValidationError
+
+from yrnode.explain.status.operation_progress import SAVED_START_COUNT, compute_typical_time
+from yrnode.model.group import GroupState
+from yrnode.model.snapshot import GroupView, Snapshot, StartTimes
+from yrnode.model.spec import ComponentSpec
+from yrnode.model.versions import FIRST_VERSION
+from yrnode.process import json_file
+
+log = logging.getLogger("yrnode.node")
+
+START_TIMES_FILE = "start-times.json"
+
+
+class SavedStarts(BaseModel, extra="allow"):
+    """The duration of the last starts with the same configuration. Another model, for example, takes another time.
+
+    `config_digest` is empty if it is not known. The times then count for the present configuration.
+    """
+
+    config_digest: str
+    seconds: list[Annotated[float, Field(ge=0, lt=1e7)]]
+
+
+_FILE_FORMAT = TypeAdapter(dict[str, SavedStarts])
+
+
+class StartTimeHistory:
+    """`path`: the file. `update_times` writes the file, so it should run in a thread."""
+
+    def __init__(self, path: Path) -> None:
+        self._path = path
+        self._created_at = time.monotonic()
+        self._saved = load_start_times(path)
+        self._last_starts: dict[str, str | int] = {}
+        self._write_failed = False
+
+    def update_times(self, snapshot: Snapshot) -> StartTimes:
+        """Save the duration of completed starts. Return the typical ones, without `ranks`."""
+        previous = self._saved
+        components = {
+            c.name: self._update(c.name, compute_command_digest(c.spec), c.instance, c.start_duration_s)
+            for c in snapshot.components.values()
+        }
+        groups = {
+            g.name: self._update(f"group {g.name}", g.config_digest, g.record.generation, self._get_duration(g))
+            for g in snapshot.groups.values()
+        }
+        stops = {
+            g.name: self._update(f"stop {g.name}", g.config_digest, g.record.generation, g.stop_duration_s)
+            for g in snapshot.groups.values()
+        }
+        # The time of an earlier configuration is better than none.
+        outdated = frozenset(name for name in groups if groups[name] is None and f"group {name}" in self._saved)
+        groups |= {name: compute_typical_time(self._saved[f"group {name}"].seconds) for name in outdated}
+        if self._saved != previous:
+            known = {
+                *snapshot.components,
+                *(f"{kind} {name}" for name in snapshot.groups for kind in ("group", "stop")),
+            }
+            self._save({key: starts for key, starts in self._saved.items() if key in known})
+        return StartTimes(_select_known(components), _select_known(groups), {}, _select_known(stops), outdated)
+
+    def _get_duration(self, group: GroupView) -> float | None:
+        """None also for a group that started before this daemon: the time of its start is not known."""
+        is_known = group.record.state is GroupState.RUNNING and group.record_read_at > self._created_at
+        # After a recovery inside the engines, `ready_since` is the end of that recovery.
+        is_known = is_known and not group.record.recovery.count
+        return group.ready_since - group.record_read_at if is_known and group.ready_since is not None else None
+
+    def _update(self, key: str, config_digest: str, start: str | int, duration_s: float | None) -> float | None:
+        """Add a completed start, once. Return how long a start with this configuration usually takes."""
+        saved = self._saved.get(key)
+        seconds = saved.seconds if saved is not None and saved.config_digest in ("", config_digest) else []
+        if start and duration_s is not None and duration_s >= 0 and self._last_starts.get(key) != start:
+            self._last_starts[key] = start
+            seconds = [*seconds, round(duration_s, 3)][-SAVED_START_COUNT:]
+            unknown = (saved.model_extra if saved else None) or {}
+            self._saved = {**self._saved, key: SavedStarts(config_digest=config_digest, seconds=seconds, **unknown)}
+        return compute_typical_time(seconds)
+
+    def _save(self, starts: dict[str, SavedStarts]) -> None:
+        try:
+            json_file.write_json(self._path, _FILE_FORMAT.dump_python(starts))
+        except OSError as e:
+            if not self._write_failed:
+                log.warning("cannot save how long starts take to %s: %s", e.filename, e.strerror)
+            self._write_failed = True
+
+
+def load_start_times(path: Path) -> dict[str, SavedStarts]:
+    """An unreadable file counts as empty: its content is only used for estimates."""
+    try:
+        return _FILE_FORMAT.validate_python(json_file.read_json(path) or {})
+    except (json_file.UnreadableFile, ValidationError):
+        return {}
+
+
+def _select_known(times: Mapping[str, float | None]) -> dict[str, float]:
+    return {name: seconds for name, seconds in times.items() if seconds is not None}
+
+
+def compute_command_digest(spec: ComponentSpec) -> str:
+    """Without what later versions of yrnode change, so that an upgrade keeps the saved times."""
+    return hashlib.sha256("\0".join(spec.select_command(FIRST_VERSION).argv).encode()).hexdigest()[:12]

@@ -1,0 +1,154 @@
+"""Exchange operator requests between this node and etcd, and find out what they mean for a target.
+
+The later request for a target counts. A node acts on it at once and then saves it, because a full disk must not
+prevent a stop. If etcd loses the request, the node writes it back.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+
+from yrnode.model.action import Action
+from yrnode.model.cause import Cause, Reason
+from yrnode.model.cluster import ClusterOperation, OperatorRequest, RestartRequest, is_later
+from yrnode.model.group import GroupRecord
+from yrnode.model.lifecycle import WITH_PROCESS
+from yrnode.model.revision import RolloutRequest
+from yrnode.model.snapshot import ComponentView, GroupView, Snapshot
+from yrnode.policy.cluster import protocol
+
+ALL_TARGETS = "all"
+ACCEPT_TIMEOUT_S = 10.0
+"""How long a pause waits until all running nodes have accepted it."""
+
+
+def decide_request_actions(snapshot: Snapshot) -> list[Action]:
+    """Accept newer requests from etcd. If there are none, publish this node's and remove its fence."""
+    saved = snapshot.operator_requests
+    stored = snapshot.cluster.operator_requests
+    accept = [
+        Action(ClusterOperation.ACCEPT_REQUEST, target, _create_cause(request), request=request)
+        for target, request in stored.items()
+        if target not in saved or (request != saved[target] and not is_later(saved[target].seq, request.seq))
+    ]
+    if accept or not snapshot.cluster_synced or protocol.describe_mismatch(snapshot):
+        return accept
+    actions = [
+        Action(ClusterOperation.PUBLISH_REQUEST, target, _create_cause(request), request=request)
+        for target, request in saved.items()
+        if target not in snapshot.pending_writes
+        and (target not in stored or is_later(request.seq, stored[target].seq))
+    ]
+    node = snapshot.node_name
+    is_fenced = node in snapshot.cluster.fences and node not in snapshot.pending_writes
+    if is_fenced and snapshot.records_restored and not _may_run_earlier_generation(snapshot):
+        cause = Cause(Reason.RECOVERED, "the node runs again, without processes of an earlier generation")
+        actions.append(Action(ClusterOperation.REMOVE_FENCE, node, cause))
+    return actions
+
+
+def find_unpublished(snapshot: Snapshot) -> list[str]:
+    """Return the targets whose request on this node is not in etcd yet. Other nodes still follow an older one."""
+    stored = snapshot.cluster.operator_requests
+    return [target for target, request in snapshot.operator_requests.items() if stored.get(target) != request]
+
+
+def _may_run_earlier_generation(snapshot: Snapshot) -> bool:
+    """Whether a member on this node is older than its group record, or the record in etcd is not known here yet."""
+    for group in snapshot.groups.values():
+        stored = snapshot.cluster.records.get(group.name)
+        if stored is None or stored.record != group.record:
+            return True
+        running = (member for member in snapshot.list_members(group) if member.state in WITH_PROCESS)
+        if any(group.get_started_generation(member) < group.record.generation for member in running):
+            return True
+    return False
+
+
+def is_paused(target: str, snapshot: Snapshot) -> bool:
+    """Whether an operator has suspended automatic starts, stops and restarts of the target."""
+    requests = (snapshot.operator_requests.get(name) for name in (ALL_TARGETS, target))
+    return any(request.paused for request in requests if request is not None)
+
+
+def is_component_paused(component: ComponentView, snapshot: Snapshot) -> bool:
+    """Whether the component or its group is paused."""
+    names = (component.name, component.spec.group, component.spec.cache_group)
+    return any(is_paused(name, snapshot) for name in names if name)
+
+
+def get_group_record(group: str, snapshot: Snapshot) -> GroupRecord | None:
+    """A group without members on this node has only the record in etcd."""
+    known = snapshot.groups.get(group) or snapshot.cluster.records.get(group)
+    return known.record if known else None
+
+
+def find_pending_restarts(snapshot: Snapshot) -> dict[str, RestartRequest]:
+    """Return the requested restarts if etcd lets them begin. Otherwise drained ranks would wait without serving."""
+    is_writable = snapshot.etcd_available and snapshot.cluster_synced and snapshot.write_rejection is None
+    return find_requested_restarts(snapshot) if is_writable else {}
+
+
+def find_requested_restarts(snapshot: Snapshot) -> dict[str, RestartRequest]:
+    """Return by group the restarts that have not begun and are not paused."""
+    rollouts = find_requested_rollouts(snapshot)
+    return {
+        group: request.restart
+        for group, request in snapshot.operator_requests.items()
+        if request.restart is not None
+        and (record := get_group_record(group, snapshot)) is not None
+        and (group in rollouts if request.rollout else record.generation == request.restart.generation)
+        and not is_paused(group, snapshot)
+    }
+
+
+def find_requested_rollouts(snapshot: Snapshot) -> dict[str, RolloutRequest]:
+    """Return by group the rollouts that have not begun and are not paused."""
+    return {
+        group: request.rollout
+        for group, request in snapshot.operator_requests.items()
+        if request.rollout is not None
+        and (record := get_group_record(group, snapshot)) is not None
+        and request.rollout.attempt > record.rollout.attempt
+        and not any(is_paused(name, snapshot) for name in (group, *request.rollout.joined_groups))
+    }
+
+
+def find_draining_groups(snapshot: Snapshot) -> dict[str, RestartRequest]:
+    """Return the groups of this node that still finish their requests before a restart."""
+    pending = find_pending_restarts(snapshot)
+    groups = snapshot.groups
+    return {name: pending[name] for name in pending if name in groups and groups[name].restart_request is None}
+
+
+def choose_draining_node(group: GroupView, restart: RestartRequest, snapshot: Snapshot) -> str:
+    """Return the one node that counts the group's requests and then restarts it. Another continues if it is lost."""
+    nodes = group.remaining_nodes
+    candidates = (node for node in (restart.node, *nodes) if node in nodes)
+    return next((node for node in candidates if node in snapshot.cluster.nodes), snapshot.node_name)
+
+
+def is_stopped(group: str, snapshot: Snapshot) -> bool:
+    """Whether an operator has stopped the group on all nodes."""
+    request = snapshot.operator_requests.get(group)
+    return request is not None and not request.should_run
+
+
+def find_draining_nodes(
+    nodes: Iterable[str], requests: Mapping[str, OperatorRequest]
+) -> Mapping[str, OperatorRequest]:
+    """Return those of the nodes that finish their requests before they stop."""
+    found = {node: requests[node] for node in nodes if node in requests}
+    return {node: request for node, request in found.items() if request.drain_s > 0 and request.should_run}
+
+
+def find_stop_cause(group: str, node: str, requests: Mapping[str, OperatorRequest]) -> Cause | None:
+    """Return why the node's members of the group should not run, if an operator has stopped the group or the node."""
+    found = (requests.get(target) for target in (group, node))
+    return next((_create_cause(request) for request in found if request is not None and not request.should_run), None)
+
+
+def _create_cause(request: OperatorRequest) -> Cause:
+    operation = "drain" if request.drain_s else "start" if request.should_run else "stop"
+    operation = "pause" if request.paused else operation
+    return Cause(Reason.OPERATOR, request.reason or f"{operation} requested on {request.requested_by}")

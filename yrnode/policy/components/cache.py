@@ -1,0 +1,59 @@
+"""Decide when all datasystem workers restart together, and when one of them may start.
+
+The workers share a ring, which they keep in etcd. A worker restarts alone, by its own restart policy. All restart
+only if the ring is lost, because etcd lost its data or because the ring no longer has a running worker. If such a
+worker went on, the next one to start would build a second ring beside it, without any error.
+
+Invariants:
+- The datasystem's keys in etcd are deleted in the transaction that starts the cache group. It fails if a worker that
+  may still run has a key.
+- A worker starts only if the group was started with the present data in etcd. The node must have read that after the
+  worker stopped and after etcd was last unavailable.
+- While etcd is unavailable, rejects writes or has no data ID, the ring does not count as lost.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from yrnode.model.cause import Cause, Reason
+from yrnode.model.check_result import CheckName
+from yrnode.model.group import GroupState
+from yrnode.model.lifecycle import IN_SERVICE, ComponentState
+from yrnode.model.snapshot import ComponentView, GroupView, Snapshot
+from yrnode.policy.components import mounts
+
+RING_CHECK: CheckName = "ring"
+
+
+def find_failure(group: GroupView, snapshot: Snapshot) -> Cause | None:
+    """Return why all workers must restart, if they must."""
+    expected = group.record.etcd_data_id
+    found = snapshot.cluster.etcd_data_id
+    if not snapshot.etcd_available or not found or snapshot.write_rejection is not None:
+        return None
+    if expected and expected != found:
+        message = "etcd lost its data, and with it the workers' ring"
+        return Cause(Reason.ETCD_DATA_LOST, message, f"data ID {found} instead of {expected}")
+    for name in group.members:
+        worker = snapshot.components[name]
+        history = worker.checks.get(RING_CHECK)
+        is_working = worker.state in IN_SERVICE and mounts.find_blocking_mount(worker, snapshot) is None
+        if is_working and history is not None and history.failing:
+            return Cause(Reason.RING_LOST, "is missing in the workers' ring", history.last_result.detail, name)
+    return None
+
+
+def may_start_worker(worker: ComponentView, group: GroupView, snapshot: Snapshot) -> bool:
+    """Whether the cache group was started with the present data in etcd, as read after the worker stopped."""
+    if not snapshot.cluster_synced or needs_newer_read([worker], snapshot.synced_at, snapshot.etcd_status_since):
+        return False
+    record = group.record
+    return record.state is GroupState.RUNNING and record.etcd_data_id in ("", snapshot.cluster.etcd_data_id)
+
+
+def needs_newer_read(components: Iterable[ComponentView], synced_at: float, etcd_status_since: float) -> bool:
+    """Whether a worker is about to start, but the cluster state was read before it stopped or before etcd returned.
+    etcd may have lost its data since then."""
+    cleaning = (c for c in components if c.spec.cache_group and c.state is ComponentState.CLEANING)
+    return any(synced_at < max(worker.since, etcd_status_since) for worker in cleaning)

@@ -1,0 +1,355 @@
+"""Decide when one component starts, stops, restarts or changes its state.
+
+A component outside of a group follows its own restart policy. A rank follows its group: it stops and starts when the
+group record says so. Only a process that has exited is always stopped and cleaned up at once.
+"""
+
+from __future__ import annotations
+
+from yrnode.model.action import Action
+from yrnode.model.cause import Cause, Reason
+from yrnode.model.check_result import CheckName
+from yrnode.model.group import GroupKind, GroupState
+from yrnode.model.lifecycle import RUNNING, WITH_PROCESS, ComponentOperation, ComponentState, Tier
+from yrnode.model.revision import name_revision
+from yrnode.model.snapshot import ComponentView, GroupView, Snapshot
+from yrnode.policy.cluster import operator_requests
+from yrnode.policy.components import cache, etcd_member, mounts, remedy_steps, restart
+from yrnode.policy.components.hang import find_hang
+from yrnode.policy.components.start_blockers import find_revision_blocker
+from yrnode.policy.ranks import delivery, wrong_answers
+from yrnode.policy.ranks.error_causes import classify_rank_error
+
+PROCESSES_CHECK: CheckName = "processes"
+ETCD_STABLE_S = 30.0
+"""A worker restarts because of a failing check only after etcd has been available for this long."""
+NETWORK_STABLE_S = 60.0
+"""The same after another node did not answer: a part of every worker's keys belongs to that node."""
+ETCD_AFTERMATH_S = 120.0
+"""Workers may fail for this long after a failure of etcd."""
+
+
+def decide_action(component: ComponentView, snapshot: Snapshot) -> Action | None:
+    """Return the next operation for the component, or None if there is nothing to do."""
+    state = component.state
+    if not should_run(component, snapshot) and state is not ComponentState.STOPPING:
+        if state is ComponentState.STOPPED or (state in RUNNING and not may_stop(component, snapshot)):
+            return None
+        return Action(ComponentOperation.STOP, component.name, _get_stop_cause(component, snapshot))
+    if _must_stop_for_revision(component, snapshot):
+        revision = name_revision(snapshot.revisions.assigned.get(component.spec.rollout_target, ""))
+        return Action(ComponentOperation.STOP, component.name, Cause(Reason.OPERATOR, f"restarts with {revision}"))
+    match state:
+        case ComponentState.STOPPED | ComponentState.BACKOFF:
+            return _decide_when_stopped(component, snapshot)
+        case ComponentState.CLEANING:
+            return _decide_when_clean(component, snapshot)
+        case ComponentState.STOPPING:
+            return _decide_after_stop(component, snapshot) if component.fully_stopped else None
+        case ComponentState.FAILED:
+            return _decide_after_failure(component, snapshot)
+    return _decide_when_running(component, snapshot)
+
+
+def _must_stop_for_revision(component: ComponentView, snapshot: Snapshot) -> bool:
+    """A running member of a group is stopped by the group's record instead."""
+    target = component.spec.rollout_target
+    group = _get_group(component, snapshot)
+    # After etcd has lost data, other nodes may have started a generation with the same number.
+    is_replaced = (
+        group is not None and snapshot.node_name not in group.record.nodes and not group.must_stop(component)
+    )
+    is_active = component.state is ComponentState.CLEANING or (
+        component.state in RUNNING and (target == component.name or is_replaced)
+    )
+    return is_active and snapshot.revisions.is_outdated(target)
+
+
+def should_run(component: ComponentView, snapshot: Snapshot) -> bool:
+    """Whether the component, or the group that it belongs to, should run."""
+    group = _get_group(component, snapshot)
+    return component.should_run if group is None else group.should_run and not get_loss(component, snapshot)
+
+
+def get_loss(component: ComponentView, snapshot: Snapshot) -> Cause | None:
+    """Return why the rank's group continues without it, if it does."""
+    group = _get_group(component, snapshot)
+    return group.record.recovery.lost_ranks.get(component.name) if group and group.record.recovery.losses else None
+
+
+def get_member_cause(component: ComponentView, group: GroupView, snapshot: Snapshot) -> Cause:
+    """Return the cause of the group record as it applies to one member.
+
+    Only the component that caused a restart has the failure itself as its cause. The others restart because of their
+    group. So do all workers of a cache group: its restart does not count as a failure of one worker.
+    """
+    cause = group.record.cause
+    is_here = cause.component == component.name and cause.node in ("", snapshot.node_name)
+    if (is_here and group.kind is GroupKind.SERVING) or cause.reason is Reason.COUPLED:
+        return cause
+    incident = f" ({group.record.incident.name})" if group.record.incident else ""
+    return Cause(Reason.GROUP, f"group restart{incident}") if cause.culprit or cause.is_failure else cause
+
+
+def is_dependency(lower: ComponentView, component: ComponentView) -> bool:
+    """Only ranks that connect to the worker wait for it. The router waits for those ranks."""
+    return lower.tier is not Tier.CACHE or component.spec.needs_worker
+
+
+def find_unready_dependencies(component: ComponentView, snapshot: Snapshot) -> list[str]:
+    """Return what must be ready before the component may start, but is not. Example: `worker (starting)`."""
+    unready = [
+        f"{other.name} ({other.state.value})"
+        for other in snapshot.list_lower_components(component.tier)
+        if (other.state is not ComponentState.READY or other.restart_request is not None)
+        and is_dependency(other, component)
+        and not etcd_member.has_working_replicas(other, snapshot)
+        and not snapshot.router_layout.can_start_without(other.spec.group)
+        and not get_loss(other, snapshot)
+    ]
+    if not snapshot.may_use_address:
+        unready.append("the check of this node's address")
+    elif component.tier is not Tier.ETCD and not snapshot.etcd_available:
+        unready.append("etcd (unavailable)")
+    elif component.tier is Tier.CACHE and snapshot.write_rejection is not None:
+        # A worker has to write its registration.
+        unready.append("etcd (rejects writes)")
+    elif component.tier is not Tier.ETCD and not snapshot.holds_name:
+        unready.append("the registration of this node's name")
+    elif blocker := find_revision_blocker(component, snapshot):
+        unready.append(blocker)
+    return unready + [str(outage) for outage in mounts.list_outages(component, snapshot)]
+
+
+def describe_start_blockers(component: ComponentView, snapshot: Snapshot) -> list[str]:
+    """Return the dependencies that a component waits for before it can start, or complete its start or stop."""
+    if component.state in (ComponentState.STARTING, ComponentState.STOPPING):
+        return [str(outage) for outage in mounts.list_outages(component, snapshot)]
+    waits = component.state in (ComponentState.STOPPED, ComponentState.BACKOFF, ComponentState.CLEANING)
+    return find_unready_dependencies(component, snapshot) if waits and should_run(component, snapshot) else []
+
+
+def find_failure(component: ComponentView, snapshot: Snapshot) -> Cause | None:
+    """Return why the running instance must be replaced, if it must."""
+    cause = component.exit_cause or etcd_member.find_membership_failure(component)
+    if cause is not None:
+        return cause
+    if mounts.find_blocking_mount(component, snapshot) is not None:
+        return None
+    if component.state is ComponentState.STARTING:
+        # Checks that pass at the last moment count.
+        is_late = component.deadline is not None and snapshot.now >= component.deadline
+        if _is_start_complete(component):
+            return None
+        if not is_late:
+            return delivery.find_start_failure(component, snapshot) if component.tier is Tier.ENGINE else None
+        message = f"did not become ready within {component.spec.start_timeout_s:g} s"
+        missing = [f"{name}: {component.checks[name].last_result.detail}" for name in component.missing_gates]
+        detail = missing[0] if missing else "its main process was not found"
+        return Cause(Reason.START_TIMEOUT, message, detail, component.name, is_symptom=bool(component.spec.group))
+    cause = find_health_problem(component, snapshot) or remedy_steps.find_component_restart(component, snapshot)
+    return cause if cause is not None and cause.is_failure and _may_restart(component, cause, snapshot) else None
+
+
+def find_health_problem(component: ComponentView, snapshot: Snapshot) -> Cause | None:
+    """Return what is wrong with a component that was ready, even if it may not be restarted for that now."""
+    if component.exit_cause is not None:
+        return component.exit_cause
+    cause = find_hang(component) or _find_failed_check(component)
+    if cause is None and component.tier is Tier.ENGINE:
+        cause = delivery.find_fault(component, snapshot) or wrong_answers.find_collapse(component)
+    return cause and (mounts.find_blocking_mount(component, snapshot) or cause)
+
+
+def _find_failed_check(component: ComponentView) -> Cause | None:
+    for check in component.spec.checks:
+        history = component.checks[check.name]
+        restarts_alone = check.triggers_restart and not check.needs_corroboration
+        if restarts_alone and check.runs_when_ready and history.failing:
+            detail = history.last_result.detail
+            if check.name == PROCESSES_CHECK:
+                return classify_rank_error(
+                    Cause(Reason.EXITED, "lost a process of its engine", detail, component.name)
+                )
+            return Cause(Reason.CHECK_FAILED, f"failed check {check.name}", detail, component.name)
+    return None
+
+
+def _is_start_complete(component: ComponentView) -> bool:
+    return not component.missing_gates and component.pid is not None and component.exit_cause is None
+
+
+def _may_restart(component: ComponentView, cause: Cause, snapshot: Snapshot) -> bool:
+    """Whether a restart can help. A worker cannot start without etcd, and a failing worker is better than none."""
+    if cause.reason is Reason.MODEL_COLLAPSED:
+        return not wrong_answers.was_restart_useless(component, snapshot)
+    if component.tier is not Tier.CACHE:
+        return True
+    if not snapshot.etcd_available or snapshot.write_rejection is not None:
+        return False
+    if cause.reason is Reason.CHECK_FAILED and _may_recover_by_itself(snapshot):
+        return False
+    return all(
+        other.state is ComponentState.READY or etcd_member.has_working_replicas(other, snapshot)
+        for other in snapshot.components.values()
+        if other.tier is Tier.ETCD
+    )
+
+
+def _may_recover_by_itself(snapshot: Snapshot) -> bool:
+    """Whether etcd or the network has just failed. A healthy worker serves no keys for some time after that."""
+    failed_at = snapshot.network_failed_at
+    is_network_unstable = failed_at is not None and snapshot.now - failed_at < NETWORK_STABLE_S
+    return is_network_unstable or snapshot.now - snapshot.etcd_status_since < ETCD_STABLE_S
+
+
+def may_stop(component: ComponentView, snapshot: Snapshot) -> bool:
+    """Whether all components that depend on this one have stopped, if they should. Applies to requested stops."""
+    higher = (c for c in snapshot.list_higher_components(component.tier) if not mounts.is_stop_blocked(c, snapshot))
+    return not any(other.state in WITH_PROCESS and _is_about_to_stop(other, snapshot) for other in higher)
+
+
+def _is_about_to_stop(component: ComponentView, snapshot: Snapshot) -> bool:
+    group = _get_group(component, snapshot)
+    if component.restart_request is not None or (group is not None and group.restart_request is not None):
+        return True
+    is_stopping = component.state is ComponentState.STOPPING or not should_run(component, snapshot)
+    return is_stopping or (group is not None and group.record.state is not GroupState.RUNNING)
+
+
+def _decide_when_running(component: ComponentView, snapshot: Snapshot) -> Action | None:
+    request = component.restart_request
+    # Unfinished requests may need the router and the worker.
+    if request is not None and not operator_requests.find_draining_groups(snapshot):
+        return Action(ComponentOperation.STOP, component.name, request) if may_stop(component, snapshot) else None
+    group = _get_group(component, snapshot) or snapshot.groups.get(component.spec.cache_group or "")
+    if group is not None and group.must_stop(component):
+        return Action(ComponentOperation.STOP, component.name, get_member_cause(component, group, snapshot))
+    if not operator_requests.is_component_paused(component, snapshot):
+        # All failures of a rank but an exit are handled by its group.
+        cause = component.exit_cause if component.spec.group else find_failure(component, snapshot)
+        if cause is not None:
+            return Action(ComponentOperation.STOP, component.name, cause)
+    return _update_health(component, snapshot)
+
+
+def _update_health(component: ComponentView, snapshot: Snapshot) -> Action | None:
+    if component.state is ComponentState.STARTING:
+        if not _is_start_complete(component):
+            return None
+        checks = ", ".join(check.name for check in component.spec.gates)
+        return Action(ComponentOperation.MARK_READY, component.name, Cause(Reason.READY, f"passed checks {checks}"))
+    problem = find_health_problem(component, snapshot)
+    if problem is not None and component.state is ComponentState.READY:
+        return Action(ComponentOperation.MARK_UNHEALTHY, component.name, problem)
+    if problem is None and component.state is ComponentState.UNHEALTHY:
+        return Action(ComponentOperation.MARK_RECOVERED, component.name, Cause(Reason.RECOVERED, "all checks pass"))
+    return None
+
+
+def _decide_when_stopped(component: ComponentView, snapshot: Snapshot) -> Action | None:
+    in_backoff = component.state is ComponentState.BACKOFF and snapshot.now < (component.deadline or 0.0)
+    # A pause does not interrupt the first start, or a restart that an operator has requested.
+    is_automatic = component.stop_cause is not None and component.stop_cause.reason is not Reason.OPERATOR
+    is_paused = is_automatic and operator_requests.is_component_paused(component, snapshot)
+    is_delayed = component.restart_request is None and (in_backoff or is_paused)
+    if is_delayed or find_unready_dependencies(component, snapshot):
+        return None
+    group = _get_group(component, snapshot)
+    if group is None:
+        cause = component.restart_request or component.stop_cause or Cause(Reason.START, "first start")
+        return Action(ComponentOperation.CLEAN, component.name, cause)
+    if group.record.state is GroupState.FAILED:
+        return _fail_with_group(component, group, snapshot)
+    # If yrnode was restarted just before it started the member, the start continues. If the member was already
+    # started and does not run, it has failed, and its group restarts.
+    was_started = group.started_generation == group.record.generation
+    if group.record.state is GroupState.RUNNING and (was_started or not may_start(component, group, snapshot)):
+        return None
+    return Action(ComponentOperation.CLEAN, component.name, _get_start_cause(component, group, snapshot))
+
+
+def _decide_when_clean(component: ComponentView, snapshot: Snapshot) -> Action | None:
+    own_group = _get_group(component, snapshot)
+    cache_group = snapshot.groups.get(component.spec.cache_group or "")
+    if own_group is None and component.cleanup_blocker is not None:
+        return Action(ComponentOperation.FAIL, component.name, component.cleanup_blocker)
+    group = own_group or (cache_group if component.cleanup_done else None)
+    if group is not None and group.record.state is GroupState.FAILED:
+        return _fail_with_group(component, group, snapshot)
+    is_allowed = own_group is None or may_start(component, own_group, snapshot)
+    is_allowed = is_allowed and (cache_group is None or cache.may_start_worker(component, cache_group, snapshot))
+    # A dependency may have failed during the cleanup.
+    if not component.cleanup_done or not is_allowed or find_unready_dependencies(component, snapshot):
+        return None
+    cause = component.cause or Cause(Reason.START, "first start")
+    cause = cause if own_group is None else _get_start_cause(component, own_group, snapshot)
+    return Action(ComponentOperation.START, component.name, cause)
+
+
+def may_start(component: ComponentView, group: GroupView, snapshot: Snapshot) -> bool:
+    """Whether a rank may start: once in each generation, and only on a node that belongs to it and was clean for
+    it."""
+    record = group.record
+    is_clean_node = snapshot.node_name in record.nodes and group.clean_generation == record.generation
+    return record.state is GroupState.RUNNING and is_clean_node and component.generation < record.generation
+
+
+def _decide_after_stop(component: ComponentView, snapshot: Snapshot) -> Action | None:
+    finish = Action(ComponentOperation.FINISH_STOP, component.name, Cause(Reason.STOPPED, ""))
+    if not should_run(component, snapshot) or component.restart_request is not None:
+        return finish
+    group = _get_group(component, snapshot)
+    cause = component.stop_cause
+    if group is not None:
+        failed = group.record.state is GroupState.FAILED
+        return _fail_with_group(component, group, snapshot) if failed else finish
+    if cause is None or not cause.is_problem:
+        return finish
+    exemption = find_exemption(component, snapshot)
+    max_delay_s = snapshot.settings.max_delay_s
+    decision = restart.decide_restart(cause, component.failure_count, max_delay_s, snapshot, exemption)
+    operation = ComponentOperation.FAIL if decision.delay_s is None else ComponentOperation.BACK_OFF
+    delay_s = decision.delay_s or 0.0
+    return Action(operation, component.name, decision.cause, delay_s, failure_count=decision.failure_count)
+
+
+def find_exemption(component: ComponentView, snapshot: Snapshot) -> str:
+    """Return why a failure of the component does not count now, or an empty string."""
+    if component.fault_injected:
+        return "it was a drill"
+    if component.tier is not Tier.CACHE:
+        return ""
+    if not snapshot.etcd_available:
+        return "etcd is unavailable"
+    failure = snapshot.etcd_failure
+    return failure.cause.describe() if failure and snapshot.now - failure.at < ETCD_AFTERMATH_S else ""
+
+
+def _decide_after_failure(component: ComponentView, snapshot: Snapshot) -> Action | None:
+    group = _get_group(component, snapshot)
+    if group is not None and group.record.state is GroupState.STOPPING:
+        return Action(ComponentOperation.FINISH_STOP, component.name, get_member_cause(component, group, snapshot))
+    if group is not None or component.restart_request is None or find_unready_dependencies(component, snapshot):
+        return None
+    return Action(ComponentOperation.CLEAN, component.name, component.restart_request)
+
+
+def _get_group(component: ComponentView, snapshot: Snapshot) -> GroupView | None:
+    return None if component.spec.group is None else snapshot.groups[component.spec.group]
+
+
+def _get_stop_cause(component: ComponentView, snapshot: Snapshot) -> Cause:
+    group = _get_group(component, snapshot)
+    requested = component.stop_request if group is None else get_loss(component, snapshot) or group.stop_cause
+    return requested or Cause(Reason.OPERATOR, "stopped by an operator")
+
+
+def _get_start_cause(component: ComponentView, group: GroupView, snapshot: Snapshot) -> Cause:
+    if group.record.cause.reason is Reason.SHUTDOWN:
+        return Cause(Reason.START, "start after a shutdown")
+    return get_member_cause(component, group, snapshot)
+
+
+def _fail_with_group(component: ComponentView, group: GroupView, snapshot: Snapshot) -> Action:
+    return Action(ComponentOperation.FAIL, component.name, get_member_cause(component, group, snapshot))

@@ -1,0 +1,86 @@
+"""Decide whether a datasystem worker has enough memory to start, and whether ranks must restart to free some.
+
+The shared memory of a dead worker is freed when the last rank that uses it unmaps it. Ranks do that within seconds,
+unless they still use blocks that they have read. So the next worker starts beside the old memory if both fit.
+Otherwise it waits for a while, and then the ranks that still map the old memory restart.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from yrnode.model.cause import Cause, Reason
+from yrnode.model.group import GroupKind
+from yrnode.model.lifecycle import ComponentState
+from yrnode.model.memory import RetainedMemory
+from yrnode.model.snapshot import ComponentView, GroupView, Snapshot
+from yrnode.policy.components import component
+
+RELEASE_TIMEOUT_S = 20.0
+"""How long ranks may take to unmap the memory. Measured: 5 to 7 s, and 9 s after a request to the cache timed out."""
+_MIB = 1024**2
+
+
+def get_missing_bytes(worker: ComponentView) -> int:
+    """Return how much memory is missing for a start: 0 if there is enough, or if nothing is known."""
+    return max(0, _get_required_bytes(worker) - max(0, worker.memory.free_bytes)) if worker.memory else 0
+
+
+def find_shortage(worker: ComponentView) -> Cause | None:
+    """Return why the worker cannot start now, with advice. The reason is CONFIGURATION if it never can."""
+    missing = get_missing_bytes(worker)
+    required = worker.spec.required_memory
+    memory = worker.memory
+    if not missing or required is None or memory is None:
+        return None
+    if memory.total_bytes < required.size_bytes:
+        advice = "reserve more huge pages (vm.nr_hugepages) or lower" if required.huge_pages else "lower"
+        message = f"needs more memory than this node has; {advice} datasystem.shared_memory"
+        detail = f"{_to_mib(required.size_bytes)} of {_to_mib(memory.total_bytes)} MiB, {memory.source}"
+        return Cause(Reason.CONFIGURATION, message, detail, worker.name)
+    message = "cannot start: not enough free memory"
+    if memory.retained:
+        message = f"cannot start: {_list_holders(memory.retained)} still use memory of its previous instance"
+    if _get_size(worker, memory.retained) < missing:
+        message += "; stop other processes or lower datasystem.shared_memory"
+    return Cause(Reason.INSUFFICIENT_MEMORY, message, _describe_memory(worker, memory.retained), worker.name)
+
+
+def find_restart_cause(worker: ComponentView, group: GroupView, snapshot: Snapshot) -> Cause | None:
+    """Return why the group must restart, if that is what the worker needs for its start."""
+    missing = get_missing_bytes(worker) if worker.state is ComponentState.CLEANING else 0
+    if not missing or worker.memory is None or component.find_unready_dependencies(worker, snapshot):
+        return None
+    if snapshot.now < worker.memory.insufficient_since + RELEASE_TIMEOUT_S:
+        return None
+    serving = [other for other in snapshot.groups.values() if other.kind is GroupKind.SERVING]
+    ranks = {name for other in serving for name in other.members}
+    # Memory that other processes map as well would not be freed.
+    retained = [memory for memory in worker.memory.retained if memory.holders <= ranks]
+    if _get_size(worker, retained) < missing or not any(m.holders.intersection(group.members) for m in retained):
+        return None
+    message = f"cannot start: {_list_holders(retained)} still use memory of its previous instance"
+    return Cause(Reason.INSUFFICIENT_MEMORY, message, _describe_memory(worker, retained), worker.name)
+
+
+def _get_required_bytes(worker: ComponentView) -> int:
+    return worker.spec.required_memory.size_bytes if worker.spec.required_memory else 0
+
+
+def _get_size(worker: ComponentView, retained: Iterable[RetainedMemory]) -> int:
+    """Return the size in bytes. The previous instance had no more than the next one needs."""
+    return min(sum(memory.size_bytes for memory in retained), _get_required_bytes(worker))
+
+
+def _describe_memory(worker: ComponentView, retained: Iterable[RetainedMemory]) -> str:
+    free_bytes, source = (worker.memory.free_bytes, worker.memory.source) if worker.memory else (0, "")
+    in_use = f"{_to_mib(size)} MiB in use, " if (size := _get_size(worker, retained)) else ""
+    return f"{in_use}{_to_mib(free_bytes)} of {_to_mib(_get_required_bytes(worker))} MiB free, {source}"
+
+
+def _list_holders(retained: Iterable[RetainedMemory]) -> str:
+    return ", ".join(sorted({name for memory in retained for name in memory.holders}))
+
+
+def _to_mib(size: int) -> int:
+    return max(0, size) // _MIB

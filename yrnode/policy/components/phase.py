@@ -1,0 +1,103 @@
+"""Determine this node's phase within the group's generation, and which nodes are not ready for it."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from dataclasses import replace
+
+from yrnode.explain.incidents import fault_reports
+from yrnode.model.cause import HOST_PROBLEMS
+from yrnode.model.cluster import ClusterState
+from yrnode.model.group import GroupKind, GroupState, Phase, PhaseReport
+from yrnode.model.lifecycle import IN_SERVICE, WITH_PROCESS, ComponentState
+from yrnode.model.snapshot import ComponentView, GroupView, Snapshot
+from yrnode.policy.components import component
+from yrnode.policy.ranks import wrong_answers
+
+BEFORE_READY = (Phase.CLEAN, Phase.STARTING)
+
+
+def build_report(group: GroupView, snapshot: Snapshot) -> PhaseReport:
+    """Return what this node should publish for its part of the group."""
+    phase, detail = _determine_phase(group, snapshot)
+    needs_reports = group.record.needs_reports and snapshot.tracks_incidents
+    ended = fault_reports.list_reports(group, snapshot) if needs_reports else ()
+    report = PhaseReport(group.record.generation, phase, group.record.rollout.revision, detail, ended=ended)
+    if phase is not Phase.READY or not group.record.rollout.may_return:
+        return report
+    fails_probes = wrong_answers.find_failed_trial(group, snapshot) is not None
+    return replace(report, awaits_probes=wrong_answers.awaits_probes(group, snapshot), fails_probes=fails_probes)
+
+
+def _determine_phase(group: GroupView, snapshot: Snapshot) -> tuple[Phase, str]:
+    state = group.record.state
+    members = snapshot.list_members(group)
+    running = [member for member in members if member.state in WITH_PROCESS]
+    if group.kind is GroupKind.CACHE:
+        is_stopping = bool(running) and state is not GroupState.RUNNING
+    else:
+        remaining = (member for member in running if member.name not in group.record.recovery.lost_ranks)
+        is_stopping = any(group.must_stop(c) or c.state is ComponentState.STOPPING for c in remaining)
+    if is_stopping:
+        return Phase.STOPPING, ""
+    if not members:
+        is_leaving = not snapshot.revisions.is_outdated(group.name)
+        return (Phase.CLEAN, "") if is_leaving else (Phase.STOPPING, "its revision is not loaded")
+    wanted = [member for member in members if component.should_run(member, snapshot)]
+    if not wanted:
+        return (Phase.STOPPING, "") if running else (Phase.STOPPED, _describe_stop_cause(members, group))
+    if state is GroupState.FAILED:
+        return Phase.FAILED, ""
+    for member in wanted:
+        if member.cleanup_blocker is not None and member.state is not ComponentState.STOPPED:
+            return Phase.FAILED, str(replace(member.cleanup_blocker, component=member.name))
+    if state is GroupState.RUNNING:
+        return (Phase.READY if all(member.state in IN_SERVICE for member in wanted) else Phase.STARTING), ""
+    unready = {member.name: component.find_unready_dependencies(member, snapshot) for member in wanted}
+    details = [f"{name} needs {', '.join(dependencies)}" for name, dependencies in unready.items() if dependencies]
+    causes = {member.name: member.cause for member in wanted if member.cause and not member.is_clean}
+    details += [f"{name} {cause.message}" for name, cause in causes.items() if cause.reason in HOST_PROBLEMS]
+    is_clean = all(member.is_clean for member in wanted)
+    return (Phase.CLEAN, "") if is_clean and not details else (Phase.STOPPING, "; ".join(details))
+
+
+def get_ready_since(group: GroupView, cluster: ClusterState, now: float) -> float | None:
+    """Return since when all nodes have been ready for the group's generation, or None. An absent node changes
+    nothing."""
+    if group.record.recovery.is_active:
+        return None
+    reports = cluster.phase_reports(group.name)
+    present = [reports[node] for node in group.remaining_nodes if node in reports]
+    if any((report.generation, report.phase) != (group.record.generation, Phase.READY) for report in present):
+        return None
+    return now if group.ready_since is None and len(present) == len(group.remaining_nodes) else group.ready_since
+
+
+def get_starting_since(group: GroupView, cluster: ClusterState, now: float) -> dict[str, float]:
+    """Return since when each node that is about to become ready has reported that without interruption."""
+    reports = cluster.phase_reports(group.name).items()
+    return {node: group.starting_since.get(node, now) for node, report in reports if report.phase in BEFORE_READY}
+
+
+def describe_other_unready_nodes(
+    group: GroupView, cluster: ClusterState, cluster_synced: bool, node_name: str
+) -> str:
+    """Return which other nodes are not known to be ready for the group's generation, or an empty string."""
+    if group.record.recovery.is_active:
+        return "the group is recovering"
+    others = [node for node in group.remaining_nodes if node != node_name]
+    if others and not cluster_synced:
+        return "the phases of the other nodes are not known"
+    return describe_unready_nodes(others, cluster.phase_reports(group.name), group.record.generation)
+
+
+def describe_unready_nodes(nodes: Iterable[str], reports: Mapping[str, PhaseReport], generation: int) -> str:
+    """Return which of the nodes have not reported that they are ready for the generation, or an empty string."""
+    ready = {node for node, r in reports.items() if (r.generation, r.phase) == (generation, Phase.READY)}
+    unready = [node for node in nodes if node not in ready]
+    return f"{', '.join(unready)} not known to be ready" if unready else ""
+
+
+def _describe_stop_cause(members: list[ComponentView], group: GroupView) -> str:
+    causes = [group.stop_cause, *(member.stop_request for member in members)]
+    return next((str(cause) for cause in causes if cause is not None), "")

@@ -1,0 +1,251 @@
+"""Judge a rank by two questions: is anything asked of it, and does it deliver?
+
+1. A rank that does not deliver is unhealthy at once, which ends SERVING.
+2. What delivers is not restarted: a timeout is queueing while work is done.
+3. What does not deliver is restarted at a limit. A frozen or idle process shortens it.
+4. Every excuse has a name and a deadline (`excuses.py`).
+"""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass, replace
+
+from yrnode.model.cause import Cause, Reason
+from yrnode.model.check_result import CheckName, CheckStatus, Measurements
+from yrnode.model.lifecycle import Tier
+from yrnode.model.limits import DAY_S
+from yrnode.model.snapshot import ComponentView, Snapshot
+from yrnode.policy.ranks import excuses
+from yrnode.policy.ranks.error_causes import classify_rank_error
+from yrnode.policy.ranks.stall_limit import FULL_CACHE, compute_limit
+
+MISSED_CANARIES = 2
+"""Unanswered test requests that prove a hang of processes without CPU time."""
+LOST_RETRIEVALS = 3
+"""Unanswered prompts that the external cache holds. The timeout doubles with each of them."""
+ERRORS_S = 10.0
+"""How long every test request must have failed."""
+START_ERRORS_S = 60.0
+"""The same during a start, when other groups may not be ready for it."""
+UNTESTED_FROZEN_S = 30.0
+"""Without test requests: a frozen engine hangs if its requests have not moved for this long."""
+START_FAULT_S = 10.0
+"""During a start: how long a process may be stopped, or the server may outlive it. Its own exit explains more."""
+
+
+@dataclass(frozen=True)
+class Symptom:
+    """`cause`: of the restart when it has lasted for `limit_s`, unless one of the `checks` only observes."""
+
+    message: str
+    cause: Cause
+    lasted_s: float
+    limit_s: float
+    checks: tuple[CheckName, ...]
+
+
+def find_fault(rank: ComponentView, snapshot: Snapshot) -> Cause | None:
+    """Return why a rank that was ready does not deliver. The cause is a failure once it justifies a restart."""
+    if frozen := _find_frozen_engine(rank, snapshot):
+        return frozen
+    if "asleep" in rank.get_result("sleep").measurements:
+        return Cause(Reason.ASLEEP, f"is {rank.get_result('sleep').detail}", "", rank.name)
+    if excuses.waits_for_recovery(rank, snapshot):
+        return None
+    symptoms = (_find_silence, _find_errors, _find_failed_health, _find_failing_clients, _find_stuck_clients)
+    found = [_evaluate(symptom, rank, snapshot) for find in symptoms if (symptom := find(rank, snapshot))]
+    cause = next((cause for cause in found if cause.is_failure), found[0] if found else None)
+    return cause or _find_lost_cache_connection(rank, snapshot)
+
+
+def find_start_failure(rank: ComponentView, snapshot: Snapshot) -> Cause | None:
+    """Return why a start need not wait for its timeout. One that computes may be compiling, and has all that time."""
+    processes = rank.checks.get("processes")
+    engine = rank.get_result("engine")
+    has_lost_process = processes and processes.failing and snapshot.now - processes.failing_since >= START_FAULT_S
+    if has_lost_process and rank.may_restart_for("processes"):
+        detail = rank.get_result("processes").detail
+        return classify_rank_error(Cause(Reason.START_FAILED, "lost a process of its engine", detail, rank.name))
+    if engine.measurements.get("stopped_s", 0.0) >= START_FAULT_S and rank.may_restart_for("engine"):
+        return Cause(Reason.HUNG, "hangs: it is frozen in its start", engine.detail, rank.name)
+    symptom = _find_errors(rank, snapshot)
+    if symptom is not None:
+        symptom = replace(symptom, limit_s=START_ERRORS_S)
+    elif _is_group_idle(rank, snapshot) and (symptom := _find_silence(rank, snapshot)):
+        symptom = replace(symptom, limit_s=_get_progress(rank).get("stall_limit_s", math.inf))
+    if symptom is None or not (cause := _evaluate(symptom, rank, snapshot)).is_failure:
+        return None
+    return replace(cause, reason=Reason.START_FAILED)
+
+
+def _evaluate(symptom: Symptom, rank: ComponentView, snapshot: Snapshot) -> Cause:
+    excuse = excuses.find_excuse(rank, snapshot)
+    limit_s = max(symptom.limit_s, excuse.limit_s if excuse else 0.0)
+    if not rank.may_restart_for(*symptom.checks):
+        outlook = "no restart: a check has mode observe"
+    elif limit_s == math.inf:
+        outlook = "no restart: the requests may be faulty"
+    elif symptom.lasted_s < limit_s:
+        outlook = f"restart after {limit_s:.0f} s" + (f", since {excuse.reason}" if excuse else "")
+    else:
+        return symptom.cause
+    # The next stall limit matters only after the restart.
+    seen = _get_missed_tests(rank)[1] if symptom.cause.stalled_s else symptom.cause.detail
+    detail = f"{outlook}; {seen}"
+    return Cause(Reason.NOT_ANSWERING, symptom.message, detail, rank.name, is_symptom=symptom.cause.is_symptom)
+
+
+def _find_frozen_engine(rank: ComponentView, snapshot: Snapshot) -> Cause | None:
+    if not rank.has_failed("engine") or not rank.may_restart_for("engine", "progress", "canary"):
+        return None
+    if excuses.waits_for_recovery(rank, snapshot) and excuses.may_block_in_recovery(rank, snapshot):
+        return None
+    engine = rank.get_result("engine")
+    (missed, test) = _get_missed_tests(rank)
+    # Only the head sees the requests of a headless rank, and only this node its stopped process.
+    is_headless = "progress" not in rank.checks
+    stalled_s = (
+        engine.measurements.get("stopped_s", 0.0) if is_headless else _get_progress(rank).get("stalled_s", 0.0)
+    )
+    if not missed and not (_is_untested(rank) and stalled_s >= UNTESTED_FROZEN_S):
+        return None
+    second = test if missed else f"no progress for {stalled_s:.0f} s"
+    return Cause(Reason.HUNG, "hangs: its engine is frozen", f"{engine.detail}; {second}", rank.name)
+
+
+def _find_silence(rank: ComponentView, snapshot: Snapshot) -> Symptom | None:
+    """Demand without work. An answered canary would have been work."""
+    progress = _get_progress(rank)
+    (missed, test) = _get_missed_tests(rank)
+    if "stalled_s" not in progress or not (missed or _is_untested(rank)):
+        return None
+    is_idle = missed >= MISSED_CANARIES and _is_group_idle(rank, snapshot)
+    cause = _explain_silence(rank, test, is_idle, snapshot)
+    message = f"answers nothing: {cause.message}"
+    limit_s = 0.0 if is_idle else progress["stall_limit_s"]
+    cause = replace(cause, message=f"hangs: {cause.message}")
+    return Symptom(message, cause, progress["stalled_s"], limit_s, ("engine", "progress", "canary"))
+
+
+def _explain_silence(rank: ComponentView, test: str, is_idle: bool, snapshot: Snapshot) -> Cause:
+    progress = _get_progress(rank)
+    members = _list_group_members(rank, snapshot)
+    stall = f"no progress for {progress['stalled_s']:.0f} s"
+    if "server_busy" in rank.get_result("engine").measurements and rank.fails_now("health"):
+        return Cause(Reason.HUNG, f"its API server is busy and uses CPU, {stall}", test, rank.name)
+    if progress.get("cache_usage", 0.0) >= FULL_CACHE and not progress["running"]:
+        cache = f"KV cache {100 * progress['cache_usage']:.0f} % full, 0 running, {progress['waiting']:.0f} waiting"
+        return Cause(Reason.HUNG, f"{cache}, {stall}", test, rank.name)
+    # The ranks of a group step together, so a request to one of them stalls all.
+    count = sum(_get_progress(member).get("in_flight", 0.0) for member in members)
+    stall += " with 1 request in flight" if count == 1 else f" with {count:.0f} requests in flight"
+    cause = Cause(Reason.HUNG, stall, test, rank.name, is_symptom=True)
+    if is_idle:
+        return replace(cause, message=f"no CPU time and {stall}")
+    if frozen := [f"{m.name}: {m.get_result('engine').detail}" for m in members if m.fails_now("engine")]:
+        return replace(cause, detail="; ".join([*frozen, test]))
+    limit_s = progress["stall_limit_s"]
+    next_s = compute_limit(rank.get_params("progress")["stall_timeout_s"], limit_s)
+    advice = f"the next limit is {next_s:.0f} s" if next_s > limit_s else "raise stall_timeout"
+    detail = f"in case of a long prompt or a compilation, {advice}; {test}"
+    return replace(cause, detail=detail, stalled_s=min(limit_s, DAY_S))
+
+
+def _find_errors(rank: ComponentView, _: Snapshot) -> Symptom | None:
+    """Test requests that fail in a row. The canary passes as soon as the request of a client succeeds."""
+    result = rank.get_result("canary")
+    if "errors_s" not in result.measurements:
+        return None
+    cause = Cause(Reason.CHECK_FAILED, "answers only with errors", result.detail, rank.name)
+    # Clients with pauses between their requests get the time to refute the test.
+    lasted_s = 0.0 if "clients_succeed" in result.measurements else result.measurements["errors_s"]
+    return Symptom(cause.message, cause, lasted_s, ERRORS_S, ("canary",))
+
+
+def _find_failed_health(rank: ComponentView, snapshot: Snapshot) -> Symptom | None:
+    """An API server that computes without answering is silent, and gets the stall limit."""
+    result = rank.get_result("health")
+    is_busy = "timed_out" in result.measurements and "server_busy" in rank.get_result("engine").measurements
+    if not rank.has_failed("health") or is_busy or "works" in _get_progress(rank):
+        return None
+    cause = Cause(Reason.CHECK_FAILED, "failed check health", result.detail, rank.name)
+    return Symptom(cause.message, cause, snapshot.now - rank.checks["health"].failing_since, 0.0, ("health",))
+
+
+def _find_failing_clients(rank: ComponentView, _: Snapshot) -> Symptom | None:
+    """Only tests succeed. That is a fault of the rank if clients were served until then."""
+    progress = _get_progress(rank)
+    # Without a result of the canary, the errors may be those of a full queue.
+    if "failing_s" not in progress or not (rank.get_result("canary").status is CheckStatus.OK or _is_untested(rank)):
+        return None
+    message = "answers clients only with errors"
+    cause = Cause(Reason.CHECK_FAILED, message, rank.get_result("progress").detail, rank.name, still_answers=True)
+    limit_s = progress["stall_limit_s"] if "succeeded_before" in progress else math.inf
+    return Symptom(message, cause, progress["failing_s"], limit_s, ("progress", "canary"))
+
+
+def _find_stuck_clients(rank: ComponentView, snapshot: Snapshot) -> Symptom | None:
+    """Several requests wait, and only tests are answered."""
+    progress = _get_progress(rank)
+    lasted_s = min(progress.get("requests_stalled_s", 0.0), progress.get("backlog_s", 0.0))
+    if not lasted_s or rank.get_result("canary").status is not CheckStatus.OK:
+        return None
+    message = f"several requests have not finished for {lasted_s:.0f} s"
+    hint = "; they may wait for the external cache" if rank.spec.uses_external_cache else ""
+    detail = rank.get_result("progress").detail + hint
+    cause = Cause(Reason.HUNG, f"hangs: {message}", detail, rank.name, still_answers=True)
+    cause = _find_lost_cache_connection(rank, snapshot) or cause
+    return Symptom(
+        f"answers only tests: {message}", cause, lasted_s, progress["stall_limit_s"], ("progress", "canary")
+    )
+
+
+def _find_lost_cache_connection(rank: ComponentView, snapshot: Snapshot) -> Cause | None:
+    """Requests with cache hits wait for ever, test prompts too. Others are answered, so the rank is not silent."""
+    progress = _get_progress(rank)
+    backlog_s = progress.get("backlog_s", 0.0)
+    if rank.get_result("cache").measurements.get("lost", 0.0) < LOST_RETRIEVALS or not backlog_s:
+        return None
+    excuse = excuses.find_excuse(rank, snapshot)
+    if backlog_s < max(progress["stall_limit_s"], excuse.limit_s if excuse else 0.0):
+        return None
+    if rank.get_result("canary").status is not CheckStatus.OK or not rank.may_restart_for(
+        "progress", "canary", "cache"
+    ):
+        return None
+    detail = "; ".join(f"{name}: {rank.get_result(name).detail}" for name in ("cache", "progress", "canary"))
+    stuck = f"requests with external cache hits have not finished for {backlog_s:.0f} s"
+    users = [other for other in snapshot.components.values() if "cache" in other.checks]
+    workers = [other.name for other in snapshot.components.values() if other.tier is Tier.CACHE]
+    if len(users) > 1 and workers and all("lost" in user.get_result("cache").measurements for user in users):
+        return Cause(Reason.HUNG, f"does not serve the ranks: their {stuck}", detail, workers[0], still_answers=True)
+    return Cause(Reason.HUNG, f"has lost its connection to the cache: {stuck}", detail, rank.name, still_answers=True)
+
+
+def _get_progress(rank: ComponentView) -> Measurements:
+    return rank.get_result("progress").measurements
+
+
+def _is_untested(rank: ComponentView) -> bool:
+    return "refused" in rank.get_result("canary").measurements
+
+
+def _get_missed_tests(rank: ComponentView) -> tuple[float, str]:
+    """Return how many tests in a row had no answer, and the detail of the last one."""
+    if _is_untested(rank) and rank.fails_now("generate") and rank.may_restart_for("generate"):
+        # Only its failure counts: vLLM's own test passes without a forward pass in a group with experts.
+        return rank.checks["generate"].consecutive_failures, rank.get_result("generate").detail
+    canary = rank.get_result("canary")
+    return canary.measurements.get("missed", 0.0), canary.detail
+
+
+def _is_group_idle(rank: ComponentView, snapshot: Snapshot) -> bool:
+    """A rank that waits for another one uses no CPU time either. Only if none of them does, all hang."""
+    return all("no_cpu" in member.get_result("engine").measurements for member in _list_group_members(rank, snapshot))
+
+
+def _list_group_members(rank: ComponentView, snapshot: Snapshot) -> list[ComponentView]:
+    """The members of the rank's group on this node, without lost ranks, whose checks are outdated."""
+    group = snapshot.groups.get(rank.spec.group or "")
+    return (snapshot.list_remaining_members(group) if group else []) or [rank]

@@ -1,0 +1,282 @@
+"""Decide how a group with vLLM's fault tolerance recovers without a restart, and when that has failed.
+
+After a fault the engines wait for an instruction: `retry` if all ranks run, `scale_down` if some are lost. Any node
+writes the faults of its ranks into the group record. One node, the orchestrator, polls all remaining engines and
+writes the other steps. Example: rank 1 on node b is killed, and node a has rank 0.
+
+    step   written by   recovery in the record         what follows
+    1      b            active, rank 1 is lost         b stops rank 1; the group leaves the router
+    2      a            with a request ID              a sends scale_down to all remaining ranks
+    3      a            not active, rank 1 is lost     the remaining ranks return to the router
+
+Invariants:
+
+- An attempt is in the record before it is sent, so one request ID has one instruction, whichever node sends it.
+- A rank counts as lost only if it has failed, its node is lost, or its peers and the orchestrator cannot reach it.
+- A recovery is complete only when all remaining engines are healthy and have answered a test request.
+- Every remaining node enforces the time limit, so the loss of the orchestrator cannot extend it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import replace
+
+from yrnode.model.cause import Cause, Reason
+from yrnode.model.check_result import CheckStatus
+from yrnode.model.engine_recovery import EnginePoll, EngineRecovery, EngineState, EngineStatus, RankLoss
+from yrnode.model.group import GroupState
+from yrnode.model.lifecycle import IN_SERVICE
+from yrnode.model.snapshot import GroupView, Snapshot
+from yrnode.policy.components import restart
+
+MAX_CONSECUTIVE = 5
+"""Recoveries without a stable period. A fault that returns this often needs new processes."""
+
+Step = EngineRecovery | Cause | None
+"""The next value for the record, the cause of a restart, or None if there is nothing to do."""
+
+
+def decide_step(group: GroupView, failure: Cause | None, snapshot: Snapshot) -> Step:
+    """`failure`: what would restart a group without fault tolerance."""
+    if not get_tolerant_ranks(group, snapshot):
+        return failure or (_find_timeout(group, snapshot) if group.record.recovery.is_active else None)
+    if any(member.fault_injected for member in snapshot.list_members(group)):
+        # A drill must not cost a rank, also if another node has noticed it first and has begun a recovery.
+        return failure or group.record.recovery.cause or find_engine_fault(group, snapshot)
+    if failure is not None:
+        return _handle_failure(group, failure, snapshot)
+    if group.record.recovery.is_active:
+        return _continue_recovery(group, snapshot) or _find_timeout(group, snapshot)
+    fault = find_engine_fault(group, snapshot)
+    return fault and (_begin_recovery(group, fault, snapshot) if _may_recover(group, snapshot) else fault)
+
+
+def get_tolerant_ranks(group: GroupView, snapshot: Snapshot) -> Mapping[str, str]:
+    layout = snapshot.group_layouts.get(group.name)
+    return layout.tolerant_ranks if layout else {}
+
+
+def get_remaining_ranks(group: GroupView, snapshot: Snapshot) -> dict[str, str]:
+    """Return the node of each rank that is not lost, in rank order."""
+    lost = group.record.recovery.lost_ranks
+    return {rank: node for rank, node in get_tolerant_ranks(group, snapshot).items() if rank not in lost}
+
+
+def is_orchestrator(group: GroupView, snapshot: Snapshot) -> bool:
+    """Whether a recovery is in progress, and this node is the first one with a remaining rank and a daemon."""
+    if not group.record.recovery.is_active or not snapshot.cluster_synced:
+        return False
+    present = (node for node in get_remaining_ranks(group, snapshot).values() if node in snapshot.cluster.nodes)
+    return next(present, "") == snapshot.node_name
+
+
+def list_polled_ranks(group: GroupView, snapshot: Snapshot) -> list[str]:
+    if group.record.state is not GroupState.RUNNING or not get_tolerant_ranks(group, snapshot):
+        return []
+    if is_orchestrator(group, snapshot):
+        return list(get_remaining_ranks(group, snapshot))
+    return [
+        m.name for m in snapshot.list_remaining_members(group) if m.state in IN_SERVICE and not group.must_stop(m)
+    ]
+
+
+def list_recipients(group: GroupView, snapshot: Snapshot) -> list[str]:
+    """Return the ranks that wait for the instruction of the present attempt."""
+    request_id = group.record.recovery.request_id
+    if not request_id or not is_orchestrator(group, snapshot):
+        return []
+    statuses = _get_statuses(group, snapshot).items()
+    return [rank for rank, s in statuses if s.state is EngineState.UNHEALTHY and s.request_id != request_id]
+
+
+def find_engine_fault(group: GroupView, snapshot: Snapshot) -> Cause | None:
+    """Return the fault that an engine of this node reports. All engines of the group follow the first one."""
+    for rank, status in _get_statuses(group, snapshot).items():
+        if status.state is not EngineState.HEALTHY:
+            message = f"had an exception in its engine{status.exception and f': {status.exception}'}"
+            return Cause(Reason.ENGINE_FAULT, message, "", rank, snapshot.node_name, is_symptom=True)
+    return None
+
+
+def _get_poll(group: GroupView, snapshot: Snapshot) -> EnginePoll:
+    """Answers from before the present step prove nothing: an engine was also healthy before its fault."""
+    poll = snapshot.engine_polls.get(group.name, EnginePoll())
+    return poll if poll.record_order == group.record.order else EnginePoll(can_scale_down=poll.can_scale_down)
+
+
+def _get_statuses(group: GroupView, snapshot: Snapshot) -> dict[str, EngineStatus]:
+    return {rank: status for rank, status in _get_poll(group, snapshot).statuses.items() if status is not None}
+
+
+# Faults
+
+
+def _may_recover(group: GroupView, snapshot: Snapshot) -> bool:
+    if group.record.recovery.is_active:
+        return True
+    was_ready = group.ready_since is not None or group.record.recovery.count > 0
+    return was_ready and _count_consecutive(group, snapshot) < MAX_CONSECUTIVE
+
+
+def _count_consecutive(group: GroupView, snapshot: Snapshot) -> int:
+    stable_s = snapshot.now - max(group.recovery_changed_at, group.record_read_at)
+    return 0 if stable_s >= restart.FAILURE_RESET_S else group.record.recovery.consecutive
+
+
+def _begin_recovery(group: GroupView, cause: Cause, snapshot: Snapshot) -> EngineRecovery:
+    recovery = group.record.recovery
+    consecutive = _count_consecutive(group, snapshot)
+    return replace(recovery, count=recovery.count + 1, consecutive=consecutive + 1, cause=cause)
+
+
+def _handle_failure(group: GroupView, failure: Cause, snapshot: Snapshot) -> Step:
+    """Continue without the rank or the node that has failed, if that is possible."""
+    remaining = get_remaining_ranks(group, snapshot)
+    lost = [rank for rank, node in remaining.items() if (failure.component or failure.node) in (rank, node)]
+    is_gone = failure.is_failure and not failure.is_symptom and not failure.still_answers
+    if not lost or not is_gone or not _may_recover(group, snapshot):
+        return failure
+    return _record_loss(group, lost, replace(failure, node=remaining[lost[0]]), snapshot)
+
+
+def _record_loss(group: GroupView, lost: list[str], cause: Cause, snapshot: Snapshot) -> Step:
+    """An attempt in progress cannot succeed without these ranks, so another one follows."""
+    nodes = {node for rank, node in get_remaining_ranks(group, snapshot).items() if rank not in lost}
+    if not nodes or not _get_poll(group, snapshot).can_scale_down:
+        return cause
+    recovery = group.record.recovery
+    return replace(
+        recovery if recovery.is_active else _begin_recovery(group, cause, snapshot),
+        losses=(*recovery.losses, RankLoss(tuple(lost), cause, snapshot.to_node_time(snapshot.now))),
+        vacated_nodes=tuple(node for node in group.nodes if node not in nodes),
+        cause=cause,
+        request_id="",
+        store_port=None,
+    )
+
+
+def get_deadline(group: GroupView, snapshot: Snapshot) -> float:
+    """A recovery cannot continue without etcd, so its time begins again after an outage."""
+    began_at = max(group.recovery_changed_at, group.record_read_at, snapshot.etcd_status_since)
+    return began_at + snapshot.settings.recovery_timeout_s
+
+
+def _find_timeout(group: GroupView, snapshot: Snapshot) -> Cause | None:
+    if snapshot.now < get_deadline(group, snapshot):
+        return None
+    recovery = group.record.recovery
+    limit = f"within {snapshot.settings.recovery_timeout_s:g} s"
+    if recovery.request_id:
+        return _create_failure(f"{recovery.instruction} did not succeed {limit}")
+    return _create_failure(f"{recovery.instruction} could not begin {limit}", _describe_delay(group, snapshot))
+
+
+def _describe_delay(group: GroupView, snapshot: Snapshot) -> str:
+    """Name the first engine that does not wait for an instruction, of those that this node polls."""
+    for rank, status in _get_poll(group, snapshot).statuses.items():
+        if status is None:
+            return f"{rank} did not report its status"
+        if status.state is EngineState.HEALTHY:
+            return f"{rank} did not notice the fault"
+        if status.state is not EngineState.UNHEALTHY:
+            return f"{rank} was still {status.state.value}"
+    return "an engine on another node did not wait for an instruction"
+
+
+def _create_failure(message: str, detail: str = "") -> Cause:
+    return Cause(Reason.ENGINE_FAULT, message, detail, is_symptom=True)
+
+
+# The orchestrator
+
+
+def _continue_recovery(group: GroupView, snapshot: Snapshot) -> Step:
+    if not is_orchestrator(group, snapshot):
+        return None
+    return (
+        _find_failed_attempt(group, snapshot)
+        or _find_lost_rank(group, snapshot)
+        or _begin_attempt(group, snapshot)
+        or complete_recovery(group, snapshot)
+    )
+
+
+def are_all_engines(state: EngineState, group: GroupView, snapshot: Snapshot) -> bool:
+    statuses = _get_statuses(group, snapshot)
+    return all(rank in statuses and statuses[rank].state is state for rank in get_remaining_ranks(group, snapshot))
+
+
+def _find_failed_attempt(group: GroupView, snapshot: Snapshot) -> Cause | None:
+    recovery = group.record.recovery
+    poll = _get_poll(group, snapshot)
+    for rank, status in _get_statuses(group, snapshot).items():
+        is_current = recovery.request_id and (status.request_id == recovery.request_id or not poll.keeps_request_id)
+        has_failed = status.state is EngineState.DEAD or (status.state is EngineState.UNHEALTHY and is_current)
+        if has_failed and status.error:
+            return _create_failure(f"{recovery.instruction} failed", f"{rank}: {status.error}")
+        if rank in poll.executing_ranks and status.state is EngineState.UNHEALTHY and not status.request_id:
+            return _create_failure(
+                f"another exception followed {recovery.instruction}", f"{rank}: {status.exception}"
+            )
+    if recovery.request_id and poll.completion is not None and poll.completion.status is CheckStatus.FAIL:
+        return _create_failure(f"the test request after {recovery.instruction} failed", poll.completion.detail)
+    return None
+
+
+def _find_lost_rank(group: GroupView, snapshot: Snapshot) -> Step:
+    """Find a loss that the rank's own node cannot report, or has not reported yet."""
+    ranks = get_tolerant_ranks(group, snapshot)
+    polled = _get_poll(group, snapshot).statuses
+    masked = {number for status in polled.values() if status for number in status.unreachable_ranks}
+    for number, (rank, node) in enumerate(ranks.items()):
+        status = polled.get(rank)
+        # A failed attempt makes all engines dead, and its error may appear only in a later answer.
+        if status and status.state is EngineState.DEAD and not group.record.recovery.request_id:
+            cause = Cause(Reason.EXITED, "lost a process of its engine", "vLLM reports it as dead", rank, node)
+            return _record_loss(group, [rank], cause, snapshot)
+        if rank in polled and status is None and number in masked and node not in snapshot.cluster.nodes:
+            cause = Cause(Reason.NODE_LOST, "is unreachable for yrnode and for the other ranks", "", rank, node)
+            return _record_loss(group, [rank], cause, snapshot)
+    return None
+
+
+def _begin_attempt(group: GroupView, snapshot: Snapshot) -> Step:
+    """An engine rejects an instruction before it is unhealthy, and the others wait only 10 s for it."""
+    recovery = group.record.recovery
+    if recovery.request_id or not are_all_engines(EngineState.UNHEALTHY, group, snapshot):
+        return None
+    # After etcd has lost data, another node may write a step with the same number.
+    attempt = replace(recovery, request_id=f"{snapshot.node_name}-{group.record.generation}-{recovery.step + 1}")
+    remaining = get_remaining_ranks(group, snapshot)
+    master = next(r for r in get_tolerant_ranks(group, snapshot) if r in remaining or r in recovery.ranks_to_remove)
+    if master in remaining:
+        return attempt
+    port = _get_poll(group, snapshot).free_port
+    return (
+        replace(attempt, store_port=port) if port and next(iter(remaining.values())) == snapshot.node_name else None
+    )
+
+
+def complete_recovery(group: GroupView, snapshot: Snapshot) -> EngineRecovery | None:
+    """A `retry` may also have come from an operator, without an attempt in the record."""
+    recovery = group.record.recovery
+    completion = _get_poll(group, snapshot).completion
+    has_answered = completion is not None and (completion.status is CheckStatus.OK or completion.passes_gate)
+    is_attempted = recovery.request_id or not recovery.ranks_to_remove
+    if not (recovery.is_active and has_answered and is_attempted):
+        return None
+    complete = replace(
+        recovery, recovered_loss_count=len(recovery.losses), cause=None, request_id="", store_port=None
+    )
+    return complete if are_all_engines(EngineState.HEALTHY, group, snapshot) else None
+
+
+def describe_step(recovery: EngineRecovery) -> Cause:
+    """Return the cause of the event for a step."""
+    if recovery.cause is None:
+        lost = ", ".join(recovery.lost_ranks)
+        return Cause(Reason.RECOVERED, f"serves without {lost}" if lost else "all ranks serve again")
+    if recovery.request_id:
+        return Cause(Reason.RECOVERING, f"sending {recovery.instruction} to the engines", recovery.request_id)
+    return recovery.cause

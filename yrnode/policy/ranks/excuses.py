@@ -1,0 +1,100 @@
+"""Why a rank that does not deliver is not restarted yet: the cause is elsewhere, and a restart would not help.
+
+A recovery inside the engines and a frozen mount have deadlines of their own. Only a pause and sleep have none.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from yrnode.model.cause import Reason
+from yrnode.model.group import GroupState, Phase
+from yrnode.model.incident import NodeTime
+from yrnode.model.lifecycle import ComponentState, Tier
+from yrnode.model.snapshot import ComponentView, Snapshot
+from yrnode.policy.cluster.operator_requests import get_group_record
+from yrnode.policy.ranks.engine_recovery import find_engine_fault
+from yrnode.policy.ranks.stall_limit import FULL_CACHE, MAX_FACTOR
+
+SETTLED_S = 60.0
+"""This long after the return of a worker or of a prefill group, the ranks that use it may still fail."""
+RECOVERY_SETTLED_S = 30.0
+"""This long after a recovery inside the engines, the checks may still show its stall."""
+
+
+@dataclass(frozen=True)
+class Excuse:
+    """`limit_s`: how long the rank may fail to deliver."""
+
+    reason: str
+    limit_s: float
+
+
+def find_excuse(rank: ComponentView, snapshot: Snapshot) -> Excuse | None:
+    """Return the excuse with the latest deadline, if any applies."""
+    params = rank.get_params("progress")
+    if not params:
+        return None
+    found = []
+    abort_s = params["abort_timeout_s"]
+    if _is_worker_down(rank, snapshot):
+        found.append(Excuse("the worker is down or has just returned", MAX_FACTOR * params["stall_timeout_s"]))
+    # A canary that fails after the return of prefill shows a fault of the transfer.
+    settled_s = 0.0 if rank.fails_now("canary") else SETTLED_S
+    if (source := params["kv_source"]) and _was_down(source, settled_s, snapshot):
+        found.append(Excuse(f"it waits for the prefill group {source}", abort_s + SETTLED_S))
+    is_full = rank.get_result("progress").measurements.get("cache_usage", 0.0) >= FULL_CACHE
+    for target in params["kv_targets"] if is_full else ():
+        if _was_down(target, abort_s, snapshot):
+            found.append(Excuse(f"it keeps blocks that the decode group {target} did not fetch", abort_s + SETTLED_S))
+    return max(found, key=lambda excuse: excuse.limit_s, default=None)
+
+
+def _is_worker_down(rank: ComponentView, snapshot: Snapshot) -> bool:
+    if not rank.spec.uses_external_cache:
+        return False
+    for worker in (other for other in snapshot.list_lower_components(rank.tier) if other.tier is Tier.CACHE):
+        if worker.state is not ComponentState.READY or worker.fails_now("kv") or worker.fails_now("liveness"):
+            return True
+        returned_at = worker.ready_at or 0.0
+        if rank.ready_at is not None and returned_at > rank.ready_at and snapshot.now - returned_at < SETTLED_S:
+            return True
+    return False
+
+
+def _was_down(group: str, within_s: float, snapshot: Snapshot) -> bool:
+    """Whether the group is not ready on all its nodes, or has just returned from a restart."""
+    record = get_group_record(group, snapshot)
+    reports = snapshot.cluster.phase_reports(group)
+    if record is None or record.state is not GroupState.RUNNING:
+        return True
+    nodes = record.recovery.list_remaining_nodes(record.nodes)
+    if any(node not in reports or reports[node].phase is not Phase.READY for node in nodes):
+        return True
+    written_at = snapshot.to_monotonic(NodeTime(record.written_by, record.written_at))
+    return record.cause.reason is not Reason.START and snapshot.now - written_at < within_s
+
+
+def is_explained_by_recovery(check: str, component: ComponentView, snapshot: Snapshot) -> bool:
+    """Whether the check is expected to fail, because the engine answers no request during a recovery."""
+    return check in ("progress", "canary") and waits_for_recovery(component, snapshot)
+
+
+def waits_for_recovery(component: ComponentView, snapshot: Snapshot) -> bool:
+    """Whether the engine makes no progress because of a recovery, which has its own time limit.
+
+    During a pause or an outage of etcd, the engines wait for a recovery that is not in the record yet.
+    """
+    group = snapshot.groups.get(component.spec.group or "")
+    if group is None:
+        return False
+    recovery = group.record.recovery
+    is_recent = recovery.count > 0 and snapshot.now - group.recovery_changed_at < RECOVERY_SETTLED_S
+    return recovery.is_active or is_recent or find_engine_fault(group, snapshot) is not None
+
+
+def may_block_in_recovery(rank: ComponentView, snapshot: Snapshot) -> bool:
+    """Whether a lost rank or an instruction explains a process that is blocked in the kernel."""
+    recovery = snapshot.groups[rank.restart_target].record.recovery
+    is_stopped = "stopped_s" in rank.get_result("engine").measurements
+    return not is_stopped and bool(recovery.ranks_to_remove or recovery.request_id)

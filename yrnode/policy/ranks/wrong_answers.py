@@ -1,0 +1,67 @@
+"""Decide what follows from the check `answers`.
+
+One broken kind of probe is a problem, and fails a rollout. With two, the model has collapsed, and its group does not
+count as serving. Only with `mode: act` does the group then leave the router and restart, and only once.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from yrnode.model.cause import Cause, Reason
+from yrnode.model.check_result import CheckName
+from yrnode.model.lifecycle import IN_SERVICE
+from yrnode.model.snapshot import ComponentView, GroupView, Snapshot
+from yrnode.model.spec import SWITCHED_OFF, CheckSpec
+from yrnode.policy.components.restart import FAILURE_RESET_S
+
+ANSWERS_CHECK: CheckName = "answers"
+
+
+def _get_check(rank: ComponentView) -> CheckSpec | None:
+    return next((c for c in rank.spec.checks if c.name == ANSWERS_CHECK and c.kind != SWITCHED_OFF), None)
+
+
+def find_wrong_answers(rank: ComponentView) -> Cause | None:
+    history = rank.checks.get(ANSWERS_CHECK)
+    if history is None or not history.failing or not history.last_result.measurements.get("broken"):
+        return None
+    return Cause(
+        Reason.WRONG_ANSWERS, "gives wrong answers", history.last_result.detail, rank.name, still_answers=True
+    )
+
+
+def has_collapsed(rank: ComponentView) -> bool:
+    return bool(find_wrong_answers(rank) and rank.checks[ANSWERS_CHECK].last_result.measurements.get("collapsed"))
+
+
+def find_collapse(rank: ComponentView) -> Cause | None:
+    """Return a cause if the model has collapsed, and the cluster file lets the check act."""
+    cause = find_wrong_answers(rank)
+    if cause is None or not has_collapsed(rank):
+        return None
+    check = _get_check(rank)
+    return replace(cause, reason=Reason.MODEL_COLLAPSED) if check and check.triggers_restart else None
+
+
+def was_restart_useless(rank: ComponentView, snapshot: Snapshot) -> bool:
+    """Whether the model has collapsed again soon after a restart for that reason."""
+    if snapshot.groups[rank.restart_target].record.cause.reason is not Reason.MODEL_COLLAPSED:
+        return False
+    return rank.ready_at is None or rank.checks[ANSWERS_CHECK].failing_since - rank.ready_at < FAILURE_RESET_S
+
+
+def find_failed_trial(group: GroupView, snapshot: Snapshot) -> Cause | None:
+    """Return why the group's new revision has failed, if a rank of this node gives wrong answers with it."""
+    cause = next(filter(None, map(find_wrong_answers, _list_ranks_on_trial(group, snapshot))), None)
+    return cause and replace(cause, reason=Reason.CHECK_FAILED)
+
+
+def awaits_probes(group: GroupView, snapshot: Snapshot) -> bool:
+    """Whether a rank of this node has yet to pass its first round of probes with the group's new revision."""
+    return any(_get_check(r) and not r.checks[ANSWERS_CHECK].passed for r in _list_ranks_on_trial(group, snapshot))
+
+
+def _list_ranks_on_trial(group: GroupView, snapshot: Snapshot) -> list[ComponentView]:
+    members = snapshot.list_remaining_members(group) if group.record.rollout.may_return else ()
+    return [member for member in members if member.state in IN_SERVICE and not group.must_stop(member)]

@@ -1,0 +1,200 @@
+"""Decide which backends the router should have, and when a drain is complete.
+
+A backend is added when its whole group is ready, which each rank has proven by a completion. It is removed only for a
+known reason. While etcd is unavailable or a node is absent, the router keeps the backends that it has.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Mapping
+from dataclasses import dataclass
+from enum import Enum
+
+from yrnode.model.cause import Cause, Reason
+from yrnode.model.group import GroupRecord, GroupState, Phase
+from yrnode.model.lifecycle import IN_SERVICE, ComponentState
+from yrnode.model.routing import Backend, BackendStatus, Desired, DesiredBackend, DrainStatus
+from yrnode.model.snapshot import ComponentView, Snapshot
+from yrnode.policy.cluster import operator_requests
+from yrnode.policy.components import component, phase
+from yrnode.policy.ranks.rank_faults import list_rank_faults
+
+READD_DELAY_S = 3.0
+"""A backend that was removed by its own node or an operator is not added again before: the node may be about to
+stop."""
+NOT_DELIVERING = frozenset(
+    {Reason.NOT_ANSWERING, Reason.ASLEEP, Reason.HUNG, Reason.CHECK_FAILED, Reason.MODEL_COLLAPSED}
+)
+"""A group with such a rank leaves the router, if another replica serves."""
+REQUIRED_IDLE_POLLS = 2
+"""A drain is complete after this many consecutive polls without a request."""
+
+
+class Operation(str, Enum):
+    ADD = "add"
+    REMOVE = "remove"
+
+
+@dataclass(frozen=True)
+class BackendChange:
+    backend: Backend
+    operation: Operation
+
+
+@dataclass(frozen=True)
+class GroupReadiness:
+    """Why all backends of a group must be removed, or why none can be added yet. Empty if there is no reason."""
+
+    record: GroupRecord | None
+    stop_reason: str
+    unready_reason: str
+
+
+def evaluate_backends(backends: Collection[Backend], snapshot: Snapshot) -> dict[str, DesiredBackend]:
+    """Return by URL which backends the router should have. The nodes of each group are evaluated only once."""
+    groups = {backend.group: backend for backend in backends}
+    readiness = {name: _evaluate_group(backend, snapshot) for name, backend in groups.items()}
+    return {backend.url: _evaluate_backend(backend, readiness[backend.group], snapshot) for backend in backends}
+
+
+def _evaluate_group(backend: Backend, snapshot: Snapshot) -> GroupReadiness:
+    record = operator_requests.get_group_record(backend.group, snapshot)
+    nodes = record.recovery.list_remaining_nodes(backend.nodes) if record else backend.nodes
+    stop_reason = _find_stop_reason(backend.group, nodes, snapshot)
+    draining = operator_requests.find_draining_nodes(nodes, snapshot.operator_requests)
+    if draining and not stop_reason:
+        # The group stops as a whole, so all its ranks finish their requests first.
+        node, request = next(iter(draining.items()))
+        stop_reason = f"node {node} is being drained: {request.reason}"
+    for name, restart in operator_requests.find_pending_restarts(snapshot).items():
+        if backend.group in (name, *restart.coupled_groups):
+            stop_reason = stop_reason or f"group {name} is being drained: {restart.reason}"
+    stop_reason = stop_reason or _find_interruption(backend.group, snapshot)
+    reports = snapshot.cluster.phase_reports(backend.group)
+    generation = record.generation if record else 0
+    return GroupReadiness(record, stop_reason, phase.describe_unready_nodes(nodes, reports, generation))
+
+
+def _find_interruption(group: str, snapshot: Snapshot) -> str:
+    """Return why the group leaves the router before any restart: it does not deliver, and another replica does."""
+    replicas = snapshot.router_layout.replicas
+    fault = find_fault(group, snapshot) if group in replicas else None
+    others = (name for name in replicas if _is_ready(name, snapshot) and not find_fault(name, snapshot))
+    return fault.describe() if fault and any(others) else ""
+
+
+def find_fault(group: str, snapshot: Snapshot) -> Cause | None:
+    return next((cause for cause in list_rank_faults(group, snapshot) if cause.reason in NOT_DELIVERING), None)
+
+
+def _is_ready(group: str, snapshot: Snapshot) -> bool:
+    record = operator_requests.get_group_record(group, snapshot)
+    reports = snapshot.cluster.phase_reports(group)
+    if record is None or record.state is not GroupState.RUNNING or record.recovery.is_active:
+        return False
+    nodes = record.recovery.list_remaining_nodes(record.nodes)
+    is_leaving = _find_stop_reason(group, nodes, snapshot) or group in operator_requests.find_pending_restarts(
+        snapshot
+    )
+    return not is_leaving and not phase.describe_unready_nodes(nodes, reports, record.generation)
+
+
+def _evaluate_backend(backend: Backend, group: GroupReadiness, snapshot: Snapshot) -> DesiredBackend:
+    rank = snapshot.components.get(backend.rank) if backend.node == snapshot.node_name else None
+    # These reasons are known without etcd.
+    reason = _find_stop_reason(backend.group, [backend.node], snapshot) or group.stop_reason
+    if group.record is not None and (loss := group.record.recovery.lost_ranks.get(backend.rank)):
+        reason = loss.describe(backend.rank)
+    reason = reason or ("" if rank is None else _find_rank_reason(rank, snapshot))
+    if reason:
+        return DesiredBackend(Desired.ABSENT, reason)
+    if not snapshot.cluster_synced or not snapshot.records_restored:
+        reason = "etcd lost data" if snapshot.cluster_synced else "etcd unreachable"
+        restarts = operator_requests.find_requested_restarts(snapshot).items()
+        # A drained group cannot restart without etcd, so it serves again until then.
+        was_drained = any(r.drain_s and backend.group in (name, *r.coupled_groups) for name, r in restarts)
+        return DesiredBackend(Desired.PRESENT if was_drained else Desired.UNCHANGED, reason)
+    return _evaluate_reports(backend, rank, group, snapshot)
+
+
+def _find_stop_reason(group: str, nodes: Iterable[str], snapshot: Snapshot) -> str:
+    for node in nodes:
+        cause = operator_requests.find_stop_cause(group, node, snapshot.operator_requests)
+        if cause is not None:
+            return f"stopping on node {node}: {cause.message}"
+    return ""
+
+
+def _find_rank_reason(rank: ComponentView, snapshot: Snapshot) -> str:
+    if rank.exit_cause is not None:
+        return rank.exit_cause.describe(rank.name)
+    if rank.state not in IN_SERVICE:
+        cause = None if rank.state is ComponentState.STARTING else rank.stop_cause or rank.cause
+        return f"{rank.state.value}: {cause.describe(rank.name)}" if cause is not None else rank.state.value
+    return "" if component.should_run(rank, snapshot) and rank.restart_request is None else "about to stop"
+
+
+def _evaluate_reports(
+    backend: Backend, rank: ComponentView | None, group: GroupReadiness, snapshot: Snapshot
+) -> DesiredBackend:
+    """Decide by the group record and the phases that the group's nodes have published."""
+    record = group.record
+    node = backend.node
+    absence = snapshot.absent_nodes.get(backend.node)
+    report = snapshot.cluster.phase_reports(backend.group).get(node)
+    if record is None:
+        reason = f"group {backend.group} was never started"
+    elif record.state is not GroupState.RUNNING:
+        reason = f"group {backend.group} is {record.state.value} (generation {record.generation})"
+    elif record.recovery.is_active:
+        reason = f"group {backend.group} is recovering"
+    elif rank is not None and rank.generation != record.generation:
+        reason = f"still generation {rank.generation}, its group is {record.generation}"
+    elif report is None:
+        if absence is None or backend.group not in absence.unreachable_groups:
+            return DesiredBackend(Desired.UNCHANGED, f"node {node} is absent")
+        reason = f"node {node} is unreachable"
+    elif (report.generation, report.phase) != (record.generation, Phase.READY):
+        reason = f"node {node} is {report.phase.value} (generation {report.generation})"
+    elif group.unready_reason:
+        return DesiredBackend(Desired.UNCHANGED, group.unready_reason)
+    else:
+        return DesiredBackend(Desired.PRESENT, f"ready (generation {record.generation})")
+    return DesiredBackend(Desired.ABSENT, reason)
+
+
+def plan_changes(
+    statuses: Iterable[BackendStatus],
+    previously_registered: Collection[str] | None,
+    removed_for_s: Mapping[str, float],
+) -> list[BackendChange]:
+    """Return the changes that the router needs.
+
+    `previously_registered`: if the router has just restarted, the URLs that it had before. They are restored where
+    the desired state is UNCHANGED. `removed_for_s`: by URL, how long ago a backend was removed by its own node or an
+    operator.
+    """
+    changes = []
+    for status in statuses:
+        url = status.backend.url
+        desired = status.desired.state
+        if desired is Desired.UNCHANGED and previously_registered is not None:
+            desired = Desired.PRESENT if url in previously_registered else Desired.ABSENT
+        may_add = removed_for_s.get(url, READD_DELAY_S) >= READD_DELAY_S
+        # A draining backend is added again: some routers keep it, others need another request once it is removed.
+        if desired is Desired.PRESENT and not status.serving and may_add:
+            changes.append(BackendChange(status.backend, Operation.ADD))
+        elif desired is Desired.ABSENT and status.listed:
+            changes.append(BackendChange(status.backend, Operation.REMOVE))
+    return changes
+
+
+def find_drain_end(drain: DrainStatus, now: float) -> Cause | None:
+    """Return why the drain has ended, or None if it continues."""
+    elapsed = f"{now - drain.since:.1f} s"
+    if drain.deregistered and drain.idle_polls >= REQUIRED_IDLE_POLLS:
+        return Cause(Reason.OPERATOR, f"all requests finished after {elapsed}")
+    if now < drain.deadline:
+        return None
+    count = "an unknown number of" if drain.unfinished_requests is None else drain.unfinished_requests
+    return Cause(Reason.OPERATOR, f"{count} requests not finished after {elapsed}", drain.detail)

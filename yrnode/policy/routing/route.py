@@ -1,0 +1,88 @@
+"""Determine which groups a request through the router can reach, and whether clients get answers from them."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+
+from yrnode.model.cause import Reason
+from yrnode.model.group import GroupState, Phase
+from yrnode.model.layout import CACHE_GROUP, ROUTER
+from yrnode.model.lifecycle import ComponentState
+from yrnode.model.remedy import Remedy, ServiceRoute
+from yrnode.model.routing import Desired
+from yrnode.model.snapshot import Snapshot
+from yrnode.policy.cluster.operator_requests import get_group_record
+from yrnode.policy.ranks.rank_faults import list_rank_faults
+
+
+def find_route(snapshot: Snapshot) -> ServiceRoute | None:
+    """For the router's node. None while a request cannot succeed for a known reason: it is not tested then, because
+    each request that fails at decode holds blocks of prefill."""
+    layout = snapshot.router_layout
+    router = snapshot.components.get(ROUTER)
+    groups = tuple(name for name in layout.groups if _is_routed(name, snapshot))
+    if router is None or router.state is not ComponentState.READY or not layout.can_serve_with(groups):
+        return None
+    answering = _list_answering(groups, snapshot)
+    generation = sum(get_generations(groups, snapshot).values()) + has_restarted_cache(snapshot)
+    others = (node for name, node in snapshot.cluster.nodes.items() if name != snapshot.node_name)
+    answered = {*list_answering_groups(snapshot), *(name for node in others for name in node.ladder.answering_groups)}
+    return ServiceRoute(groups, answering, generation, not answered.isdisjoint(answering))
+
+
+def has_failed(snapshot: Snapshot) -> bool:
+    """Whether the router's node reports that requests through the router fail."""
+    router = snapshot.cluster.nodes.get(snapshot.router_layout.node)
+    problems = router.health.problems if router else ()
+    return any(problem.cause.reason in (Reason.SERVICE_FAILED, Reason.NO_REMEDY) for problem in problems)
+
+
+def list_answering_groups(snapshot: Snapshot) -> tuple[str, ...]:
+    """Return the groups behind the router whose ranks on this node have just answered a client."""
+    succeeding = {
+        component.spec.group
+        for component in snapshot.components.values()
+        if "clients_succeed" in component.get_result("progress").measurements
+    }
+    return tuple(name for name in _list_answering(snapshot.router_layout.groups, snapshot) if name in succeeding)
+
+
+def _list_answering(groups: tuple[str, ...], snapshot: Snapshot) -> tuple[str, ...]:
+    """Prefill also succeeds with requests that fail at decode."""
+    decode = snapshot.router_layout.decode
+    return (decode,) if decode else groups
+
+
+def get_generations(groups: Collection[str], snapshot: Snapshot) -> dict[str, int]:
+    return {name: record.generation for name in groups if (record := get_group_record(name, snapshot))}
+
+
+def has_restarted_cache(snapshot: Snapshot) -> bool:
+    """Whether the ladder has restarted the cache, and its workers are back."""
+    step = next((step for step in snapshot.ladder.steps if step.remedy is Remedy.CACHE), None)
+    if step is None or step.generations == get_generations([CACHE_GROUP], snapshot):
+        return False
+    return is_ready(CACHE_GROUP, snapshot, (Phase.READY, Phase.STOPPED))
+
+
+def is_ready(group: str, snapshot: Snapshot, phases: Collection[Phase] = (Phase.READY,)) -> bool:
+    """Whether the group runs, and all of its nodes that report have one of the phases."""
+    record = get_group_record(group, snapshot)
+    if record is None or record.state is not GroupState.RUNNING or record.recovery.is_active:
+        return False
+    reports = snapshot.cluster.phase_reports(group)
+    present = (reports[node] for node in record.recovery.list_remaining_nodes(record.nodes) if node in reports)
+    return all(report.generation == record.generation and report.phase in phases for report in present)
+
+
+def _is_routed(group: str, snapshot: Snapshot) -> bool:
+    # A request kills a sleeping engine of some releases.
+    is_asleep = any(cause.reason is Reason.ASLEEP for cause in list_rank_faults(group, snapshot))
+    if snapshot.router is None or is_asleep or not is_ready(group, snapshot):
+        return False
+    backends = snapshot.router.backends.values()
+    # The backends of a custom router are not known.
+    return not backends or any(
+        status.backend.group == group and status.serving and status.desired.state is not Desired.ABSENT
+        for status in backends
+    )

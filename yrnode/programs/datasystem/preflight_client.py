@@ -1,0 +1,30 @@
+"""Check that the datasystem's SDK accepts the calls of the worker's health checks. No worker is contacted."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from yrnode.preflight.finding import Finding, PreflightContext
+from yrnode.preflight.probe import PYTHON_PROBE, NoResult, Probe, run_probe
+from yrnode.programs.datasystem.worker_kv import HELPER
+
+PROBE = Probe(PYTHON_PROBE, "try_kv_helper")
+NAME = "datasystem client"
+
+
+def check_datasystem_client(context: PreflightContext) -> list[Finding]:
+    worker = next((spec for spec in context.specs if spec.kind == "worker"), None)
+    if worker is None:
+        return []
+    client = next(check.params for check in worker.checks if check.kind == "worker-kv")
+    python = client["python"]
+    try:
+        error = run_probe(
+            PROBE, (python, "-I"), replace(worker, env=client["env"]), source=HELPER.read_text(), address=worker.url
+        )
+    except NoResult as e:
+        return [Finding.warning(NAME, f"the SDK of {python} could not be tried: {e}", "", "see bin.dscli")]
+    if not error:
+        return [Finding.ok(NAME, "accepts the calls of the health checks")]
+    advice = "install a supported openyuanrong-datasystem, such as 0.8.1, and name its dscli as bin.dscli"
+    return [Finding.blocker(NAME, f"the worker would never become ready: with {python}: {error}", "", advice)]

@@ -1,0 +1,61 @@
+"""Name the node whose worker makes keys fail here. A restart here would not help, so it only reports.
+
+Up to datasystem 0.8, a key that ends with the ID of a worker belongs to that worker, so each one can be tested. In
+later versions only a missing registration shows which one it is.
+"""
+
+from __future__ import annotations
+
+import random
+
+from yrnode.checks.check_context import CheckContext
+from yrnode.model.check_result import CheckResult, CheckStatus, fail, ok, unknown
+from yrnode.model.spec import CheckSpec
+from yrnode.programs.datasystem.worker_kv import KvHelper, SdkCheck, create_key
+from yrnode.programs.datasystem.worker_ring import RingReader
+from yrnode.store.datasystem import DatasystemKeys
+from yrnode.store.errors import StoreError
+
+MAX_PEERS = 8
+"""For each probe, so that the load does not grow with the square of the number of nodes."""
+
+
+class WorkerPeersCheck(SdkCheck):
+    """params: also `cluster_name`, and `nodes`: the other nodes by the address of their worker."""
+
+    request_share = 0.1
+
+    def __init__(self, spec: CheckSpec, context: CheckContext) -> None:
+        super().__init__(spec, context)
+        self._keys = DatasystemKeys(self.params["cluster_name"])
+        self._ring = RingReader(context, self._keys)
+        self._suspect = ""
+        """The worker that failed last. It is tested first."""
+
+    async def probe_worker(self, helper: KvHelper) -> CheckResult:
+        try:
+            members = await self._ring.read_members() or {}
+            peers = [peer for peer in self.params["nodes"] if peer in members and members[peer].owns_keys]
+            random.shuffle(peers)
+            for peer in sorted(peers, key=lambda peer: peer != self._suspect)[:MAX_PEERS]:
+                result = await self._test_peer(helper, peer, members[peer].key_suffix)
+                if result.status is not CheckStatus.OK:
+                    self._suspect = peer
+                    return result
+        except (StoreError, ValueError) as e:
+            return unknown(f"cannot read the ring: {e}")
+        return ok(f"{len(peers)} other workers in the ring")
+
+    async def _test_peer(self, helper: KvHelper, peer: str, key_suffix: str) -> CheckResult:
+        node = self.params["nodes"][peer]
+        problem = f"keys that the worker on {node} ({peer}) owns fail"
+        advice = f"check that worker and the network to {node}"
+        if not key_suffix:
+            registration = await self.context.store.get(self._keys.worker(peer))
+            return ok("") if registration else fail(f"{problem}: it is not registered; {advice}")
+        result = await self.test_key(helper, create_key(), key_suffix)
+        if result.status is not CheckStatus.FAIL:
+            return result
+        if (await self.test_key(helper, create_key())).status is not CheckStatus.OK:
+            return unknown("the keys of this node's worker fail too")
+        return fail(f"{problem}, those of this node work; {advice}")

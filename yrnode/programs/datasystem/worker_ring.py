@@ -1,0 +1,98 @@
+"""Check whether the datasystem knows the worker: by the worker's own key in etcd, and by its address in the ring.
+
+A worker that is missing there still reports "liveness check success". After an outage of etcd it needs about 10 s to
+register again, so failures count only once etcd has been available for the check's own threshold.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from abc import abstractmethod
+from dataclasses import replace
+
+from yrnode.checks.check_context import Check, CheckContext, CheckTarget
+from yrnode.model.check_result import CheckResult, CheckStatus, fail, ok, unknown
+from yrnode.store.datasystem import DatasystemKeys, RingMember, parse_ring, parse_topology, parse_worker_state
+from yrnode.store.errors import StoreError
+from yrnode.store.http_transport import run_with_timeout
+from yrnode.store.operations import KeyValue
+
+REREAD_S = 60.0
+"""The ring is read again after this time even if its revision is the same: etcd may have been replaced."""
+
+
+class _RegistrationCheck(Check):
+    """params: `address`, `cluster_name`."""
+
+    async def probe(self, target: CheckTarget) -> CheckResult:
+        keys = DatasystemKeys(self.params["cluster_name"])
+        address = self.params["address"]
+        try:
+            # Ends before the probe's own timeout, which would count as a failure of the worker.
+            result = await run_with_timeout(self._find_worker(keys, address), self.spec.timeout_s * 0.75)
+        except StoreError as e:
+            return unknown(f"etcd request failed: {e}")
+        except asyncio.TimeoutError:
+            return unknown("etcd does not respond in time")
+        available_s = self.context.get_etcd_available_s()
+        if result.status is CheckStatus.OK or available_s >= self.spec.period_s * self.spec.failure_threshold:
+            return result
+        reason = f"not counted, etcd has been available for only {available_s:.0f} s"
+        return replace(result, status=CheckStatus.UNKNOWN, detail=f"{result.detail}; {reason}")
+
+    @abstractmethod
+    async def _find_worker(self, keys: DatasystemKeys, address: str) -> CheckResult: ...
+
+
+class WorkerRegistrationCheck(_RegistrationCheck):
+    async def _find_worker(self, keys: DatasystemKeys, address: str) -> CheckResult:
+        key = keys.worker(address)
+        found = await self.context.store.get(key)
+        if found is None:
+            return fail(f"{key} is missing in etcd")
+        state = parse_worker_state(found.value)
+        if state == "ready":
+            return ok(f"{key}: ready")
+        return fail(f"{key}: {state or found.value[:40]!r} instead of ready")
+
+
+class WorkerRingCheck(_RegistrationCheck):
+    _ring: RingReader | None = None
+
+    async def _find_worker(self, keys: DatasystemKeys, address: str) -> CheckResult:
+        self._ring = self._ring or RingReader(self.context, keys)
+        try:
+            members = await self._ring.read_members()
+        except ValueError as e:
+            return fail(f"the ring in etcd cannot be decoded: {e}")
+        if members is None:
+            return fail("the ring is missing in etcd")
+        member = members.get(address)
+        if member is not None and member.owns_keys:
+            return ok(f"{address} is in the ring")
+        return fail(f"{address} is not in the ring" + (f": its state is {member.state}" if member else ""))
+
+
+class RingReader:
+    """The ring grows with the cluster and rarely changes, so its value is read only if its revision has changed."""
+
+    def __init__(self, context: CheckContext, keys: DatasystemKeys) -> None:
+        self._store = context.store
+        self._get_time = context.loop_monitor.get_time
+        self._parsers = {keys.ring: parse_ring, keys.topology: parse_topology}
+        self._ring: KeyValue | None = None
+        self._read_at = 0.0
+        self._members: dict[str, RingMember] = {}
+
+    async def read_members(self) -> dict[str, RingMember] | None:
+        """By address, None without a ring. Raises StoreError, and ValueError for an unknown format."""
+        found = [await self._store.get(key, keys_only=True) for key in self._parsers]
+        # After a change of the datasystem's version, both keys may exist.
+        ring = max(filter(None, found), key=lambda kv: kv.mod_revision, default=None)
+        if ring is None:
+            return None
+        if ring != self._ring or self._get_time() - self._read_at >= REREAD_S:
+            whole = await self._store.get(ring.key)
+            self._members = self._parsers[ring.key](whole.value) if whole else {}
+            self._ring, self._read_at = ring, self._get_time()
+        return self._members

@@ -1,0 +1,220 @@
+"""The datasystem worker of this node: its command line, its checks, and why it exited.
+
+`dscli start` starts it, but `dscli stop` is never used: it finds the process by a prefix of its command line, and may
+wait for hours.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import shlex
+from functools import partial
+from pathlib import Path
+
+from yrnode.config.arguments import format_arguments
+from yrnode.config.etcd import CERTIFICATE_DNS_NAME, Tls
+from yrnode.config.layout import get_worker_address, list_etcd_endpoints, list_group_servers
+from yrnode.host import environment, proxy_variables
+from yrnode.host.account import find_account
+from yrnode.host.host import Host
+from yrnode.model.cause import Cause, Reason
+from yrnode.model.layout import CACHE_GROUP
+from yrnode.model.lifecycle import Tier
+from yrnode.model.memory import MemoryRequirement
+from yrnode.model.spec import CheckSpec, ComponentSpec, RequiredPort
+from yrnode.process.exit import ProcessExit
+from yrnode.process.instance_output import read_end
+from yrnode.programs.base.exit_causes import create_exit_cause, list_messages
+
+WORKER_COMPONENT = "worker"
+MAX_SOCKET_DIR_BYTES = 80
+"""The longest --unix_domain_socket_dir that the worker accepts."""
+_CONFIGURATION_ERRORS = re.compile(
+    "unknown command line flag|illegal value|is missing a value|Missing required|must be greater than|"
+    r"Invalid address|Start failed: \[Errno 2\]"
+)
+_LOG_TAIL_BYTES = 64 * 1024
+
+
+def build_spec(host: Host) -> ComponentSpec:
+    cluster = host.cluster
+    settings = host.cluster.datasystem
+    argv = environment.find_program(cluster.bin.dscli, host.caller_env)
+    directory = host.get_working_dir(WORKER_COMPONENT)
+    address = get_worker_address(cluster, host.node)
+    liveness_file = directory / "liveness"
+    socket_dir = host.get_run_dir(WORKER_COMPONENT)
+    flags = {
+        "worker_address": address,
+        "unix_domain_socket_dir": str(socket_dir),
+        "etcd_address": ",".join(url.split("://", 1)[1] for url in list_etcd_endpoints(cluster)),
+        "shared_memory_size_mb": str(settings.shared_memory // 1024**2),
+        "node_timeout_s": f"{settings.node_timeout:.0f}",
+        "node_dead_timeout_s": f"{settings.node_dead_timeout:.0f}",
+        "liveness_check_path": str(liveness_file),
+        # Without a limit, the log grows by 13 MB/s while etcd is unavailable. The size is in MB per file.
+        "max_log_size": "100",
+        "max_log_file_num": "5",
+        **_build_tls_flags(cluster.etcd.tls),
+    }
+    if settings.huge_pages:
+        # The deployment guides use one arena for the shortest start.
+        flags |= {"enable_huge_tlb": "true", "arena_per_tenant": "1"}
+    if settings.remote_h2d:
+        flags["remote_h2d_device_ids"] = ",".join(map(str, settings.remote_h2d))
+    if settings.cluster_name:
+        flags["cluster_name"] = settings.cluster_name
+    flags |= settings.args
+    numa = format_arguments(settings.numa.model_dump(exclude_none=True))
+    launcher_args = ["-t", f"{settings.start_timeout:.0f}", "-d", str(directory), *numa]
+    env = proxy_variables.bypass_proxies(cluster, environment.filter_environment(host.caller_env))
+    env = environment.prepend_program_dir(env, argv)
+    return ComponentSpec(
+        WORKER_COMPONENT,
+        "worker",
+        Tier.CACHE,
+        (*argv, "start", *launcher_args, "-w", *format_arguments(flags)),
+        env,
+        directory,
+        host.get_log_file(WORKER_COMPONENT),
+        cache_group=CACHE_GROUP,
+        restarts_groups=settings.on_worker_restart == "group",
+        uses_launcher=True,
+        start_timeout_s=settings.start_timeout + 10.0,
+        stop_grace_s=20.0,
+        checks=_build_checks(host, find_sdk_python(argv), env, liveness_file),
+        required_ports=(RequiredPort(host.address, settings.port, "datasystem.port"),),
+        created_dirs=(socket_dir,),
+        stale_paths=(directory / "datasystem/probe", socket_dir, liveness_file),
+        required_memory=MemoryRequirement(settings.shared_memory, settings.huge_pages),
+        url=address,
+        clients=_list_client_users(host),
+    )
+
+
+def _build_checks(host: Host, python: str, env: dict[str, str], liveness_file: Path) -> tuple[CheckSpec, ...]:
+    settings = host.cluster.datasystem
+    logs = host.directories.log_dir
+    address = get_worker_address(host.cluster, host.node)
+    ring = {"address": address, "cluster_name": settings.cluster_name}
+    client = {
+        "python": python,
+        "address": address,
+        "env": {**env, "DATASYSTEM_CLIENT_LOG_DIR": str(logs / "datasystem-probe")},
+        "log": str(logs / "datasystem-probe.log"),
+    }
+    registry = partial(CheckSpec, period_s=2.0, timeout_s=2.0, failure_threshold=15, gate=True, params=ring)
+    file = {"path": str(liveness_file)}
+    nodes = {get_worker_address(host.cluster, node): node for node in host.cluster.nodes if node != host.node}
+    params = {**client, **ring, "nodes": nodes}
+    peers = CheckSpec(
+        "peers", "worker-peers", 5.0, 20.0, 2, triggers_restart=False, depends_on=("kv",), params=params
+    )
+    # Since datasystem 0.9 a key may belong to another node's worker, so more of them have to fail.
+    kv_failures = 10 if nodes else 3
+    return (
+        # Its timeout is the age at which the file counts as stale.
+        CheckSpec(
+            "liveness", "worker-liveness", 0.5, 3.0, 1, needs_corroboration=True, depends_on=("kv",), params=file
+        ),
+        # A worker that has not been registered as ready for 30 s is restarted alone. That does not help one that is
+        # missing in the ring: the ring check only observes, and the cache group decides.
+        registry("registration", "worker-registration"),
+        registry("ring", "worker-ring", triggers_restart=False),
+        # On a host without a free core, a healthy worker has missed a timeout of 2 s three times in a row.
+        CheckSpec(
+            "kv", "worker-kv", 1.0, 5.0, kv_failures, gate=True, depends_on=("registration", "ring"), params=client
+        ),
+        CheckSpec("sockets", "worker-sockets", 2.0, 2.0, 2, host_only=True, depends_on=("kv",)),
+        *([peers] if nodes else []),
+    )
+
+
+def _list_client_users(host: Host) -> tuple[int, ...]:
+    """The other users that this node's ranks run as. One that cannot connect to the worker's sockets gets copies of
+    the data instead of shared memory."""
+    groups = (group for name, group in host.cluster.groups.items() if list_group_servers(name, group, host.node))
+    users = {account.uid for group in groups if (account := find_account(group.user)) and account.uid >= 0}
+    return tuple(sorted(users))
+
+
+def _build_tls_flags(tls: Tls | None) -> dict[str, str]:
+    if tls is None:
+        return {}
+    files = {"etcd_ca": tls.ca, "etcd_cert": tls.cert, "etcd_key": tls.key}
+    flags = {name: str(path) for name, path in files.items() if path}
+    if tls.directory:
+        # The worker expects one host name in the certificates of all etcd members.
+        flags["etcd_target_name_override"] = CERTIFICATE_DNS_NAME
+    return {"enable_etcd_auth": "true", **flags}
+
+
+def find_sdk_python(argv: tuple[str, ...]) -> str:
+    """The interpreter that has the SDK: the one in dscli's first line, or the first word of `python -m …`."""
+    if len(argv) > 1:
+        return argv[0]
+    try:
+        with open(argv[0], "rb") as file:
+            first = os.fsdecode(file.readline(4096))
+            second = os.fsdecode(file.readline(4096))
+    except OSError:
+        return "python3"
+    words = first[2:].split() if first.startswith("#!") else []
+    match os.path.basename(words[0]) if words else "":
+        case "env":
+            # #!/usr/bin/env -S NAME=VALUE python3 -u
+            words = [word for word in words[1:] if not word.startswith("-") and "=" not in word]
+        case "sh":
+            # A path that is long or contains blanks is in the second line: #!/bin/sh, then '''exec' "/a b/python" …
+            try:
+                words = shlex.split(second)[1:]
+            except ValueError:
+                words = []
+    return words[0] if words else "python3"
+
+
+def get_socket_dir(spec: ComponentSpec) -> Path:
+    return spec.created_dirs[0]
+
+
+def explain_exit(process_exit: ProcessExit, ready: bool, lines: list[str], logs: Path, pid: int | None) -> Cause:
+    """The cause of an unexpected exit. `lines`: dscli's output. `logs`, `pid`: the worker's log directory and pid."""
+    if not ready:
+        messages = [line.removeprefix("output: ") for line in list_messages(lines)]
+        rejected = [line for line in messages if _CONFIGURATION_ERRORS.search(line)]
+        # The worker's errors first, then dscli's first one: its last one says only that the start has failed.
+        errors = [line for line in messages if " | E | " in line]
+        errors += [line for line in messages if "FAILED" in line or "rror" in line]
+        detail = next(iter((*rejected, *errors, *messages[-1:])), "").rpartition(" |  ")[2].strip()
+        reason = Reason.CONFIGURATION if rejected else None
+        return create_exit_cause(process_exit, ready, detail, WORKER_COMPONENT, reason)
+    for text in ("need kill local worker", "ready for passive scaling down"):
+        if line := _find_log_line(logs, text, pid):
+            message = f"{process_exit}: it ended itself after the other workers had removed it from the ring"
+            return Cause(Reason.EXITED, message, line, WORKER_COMPONENT)
+    # Without a free core, the worker loses its lease, considers itself failed and exits without a message.
+    stalled = _find_log_line(logs, "Worker was hanged about", pid) if process_exit.signal else ""
+    return create_exit_cause(process_exit, ready, stalled, WORKER_COMPONENT)
+
+
+def find_newest_log(logs: Path) -> Path | None:
+    """The worker's own log file. It writes nothing to stdout."""
+    try:
+        return max(logs.glob("*INFO.log"), key=lambda path: path.stat().st_mtime, default=None)
+    except OSError:
+        return None
+
+
+def _find_log_line(logs: Path, text: str, pid: int | None) -> str:
+    """The last line with this text that the process has written. All instances write to the same file.
+
+    Example: `TIME | I | FILE:LINE | POD | PID:TID | …`.
+    """
+    newest = find_newest_log(logs)
+    lines = read_end(newest, _LOG_TAIL_BYTES).decode("utf-8", "replace").splitlines() if newest is not None else []
+    for line in reversed(lines):
+        fields = line.split("|", 5)
+        if text in line and len(fields) > 5 and fields[4].partition(":")[0].strip() == str(pid):
+            return line.strip()
+    return ""

@@ -1,0 +1,153 @@
+"""Check that an etcd data directory belongs to this node. etcd starts on any data, and takes the cluster from it."""
+
+from __future__ import annotations
+
+import contextlib
+import fcntl
+import json
+import os
+from pathlib import Path
+
+from yrnode.model.cause import Cause, Reason
+from yrnode.model.etcd_member import EtcdDataState
+from yrnode.model.spec import ComponentSpec
+from yrnode.process.directories import list_foreign_entries
+from yrnode.process.instance_output import read_end
+from yrnode.process.paths import create_file, open_regular, rename_aside
+from yrnode.programs.etcd.etcd_wal import is_wal_unused
+
+OWNER_FILE = "yrnode.json"
+_MAX_OWNER_BYTES = 4096
+_MEMBER = "member"
+_DATABASE = "member/snap/db"
+
+
+def find_other_owner(data_dir: Path, cluster: str, node: str) -> str:
+    """Empty if the directory is new or belongs to this node. Otherwise the problem, and what to do.
+
+    The functions below return an empty string or a problem in the same way.
+    """
+    try:
+        if not (data_dir / _MEMBER).exists():
+            return ""
+    except OSError as e:
+        return _describe_unreadable(data_dir, e)
+    advice = "move it away, or set etcd.data_dir to another directory"
+    try:
+        with open_regular(data_dir / OWNER_FILE) as f:
+            content = json.loads(f.read(_MAX_OWNER_BYTES))
+        owner = f"{content['cluster']}/{content['node']}"
+    except FileNotFoundError:
+        return f"etcd data in {data_dir} was not made by yrnode; {advice}"
+    except (OSError, ValueError, KeyError, TypeError) as e:
+        own = json.dumps({"cluster": cluster, "node": node})
+        problem = f"etcd data in {data_dir}: {OWNER_FILE} is unreadable ({e})"
+        return f"{problem}; if the data is this node's, write {own} into it, else {advice}"
+    if owner != f"{cluster}/{node}":
+        return f"etcd data in {data_dir} belongs to {owner}, not to {cluster}/{node}; {advice}"
+    return ""
+
+
+def _describe_unreadable(data_dir: Path, e: OSError) -> str:
+    return f"etcd data in {data_dir} cannot be read: {e.strerror}; run as its owner or change its owner"
+
+
+def find_shared_use(spec: ComponentSpec) -> str:
+    """Whether etcd's user would become the owner of a directory that contains other things too."""
+    directory = spec.data_dir
+    account = spec.account
+    if account is None or directory is None or directory == spec.working_dir or not directory.is_dir():
+        return ""
+    others = list_foreign_entries(directory)
+    if not others or directory.stat().st_uid == account.uid:
+        return ""
+    return (
+        f"{directory} would belong to {account.name}, but holds {', '.join(others[:3])}; "
+        "name a directory for etcd alone, or write etcd.user: root"
+    )
+
+
+def find_member_removal(log: Path) -> str:
+    """Whether the cluster has removed this member, according to etcd's last output."""
+    output = read_end(log, 16384).decode("utf-8", "replace").rpartition("--- yrnode: ")[2]
+    if "the member has been permanently removed from the cluster" in output:
+        return "this member was removed from its cluster: etcd will not start on this data again"
+    return ""
+
+
+def find_lock_holder(data_dir: Path) -> str:
+    """Whether another etcd uses the data."""
+    try:
+        with open_regular(data_dir / _DATABASE) as f:
+            fcntl.flock(f, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except BlockingIOError:
+        return f"etcd data in {data_dir} is locked by another etcd; end that one first"
+    except OSError:
+        return ""
+    return ""
+
+
+def find_unwritable_files(data_dir: Path) -> str:
+    """Whether etcd may not write its files. Its own message about that does not help."""
+    member = data_dir / _MEMBER
+    try:
+        if not member.exists():
+            return ""
+        for path in (data_dir, member, member / "snap", member / "wal", data_dir / _DATABASE):
+            mode = os.R_OK | os.W_OK | (os.X_OK if path.is_dir() else 0)
+            if path.exists() and not os.access(path, mode, effective_ids=True):
+                if os.statvfs(path).f_flag & os.ST_RDONLY:
+                    return f"etcd data in {data_dir} is on a read-only file system; check the disk, and remount it"
+                return f"no permission to write etcd data in {path}; run as its owner or change its owner"
+    except OSError as e:
+        return _describe_unreadable(data_dir, e)
+    return ""
+
+
+def get_data_state(data_dir: Path) -> EtcdDataState:
+    """OSError if the directory cannot be read."""
+    if not (data_dir / _MEMBER).exists():
+        return EtcdDataState.NONE
+    wal = data_dir / _MEMBER / "wal"
+    if is_wal_unused(wal):
+        return EtcdDataState.UNUSED
+    # Not glob: it treats a directory that cannot be read as an empty one.
+    is_complete = wal.exists() and any(path.suffix == ".wal" for path in wal.iterdir())
+    return EtcdDataState.COMPLETE if is_complete else EtcdDataState.INCOMPLETE
+
+
+def set_data_aside(data_dir: Path) -> None:
+    """Rename the member's files. They stay in the directory, which may be the root of a file system."""
+    rename_aside(data_dir / _MEMBER, "aside")
+
+
+def write_owner(data_dir: Path, cluster: str, node: str) -> None:
+    """Record the owner of a directory before etcd's first start in it. Existing data keeps its owner."""
+    data_dir.mkdir(parents=True, exist_ok=True)
+    if not list_foreign_entries(data_dir):
+        # etcd warns about any other mode at each start. Some file systems do not support the change.
+        with contextlib.suppress(OSError):
+            data_dir.chmod(0o700)
+    if (data_dir / _MEMBER).exists():
+        return
+    with open(create_file(data_dir / OWNER_FILE, 0o644), "w") as f:
+        f.write(json.dumps({"cluster": cluster, "node": node}) + "\n")
+        f.flush()
+        # Otherwise a power cut could leave etcd's data without an owner.
+        os.fsync(f.fileno())
+
+
+def claim_data_dir(spec: ComponentSpec, owner: str) -> Cause | None:
+    """Make sure that etcd's data belongs to `owner`, which is "<cluster>/<node>", and is not in use."""
+    if spec.data_dir is None:
+        return None
+    cluster, node = owner.split("/", 1)
+    if error := find_other_owner(spec.data_dir, cluster, node) or find_shared_use(spec):
+        return Cause(Reason.CONFIGURATION, f"cannot start: {error}", "", spec.name)
+    problem = find_unwritable_files(spec.data_dir) or find_lock_holder(spec.data_dir)
+    if not problem:
+        try:
+            write_owner(spec.data_dir, cluster, node)
+        except OSError as e:
+            problem = f"cannot write {e.filename}: {e.strerror}"
+    return Cause(Reason.LEFTOVERS, f"cannot start: {problem}", "", spec.name) if problem else None

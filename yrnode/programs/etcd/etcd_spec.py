@@ -1,0 +1,177 @@
+"""etcd on this node: its command line, its checks, and why it exited."""
+
+from __future__ import annotations
+
+import json
+import platform
+import re
+import signal
+from collections.abc import Iterator
+from functools import partial
+from pathlib import Path
+
+from yrnode.config.layout import get_etcd_client_urls, get_etcd_listen_address, get_etcd_peer_urls
+from yrnode.host import environment, proxy_variables
+from yrnode.host.account import build_login_variables, find_account_or_default
+from yrnode.host.host import Host
+from yrnode.model.cause import Cause, Reason
+from yrnode.model.layout import ETCD_COMPONENT
+from yrnode.model.lifecycle import Tier
+from yrnode.model.spec import CheckSpec, ComponentSpec, RequiredPort
+from yrnode.process.exit import ProcessExit
+from yrnode.programs.base.exit_causes import create_exit_cause
+from yrnode.store.keys import ClusterKeys
+
+DEFAULT_USER = "yrnode-etcd"
+"""The user that the packages create for it."""
+QUOTA_BYTES = 8 * 1024**3
+UNSUPPORTED = "ETCD_UNSUPPORTED_ARCH"
+_CONFIGURATION_ERRORS = re.compile(
+    "conflicting environment variable|flag provided but not defined|error verifying flags|on unsupported platform"
+)
+_DATA_ERRORS = re.compile(
+    # The database is missing, or older than the snapshot of the write-ahead log.
+    "failed to recover v3 backend from snapshot|failed to find database snapshot file|failed to load snapshot|"
+    "Was the raft log corrupted, truncated, or lost|"
+    # The database is damaged. With "fault", one of its memory-mapped pages cannot be read.
+    "failed to open database|invalid database|freelist|freepages|already freed|invalid type: unknown|"
+    "fatal error: fault|"
+    # The write-ahead log is damaged.
+    "crc mismatch|proto: |wal: |failed to read WAL|unexpected EOF"
+)
+_ACCESS_ERRORS = re.compile("permission denied|read-only file system|no space left on device|too many open files")
+"""Together with one of the above, the data itself is not damaged."""
+_MEMBERSHIP_ERRORS = re.compile(
+    "the member has been permanently removed from the cluster|has already been bootstrapped|cluster ID mismatch|"
+    "member count is unequal|no match found for existing member"
+)
+
+
+def build_spec(host: Host) -> ComponentSpec:
+    cluster = host.cluster
+    etcd = host.cluster.etcd
+    argv = environment.find_program(cluster.bin.etcd, host.caller_env)
+    peer_urls = get_etcd_peer_urls(cluster)
+    client_url = get_etcd_client_urls(cluster)[host.node]
+    peer_url = peer_urls[host.node]
+    address = get_etcd_listen_address(cluster, host.node)
+    flags = {
+        "name": host.node,
+        "data-dir": str(host.directories.etcd_data_dir),
+        "listen-client-urls": client_url,
+        "advertise-client-urls": client_url,
+        "listen-peer-urls": peer_url.replace(host.address, address),
+        "initial-advertise-peer-urls": peer_url,
+        "initial-cluster": ",".join(f"{node}={url}" for node, url in peer_urls.items()),
+        "initial-cluster-token": cluster.cluster,
+        "initial-cluster-state": "new",
+        "auto-compaction-mode": "periodic",
+        "auto-compaction-retention": "1h",
+        "quota-backend-bytes": str(QUOTA_BYTES),
+        # Against DNS rebinding: a web page could let its own host name resolve to this address.
+        "host-whitelist": ",".join(dict.fromkeys((address, "127.0.0.1", "localhost"))),
+        "cors": client_url,
+        # The default of etcd 3.4 has no machine-readable levels.
+        "logger": "zap",
+    }
+    if etcd.tls:
+        for side in ("", "peer-"):
+            flags |= {f"{side}trusted-ca-file": str(etcd.tls.ca), f"{side}cert-file": str(etcd.tls.cert)}
+            # With `auth`, etcd also reads the worker's user from the CN of its certificate.
+            flags |= {f"{side}key-file": str(etcd.tls.key), f"{side}client-cert-auth": "true"}
+    flags |= etcd.args
+    account = find_account_or_default(etcd.user, DEFAULT_USER, host.directories.state_dir)
+    env = {
+        **environment.filter_environment(host.caller_env),
+        **build_login_variables(account, host.get_working_dir(ETCD_COMPONENT)),
+    }
+    if platform.machine() == "aarch64":
+        # Required by etcd 3.4 on this platform, ignored by later versions.
+        env[UNSUPPORTED] = "arm64"
+    return ComponentSpec(
+        ETCD_COMPONENT,
+        "etcd",
+        Tier.ETCD,
+        argv + tuple(f"--{name}={value}" for name, value in flags.items()),
+        environment.prepend_program_dir(proxy_variables.bypass_proxies(cluster, env), argv),
+        host.get_working_dir(ETCD_COMPONENT),
+        host.get_log_file(ETCD_COMPONENT),
+        checks=tuple(_build_checks(host, peer_urls, client_url, int(flags["quota-backend-bytes"]))),
+        required_ports=(
+            RequiredPort(address, etcd.client_port, "etcd.client_port"),
+            RequiredPort(address, etcd.peer_port, "etcd.peer_port"),
+        ),
+        data_dir=host.directories.etcd_data_dir,
+        replicas=len(peer_urls),
+        url=client_url,
+        program_length=len(argv),
+        account=account,
+        private_key=etcd.tls.key if etcd.tls and account else None,
+    )
+
+
+def _build_checks(host: Host, peer_urls: dict[str, str], client_url: str, quota: int) -> Iterator[CheckSpec]:
+    key = {"key": ClusterKeys(host.cluster.cluster).check_key(host.node)}
+    gate = partial(CheckSpec, gate=True)
+    # A failed read alone may be due to a slow disk, which a restart does not make faster.
+    read = partial(CheckSpec, "read", "etcd-read", 1.0, failure_threshold=10)
+    if others := {node: url for node, url in peer_urls.items() if node != host.node}:
+        peers = {"peer": peer_urls[host.node], "others": others}
+        yield gate("quorum", "etcd-quorum", 1.0, 3.0, triggers_restart=False, params=peers)
+        # A member that does not answer for its quorum is asked again, for its own data.
+        yield read(2.0, params={**key, "url": client_url})
+    else:
+        yield read(1.0, params=key)
+    yield gate("write", "etcd-write", 10.0, 2.0, runs_when_ready=False, params=key, gate_period_s=0.1)
+    yield CheckSpec("alarms", "etcd-alarms", 5.0, 5.0, 1, triggers_restart=False, params={"quota": quota})
+
+
+def explain_exit(
+    process_exit: ProcessExit, ready: bool, lines: list[str], data_dir: Path | None = None, replicas: int = 1
+) -> Cause:
+    """The cause of an unexpected exit. `lines`: the end of this instance's output."""
+    if error := _find_membership_error(lines):
+        return Cause(Reason.ETCD_MEMBERSHIP, "is not a member of its etcd cluster", error, ETCD_COMPONENT)
+    # The last error of a killed process does not explain its exit.
+    error = "" if process_exit.signal == signal.SIGKILL else _find_last_error(lines)
+    reason = None
+    if _CONFIGURATION_ERRORS.search(error):
+        reason = Reason.CONFIGURATION
+    elif _DATA_ERRORS.search(error) and not _ACCESS_ERRORS.search(error):
+        effect = "it then copies the data of the other members, and nothing else restarts"
+        if replicas == 1:
+            effect = "it then starts empty: the workers restart and lose their cached data, ranks keep running"
+        advice = f"restore a copy of {data_dir} or move it away, then run: yrnode restart etcd ({effect})"
+        return Cause(Reason.DATA_CORRUPTED, f"cannot read its damaged data; {advice}", error, ETCD_COMPONENT)
+    return create_exit_cause(process_exit, ready, error, ETCD_COMPONENT, reason)
+
+
+def _find_membership_error(lines: list[str]) -> str:
+    """The error of a server that ended because it is no member. It exits with code 0 then, after a warning.
+
+    A running member logs the same texts about its connections to others.
+    """
+    entries = (_parse_log_line(line) for line in reversed(lines) if _MEMBERSHIP_ERRORS.search(line))
+    return next((m for level, m in entries if level in ("fatal", "panic") or m.startswith("server error")), "")
+
+
+def _find_last_error(lines: list[str]) -> str:
+    """The last fatal log entry, else the first line that Go prints of a panic, else the last error."""
+    entries = [_parse_log_line(line) for line in lines]
+    fatal = [message for level, message in entries if level in ("fatal", "panic")]
+    plain = [message for level, message in entries if level == "plain"]
+    errors = [message for level, message in entries if level == "error"]
+    return next((message for message in (*fatal[-1:], *plain[:1], *errors[-1:]) if message), "")
+
+
+def _parse_log_line(line: str) -> tuple[str, str]:
+    """The level and message of a line of etcd's log. Its flag parser and the Go runtime print no JSON."""
+    try:
+        entry = json.loads(line)
+    except ValueError:
+        is_error = line.startswith(("panic: ", "fatal error: ")) or _CONFIGURATION_ERRORS.search(line)
+        return ("plain", line.strip()) if is_error else ("", "")
+    if not isinstance(entry, dict):
+        return "", ""
+    parts = [entry.get("msg", ""), *(entry[key] for key in ("error", "environment-variable") if entry.get(key))]
+    return str(entry.get("level", "")), ": ".join(map(str, parts))

@@ -1,0 +1,148 @@
+"""Checks of this node's etcd member. An open port proves nothing: a frozen etcd still accepts connections.
+
+etcd works if it answers a linearizable read. Before it counts as ready, it must also accept a write.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections import defaultdict
+from collections.abc import Sequence
+
+from yrnode.checks.check_context import Check, CheckTarget
+from yrnode.checks.http import classify_request_error
+from yrnode.model.check_result import CheckResult, fail, ok, unknown
+from yrnode.policy.components.etcd_member import get_quorum_size
+from yrnode.store.errors import StoreError, StoreRejected
+from yrnode.store.etcd import Store
+from yrnode.store.http_transport import run_with_timeout
+from yrnode.store.operations import Alarm, Status
+
+MB = 1024 * 1024
+NEARLY_FULL_RATIO = 0.9
+_ALARM_ERRORS = ("database space exceeded", "corrupt cluster")
+
+
+class _EtcdCheck(Check):
+    @property
+    def _member(self) -> Store:
+        """A client of this node's member alone: the answers of other members do not count."""
+        return self.context.local_store or self.context.store
+
+
+class EtcdReadCheck(_EtcdCheck):
+    """params: `key`; `url`, this member's client URL, only if there are other members.
+
+    A member that responds without a quorum or a leader has not failed: its restart would not bring the others back.
+    """
+
+    async def probe(self, target: CheckTarget) -> CheckResult:
+        url = self.params.get("url")
+        # With other members, half of the time is left for the second request.
+        timeout_s = self.spec.timeout_s / (2 if url else 1)
+        try:
+            await run_with_timeout(self._member.get(self.params["key"]), timeout_s)
+        except StoreRejected as e:
+            # etcd responds and rejects this client. A restart would not change that.
+            return unknown(f"linearizable read: {e}")
+        except (StoreError, asyncio.TimeoutError) as e:
+            detail = f"linearizable read: {str(e) or 'no answer in time'}"
+            client = self.context.member_client
+            if url is not None and client is not None and await client.is_responding(url):
+                return unknown(f"no quorum or no leader, but this member responds; {detail}")
+            return classify_request_error(e, detail)
+        return ok("linearizable read answered")
+
+
+class EtcdQuorumCheck(Check):
+    """Whether enough members are available. params: `peer`, this member's peer URL; `others`, peer URLs by node."""
+
+    async def probe(self, target: CheckTarget) -> CheckResult:
+        client = self.context.member_client
+        own_url = self.params["peer"]
+        others = self.params["others"]
+        own = None if client is None else await client.query_peer_port(own_url)
+        if client is None or own is None or not own.members:
+            return unknown("this member's peer port does not respond")
+        members = {m.peer_urls[0]: m.name or f"{m.id:x}" for m in own.members if own_url not in m.peer_urls}
+        names = {url: node for node, url in others.items()}
+        names |= {url: name for url, name in members.items() if url not in names}
+        ports = dict(zip(names, await asyncio.gather(*map(client.query_peer_port, names)), strict=True))
+        foreign: dict[int, list[str]] = defaultdict(list)
+        for node, url in others.items():
+            port = ports[url]
+            if port is not None and port.is_established and port.cluster_id != own.cluster_id:
+                foreign[port.cluster_id].append(node)
+        for cluster_id, nodes in foreign.items():
+            if len(nodes) >= get_quorum_size(len(others) + 1):
+                detail = f"member of cluster {own.cluster_id:x}, but {', '.join(nodes)} are in cluster {cluster_id:x}"
+                return fail(detail, foreign_members=float(len(nodes)))
+        available_urls = {url for url, port in ports.items() if port and port.cluster_id == own.cluster_id}
+        missing = [name for url, name in names.items() if url in members and url not in available_urls]
+        size = 1 + len(members)
+        available = f"{size - len(missing)} of {size} members available"
+        if size - len(missing) < get_quorum_size(size):
+            return fail(f"waits for {', '.join(missing)}: no quorum, {available}", waits=1.0)
+        return ok(available + (f", missing: {', '.join(missing)}" if missing else ""))
+
+
+class EtcdWriteCheck(_EtcdCheck):
+    """params: `key`, which only this check writes."""
+
+    async def probe(self, target: CheckTarget) -> CheckResult:
+        key = self.params["key"]
+        value = f"{target.instance} {time.time_ns()}".encode()
+        rejection = ""
+        try:
+            try:
+                await self._member.put(key, value)
+            except StoreRejected as e:
+                if not any(error in str(e) for error in _ALARM_ERRORS):
+                    raise
+                rejection = str(e)
+            stored = await self._member.get(key)
+        except StoreError as e:
+            return classify_request_error(e, f"write and read: {e}")
+        if rejection:
+            # etcd still serves reads and keeps leases, and a restart does not clear the alarm.
+            return unknown(f"linearizable read answered, write rejected: {rejection}", passes_gate=True)
+        if stored is None or stored.value != value:
+            return fail("a read after a write did not return the written value")
+        return ok("write and linearizable read answered")
+
+
+class EtcdAlarmCheck(_EtcdCheck):
+    """Alarms of all members and the database size. params: `quota` in bytes, used if etcd does not report its own.
+
+    A restart does not help: an alarm remains until an operator disarms it.
+    """
+
+    async def probe(self, target: CheckTarget) -> CheckResult:
+        try:
+            status = await self._member.status()
+        except StoreError as e:
+            return unknown(f"cannot read the status: {e}")
+        quota = status.quota or self.params["quota"]
+        size = f"database {status.db_size / MB:.1f} of {quota / MB:.0f} MB"
+        if status.alarms:
+            return fail(f"{format_alarms(status.alarms)}: etcd rejects writes, {size}")
+        if status.db_size >= NEARLY_FULL_RATIO * quota:
+            return fail(f"{size}: etcd will soon reject writes; compact and defragment it")
+        if status.alarms is None:
+            return unknown(f"{size}, cannot read the alarms")
+        return ok(f"no alarm, {size}")
+
+
+def format_alarms(alarms: Sequence[Alarm]) -> str:
+    return ", ".join(f"alarm {a.kind} on member {a.member:x}" for a in alarms)
+
+
+def build_alarm_commands(status: Status, etcdctl: str) -> tuple[str, ...]:
+    """The commands that clear a NOSPACE alarm, in order. An operator runs them, because compacting removes history.
+
+    `etcdctl`: the beginning of each command. Empty for other alarms: a corrupt database must be examined first.
+    """
+    if not status.alarms or any(a.kind != "NOSPACE" for a in status.alarms):
+        return ()
+    return f"{etcdctl} compact {status.revision}", f"{etcdctl} defrag", f"{etcdctl} alarm disarm"

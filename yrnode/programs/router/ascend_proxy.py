@@ -1,0 +1,85 @@
+"""The API of vLLM Ascend's sample proxy.
+
+While the proxy has any requests, it only marks a backend for removal, and lists it until there are none. If such a
+backend is added again, versions up to v0.20 keep it, and later ones ignore the request. New backends are used at once
+up to v0.20, and after the next poll in later versions, which silently forget one that does not answer.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from urllib.parse import urlsplit
+
+import aiohttp
+
+from yrnode.model.redaction import shorten_text
+from yrnode.model.routing import Backend, Role
+from yrnode.programs.router.router_api import RouterError, request_router
+
+ROLES = (Role.PREFILL, Role.DECODE)
+ADD_POLL_PERIOD_S = 0.2
+
+
+class AscendProxy:
+    def __init__(self, http: aiohttp.ClientSession, url: str) -> None:
+        self._http = http
+        self._url = url
+
+    async def list_backends(self, timeout_s: float) -> frozenset[str]:
+        listed = await self._list_by_role(timeout_s)
+        return listed[Role.PREFILL] | listed[Role.DECODE]
+
+    async def add_backend(self, backend: Backend, timeout_s: float) -> None:
+        await self._change("add", backend.role, [backend], timeout_s)
+
+    async def remove_backend(self, backend: Backend, timeout_s: float) -> None:
+        await self._change("remove", backend.role, [backend], timeout_s)
+
+    async def _list_by_role(self, timeout_s: float) -> dict[Role, frozenset[str]]:
+        # There is no request for the list, but every change returns it.
+        return await self._change("add", Role.PREFILL, [], timeout_s)
+
+    async def _change(
+        self, operation: str, role: Role, backends: list[Backend], timeout_s: float
+    ) -> dict[Role, frozenset[str]]:
+        addresses = [urlsplit(backend.url).netloc for backend in backends]
+        url = f"{self._url}/instances/{operation}"
+        body = {"type": role.value, "instances": addresses}
+        answer = await request_router(self._http, "POST", url, timeout_s, json=body)
+        try:
+            return {r: frozenset(f"http://{a}" for a in answer[f"current_{r.value}_instances"]) for r in ROLES}
+        except (KeyError, TypeError):
+            error = answer.get("error", answer) if isinstance(answer, dict) else answer
+            raise RouterError(f"{url}: {shorten_text(str(error), 160)}") from None
+
+
+class ReplicaAscendProxy(AscendProxy):
+    """The proxy sends every request to a prefill and a decode server, so the ranks of replicas have both roles."""
+
+    async def list_backends(self, timeout_s: float) -> frozenset[str]:
+        listed = await self._list_by_role(timeout_s)
+        return listed[Role.PREFILL] & listed[Role.DECODE]
+
+    async def add_backend(self, backend: Backend, timeout_s: float) -> None:
+        if backend.url in await super().list_backends(timeout_s) and not await self._can_cancel_removal(timeout_s):
+            # An interrupted add may have left it with one role, and without a mark for removal.
+            await self.remove_backend(backend, timeout_s)
+            raise RouterError("this version of the proxy must be idle first; wait, or run: yrnode restart router")
+        deadline = time.monotonic() + timeout_s
+        # The proxy queues an address for only one role at a time.
+        for role in ROLES:
+            while backend.url not in (await self._change("add", role, [backend], timeout_s))[role]:
+                if time.monotonic() >= deadline:
+                    # With one role it would get requests without being listed.
+                    await self.remove_backend(backend, timeout_s)
+                    raise RouterError(f"{self._url}: not listed as a {role.value} server after {timeout_s:g} s")
+                await asyncio.sleep(ADD_POLL_PERIOD_S)
+
+    async def remove_backend(self, backend: Backend, timeout_s: float) -> None:
+        await asyncio.gather(*(self._change("remove", role, [backend], timeout_s) for role in ROLES))
+
+    async def _can_cancel_removal(self, timeout_s: float) -> bool:
+        """The proxy reports no version. Since v0.21, its health check counts the requests."""
+        answer = await request_router(self._http, "GET", f"{self._url}/healthcheck", timeout_s)
+        return isinstance(answer, dict) and "request_num" not in answer

@@ -1,0 +1,248 @@
+"""Test the service through the router. Only a valid body is a success: the sample proxy answers 200 if decode fails.
+
+A request that waits is followed over several probes. Its timeout runs only while no rank has a request: otherwise it
+may be in a queue, and the rank's own checks decide whether that moves.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import replace
+
+import aiohttp
+
+from yrnode.checks.check_context import Check, CheckContext, CheckTarget
+from yrnode.checks.http import classify_request_error, describe_request_error
+from yrnode.model.check_result import CheckResult, CheckStatus, fail, ok, unknown
+from yrnode.model.remedy import ServiceRoute
+from yrnode.model.spec import CheckSpec
+from yrnode.policy.routing.ladder import CLIENT_WINDOW_S
+from yrnode.programs.vllm.client import completion, handshake
+from yrnode.programs.vllm.client.completion import MIN_ONE_TOKEN, ModelServer
+from yrnode.programs.vllm.client.engine_metrics import (
+    READ_ERRORS,
+    EngineReading,
+    count_unfinished_requests,
+    parse_engine_metrics,
+    read_metrics,
+)
+from yrnode.store.http_transport import run_with_timeout
+
+ANSWER_WAIT_S = 0.5
+"""A probe waits for the answer for this long, and then looks at the ranks."""
+READ_TIMEOUT_S = 2.0
+WORK_WINDOW_S = 0.5
+MAX_WAIT_S = 60.0
+"""A request that has been in a queue for this long is withdrawn."""
+DIRECT_TIMEOUT_S = 10.0
+PROBE_TIMEOUT_S = 2 * handshake.ATTEMPTS * DIRECT_TIMEOUT_S
+MAX_FAILING_PERIOD_S = 30.0
+"""A longer period of the cluster file must not delay the end of a failure."""
+QUEUED_FACTOR = 8
+"""A test that got no place is repeated so many times as often, unless it may hold a block of prefill."""
+FAILING_PERIODS = 3
+"""Between two tests that fail with prefill and decode. Each may hold a block of prefill for minutes."""
+
+
+class RouterCompletionCheck(Check):
+    """params: `url`, `model`, `key`, `idle_s` (interval), `answer_s` (timeout).
+
+    measurements: those of `completion` in `Measurements`, and `refused`.
+    """
+
+    def __init__(self, spec: CheckSpec, context: CheckContext) -> None:
+        super().__init__(spec, context)
+        self._router = completion.create_server(self.params)
+        self._route: ServiceRoute | None = None
+        self._request: asyncio.Task[CheckResult] | None = None
+        self._reset()
+
+    def _reset(self) -> None:
+        self._withdraw_request()
+        self._last = unknown("no answer yet")
+        self._direct: CheckResult | None = None
+        self._failures = 0
+        self._working_since: float | None = None
+        self._due_at = self._direct_at = self._sent_at = self._sampled_at = self._silent_s = 0.0
+
+    def _withdraw_request(self) -> None:
+        if self._request is not None:
+            self._request.cancel()
+        self._request = None
+
+    async def close(self) -> None:
+        self._withdraw_request()
+
+    async def probe(self, target: CheckTarget) -> CheckResult:
+        route = self.context.get_route()
+        if route != self._route:
+            self._route = route
+            self._reset()
+        if route is None:
+            return unknown("not tested: the router or a group that it needs is not ready")
+        is_new = await self._test_service(route)
+        if self._failures and not is_new and not self._is_confirmed:
+            # A repeated failure would count as another one.
+            return unknown(f"{self._last.detail}; testing again")
+        return self._build_result(route)
+
+    @property
+    def _is_confirmed(self) -> bool:
+        return self._failures >= self.spec.failure_threshold
+
+    async def _test_service(self, route: ServiceRoute) -> bool:
+        """Take the next step of the test. Return whether there is a new result."""
+        if self._is_confirmed and self._direct is None and not route.clients_succeed:
+            self._direct = await self._test_ranks(route)
+            self._direct_at = self.get_time()
+            return False
+        if self._request is None:
+            if self.get_time() < self._due_at:
+                return False
+            self._request = asyncio.create_task(self._send_request())
+            self._sent_at = self._sampled_at = self.get_time()
+            self._silent_s = 0.0
+        await asyncio.wait([self._request], timeout=ANSWER_WAIT_S)
+        if self._request.done():
+            request = self._request
+            self._request = None
+            result = await self._evaluate_answer(request.result(), route)
+        else:
+            result = await self._evaluate_wait(route)
+        if result is not None:
+            self._save_result(result, route)
+        return result is not None
+
+    async def _send_request(self) -> CheckResult:
+        prompt = completion.create_short_prompt(**MIN_ONE_TOKEN)
+        try:
+            result = await completion.request_token(self.context.http, self._router, prompt, by_router=True)
+        except aiohttp.ClientError as e:
+            return classify_request_error(e, f"completion: {describe_request_error(e)}")
+        return replace(result, waited_s=self.get_time() - self._sent_at)
+
+    async def _evaluate_answer(self, result: CheckResult, route: ServiceRoute) -> CheckResult | None:
+        """A router or a rank with a full queue answers with an error. None while that is not decided."""
+        if result.status is CheckStatus.FAIL and await self._works_for_clients(await self._find_busy_rank(route)):
+            return self._excuse(f"the test got no place ({result.detail})")
+        self._working_since = None
+        return result
+
+    def _excuse(self, detail: str) -> CheckResult | None:
+        """The work must last for the timeout, because other checks also make a rank generate for a moment."""
+        self._working_since = self._working_since or self.get_time()
+        is_lasting = self.get_time() - self._working_since >= self.params["answer_s"]
+        return ok(f"the ranks work for clients; {detail}", queued=1) if is_lasting else None
+
+    async def _evaluate_wait(self, route: ServiceRoute) -> CheckResult | None:
+        """None while the wait shows nothing new."""
+        busy = await self._find_busy_rank(route)
+        now = self.get_time()
+        timeout_s = self.params["answer_s"]
+        self._silent_s += 0.0 if busy else now - self._sampled_at
+        self._sampled_at = now
+        waited_s = now - self._sent_at
+        if self._request is None or self._request.done() or waited_s < timeout_s:
+            return None
+        if self._silent_s >= timeout_s:
+            self._withdraw_request()
+            self._working_since = None
+            return fail(f"completion: no answer within {timeout_s:g} s, and no rank has the request")
+        if waited_s >= MAX_WAIT_S:
+            self._withdraw_request()
+        if await self._works_for_clients(busy):
+            return self._excuse(f"the test has waited for {waited_s:.0f} s")
+        self._working_since = None
+        if busy is None or self._failures:
+            return None
+        return unknown(f"the test has waited for {waited_s:.0f} s, while {busy.url} has requests")
+
+    def _save_result(self, result: CheckResult, route: ServiceRoute) -> None:
+        if result.status is CheckStatus.FAIL:
+            self._failures += 1
+            if self._direct is not None and "unavailable" in self._direct.measurements:
+                self._direct = None
+        elif result.status is CheckStatus.OK or result.measurements.get("refused"):
+            self._failures = 0
+            self._direct = None
+        self._last = result
+        interval_s = self.params["idle_s"]
+        if self._is_confirmed:
+            interval_s = min(interval_s, MAX_FAILING_PERIOD_S)
+            self._due_at = self.get_time() + interval_s * (1 if route.answering == route.groups else FAILING_PERIODS)
+        elif "queued" in result.measurements and route.answering == route.groups:
+            # The ranks may only be finishing what they got before the router failed.
+            self._due_at = self.get_time() + interval_s / QUEUED_FACTOR
+        else:
+            self._due_at = 0.0 if self._failures else self._sent_at + interval_s
+
+    def _build_result(self, route: ServiceRoute) -> CheckResult:
+        measurements = self._last.measurements.copy()
+        detail = self._last.detail
+        measurements["route"] = route.generation
+        if self._is_confirmed:
+            measurements["confirmed"] = 1
+        if self._direct is not None and "unavailable" not in self._direct.measurements:
+            measurements["narrowed"] = 1
+            if self.get_time() - self._direct_at < CLIENT_WINDOW_S:
+                measurements["just_narrowed"] = 1
+            measurements.update(self._direct.measurements)
+            detail = f"{detail}; {self._direct.detail}"
+        return replace(self._last, detail=detail, measurements=measurements)
+
+    async def _find_busy_rank(self, route: ServiceRoute) -> ModelServer | None:
+        """The first one that has a request, or may have one. Those that give the answers come first."""
+        for group in dict.fromkeys((*route.answering, *route.groups)):
+            for server in self.context.list_servers(group):
+                if await count_unfinished_requests(self.context.http, server.url, READ_TIMEOUT_S) != 0:
+                    return server
+        return None
+
+    async def _works_for_clients(self, server: ModelServer | None) -> bool:
+        """Whether it generates longer answers than those of tests and of prefill, or works through a queue."""
+        if server is None:
+            return False
+        try:
+            before = await self._read_engines(server)
+            await asyncio.sleep(WORK_WINDOW_S)
+            after = await self._read_engines(server)
+        except READ_ERRORS:
+            return False
+        has_queue = all(reading.waiting > reading.deferred for reading in (before, after))
+        generates = after.tokens - before.tokens > after.successes - before.successes
+        return generates or (has_queue and after.has_computed_since(before))
+
+    async def _read_engines(self, server: ModelServer) -> EngineReading:
+        page = await run_with_timeout(read_metrics(self.context.http, server.url), READ_TIMEOUT_S)
+        return parse_engine_metrics(page)
+
+    async def _test_ranks(self, route: ServiceRoute) -> CheckResult:
+        """Send a request past the router to one rank of each group that answers. Decode gets it through prefill."""
+        results = await asyncio.gather(*map(self._test_group, route.answering))
+        found = ", ".join(f"{name}: {result.detail}" for name, result in zip(route.answering, results, strict=True))
+        statuses = {result.status for result in results}
+        pairs = zip(route.answering, results, strict=True)
+        # A replica that answers must keep running. The checks of another one see what this test has seen.
+        if answered := [name for name, result in pairs if result.status is CheckStatus.OK]:
+            return ok(f"without the router, {', '.join(answered)} answered", ranks_answer=1)
+        if any("unavailable" in result.measurements for result in results):
+            # The checks of the ranks know whether their queues move.
+            return unknown(f"without the router, {found}", unavailable=1)
+        if statuses == {CheckStatus.FAIL}:
+            return fail(f"also without the router, {found}", ranks_fail=1)
+        return unknown(f"without the router, {found}")
+
+    async def _test_group(self, group: str) -> CheckResult:
+        servers = self.context.list_servers(group)
+        prefill = self.context.list_prefill_servers(group)
+        if not servers:
+            return unknown("not tested: no rank is ready")
+        # A key from a script of `env_from` is known only on the rank's node, and is probably the same on all.
+        server = replace(servers[0], key=servers[0].key or self._router.key)
+        request = handshake.send_test_request(self.context.http, server, prefill, DIRECT_TIMEOUT_S)
+        try:
+            return await run_with_timeout(request, PROBE_TIMEOUT_S - DIRECT_TIMEOUT_S)
+        except asyncio.TimeoutError:
+            return fail("no answer", unavailable=1)
+        except aiohttp.ClientError as e:
+            return classify_request_error(e, describe_request_error(e))

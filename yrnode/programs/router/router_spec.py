@@ -1,0 +1,201 @@
+"""The router of this node: the sample proxy of vLLM Ascend, vllm-router, or a custom command."""
+
+from __future__ import annotations
+
+import re
+import site
+import sys
+from collections.abc import Iterable
+from dataclasses import replace
+from importlib.machinery import PathFinder
+from pathlib import Path
+from typing import Any
+from urllib.parse import urlsplit
+
+import aiohttp
+
+from yrnode.config.arguments import format_arguments, merge_node_args
+from yrnode.config.cluster import Cluster
+from yrnode.config.layout import get_router_health, get_router_url, list_backends, list_router_groups
+from yrnode.config.router import Router
+from yrnode.host import environment, proxy_variables
+from yrnode.host.account import build_login_variables, find_account_or_default
+from yrnode.host.host import Host
+from yrnode.model.cause import Cause
+from yrnode.model.errors import UsageError
+from yrnode.model.layout import ROUTER
+from yrnode.model.lifecycle import Tier
+from yrnode.model.routing import Role
+from yrnode.model.spec import CheckSpec, ComponentSpec, RequiredPort
+from yrnode.process.exit import ProcessExit
+from yrnode.process.paths import read_text
+from yrnode.programs.base.exit_causes import create_exit_cause, list_messages
+from yrnode.programs.check_settings import ROUTER_TEST_PERIOD_S, switch_off
+from yrnode.programs.router.ascend_proxy import AscendProxy, ReplicaAscendProxy
+from yrnode.programs.router.router_api import RouterClient
+from yrnode.programs.router.vllm_router import VllmRouter
+from yrnode.programs.vllm.spec import rank_spec, vllm_python
+from yrnode.programs.vllm.spec.decode_ranks import is_decode_group
+
+NAME = ROUTER
+DEFAULT_USER = "yrnode-router"
+"""The user that the packages create for it."""
+BACKEND_POLL_PERIOD_S = 1
+"""How often the sample proxy applies changes of its backends. Its default of 10 s delays a restart."""
+PROXY_START_TIMEOUT_S = 300.0
+"""Some releases of the sample proxy import vLLM, which can take minutes from a cold disk."""
+PROXY_PACKAGES = ("fastapi", "httpx", "uvicorn")
+_IMPORT = re.compile(r"^(?:import|from(?= [\w.]+ import )) (\w+)", re.MULTILINE)
+PROMETHEUS_PORT = 29000
+"""The default of vllm-router, which does not start if the port is in use."""
+
+
+def find_program(host: Host, router: Router) -> tuple[str, tuple[str, ...]]:
+    """The key of the cluster file that names the router's program, and its command."""
+    programs = host.cluster.bin
+    if router.kind == "ascend-proxy":
+        return "bin.python", programs.python or (_choose_python(host, router),)
+    if router.kind == "vllm-router":
+        return "bin.vllm_router", programs.vllm_router
+    return "router.argv", router.argv or ()
+
+
+def _choose_python(host: Host, router: Router) -> str:
+    """vLLM depends on the sample proxy's packages, and yrnode does not.
+
+    If yrnode's environment has all that the script imports, its Python is kept: the router's user may be unable to
+    run vLLM's.
+    """
+    added = environment.expand_variables(router.env, host.engine_env).get("PYTHONPATH", "")
+    script = router.script or Path()
+    paths = [str(script.parent), *filter(None, added.split(":")), *site.getsitepackages()]
+    packages = {*PROXY_PACKAGES, *_IMPORT.findall(read_text(script))} - sys.stdlib_module_names
+    if all(PathFinder.find_spec(package, paths) for package in packages):
+        return "python3"
+    program = environment.find_program(host.cluster.bin.vllm, host.engine_env)
+    return vllm_python.find_interpreter(program, host.engine_env) or "python3"
+
+
+def build_spec(host: Host) -> ComponentSpec:
+    cluster = host.cluster
+    router = host.cluster.router
+    if router is None:
+        raise UsageError("router: it is missing")
+    key, command = find_program(host, router)
+    if not command:
+        raise UsageError(f"{key}: it is missing; write the router's command")
+    program = environment.find_program(command, host.engine_env)
+    account = find_account_or_default(router.user, DEFAULT_USER, host.directories.state_dir)
+    login = build_login_variables(account, host.get_working_dir(NAME))
+    env = environment.prepend_program_dir({**host.engine_env, **login, **_build_variables(host, router)}, program)
+    script = [str(router.script)] if router.kind == "ascend-proxy" else []
+    url = get_router_url(cluster)
+    return ComponentSpec(
+        NAME,
+        "router",
+        Tier.ROUTER,
+        (*program, *script, *format_arguments({**_derive_arguments(host, router), **router.args})),
+        proxy_variables.bypass_proxies(cluster, environment.expand_variables(router.env, env)),
+        host.get_working_dir(NAME),
+        host.get_log_file(NAME),
+        start_timeout_s=PROXY_START_TIMEOUT_S if router.kind == "ascend-proxy" else ComponentSpec.start_timeout_s,
+        checks=_build_checks(host, router, url),
+        required_ports=tuple(_list_required_ports(host, router)),
+        url=url,
+        needs_worker=False,
+        account=account,
+    )
+
+
+def _build_checks(host: Host, router: Router, url: str) -> tuple[CheckSpec, ...]:
+    health = CheckSpec("health", "http", 2.0, 5.0, gate=True, params={"url": url + get_router_health(router)})
+    target = get_completion_target(host, url)
+    completion = CheckSpec("completion", "completion", ROUTER_TEST_PERIOD_S, 4.0, 2, params=target)
+    completion = replace(completion, needs_corroboration=True, depends_on=("health",))
+    hazard = find_prompt_hazard(host.cluster)
+    return health, switch_off(completion, hazard) if hazard else completion
+
+
+def find_prompt_hazard(cluster: Cluster) -> str:
+    """Why a request through the router would reach a decode rank as an ordinary prompt, or an empty string."""
+    router = cluster.router
+    if router is None or router.kind == "command":
+        return ""
+    prompted = (router.prefill,) if router.prefill else list_router_groups(cluster)
+    name = next((name for name in prompted if is_decode_group(cluster.groups[name])), None)
+    return (
+        f"the router sends prompts to decode group {name}; correct router.prefill and router.decode" if name else ""
+    )
+
+
+def _list_required_ports(host: Host, router: Router) -> Iterable[RequiredPort]:
+    yield RequiredPort(host.address, router.port, "router.port")
+    port = str(router.args.get("prometheus-port", PROMETHEUS_PORT))
+    if router.kind == "vllm-router" and port.isdecimal():
+        address = str(router.args.get("prometheus-host", "127.0.0.1"))
+        yield RequiredPort(address, int(port), "router.args.prometheus-port")
+
+
+def _derive_arguments(host: Host, router: Router) -> dict[str, Any]:
+    """The arguments that follow from the cluster file. The `args` of the router override them."""
+    address = {"host": host.address, "port": str(router.port)}
+    if router.kind == "ascend-proxy":
+        return {**address, **_list_initial_backends(host), "waiting-retry-interval": str(BACKEND_POLL_PERIOD_S)}
+    if router.kind == "vllm-router":
+        # It starts without backends. Only with --enable-igw can prefill and decode servers be added later.
+        return {**address, "enable-igw": True} if router.prefill else address
+    return {}
+
+
+def _list_initial_backends(host: Host) -> dict[str, Any]:
+    """All backends, because the sample proxy cannot start without any. Those that are not ready are removed then."""
+    backends = [(backend.role, urlsplit(backend.url)) for backend in list_backends(host.cluster)]
+    if any(url.scheme != "http" or url.path for _, url in backends):
+        raise UsageError("router.kind: ascend-proxy reaches servers by plain http without a path; use vllm-router")
+    args: dict[str, Any] = {}
+    for role, flag in ((Role.PREFILL, "prefiller"), (Role.DECODE, "decoder")):
+        urls = [url for backend_role, url in backends if backend_role in (role, Role.REGULAR)]
+        args[f"{flag}-hosts"] = tuple(str(url.hostname) for url in urls)
+        args[f"{flag}-ports"] = tuple(str(url.port) for url in urls)
+    return args
+
+
+def _build_variables(host: Host, router: Router) -> dict[str, str]:
+    # Otherwise the process title overwrites the environment, which contains yrnode's mark.
+    env = {"SPT_NOENV": "1"}
+    # The sample proxy sends its key to all servers. vllm-router sends it to prefill servers, others get the client's.
+    groups = list_router_groups(host.cluster) if router.kind == "ascend-proxy" else (router.prefill,)
+    keys = {rank_spec.get_request_settings(host, host.cluster.groups[name])[1] for name in groups if name} - {""}
+    if len(keys) > 1:
+        raise UsageError("router.kind: ascend-proxy has one key for all its servers; give both groups the same")
+    return {**env, "OPENAI_API_KEY": keys.pop()} if keys and router.kind != "command" else env
+
+
+def create_client(cluster: Cluster, http: aiohttp.ClientSession) -> RouterClient | None:
+    """The client of the router's API. None without a router, and for a custom command, whose API is not known."""
+    router = cluster.router
+    url = get_router_url(cluster)
+    if router is None or router.kind == "command":
+        return None
+    if router.kind == "ascend-proxy":
+        return AscendProxy(http, url) if router.prefill else ReplicaAscendProxy(http, url)
+    models = {}
+    for name in list_router_groups(cluster):
+        group = cluster.groups[name]
+        models[name] = rank_spec.get_served_name(group, merge_node_args(group, next(iter(group.ranks))))
+    return VllmRouter(http, url, models)
+
+
+def get_completion_target(host: Host, url: str) -> dict[str, Any]:
+    """The parameters of a completion through the router, as the ranks behind it expect them."""
+    cluster = host.cluster
+    router = host.cluster.router
+    groups = [router.decode, router.prefill, *router.groups] if router is not None else []
+    group = next(filter(None, groups), next(iter(cluster.groups)))
+    model, key = rank_spec.get_request_settings(host, cluster.groups[group])
+    return {"url": url, "model": model, "key": key, "is_encoder": rank_spec.is_encoder_group(cluster.groups[group])}
+
+
+def explain_exit(process_exit: ProcessExit, ready: bool, lines: list[str]) -> Cause:
+    """The cause of an unexpected exit."""
+    return create_exit_cause(process_exit, ready, (list_messages(lines) or [""])[-1], NAME)

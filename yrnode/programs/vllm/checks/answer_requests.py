@@ -1,0 +1,153 @@
+"""Send a prompt whose answer matters to a rank: the base of the checks `answers`, `speed` and `template`."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import secrets
+from collections.abc import Sequence
+from contextlib import nullcontext
+from dataclasses import dataclass, replace
+from typing import Any
+
+import aiohttp
+
+from yrnode.checks.check_context import CheckTarget
+from yrnode.model.check_result import CheckResult, unknown
+from yrnode.policy.ranks.calibration import Outcome
+from yrnode.programs.vllm.checks.answer_probes import AnswerProbe, is_paraphrase_closer
+from yrnode.programs.vllm.client import handshake
+from yrnode.programs.vllm.client.completion import (
+    CompletionCheck,
+    ModelServer,
+    Prompt,
+    request_completion,
+    request_embedding,
+)
+from yrnode.programs.vllm.client.server_kinds import FORM_ERRORS
+from yrnode.store.http_transport import run_with_timeout
+
+STEP_TIMEOUT_FACTOR = 20
+"""The requests of one run of a check may take so many times the timeout of a single one."""
+_SAMPLING = {"repetition_penalty": 1, "presence_penalty": 0, "frequency_penalty": 0}
+"""The defaults come from the model's files, and would punish the copying that the probes ask for."""
+_NO_THINKING = {"chat_template_kwargs": {"enable_thinking": False, "thinking": False}}
+_REJECTED = (400, 401, 403, 404, 405, 422, 501)
+
+
+@dataclass(frozen=True)
+class Answer:
+    """`seconds`: the time of the rank itself, without that of a prefill rank. `is_late`: it is the timeout."""
+
+    outcome: Outcome
+    text: str = ""
+    seconds: float = 0.0
+    is_late: bool = False
+
+
+class ProbingCheck(CompletionCheck):
+    """params: those of `CompletionCheck`, `group`, `idle_s` (period), `answer_s` (timeout), `is_prefill`."""
+
+    _last = unknown("no request sent yet")
+    _sent_at = -math.inf
+
+    def is_due(self, period_s: float) -> bool:
+        return self.get_time() - self._sent_at >= period_s
+
+    def save_result(self, result: CheckResult) -> CheckResult:
+        self._last, self._sent_at = result, self.get_time()
+        return result
+
+    def may_send(self, target: CheckTarget) -> bool:
+        """Not while the group is incomplete: after the death of one vLLM rank, the next request kills the others."""
+        name = self.params["group"]
+        is_ready = self.context.is_group_ready(name) and not self.context.describe_other_unready_nodes(name)
+        return is_ready and self.get_activity(target).may_be_probed
+
+    async def send_probe(
+        self, target: CheckTarget, probe: AnswerProbe, other: ModelServer | None = None, **fields: Any
+    ) -> Answer:
+        """`other`: gets the probe instead of this rank. `fields`: more keys of the request."""
+        server = replace(other, key=other.key or self.server.key) if other else self.server
+        # A prefill rank may be unable to generate a second token.
+        probe = replace(probe, max_tokens=1) if self.params["is_prefill"] else probe
+        prompt = Prompt(probe.prompt, {**_SAMPLING, **(_NO_THINKING if probe.is_chat else {}), **fields})
+        async with self.context.answer_records.slots[self.params["group"]]:
+            if not self.may_send(target):
+                return Answer(Outcome.UNANSWERED)
+            try:
+                prompt = await self._prefill_prompt(prompt, probe.is_chat) if server.is_decode else prompt
+            except handshake.NotTested:
+                return Answer(Outcome.UNANSWERED)
+            activity = self.get_activity(target)
+            with nullcontext() if other else activity.count_test(probe.max_tokens):
+                answer = await self._request_answer(server, prompt, probe)
+        if other is None and answer.outcome in (Outcome.RIGHT, Outcome.WRONG):
+            activity.record_answer(self.get_time())
+        return answer
+
+    async def send_sentences(self, target: CheckTarget, sentences: Sequence[str]) -> Answer:
+        """The probe of a model for embeddings. `sentences`: of `select_sentences`."""
+        bodies = []
+        async with self.context.answer_records.slots[self.params["group"]]:
+            for sentence in sentences:
+                try:
+                    with self.get_activity(target).count_test():
+                        request = request_embedding(self.context.http, self.server, sentence)
+                        status, body = await run_with_timeout(request, self.params["answer_s"])
+                except (aiohttp.ClientError, asyncio.TimeoutError):
+                    return Answer(Outcome.UNANSWERED)
+                if status != 200:
+                    return _evaluate_error(status)
+                bodies.append(body)
+        try:
+            is_right = is_paraphrase_closer([body["data"][0]["embedding"] for body in bodies])
+        except (*FORM_ERRORS, ZeroDivisionError):
+            # The canary fails for such vectors.
+            return Answer(Outcome.UNANSWERED)
+        return Answer(Outcome.RIGHT if is_right else Outcome.WRONG, f"{sentences[0]} = {sentences[2]}")
+
+    async def _prefill_prompt(self, prompt: Prompt, is_chat: bool) -> Prompt:
+        """Each probe has a prefill rank by chance, so that one damaged rank of several does not break a kind."""
+        servers = self.context.list_prefill_servers(self.params["group"])
+        if not servers:
+            raise handshake.NotTested("no prefill rank is ready")
+        server = secrets.choice(servers)
+        server = replace(server, key=server.key or self.server.key)
+        return await handshake.prefill_prompt(
+            self.context.http, server, self.params["answer_s"], prompt, chat=is_chat
+        )
+
+    async def _request_answer(self, server: ModelServer, prompt: Prompt, probe: AnswerProbe) -> Answer:
+        started_at = self.get_time()
+        request = request_completion(self.context.http, server, prompt, probe.max_tokens, chat=probe.is_chat)
+        try:
+            status, body = await run_with_timeout(request, self.params["answer_s"])
+        except asyncio.TimeoutError:
+            return Answer(Outcome.UNANSWERED, seconds=self.get_time() - started_at, is_late=True)
+        except aiohttp.ClientError:
+            return Answer(Outcome.UNANSWERED)
+        return replace(evaluate_answer(probe, status, body), seconds=self.get_time() - started_at)
+
+
+def _evaluate_error(status: int) -> Answer:
+    return Answer(Outcome.UNFIT if status in _REJECTED else Outcome.UNANSWERED)
+
+
+def evaluate_answer(probe: AnswerProbe, status: int, body: Any) -> Answer:
+    if status != 200:
+        return _evaluate_error(status)
+    try:
+        choice = body["choices"][0]
+        message = choice["message"] if probe.is_chat else {"content": choice["text"]}
+        reasoning = message.get("reasoning") or message.get("reasoning_content") or ""
+        text = "".join((reasoning, message.get("content") or ""))
+        finish_reason = choice["finish_reason"]
+    except FORM_ERRORS:
+        return Answer(Outcome.UNANSWERED)
+    if finish_reason not in ("length", "stop", "tool_calls"):
+        return Answer(Outcome.UNANSWERED)
+    if probe.accepts(text):
+        return Answer(Outcome.RIGHT, text)
+    is_thinking = finish_reason == "length" and (reasoning or (probe.is_chat and "<think>" in text))
+    return Answer(Outcome.UNFIT if is_thinking else Outcome.WRONG, text)

@@ -1,0 +1,193 @@
+"""Check whether a rank answers rightly, with `answer_probes.py` and the rules of `policy/ranks/calibration.py`.
+
+A new instance gets one probe of each kind at once, and then one in each period. Until the model is calibrated, the
+ranks of this node get further rounds. An answer that contradicts the state of its kind begins a confirmation.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Mapping, Sequence
+from random import Random
+
+from yrnode.checks.check_context import CheckContext, CheckTarget
+from yrnode.model.check_result import CheckResult, fail, ok, unknown
+from yrnode.model.spec import CheckSpec
+from yrnode.policy.ranks import calibration
+from yrnode.policy.ranks.calibration import Calibration, Outcome
+from yrnode.programs.vllm.checks.answer_probes import CHAT, PROBES, create_recall_probe, select_sentences
+from yrnode.programs.vllm.checks.answer_requests import STEP_TIMEOUT_FACTOR, Answer, ProbingCheck
+from yrnode.store.http_transport import run_with_timeout
+
+# A prompt is sent twice: to the same rank, or first to another one of the group. That is a rank which this node
+# checks too, because any other would take the probe for the request of a client.
+CACHE = "cache"
+SHARED_CACHE = "shared-cache"
+MEANING = "meaning"
+"""The only kind for a server that rejects all others, as one for embeddings does."""
+COLLAPSE_KINDS = 2
+"""So many broken kinds are a collapse. The cache and the chat do not count, because a restart may not cure them."""
+ROUND_PAUSE_S = 2.0
+"""Between two rounds of a calibration, for each node of the group."""
+FIRST_ROUND_ATTEMPTS = 3
+"""A rollout waits for the first round, which is repeated if a probe gets no answer."""
+STORE_DELAY_S = 1.0
+"""A rank writes to the external cache in the background."""
+
+
+class AnswersCheck(ProbingCheck):
+    """params: those of `ProbingCheck`, `weights` (under which the calibration is saved), `block_size`, `nodes` (how
+    many calibrate the group), `shares_cache`.
+
+    measurements: `broken`, `collapsed`.
+    """
+
+    def __init__(self, spec: CheckSpec, context: CheckContext) -> None:
+        super().__init__(spec, context)
+        self._records = context.answer_records
+        self._model = self.params["weights"]
+        self._random = Random()  # noqa: S311  protects no secret
+        self._kinds = [kind for kind in PROBES if kind != CHAT or not self.params["is_prefill"]]
+        if not self.server.is_decode:
+            self._kinds += [CACHE, SHARED_CACHE] if self.params["shares_cache"] else [CACHE]
+        self._turn = self._random.randrange(len(self._kinds))
+        self._broken: list[str] = []
+        self._wrong_texts: dict[str, str] = {}
+        self._first_rounds_left = FIRST_ROUND_ATTEMPTS
+        self._is_answering = True
+
+    async def close(self) -> None:
+        self._records.senders[self.params["group"]].pop(self, None)
+
+    async def probe(self, target: CheckTarget) -> CheckResult:
+        self._records.senders[self.params["group"]][self] = target
+        if self.may_send(target) and (kinds := self._select_kinds()):
+            with contextlib.suppress(asyncio.TimeoutError):
+                await run_with_timeout(self._test_kinds(target, kinds), STEP_TIMEOUT_FACTOR * self.params["answer_s"])
+            is_done = self._is_answering or self._broken
+            self._first_rounds_left = 0 if is_done else max(0, self._first_rounds_left - 1)
+            self.save_result(unknown("a probe got no answer") if self._first_rounds_left else self._build_result())
+            if not self.context.is_on_trial(self.params["group"]):
+                self._records.save_good(self.params["group"], model=self._model)
+        return self._last
+
+    def _get_calibrations(self) -> dict[str, Calibration]:
+        return {kind: self._records.get_calibration(self._model, kind) for kind in self._kinds}
+
+    def _get_weights(self) -> dict[str, int]:
+        """Until a new revision is the good one, it must also pass the kinds of the previous model."""
+        group = self.params["group"]
+        get = self._records.get_calibration
+        good = self._records.get_good(group).model if self.context.is_on_trial(group) else self._model
+        return {kind: max(get(self._model, kind).weight, get(good, kind).weight) for kind in self._kinds}
+
+    def _list_calibrated(self) -> list[str]:
+        return [kind for kind, weight in self._get_weights().items() if weight >= calibration.REQUIRED_RIGHT]
+
+    def _select_kinds(self) -> list[str]:
+        """Return the kinds of which a probe is due."""
+        calibrations = self._get_calibrations()
+        now = self.get_time()
+        if self._first_rounds_left:
+            return self._begin_instance()
+        calibrated = self._list_calibrated()
+        in_use = [kind for kind, own in calibrations.items() if kind in calibrated or not own.has_failed]
+        may_calibrate = self._is_answering and not self._broken and now >= self._records.next_round_at[self._model]
+        if may_calibrate and any(own.is_open for own in calibrations.values()):
+            # No other rank begins a round meanwhile.
+            self._records.next_round_at[self._model] = now + self.params["idle_s"]
+            return in_use
+        if not in_use or not self.is_due(self.params["idle_s"]):
+            return []
+        self._turn += 1
+        return [in_use[self._turn % len(in_use)]]
+
+    def _begin_instance(self) -> list[str]:
+        """Return all kinds. Failed ones are tried again, because the previous instance may have been damaged."""
+        failed = {kind: Calibration() for kind, own in self._get_calibrations().items() if own.has_failed}
+        self._records.save_calibrations(self._model, failed)
+        return self._kinds
+
+    async def _test_kinds(self, target: CheckTarget, kinds: Sequence[str]) -> None:
+        outcomes = dict(zip(kinds, await self._send_probes(target, kinds), strict=True))
+        is_rejected = self._first_rounds_left and set(outcomes.values()) == {Outcome.UNFIT}
+        if is_rejected and MEANING not in kinds and not self.server.is_decode:
+            self._kinds = [MEANING]
+            return await self._test_kinds(target, self._begin_instance())
+        self._is_answering = Outcome.UNANSWERED not in outcomes.values()
+        weights = {kind: weight for kind, weight in self._get_weights().items() if weight or kind in self._broken}
+        if any(outcomes.get(kind) is (Outcome.RIGHT if kind in self._broken else Outcome.WRONG) for kind in weights):
+            await self._confirm_kinds(target, weights)
+        if not self._broken:
+            self._continue_calibration(outcomes)
+
+    async def _confirm_kinds(self, target: CheckTarget, weights: Mapping[str, int]) -> None:
+        """Send two probes of each kind, and the others only where they can change its state."""
+        outcomes: dict[str, list[Outcome]] = {kind: [] for kind in weights}
+        first = calibration.ALLOWED_MISSES + 1
+        for count in (first, calibration.CONFIRMATION_PROBES - first):
+            unsettled = [kind for kind in weights if not calibration.is_settled(outcomes[kind], kind in self._broken)]
+            batch = [kind for kind in unsettled for _ in range(count)]
+            for kind, outcome in zip(batch, await self._send_probes(target, batch), strict=True):
+                outcomes[kind].append(outcome)
+        self._broken = calibration.find_broken_kinds(outcomes, weights, self._broken)
+
+    def _continue_calibration(self, outcomes: Mapping[str, Outcome]) -> None:
+        changes = {
+            kind: own.add(outcomes[kind]) for kind, own in self._get_calibrations().items() if kind in outcomes
+        }
+        self._records.save_calibrations(self._model, changes)
+        if all(kind in outcomes for kind, own in self._get_calibrations().items() if own.is_open):
+            # The first rounds have no pause, so that an early collapse is noticed.
+            is_early = all(own.right < calibration.EARLY_RIGHT for own in changes.values())
+            pause_s = 0.0 if is_early else min(ROUND_PAUSE_S, self.params["idle_s"]) * self.params["nodes"]
+            self._records.next_round_at[self._model] = self.get_time() + pause_s
+
+    async def _send_probes(self, target: CheckTarget, kinds: Sequence[str]) -> list[Outcome]:
+        answers = await asyncio.gather(*(self.send_kind(target, kind) for kind in kinds))
+        self._wrong_texts |= {k: a.text for k, a in zip(kinds, answers, strict=True) if a.outcome is Outcome.WRONG}
+        return [answer.outcome for answer in answers]
+
+    async def send_kind(self, target: CheckTarget, kind: str) -> Answer:
+        """Send a new probe. One for the cache is wrong only if the same prompt was answered rightly before."""
+        if kind in PROBES:
+            return await self.send_probe(target, PROBES[kind](self._random))
+        if kind == MEANING:
+            return await self.send_sentences(target, select_sentences(self._random))
+        senders = self._records.senders[self.params["group"]] if kind == SHARED_CACHE else {}
+        others = [(check, its) for check, its in senders.items() if check is not self]
+        # Prompts that wait for a lost cache keep their blocks.
+        if self.get_activity(target).lost_retrievals or (kind == SHARED_CACHE and not others):
+            return Answer(Outcome.UNANSWERED)
+        probe = create_recall_probe(self._random, self.params["block_size"])
+        sender, first_target = self._random.choice(others) if others else (self, target)
+        first = await sender.send_probe(first_target, probe)
+        if first.outcome is not Outcome.RIGHT:
+            return Answer(Outcome.UNFIT) if first.outcome is Outcome.WRONG else first
+        await asyncio.sleep(min(STORE_DELAY_S, self.params["idle_s"]) if others else 0)
+        return await self.send_probe(target, probe)
+
+    def _build_result(self) -> CheckResult:
+        if self._broken:
+            detail = f"wrong answers to probes of kind {', '.join(self._broken)}"
+            # A wrong cache hit may continue the text of a user.
+            if self._broken[0] not in (CACHE, SHARED_CACHE):
+                detail += f", such as {self._wrong_texts.get(self._broken[0], '')[:80]!r}"
+            if set(self._broken) <= {CACHE, SHARED_CACHE}:
+                detail += ", only when the prompt comes from the cache"
+            has_collapsed = len(set(self._broken) - {CHAT, CACHE, SHARED_CACHE}) >= COLLAPSE_KINDS
+            return fail(detail, broken=len(self._broken), collapsed=has_collapsed)
+        calibrations = self._get_calibrations()
+        calibrated = self._list_calibrated()
+        others = {kind: own for kind, own in calibrations.items() if kind not in calibrated}
+        calibrating = [kind for kind, own in others.items() if own.is_open]
+        done = min((others[kind].right for kind in calibrating), default=0)
+        states = {
+            "calibrated": calibrated,
+            f"calibrating ({done} of {calibration.REQUIRED_RIGHT})": calibrating,
+            "unknown, because the model has not passed them": [kind for kind in others if kind not in calibrating],
+        }
+        detail = "; ".join(f"{state}: {', '.join(kinds)}" for state, kinds in states.items() if kinds)
+        has_right_answers = calibrated or any(others[kind].right for kind in calibrating)
+        return ok(detail) if has_right_answers else unknown(detail, passes_gate=True)

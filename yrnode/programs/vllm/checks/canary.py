@@ -1,0 +1,179 @@
+"""Send a test request: no metric shows whether an answer is valid.
+
+A rank gets a canary periodically, one rank of a group at a time, and only while the whole group is ready. One that
+works for clients gets fewer, and none while it has a queue. After a sign of a fault, the next one follows soon.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import time
+from collections import deque
+from dataclasses import replace
+from pathlib import Path
+
+from yrnode.checks.check_context import CheckContext, CheckTarget
+from yrnode.model.check_result import CheckResult, CheckStatus, Measurements, fail, ok, unknown
+from yrnode.model.spec import CheckSpec
+from yrnode.programs.vllm.checks.engine_activity import EngineActivity
+from yrnode.programs.vllm.checks.periodic_completion import PeriodicCompletionCheck
+from yrnode.programs.vllm.client.completion import Prompt, create_short_prompt
+from yrnode.programs.vllm.client.engine_metrics import READ_ERRORS, parse_metrics_by_engine, read_metrics
+from yrnode.programs.vllm.logs.stack_dumps import describe_dumps
+from yrnode.store.http_transport import run_with_timeout
+
+FIRST_CANARY_TIMEOUT_S = 30.0
+"""The first completion after a start may include a compilation."""
+STOPPED_TIMEOUT_FACTOR = 0.3
+"""The timeout is shorter while an engine process is stopped."""
+BUSY_PERIOD_S = 15.0
+"""The shortest period for a rank that works for clients."""
+RETRY_FACTOR = 0.2
+"""The pause after an error, as a share of the timeout."""
+MAX_TIMER_DELAY_S = 0.5
+"""A timeout that fires later than this shows a stall of the event loop, not of the engine."""
+READ_DUMPS_TIMEOUT_S = 1.0
+READ_HEAD_TIMEOUT_S = 2.0
+# Without metrics, only a late answer distinguishes a long queue from a hang, so missed canaries stay in it.
+MAX_LATE_CANARIES = 40
+LATE_ANSWER_S = 720.0
+
+
+class CanaryCheck(PeriodicCompletionCheck):
+    """params: those of `CompletionCheck`, `group`, `idle_s` (interval for idle ranks), `answer_s` (timeout),
+    `stack_dir` (may be empty).
+
+    measurements: `missed`, the number of consecutive timeouts. `refused`: the server rejects canaries. `errors_s`
+    and `clients_succeed`: once the errors in a row have reached the threshold of the check.
+    """
+
+    _unanswered_since = 0.0
+    """Wall time at which the first of the missed canaries was sent."""
+    _reading_dumps: asyncio.Task[str] | None = None
+
+    def __init__(self, spec: CheckSpec, context: CheckContext) -> None:
+        super().__init__(spec, context)
+        self._late: deque[asyncio.Task[CheckResult]] = deque()
+        self._errors_at: list[float] = []
+
+    async def probe(self, target: CheckTarget) -> CheckResult:
+        result = await super().probe(target)
+        activity = self.get_activity(target)
+        activity.canary_fails = result.status is CheckStatus.FAIL
+        if not activity.canary_fails or len(self._errors_at) < self.spec.failure_threshold:
+            return result
+        now = self.get_time()
+        facts = Measurements(errors_s=now - self._errors_at[0])
+        if self._is_refutable and activity.do_clients_succeed(now) and not activity.client_errors:
+            facts["clients_succeed"] = 1
+        return replace(result, measurements=result.measurements | facts)
+
+    def save_result(self, result: CheckResult) -> CheckResult:
+        is_error = result.status is CheckStatus.FAIL and "missed" not in result.measurements
+        self._errors_at = [*self._errors_at, self.get_time()][: self.spec.failure_threshold] if is_error else []
+        return super().save_result(result)
+
+    @property
+    def _is_refutable(self) -> bool:
+        """Whether the success of a client outweighs the last failure. The server counts an invalid body as one."""
+        return not (self._was_answered and "invalid_body" in self._last.measurements)
+
+    async def probe_starting(self, target: CheckTarget, activity: EngineActivity) -> CheckResult:
+        if not self.params.get("idle", True):
+            # A headless server has no check of its progress, which would show that its engines work for clients.
+            with contextlib.suppress(*READ_ERRORS):
+                page = await run_with_timeout(read_metrics(self.context.http, self.server.url), READ_HEAD_TIMEOUT_S)
+                activity.record_reading(parse_metrics_by_engine(page, [self.params["rank"]])[0], self.get_time())
+        return await self._test_engine(target, activity)
+
+    async def probe_running(self, target: CheckTarget, activity: EngineActivity) -> CheckResult:
+        now = self.get_time()
+        suspicious_s = activity.stall_threshold_s / 2
+        elapsed_s = now - self._sent_at
+        if activity.process_stopped or activity.missed_canaries == 1:
+            return await self._test_engine(target, activity)
+        if self._last.status is CheckStatus.FAIL:
+            is_missed = "missed" in self._last.measurements
+            has_success = self._is_refutable and activity.client_success_at > self._sent_at
+            if has_success or (is_missed and not activity.missed_canaries):
+                return self.save_result(ok("no canary needed: other requests are answered"))
+            is_due = elapsed_s >= self.params["answer_s"] * (1 if is_missed else RETRY_FACTOR)
+            return await self._test_engine(target, activity) if is_due else self._last
+        if elapsed_s >= suspicious_s and (activity.client_errors or activity.get_stalled_s(now) >= suspicious_s):
+            return await self._test_engine(target, activity)
+        if elapsed_s >= self.params["idle_s"]:
+            has_queue = activity.reading is not None and activity.reading.waiting > 0
+            if now - activity.worked_for_clients_at < suspicious_s and (has_queue or elapsed_s < BUSY_PERIOD_S):
+                return ok(f"no canary needed: {activity.client_requests} in flight, making progress")
+            group = self.params["group"]
+            if unready := self.context.describe_other_unready_nodes(group):
+                return self.repeat_result(f"; next canary postponed: {unready}")
+            lock = self.context.activities.canary_locks[group]
+            if not lock.locked():
+                async with lock:
+                    return await self._test_engine(target, activity)
+        return self.repeat_result(f", {elapsed_s:.0f} s ago")
+
+    async def _test_engine(self, target: CheckTarget, activity: EngineActivity) -> CheckResult:
+        return self.save_result(await self._send_prompt(target, activity, create_short_prompt()))
+
+    async def _send_prompt(self, target: CheckTarget, activity: EngineActivity, prompt: Prompt) -> CheckResult:
+        timeout_s: float = self.params["answer_s"]
+        if activity.process_stopped:
+            timeout_s *= STOPPED_TIMEOUT_FACTOR
+        elif not self._has_passed:
+            timeout_s = max(timeout_s, FIRST_CANARY_TIMEOUT_S)
+        started_at = time.monotonic()
+        sent_at = self.get_time()
+        if not activity.missed_canaries:
+            self._unanswered_since = time.time()
+        if (result := await self._await_answer(activity, prompt, timeout_s)) is not None:
+            works = self.get_time() - activity.worked_for_clients_at < activity.stall_threshold_s
+            is_full = "unavailable" in result.measurements and works
+            detail = f"{result.detail}, but other requests make progress"
+            return unknown(detail, passes_gate=True) if is_full else result
+        delay_s = time.monotonic() - started_at - timeout_s
+        if delay_s > MAX_TIMER_DELAY_S:
+            return unknown(f"event loop stalled for {delay_s:.1f} s; canary discarded")
+        # The first reading after an idle time may show work from before the canary.
+        if activity.worked_at > sent_at + timeout_s / 2:
+            detail = f"canary: no token within {timeout_s:g} s, but other requests make progress"
+            return unknown(detail, passes_gate=True)
+        activity.missed_canaries += 1
+        result = fail(f"canary: no token within {timeout_s:g} s", missed=activity.missed_canaries)
+        stacks = await self._describe_stacks(target)
+        return replace(result, detail=f"{result.detail}; {stacks}") if stacks else result
+
+    async def _await_answer(self, activity: EngineActivity, prompt: Prompt, timeout_s: float) -> CheckResult | None:
+        """None if there is no answer in time."""
+        request = asyncio.create_task(run_with_timeout(self.send_test(activity, prompt), timeout_s + LATE_ANSWER_S))
+        request.add_done_callback(lambda task: task.cancelled() or task.exception())
+        self._late = deque((*(task for task in self._late if not task.done()), request))
+        try:
+            await asyncio.wait([request], timeout=timeout_s)
+            if request.done():
+                # Even an error ends the silence.
+                activity.missed_canaries = 0
+                return request.result()
+            return None
+        finally:
+            has_metrics = activity.reading is None or activity.reading.has_metrics
+            while len(self._late) > (0 if has_metrics else MAX_LATE_CANARIES):
+                self._late.popleft().cancel()
+
+    async def close(self) -> None:
+        for request in self._late:
+            request.cancel()
+
+    async def _describe_stacks(self, target: CheckTarget) -> str:
+        """Where the engine is, by its stack dumps. A mount that does not answer blocks one thread at most."""
+        directory = self.params.get("stack_dir")
+        if not directory or (self._reading_dumps is not None and not self._reading_dumps.done()):
+            return ""
+        pids = {process.pid for process in self.get_activity(replace(target, engine=None)).engine_processes}
+        # The stall began before the canary. Older dumps are of stalls that have ended.
+        since = self._unanswered_since - self.get_activity(target).stall_threshold_s
+        self._reading_dumps = asyncio.create_task(asyncio.to_thread(describe_dumps, Path(directory), pids, since))
+        done, _ = await asyncio.wait([self._reading_dumps], timeout=READ_DUMPS_TIMEOUT_S)
+        return self._reading_dumps.result() if done else ""

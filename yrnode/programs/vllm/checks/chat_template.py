@@ -1,0 +1,62 @@
+"""Check whether a new revision turns a chat into the same tokens as the good one. It needs no step of the engine.
+
+A difference is only reported: it may be intended, and some templates contain the date.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+
+import aiohttp
+
+from yrnode.checks.check_context import CheckTarget
+from yrnode.checks.http import SKIP_TLS_VERIFICATION
+from yrnode.model.check_result import CheckResult, fail, ok, unknown
+from yrnode.programs.vllm.checks.answer_requests import ProbingCheck
+from yrnode.store.http_responses import parse_json, read_at_most
+from yrnode.store.http_transport import run_with_timeout
+
+_CHAT = (
+    {"role": "user", "content": "How much is 12 + 30?"},
+    {"role": "assistant", "content": "It is 42."},
+    {"role": "user", "content": "Thanks! 请再说一遍。"},
+)
+
+
+class ChatTemplateCheck(ProbingCheck):
+    """params: those of `ProbingCheck`."""
+
+    async def probe(self, target: CheckTarget) -> CheckResult:
+        is_due = self.is_due(self.params["idle_s"])
+        return self.save_result(await self._compare_tokens()) if is_due else self._last
+
+    async def _compare_tokens(self) -> CheckResult:
+        group = self.params["group"]
+        records = self.context.answer_records
+        was_on_trial = self.context.is_on_trial(group)
+        try:
+            tokens = await run_with_timeout(self._tokenize_chat(), self.params["answer_s"])
+        except (aiohttp.ClientError, asyncio.TimeoutError):
+            return unknown("no answer from /tokenize")
+        if tokens is None:
+            return ok("not tested: the server does not tokenize chats")
+        digest = hashlib.sha256(repr(tokens).encode()).hexdigest()[:16]
+        if not was_on_trial:
+            records.save_good(group, template=digest)
+        elif records.get_good(group).template not in ("", digest):
+            return fail("a test chat has other tokens than with the good revision: template or tokenizer has changed")
+        return ok(f"a test chat has {len(tokens)} tokens")
+
+    async def _tokenize_chat(self) -> list[int] | None:
+        server = self.server
+        url = f"{server.url}/tokenize?probe=yrnode"
+        request = {"model": server.model, "messages": _CHAT}
+        async with self.context.http.post(
+            url, json=request, headers=server.headers, ssl=SKIP_TLS_VERIFICATION
+        ) as reply:
+            body = await read_at_most(reply)
+        try:
+            return list(parse_json(body)["tokens"])
+        except (ValueError, LookupError, TypeError):
+            return None

@@ -1,0 +1,211 @@
+"""Track what is asked of an engine and what it delivers, separately for clients and for yrnode's own tests."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections import defaultdict
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING
+
+from yrnode.process.process_table import ProcessInfo
+from yrnode.programs.vllm.checks.overtaken_requests import OvertakenRequests
+
+if TYPE_CHECKING:
+    from yrnode.programs.vllm.client.engine_metrics import EngineReading
+
+BACKLOG_REQUESTS = 2
+"""Fewer unfinished requests are no backlog: a single one may be faulty itself."""
+SUCCESS_FACTOR = 2
+"""For so many stall thresholds after the success of a client's request, clients count as served."""
+READINGS_AFTER_TEST = 2
+"""The first reading after a test may have been requested before its end."""
+
+
+@dataclass
+class _Test:
+    """What one of yrnode's own requests may still add to the counters, and in how many more readings."""
+
+    tokens: float
+    outcomes: float = 1
+    readings: float = math.inf
+
+
+@dataclass
+class EngineActivity:
+    """One engine of one instance. Times are seconds of `LoopMonitor.get_time`.
+
+    `client_requests`: in flight, without tests. `missed_canaries`, `lost_retrievals`: consecutive ones without an
+    answer in time. `client_errors`: since the last success of a client. `longest_stall_s`: the longest stall that
+    ended by itself, over all instances of the component. `is_silent`: the API server has not answered in time.
+    `router_period_s`: of the router's test, if that reaches this engine.
+    """
+
+    instance: str = ""
+    engine_processes: list[ProcessInfo] = field(default_factory=list)
+    process_stopped: bool = False
+    is_asleep: bool = False
+    is_silent: bool = False
+    reading: EngineReading | None = None
+    client_requests: int = 0
+    missed_canaries: int = 0
+    canary_fails: bool = False
+    lost_retrievals: int = 0
+    longest_stall_s: float = 0.0
+    stall_threshold_s: float = 10.0
+    router_period_s: float = math.inf
+    overtaken: OvertakenRequests = field(default_factory=OvertakenRequests)
+    worked_at: float = -math.inf
+    worked_for_clients_at: float = -math.inf
+    client_success_at: float = -math.inf
+    client_errors: float = 0
+    first_error_at: float = -math.inf
+    last_error_at: float = -math.inf
+    _demand_since: float = math.inf
+    _clients_since: float = math.inf
+    _backlog_since: float = math.inf
+    _read_at: float = -math.inf
+    _router_test_at: float = -math.inf
+    _tests: list[_Test] = field(default_factory=list)
+
+    @property
+    def tests_in_flight(self) -> int:
+        return sum(test.readings == math.inf for test in self._tests)
+
+    @property
+    def may_be_probed(self) -> bool:
+        """Whether a test other than the canary can expect an answer."""
+        has_fault = self.is_silent or self.process_stopped or self.canary_fails or self.missed_canaries
+        return not (self.is_asleep or has_fault)
+
+    @contextmanager
+    def count_test(self, max_tokens: int = 1) -> Iterator[None]:
+        """Encloses each request that yrnode sends to the engine, so that it is not taken for that of a client."""
+        test = _Test(max_tokens)
+        # Without readings, nothing else would remove the ended ones.
+        self._tests = [*(t for t in self._tests if self.reading or t.readings == math.inf), test]
+        try:
+            yield
+        finally:
+            test.readings = READINGS_AFTER_TEST
+
+    def record_answer(self, now: float) -> None:
+        """A test request has got a valid answer."""
+        if (stalled_s := self.get_stalled_s(now)) >= self.stall_threshold_s:
+            self.longest_stall_s = max(self.longest_stall_s, stalled_s)
+        self.worked_at = now
+        self.missed_canaries = 0
+
+    def record_client_work(self, now: float) -> None:
+        self.record_answer(now)
+        self.worked_for_clients_at = now
+
+    def record_demand(self, in_flight: int, unfinished: int, now: float) -> None:
+        """`in_flight`: at the API server. `unfinished`: in the engine, which is done with a request before a slow
+        client has read the answer."""
+        tests = self.tests_in_flight
+        self.client_requests = max(0, in_flight - tests)
+        has_demand = bool(in_flight or tests or self.missed_canaries or self.is_silent)
+        backlog = min(in_flight, unfinished)
+        # The server may count a test that has just ended, or lack a new one. So no test begins or ends a period.
+        tests = len(self._tests)
+        self._demand_since = self._update_period(self._demand_since, has_demand, has_demand, now)
+        self._clients_since = self._update_period(self._clients_since, in_flight > tests, in_flight > 0, now)
+        self._backlog_since = self._update_period(
+            self._backlog_since, backlog - tests >= BACKLOG_REQUESTS, backlog >= BACKLOG_REQUESTS, now
+        )
+
+    def _update_period(self, since: float, begins: bool, continues: bool, now: float) -> float:
+        if self.is_asleep or not continues:
+            return math.inf
+        return min(since, now) if begins else since
+
+    def record_reading(self, reading: EngineReading, now: float) -> None:
+        before = self.reading or reading
+        self.reading = reading
+        tokens = reading.tokens - before.tokens
+        successes = reading.successes - before.successes
+        # The API server may fail after the engine has finished.
+        lost = 0.0 if reading.answers is None else max(0.0, successes - (reading.answers - (before.answers or 0)))
+        successes -= lost
+        has_output = reading.tokens > before.tokens or reading.successes > before.successes
+        # A test is too short for chunks, so work without output is that of a client, even while a test waits.
+        is_chunk = not has_output and all(test.readings == math.inf for test in self._tests)
+        tokens, successes, errors = self._subtract_tests(tokens, successes, reading.errors - before.errors)
+        if self._is_router_test(tokens, successes, now):
+            tokens = 0
+            successes = 0
+            self._router_test_at = now
+        self._read_at = now
+        if reading.has_computed_since(before):
+            is_for_clients = tokens > 0 or successes > 0 or is_chunk
+            (self.record_client_work if is_for_clients else self.record_answer)(now)
+        # Long answers are still on their way, so errors beside them are those of other requests.
+        is_generating = not lost and now - self.worked_for_clients_at < self.stall_threshold_s
+        if successes > 0:
+            self.client_success_at = now
+            self.client_errors = 0
+        elif errors > 0 and not is_generating:
+            self.first_error_at = self.first_error_at if self.client_errors else now
+            self.client_errors = self.client_errors + errors
+            self.last_error_at = now
+        elif now - self.last_error_at > 2 * self.stall_threshold_s:
+            self.client_errors = 0
+
+    def _subtract_tests(self, tokens: float, successes: float, errors: float) -> tuple[float, float, float]:
+        # The shares that expire first are used first.
+        for test in sorted(self._tests, key=lambda test: test.readings):
+            tokens, test.tokens = _cancel_out(tokens, test.tokens)
+            successes, test.outcomes = _cancel_out(successes, test.outcomes)
+            errors, test.outcomes = _cancel_out(errors, test.outcomes)
+            test.readings -= 1
+        self._tests = [test for test in self._tests if test.readings]
+        return tokens, successes, errors
+
+    def _is_router_test(self, tokens: float, successes: float, now: float) -> bool:
+        """Another node may send it, so it is recognized by its single token and its rate."""
+        if now - self._router_test_at < self.router_period_s / 2 or self.router_period_s == math.inf:
+            return False
+        return 0 < successes <= 1 + (now - self._read_at) / self.router_period_s and tokens <= successes
+
+    def do_clients_succeed(self, at: float) -> bool:
+        return at - self.client_success_at < SUCCESS_FACTOR * self.stall_threshold_s
+
+    def get_stalled_s(self, now: float) -> float:
+        """For how long the engine has had demand, and has done no work."""
+        return max(0.0, now - max(self.worked_at, self._demand_since))
+
+    def get_requests_stalled_s(self, now: float) -> float:
+        """For how long it has had requests of clients, and has worked at most for tests."""
+        return max(0.0, now - max(self.worked_for_clients_at, self._clients_since))
+
+    def get_backlog_s(self, now: float) -> float:
+        """For how long several requests of clients have been unfinished at all times."""
+        return max(0.0, now - self._backlog_since)
+
+
+def _cancel_out(rise: float, share: float) -> tuple[float, float]:
+    """Return what remains of a counter's rise, and of the share in it that a test may have."""
+    common = max(0.0, min(rise, share))
+    return rise - common, share - common
+
+
+class EngineActivities:
+    """The activity of all engines of this node, and what the ranks of a group share."""
+
+    def __init__(self) -> None:
+        self._activities: dict[str, EngineActivity] = {}
+        self.canary_locks: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
+        """By group. Held while an idle rank gets a canary, so that only one rank of the group does at a time."""
+        self.cached_prompts: defaultdict[str, dict[str, str]] = defaultdict(dict)
+        """By group: the newest prompt that each component should have stored in the external cache, latest last."""
+
+    def get_activity(self, component: str, instance: str) -> EngineActivity:
+        """The activity of this instance. A new instance keeps only the longest stall of the previous one."""
+        activity = self._activities.get(component)
+        if activity is None or activity.instance != instance:
+            longest_stall_s = activity.longest_stall_s if activity else 0.0
+            activity = self._activities[component] = EngineActivity(instance, longest_stall_s=longest_stall_s)
+        return activity

@@ -1,0 +1,170 @@
+"""Measure whether the engine of a rank works while it has requests, and whether those of clients succeed."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import math
+from dataclasses import replace
+
+from yrnode.checks.check_context import Check, CheckContext, CheckTarget
+from yrnode.checks.http import describe_request_error
+from yrnode.model.check_result import CheckResult, Measurements, fail, ok, unknown
+from yrnode.model.spec import CheckSpec
+from yrnode.policy.ranks import stall_limit
+from yrnode.programs.vllm.checks.balance_scheduling import FullRanks, may_wait_for_full_rank
+from yrnode.programs.vllm.checks.engine_activity import EngineActivity
+from yrnode.programs.vllm.checks.per_engine import select_worst_result
+from yrnode.programs.vllm.client import cache_counters
+from yrnode.programs.vllm.client.engine_metrics import (
+    READ_ERRORS,
+    EngineReading,
+    distribute_load,
+    parse_metrics_by_engine,
+    read_load,
+    read_metrics,
+)
+from yrnode.store.http_transport import run_with_timeout
+
+OVERTAKEN_PERIODS = 30
+CLIENT_ERRORS = 5
+"""Fewer failed requests may be faulty themselves."""
+IDLE_READING_PERIOD_S = 10.0
+"""How often the metrics of an idle rank are read. Short requests may come and go between two probes."""
+LATE_READING_S = 60.0
+"""An overloaded API server answers late, so a reading continues beyond its probe, for up to this time."""
+WAIT_SHARE = 0.8
+"""Of the check's timeout. The rest is for its result."""
+
+
+class EngineProgressCheck(Check):
+    """params: `url`, `group`, `load` (whether the server counts its load), `stall_timeout_s`, `seats` (see
+    `FullRanks`), `ranks` (only with several engines, which are then evaluated separately), `kv_source` (only for
+    decode ranks: the prefill group), `router_period_s` (only behind a router). The policy decides by its
+    measurements.
+    """
+
+    _reading: asyncio.Task[None] | None = None
+    _metrics_read_at = -math.inf
+    _was_busy = True
+
+    def __init__(self, spec: CheckSpec, context: CheckContext) -> None:
+        super().__init__(spec, context)
+        self._ranks: tuple[int, ...] = spec.params.get("ranks", ())
+        self._full_ranks = FullRanks(context, spec.params)
+
+    async def probe(self, target: CheckTarget) -> CheckResult:
+        activities = [self.get_activity(replace(target, engine=rank)) for rank in self._ranks or (None,)]
+        for activity in activities:
+            activity.stall_threshold_s = stall_limit.STALL_PERIODS * self.spec.period_s
+            activity.router_period_s = self.params.get("router_period_s", math.inf)
+        error = await self._await_reading(target, activities)
+        now = self.get_time()
+        results = [self._evaluate(activity, error, now) for activity in activities]
+        weights = [(activity.get_stalled_s(now), activity.get_requests_stalled_s(now)) for activity in activities]
+        worst = select_worst_result(self._ranks, results, weights)
+        flags = Measurements()
+        if any(now - a.worked_at < a.stall_threshold_s for a in activities):
+            flags["works"] = 1
+        if any(a.do_clients_succeed(now) for a in activities):
+            flags["clients_succeed"] = 1
+        return replace(worst, measurements={**worst.measurements, **flags})
+
+    async def _await_reading(self, target: CheckTarget, activities: list[EngineActivity]) -> str:
+        """Return why there is no new reading, or an empty string."""
+        began_at = self.get_time()
+        if self._reading is None:
+            self._reading = asyncio.create_task(run_with_timeout(self._read(target, activities), LATE_READING_S))
+        await asyncio.wait([self._reading], timeout=WAIT_SHARE * self.spec.timeout_s)
+        try:
+            if not self._reading.done():
+                raise asyncio.TimeoutError
+            reading = self._reading
+            self._reading = None
+            reading.result()
+        except READ_ERRORS as e:
+            for activity in activities:
+                activity.is_silent = isinstance(e, asyncio.TimeoutError)
+                activity.record_demand(0, 0, began_at)
+            return f"cannot read the server's metrics: {describe_request_error(e)}"
+        return ""
+
+    async def _read(self, target: CheckTarget, activities: list[EngineActivity]) -> None:
+        http = self.context.http
+        url = self.params["url"]
+        load = await read_load(http, url) if self.params["load"] else None
+        is_busy = load != 0 or not target.is_ready or any(a.canary_fails or a.client_errors for a in activities)
+        is_due = is_busy or self._was_busy or self.get_time() - self._metrics_read_at >= IDLE_READING_PERIOD_S
+        page = await read_metrics(http, url) if is_due else b""
+        self._was_busy, now = is_busy, self.get_time()
+        readings = parse_metrics_by_engine(page, self._ranks)
+        loads = distribute_load(load, [reading.unfinished for reading in readings])
+        for activity, in_flight, reading in zip(activities, loads, readings, strict=True):
+            activity.is_silent = False
+            if is_due:
+                activity.record_reading(reading, now)
+            activity.record_demand(in_flight, reading.unfinished, now)
+            # A request may also wait in the API server.
+            waiting = max(reading.waiting, in_flight - reading.running) - activity.tests_in_flight
+            activity.overtaken.add_reading(max(0, waiting), reading.answered_wait_s, now)
+        if is_due:
+            self._metrics_read_at = now
+            self._record_cache_counters(target, page, now)
+        starved = [activity for activity in activities if may_wait_for_full_rank(activity, now)]
+        if starved and await self._full_ranks.is_any_working():
+            for activity in starved:
+                activity.record_client_work(self.get_time())
+
+    def _evaluate(self, activity: EngineActivity, error: str, now: float) -> CheckResult:
+        reading = activity.reading or EngineReading()
+        threshold_s = activity.stall_threshold_s
+        stalled_s = activity.get_stalled_s(now)
+        stuck_s = activity.get_requests_stalled_s(now)
+        timeout_s = self.params["stall_timeout_s"]
+        ended_s = self.context.get_longest_stall_s(self.params["group"])
+        limit_s = stall_limit.compute_limit(timeout_s, max(activity.longest_stall_s, ended_s))
+        requests = f"{activity.client_requests} in flight"
+        facts = Measurements(stall_limit_s=limit_s, in_flight=activity.client_requests)
+        facts |= Measurements(cache_usage=reading.cache_usage, running=reading.running, waiting=reading.waiting)
+        # Without metrics, only an unanswered canary shows that there is no work.
+        if stalled_s >= threshold_s and (reading.has_metrics or activity.missed_canaries or activity.is_silent):
+            facts["stalled_s"] = stalled_s
+            return fail(f"no progress for {stalled_s:.0f} s ({error or requests})", **facts)
+        if error or (activity.client_requests and not reading.has_metrics):
+            return unknown(error or f"{requests}; the server publishes no metrics of its engine")
+        errors_s = activity.last_error_at - activity.first_error_at
+        if activity.client_errors >= CLIENT_ERRORS and errors_s >= threshold_s:
+            facts["failing_s"] = errors_s
+            if activity.do_clients_succeed(activity.first_error_at):
+                facts["succeeded_before"] = 1
+            return fail(f"all requests of clients have failed for {errors_s:.0f} s", **facts)
+        if (backlog_s := activity.get_backlog_s(now)) >= threshold_s:
+            facts["backlog_s"] = backlog_s
+        source = self.params.get("kv_source")
+        waited_s = activity.overtaken.waited_s
+        advice = f"; check the KV transfer from group {source}" if source else ""
+        if stuck_s >= threshold_s:
+            detail = f"requests stuck for {max(stuck_s, waited_s):.0f} s ({requests}), but canaries are answered"
+            facts["requests_stalled_s"] = stuck_s
+            return fail(detail + advice, **facts)
+        if waited_s >= OVERTAKEN_PERIODS * self.spec.period_s:
+            detail = f"a request is stuck for at least {waited_s:.0f} s ({requests}), but others are answered"
+            return fail(detail + advice, **facts)
+        if activity.lost_retrievals:
+            return ok(f"{requests}, some make progress", **facts)
+        return ok(f"{requests}, making progress" if activity.client_requests else "idle")
+
+    def _record_cache_counters(self, target: CheckTarget, page: bytes, now: float) -> None:
+        group = target.component.rpartition("/")[0]
+        names = [f"{group}/{rank}" for rank in self._ranks] or [target.component]
+        # These counters are only displayed and must not change the result.
+        with contextlib.suppress(Exception):
+            for name, counters in zip(names, cache_counters.parse_cache_counters(page, self._ranks), strict=True):
+                if counters is not None:
+                    counter_start, counts = counters
+                    self.context.cache_history.add_sample(name, (target.instance, counter_start), counts, now)
+
+    async def close(self) -> None:
+        if self._reading is not None:
+            self._reading.cancel()
+            await asyncio.gather(self._reading, return_exceptions=True)

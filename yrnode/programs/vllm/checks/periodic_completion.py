@@ -1,0 +1,67 @@
+"""The base of checks that send a test request only in some of their probes."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from abc import abstractmethod
+from dataclasses import replace
+
+from yrnode.checks.check_context import CheckTarget
+from yrnode.model.check_result import CheckResult, CheckStatus, unknown
+from yrnode.programs.vllm.checks.engine_activity import EngineActivity
+from yrnode.programs.vllm.client.completion import CompletionCheck, Prompt
+
+START_POLL_S = 0.2
+
+
+class PeriodicCompletionCheck(CompletionCheck):
+    """Repeats its last result between two requests."""
+
+    _last = unknown("no request sent yet")
+    _sent_at = 0.0
+    _has_passed = False
+    _was_answered = False
+
+    async def probe(self, target: CheckTarget) -> CheckResult:
+        activity = self.get_activity(target)
+        if activity.is_asleep:
+            activity.missed_canaries = 0
+            return self.save_result(unknown("not tested: it is asleep", passes_gate=True))
+        if self._has_passed:
+            return await self.probe_running(target, activity)
+        # Clients may have filled the queue as soon as the port was open.
+        test = asyncio.create_task(self.probe_starting(target, activity))
+        try:
+            while not test.done() and activity.worked_for_clients_at == -math.inf and not activity.is_asleep:
+                await asyncio.wait([test], timeout=START_POLL_S)
+            if activity.worked_for_clients_at > -math.inf:
+                await asyncio.wait([test], timeout=START_POLL_S)
+            # The success of a client outweighs an error.
+            if test.done() and (self._has_passed or activity.client_success_at == -math.inf or test.exception()):
+                return test.result()
+            return self.save_result(unknown("not tested yet: it is busy or asleep", passes_gate=True))
+        finally:
+            test.cancel()
+
+    @abstractmethod
+    async def probe_starting(self, target: CheckTarget, activity: EngineActivity) -> CheckResult: ...
+
+    @abstractmethod
+    async def probe_running(self, target: CheckTarget, activity: EngineActivity) -> CheckResult: ...
+
+    def save_result(self, result: CheckResult) -> CheckResult:
+        self._last, self._sent_at = result, self.get_time()
+        self._was_answered = self._was_answered or result.status is CheckStatus.OK
+        self._has_passed = self._has_passed or self._was_answered or result.passes_gate
+        return result
+
+    def repeat_result(self, reason: str) -> CheckResult:
+        return replace(self._last, detail=f"{self._last.detail}{reason}")
+
+    async def send_test(self, activity: EngineActivity, prompt: Prompt) -> CheckResult:
+        with activity.count_test():
+            result = await self.complete(prompt)
+        if result.status is CheckStatus.OK:
+            activity.record_answer(self.get_time())
+        return result

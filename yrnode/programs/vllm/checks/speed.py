@@ -1,0 +1,88 @@
+"""Check whether a rank has become several times slower than it was, and than its replicas are."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import secrets
+
+from yrnode.checks.check_context import CheckTarget
+from yrnode.model.check_result import CheckResult, fail, ok
+from yrnode.policy.ranks import speed
+from yrnode.policy.ranks.calibration import Outcome
+from yrnode.policy.ranks.speed import SpeedHistory, Timing
+from yrnode.programs.vllm.checks.answer_probes import AnswerProbe
+from yrnode.programs.vllm.checks.answer_requests import STEP_TIMEOUT_FACTOR, ProbingCheck
+from yrnode.programs.vllm.client.completion import ModelServer, create_short_prompt
+from yrnode.programs.vllm.client.engine_metrics import READ_ERRORS, parse_metrics_by_engine, read_metrics
+from yrnode.store.http_transport import run_with_timeout
+
+TIMED_TOKENS = 8
+SLOW_TIMINGS = 10
+"""So many in a row must be slow, because a single request may wait for the long prompt of a client."""
+HURRY_FACTOR = 6
+"""The period is so much shorter while the usual time is not known, and while a slow one is not confirmed."""
+
+
+class SpeedCheck(ProbingCheck):
+    """params: those of `ProbingCheck`, `command` (a hash; another command has another speed), `replicas` (groups)."""
+
+    _last = ok("not measured yet")
+    _slow_count = 0
+    _is_hurried = True
+
+    async def probe(self, target: CheckTarget) -> CheckResult:
+        period_s = self.params["idle_s"] / (HURRY_FACTOR if self._is_hurried else 1)
+        if not self.is_due(period_s) or not self.may_send(target):
+            return self._last
+        result = self._last
+        self._is_hurried = False
+        with contextlib.suppress(asyncio.TimeoutError):
+            result = await run_with_timeout(self._compare_time(target), STEP_TIMEOUT_FACTOR * self.params["answer_s"])
+        return self.save_result(result)
+
+    async def _compare_time(self, target: CheckTarget) -> CheckResult:
+        timing = await self._measure(target, None)
+        if timing is None:
+            return self._last
+        speeds = self.context.answer_records.speeds
+        command = self.params["command"]
+        known_command, history = speeds.get(target.activity_key, (command, SpeedHistory()))
+        history = history if known_command == command else SpeedHistory()
+        usual_s = history.find_usual_time(timing.load)
+        detail = f"a test request took {timing.seconds:.2f} s beside {timing.load} others"
+        detail += "" if usual_s is None else f", usually {usual_s:.2f} s"
+        if usual_s is not None and speed.is_slow(timing.seconds, usual_s):
+            self._slow_count += 1
+            if self._slow_count < SLOW_TIMINGS:
+                self._is_hurried = True
+                return ok(detail)
+            servers = [server for name in self.params["replicas"] for server in self.context.list_servers(name)]
+            replica = await self._measure(target, secrets.choice(servers)) if servers else None
+            if replica is None or not speed.is_as_slow(replica, timing):
+                detail += f", and {replica.seconds:.2f} s on a replica" if replica else ""
+                return fail(f"answers {timing.seconds / usual_s:.0f} times slower than usual: {detail}")
+            detail += "; a replica is as slow"
+        else:
+            self._is_hurried = usual_s is None
+            self._slow_count = 0
+        speeds[target.activity_key] = command, history.add(timing)
+        return ok(detail)
+
+    async def _measure(self, target: CheckTarget, other: ModelServer | None) -> Timing | None:
+        """Return None if the time would be that of a queue, or if the request fails."""
+        load = await self._read_load(other or self.server)
+        if load is None:
+            return None
+        probe = AnswerProbe(create_short_prompt().text, "", TIMED_TOKENS)
+        answer = await self.send_probe(target, probe, other, ignore_eos=True)
+        return Timing(load, answer.seconds) if answer.outcome is Outcome.RIGHT or answer.is_late else None
+
+    async def _read_load(self, server: ModelServer) -> int | None:
+        """Return how many requests the engine computes. None if others wait, or if it does not report them."""
+        try:
+            page = await run_with_timeout(read_metrics(self.context.http, server.url), self.params["answer_s"])
+            [reading] = parse_metrics_by_engine(page, () if server.rank is None else (server.rank,))
+        except READ_ERRORS:
+            return None
+        return reading.running if reading.has_metrics and not reading.waiting else None

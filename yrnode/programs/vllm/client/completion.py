@@ -1,0 +1,239 @@
+"""Send the test request that fits a server (`server_kinds.py`): the only proof that an engine computes.
+
+`/health` also returns 200 while the engine hangs.
+"""
+
+from __future__ import annotations
+
+import secrets
+import time
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, field, replace
+from functools import cached_property
+from typing import Any
+
+import aiohttp
+
+from yrnode.checks.check_context import Check, CheckTarget
+from yrnode.checks.http import SKIP_TLS_VERIFICATION, classify_request_error, describe_request_error
+from yrnode.model.check_result import CheckResult, CheckStatus, fail, ok, unknown
+from yrnode.model.redaction import shorten_text
+from yrnode.programs.vllm.client.server_kinds import (
+    CHAT,
+    COMPLETION,
+    EMBEDDING,
+    ENCODER,
+    FORM_ERRORS,
+    KINDS,
+    InvalidAnswer,
+    ServerKind,
+)
+from yrnode.store.http_responses import MAX_ANSWER_BYTES, MAX_PAGE_BYTES, parse_json, read_at_most
+
+LONG_PROMPT_WORDS = 320
+"""Each word is at least one token, so the prompt fills more than two blocks of 128 tokens."""
+MIN_PROMPT_WORDS = 40
+TRANSFER = "kv_transfer_params"
+MIN_ONE_TOKEN = {"min_tokens": 1}
+"""If prefill generates a stop token, it keeps no blocks, and a router gives the whole prompt to decode."""
+_NO_ROUTE = (404, 405, 501)
+_OTHER_KIND = (*_NO_ROUTE, 400, 403, 422)
+"""After these statuses, the request of another kind may fit."""
+_NOT_FINITE = "Out of range float values"
+"""Without orjson, vLLM cannot write NaN, and reports that as a bad request."""
+
+
+@dataclass
+class _LearnedKind:
+    kind: ServerKind | None = None
+
+
+@dataclass(frozen=True)
+class ModelServer:
+    """A server or router. `key`: its API key, empty for none. `rank`: selects one of several engines behind it.
+    `is_decode`: it only takes prompts that a prefill rank has computed (`handshake.py`). `is_encoder`: it only
+    runs the encoder of a multimodal model."""
+
+    url: str
+    model: str
+    key: str
+    rank: int | None = None
+    is_decode: bool = False
+    is_encoder: bool = False
+    learned: _LearnedKind = field(default_factory=_LearnedKind, init=False, compare=False, repr=False)
+
+    @property
+    def kind(self) -> ServerKind | None:
+        """None until it has answered a test request that was sent with this object."""
+        return self.learned.kind
+
+    @property
+    def generates(self) -> bool:
+        """Whether it continues a text, which is assumed until its kind is known."""
+        return not self.is_encoder and (self.kind is None or self.kind.generates)
+
+    @property
+    def headers(self) -> dict[str, str]:
+        headers = {"Authorization": f"Bearer {self.key}"} if self.key else {}
+        return headers if self.rank is None else {**headers, "X-data-parallel-rank": str(self.rank)}
+
+
+@dataclass(frozen=True)
+class Prompt:
+    """`fields`: more keys of a request for tokens."""
+
+    text: str
+    fields: Mapping[str, Any] = field(default_factory=dict)
+
+
+def create_server(params: Mapping[str, Any]) -> ModelServer:
+    """`params`: those of a `CompletionCheck`."""
+    roles = params.get("is_decode", False), params.get("is_encoder", False)
+    return ModelServer(params["url"], params["model"], params["key"], params.get("rank"), *roles)
+
+
+class CompletionCheck(Check):
+    """params: `url` (with root path), `model`, `key` (API key, may be empty), `rank` (only with several engines),
+    `is_decode` and `is_encoder` (optional)."""
+
+    @cached_property
+    def server(self) -> ModelServer:
+        return create_server(self.params)
+
+    async def probe(self, target: CheckTarget) -> CheckResult:
+        return await self.complete(create_short_prompt(**MIN_ONE_TOKEN))
+
+    async def complete(self, prompt: Prompt) -> CheckResult:
+        started_at = time.monotonic()
+        try:
+            result = await request_token(self.context.http, self.server, prompt)
+            return replace(result, waited_s=time.monotonic() - started_at)
+        except aiohttp.ClientError as e:
+            return classify_request_error(e, f"completion: {describe_request_error(e)}")
+
+
+async def request_token(
+    http: aiohttp.ClientSession, server: ModelServer, prompt: Prompt, *, by_router: bool = False
+) -> CheckResult:
+    """Request one token, or the smallest result of another kind of server. Raises aiohttp.ClientError.
+
+    Until the server has answered, the kinds are tried in turn. `by_router`: as for `evaluate_completion`.
+    """
+    rejections = []
+    for kind in _list_kinds(server, prompt):
+        status, body = await _send_request(http, server, kind, prompt, {})
+        result = evaluate_completion(status, body, by_router=by_router, kind=kind)
+        if result.status is CheckStatus.OK:
+            server.learned.kind = kind
+        elif status in _NO_ROUTE:
+            # A rollout may have put another model behind a router.
+            server.learned.kind = None
+        if result.status is not CheckStatus.UNKNOWN or status not in _OTHER_KIND:
+            return result
+        rejections.append((describe_error(body).endswith("Not Found"), result))
+    # A route that exists explains best why the request was rejected.
+    return min(rejections, key=lambda rejection: rejection[0])[1]
+
+
+def _list_kinds(server: ModelServer, prompt: Prompt) -> tuple[ServerKind, ...]:
+    if server.is_encoder:
+        return (ENCODER,)
+    if server.is_decode or TRANSFER in prompt.fields:
+        # The blocks of prefill are those of this prompt, without a chat template.
+        return (COMPLETION,)
+    return (server.kind,) if server.kind else KINDS
+
+
+async def request_completion(
+    http: aiohttp.ClientSession, server: ModelServer, prompt: Prompt, max_tokens: int, *, chat: bool = False
+) -> tuple[int, Any]:
+    """Request a completion without streaming. Return the HTTP status and the body: decoded JSON, or else its text.
+
+    `chat`: send the prompt as a chat with one message. The content of the answer may then be null, if the model has a
+    reasoning parser.
+    """
+    return await _send_request(http, server, CHAT if chat else COMPLETION, prompt, {"max_tokens": max_tokens})
+
+
+async def request_embedding(http: aiohttp.ClientSession, server: ModelServer, text: str) -> tuple[int, Any]:
+    """Return the same as `request_completion`."""
+    return await _send_request(http, server, EMBEDDING, Prompt(text), {})
+
+
+async def _send_request(
+    http: aiohttp.ClientSession, server: ModelServer, kind: ServerKind, prompt: Prompt, fields: Mapping[str, Any]
+) -> tuple[int, Any]:
+    if server.is_decode and not prompt.fields.get(TRANSFER, {}).get("do_remote_prefill"):
+        raise ValueError(f"{server.url} is a decode rank, and must not get an ordinary prompt")
+    request = {"model": server.model, **kind.build_fields(prompt.text), **fields}
+    request |= prompt.fields if kind.generates else {}
+    content: dict[str, Any] = {"data": _build_form(request)} if "file" in request else {"json": request}
+    # The query marks the request in access logs, so that `yrnode logs` can leave it out.
+    url = f"{server.url}{kind.path}?probe=yrnode"
+    async with http.post(url, headers=server.headers, ssl=SKIP_TLS_VERIFICATION, **content) as response:
+        # Some models return a vector for each token.
+        body = await read_at_most(response, MAX_ANSWER_BYTES if kind.generates else MAX_PAGE_BYTES)
+        try:
+            return response.status, parse_json(body)
+        except ValueError:
+            return response.status, body.decode("utf-8", "replace")
+
+
+def _build_form(request: Mapping[str, Any]) -> aiohttp.FormData:
+    form = aiohttp.FormData({name: str(value) for name, value in request.items() if name != "file"})
+    form.add_field("file", request["file"], filename="canary.wav", content_type="audio/wav")
+    return form
+
+
+def create_short_prompt(**fields: Any) -> Prompt:
+    """A new prompt: an answer to a known one could come from a cache."""
+    return Prompt(f"canary {time.time_ns()}", fields)
+
+
+def create_long_prompts(words: int) -> Iterator[str]:
+    """A new prompt of several cache blocks, and shorter ones in case the server rejects it, perhaps as too long."""
+    yield " ".join(secrets.token_hex(1) for _ in range(words))
+    if words > MIN_PROMPT_WORDS:
+        yield from create_long_prompts(words // 2)
+
+
+def evaluate_completion(
+    status: int, body: Any, *, by_router: bool = False, kind: ServerKind = COMPLETION
+) -> CheckResult:
+    """Return whether the engine has given a valid answer; unknown if the server rejects the request itself.
+
+    `by_router`: the answer came through a router, which may omit the usage.
+    """
+    if status == 400 and _NOT_FINITE in describe_error(body):
+        return fail(f"{kind.name}: its values are not finite (HTTP 400: {describe_error(body)})", invalid_body=1)
+    if status in (401, 403):
+        return _reject(f"canary not authorised (HTTP {status})")
+    if 400 <= status < 500 or status == 501:
+        outcome = "not supported" if status in _OTHER_KIND else "rejected"
+        return _reject(f"canary {outcome} (HTTP {status}: {describe_error(body)})")
+    if status == 503:
+        return fail(f"{kind.name}: HTTP {status}: {describe_error(body)}", unavailable=1)
+    if status != 200:
+        return fail(f"{kind.name}: HTTP {status}: {describe_error(body)}")
+    try:
+        lacks_usage = by_router and not body.get("usage")
+        answer = {**body, "usage": {"completion_tokens": 1}} if lacks_usage else body
+        return ok(f"{kind.name}: {kind.describe_answer(answer)}")
+    except InvalidAnswer as e:
+        # The server's metrics show an aborted completion, but count a useless vector as a success.
+        return fail(f"{kind.name}: {e}") if kind.generates else fail(f"{kind.name}: {e}", invalid_body=1)
+    except FORM_ERRORS:
+        expected = "a completion" if kind.generates else "a result"
+        return fail(f"{kind.name}: HTTP 200 without {expected}: {describe_error(body)}", invalid_body=1)
+
+
+def _reject(reason: str) -> CheckResult:
+    """The server works, which is enough for a start, but the engine was not tested."""
+    return unknown(f"{reason}: the server responds, but the engine was not tested", passes_gate=True, refused=1)
+
+
+def describe_error(body: Any) -> str:
+    if isinstance(body, dict):
+        error = body.get("error", body.get("detail", body))
+        body = error.get("message", error) if isinstance(error, dict) else error
+    return shorten_text(" ".join(str(body).split()), 160)

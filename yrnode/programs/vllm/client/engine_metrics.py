@@ -1,0 +1,129 @@
+"""Read what a server publishes about its requests and its engines: `/load` and `/metrics`.
+
+Only a fixed list of counters is used, because several others rise while nothing is computed.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+
+import aiohttp
+
+from yrnode.checks.http import read_page
+from yrnode.programs.vllm.client.cache_counters import get_value, split_by_engine
+from yrnode.store.http_responses import parse_json
+from yrnode.store.http_transport import run_with_timeout
+
+READ_ERRORS = (aiohttp.ClientError, asyncio.TimeoutError, ValueError, KeyError, TypeError)
+_FINISHED = b"vllm:request_success_total{"
+_HTTP = b"http_requests_total{"
+
+
+@dataclass(frozen=True)
+class EngineReading:
+    """One engine at one moment. The gauges of a hung engine keep their last values.
+
+    `flops`: the only counter that rises in a chunked prefill. 0 without `--enable-mfu-metrics`. `answers`: responses
+    with status 2xx, also to clients that have left; None if not known. `answered_wait_s`: the sum of all times to a
+    first token. `deferred`: those of the waiting requests that wait for a KV transfer.
+    """
+
+    has_metrics: bool = False
+    tokens: float = 0.0
+    flops: float = 0.0
+    successes: float = 0.0
+    errors: float = 0.0
+    answers: float | None = None
+    answered_wait_s: float = 0.0
+    running: int = 0
+    waiting: int = 0
+    deferred: int = 0
+    cache_usage: float = 0.0
+
+    @property
+    def unfinished(self) -> int:
+        return self.running + self.waiting
+
+    def has_computed_since(self, before: EngineReading) -> bool:
+        if self.tokens > before.tokens or self.successes > before.successes:
+            return True
+        if self.flops:
+            return self.flops > before.flops
+        return self.running > 0 and self.cache_usage > before.cache_usage
+
+
+def parse_engine_metrics(page: bytes) -> EngineReading:
+    return parse_metrics_by_engine(page, ())[0]
+
+
+def parse_metrics_by_engine(page: bytes, ranks: Sequence[int]) -> list[EngineReading]:
+    """The reading of each engine, or one of all engines together if `ranks` is empty. Raises ValueError."""
+    lines = [line for line in page.split(b"\n") if line.startswith((b"vllm:", _HTTP)) and b"_bucket{" not in line]
+    readings = [_parse_engine(engine) for engine in split_by_engine(lines, ranks)]
+    if not ranks:
+        return readings
+    # The responses of the server limit the successes of each engine. Its errors cannot be attributed to one.
+    answers = _parse_engine([line for line in lines if line.startswith(_HTTP)]).answers
+    return [replace(reading, answers=answers) for reading in readings]
+
+
+def _parse_engine(lines: list[bytes]) -> EngineReading:
+    def add(name: bytes, label: bytes = b"") -> float:
+        return sum(get_value(line) for line in lines if line.startswith(name) and label in line)
+
+    posts = [line for line in lines if line.startswith(_HTTP) and b'method="POST"' in line]
+    return EngineReading(
+        has_metrics=any(line.startswith(b"vllm:") for line in lines),
+        tokens=add(b"vllm:generation_tokens_total{"),
+        flops=add(b"vllm:estimated_flops_per_gpu_total{"),
+        successes=add(_FINISHED, b'"stop"') + add(_FINISHED, b'"length"'),
+        errors=add(_FINISHED, b'"error"') + sum(get_value(line) for line in posts if b'status="5' in line),
+        answers=sum(get_value(line) for line in posts if b'status="2' in line) if posts else None,
+        answered_wait_s=add(b"vllm:time_to_first_token_seconds_sum{"),
+        running=int(add(b"vllm:num_requests_running{")),
+        waiting=int(add(b"vllm:num_requests_waiting{")),
+        deferred=int(add(b"vllm:num_requests_waiting_by_reason{", b'"deferred"')),
+        cache_usage=add(b"vllm:kv_cache_usage_perc{"),
+    )
+
+
+async def read_metrics(http: aiohttp.ClientSession, url: str) -> bytes:
+    """Empty if the server has no such page."""
+    return await read_page(http, f"{url}/metrics") or b""
+
+
+async def read_load(http: aiohttp.ClientSession, url: str) -> int | None:
+    """The server's requests in flight, None if it does not count them."""
+    page = await read_page(http, f"{url}/load")
+    return None if page is None else int(parse_json(page)["server_load"])
+
+
+def distribute_load(load: int | None, reported: Sequence[int]) -> list[int]:
+    """Requests in flight at each engine. `load` is the number at the whole server, None if unknown.
+
+    Requests that no engine reports may be at any engine that reports none: a hung one reports old numbers.
+    """
+    if load is not None and (load == 0 or len(reported) == 1):
+        return [load] * len(reported)
+    unreported = max(0, (load or 0) - sum(reported))
+    return [unfinished or unreported for unfinished in reported]
+
+
+async def count_unfinished_requests(http: aiohttp.ClientSession, url: str, timeout_s: float) -> int | None:
+    """0 if no process listens there, None if the server does not report the number in time."""
+    try:
+        return await run_with_timeout(_count_unfinished_requests(http, url), timeout_s)
+    except aiohttp.ClientConnectorError as e:
+        return 0 if isinstance(e.os_error, ConnectionRefusedError) else None
+    except READ_ERRORS:
+        return None
+
+
+async def _count_unfinished_requests(http: aiohttp.ClientSession, url: str) -> int | None:
+    """Those that the API server counts, or that the engine runs and queues: the larger number."""
+    load = await read_load(http, url) or 0
+    metrics = await read_page(http, f"{url}/metrics")
+    # A server that does not count its load reports 0.
+    return load or None if metrics is None else max(load, parse_engine_metrics(metrics).unfinished)

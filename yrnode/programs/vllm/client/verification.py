@@ -1,0 +1,246 @@
+"""The functional checks of the deployment guides: health, a completion, and the same prompt again from the cache.
+
+A chat goes through the router, as clients send it, or else the request that fits the model. An idle router always
+selects the same ranks, so every rank also gets a test request directly, a decode rank through a prefill rank.
+
+For the external cache, one rank gets a prompt of several blocks, and then the others get the same one: a rank that
+has it in its own cache would not query the external one. A rank that is alone in its group gets the prompt twice.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections.abc import Sequence
+from dataclasses import dataclass, field, replace
+from typing import TYPE_CHECKING
+
+import aiohttp
+
+from yrnode.checks.http import SKIP_TLS_VERIFICATION, ServerConnector, describe_request_error
+from yrnode.explain.status.cache_stats import CacheCounts, sum_counts
+from yrnode.model.check_result import CheckResult, CheckStatus
+from yrnode.programs.vllm.client import completion
+from yrnode.programs.vllm.client.cache_counters import read_cache_counts
+from yrnode.programs.vllm.client.completion import (
+    MIN_ONE_TOKEN,
+    ModelServer,
+    Prompt,
+    create_short_prompt,
+    evaluate_completion,
+    request_completion,
+    request_token,
+)
+from yrnode.programs.vllm.client.handshake import NO_HANDSHAKE, send_test_request
+from yrnode.programs.vllm.client.server_kinds import CHAT, COMPLETION, ENCODER
+from yrnode.store.http_responses import open_session
+from yrnode.store.http_transport import run_with_timeout
+
+if TYPE_CHECKING:
+    from yrnode.interface.commands import VerificationJson, VerifiedRankJson, VerifiedRatesJson
+
+NOT_CONFIGURED = "not configured"
+UNTESTABLE = f"not tested: {NO_HANDSHAKE}"
+TIMEOUT_S = 60.0
+LONG_PROMPT_TIMEOUT_S = 20.0
+TIMED_OUT = "long prompt timed out"
+STORE_DELAYS_S = (0.3, 1.0, 3.0)
+"""vLLM stores prompts in the external cache asynchronously. Each attempt uses a new prompt and waits longer."""
+CHAT_TOKENS = 8
+
+
+@dataclass(frozen=True)
+class RankTarget:
+    """One rank. `prompt_words`: length of a long prompt. `prefill_servers`: through which a decode rank is tested."""
+
+    name: str
+    group: str
+    server: ModelServer
+    uses_external_cache: bool
+    prompt_words: int
+    prefill_servers: tuple[ModelServer, ...] = ()
+
+
+@dataclass(frozen=True)
+class RankReport:
+    """The result of one rank. `counts`: tokens, counted while it received the long prompts, which a decode
+    rank does not get, and neither one that `generates` no text."""
+
+    name: str
+    health: str
+    completion: str
+    uses_external_cache: bool = False
+    counts: CacheCounts = field(default_factory=CacheCounts)
+    is_decode: bool = False
+    generates: bool = True
+
+    @property
+    def gets_long_prompts(self) -> bool:
+        return self.generates and not self.is_decode
+
+    @property
+    def passed(self) -> bool:
+        return self.health == "ok" and self.completion in ("ok", UNTESTABLE)
+
+    @property
+    def external_hits(self) -> int | str:
+        """Tokens, or "not configured"."""
+        return int(self.counts.external_hits) if self.uses_external_cache else NOT_CONFIGURED
+
+    @property
+    def external_queries(self) -> int | str:
+        return int(self.counts.external_queries) if self.uses_external_cache else NOT_CONFIGURED
+
+    def to_dict(self) -> VerifiedRankJson:
+        return {
+            "health": self.health,
+            "completion": self.completion,
+            "local_hits": int(self.counts.local_hits),
+            "local_queries": int(self.counts.local_queries),
+            "external_hits": self.external_hits,
+            "external_queries": self.external_queries,
+            "hit_rates": _get_hit_rates(self.counts),
+        }
+
+
+@dataclass(frozen=True)
+class VerificationReport:
+    """`router`: "ok", "not configured", or the error of a completion through the router."""
+
+    ranks: tuple[RankReport, ...]
+    router: str = NOT_CONFIGURED
+
+    @property
+    def completion(self) -> bool:
+        return bool(self.ranks) and all(r.passed for r in self.ranks)
+
+    @property
+    def external_hits(self) -> int | str:
+        """Tokens found in the external cache, or "not configured" if no rank uses one."""
+        hits = [r.external_hits for r in self.ranks if isinstance(r.external_hits, int)]
+        return sum(hits) if hits else NOT_CONFIGURED
+
+    @property
+    def passed(self) -> bool:
+        """The router and every rank work, and the external cache had hits if at least two ranks use it."""
+        if self.router not in ("ok", NOT_CONFIGURED) or not all(r.passed for r in self.ranks):
+            return False
+        return sum(r.uses_external_cache and r.gets_long_prompts for r in self.ranks) < 2 or self.external_hits != 0
+
+    def to_dict(self) -> VerificationJson:
+        return {
+            "good": self.passed,
+            "router": self.router,
+            "completion": self.completion,
+            "external_cache_hits": self.external_hits,
+            "hit_rates": _get_hit_rates(sum_counts(r.counts for r in self.ranks)),
+            "ranks": {r.name: r.to_dict() for r in self.ranks},
+        }
+
+
+def _get_hit_rates(counts: CacheCounts) -> VerifiedRatesJson:
+    return {
+        "local": counts.local_hit_rate,
+        "external": counts.external_hit_rate,
+        "effective": counts.effective_hit_rate,
+    }
+
+
+Reports = dict[RankTarget, RankReport]
+
+
+async def verify_ranks(targets: Sequence[RankTarget], router: ModelServer | None = None) -> VerificationReport:
+    """Check every rank and the router. Their errors are part of the report."""
+    async with open_session(ServerConnector(), TIMEOUT_S) as http:
+        reports = {target: await _check_rank(http, target) for target in targets}
+        for group in dict.fromkeys(target.group for target in targets):
+            members = [t for t in targets if t.group == group and reports[t].passed and reports[t].gets_long_prompts]
+            if members:
+                await _check_cache(http, members, reports)
+        router_result = await _check_router(http, router) if router else NOT_CONFIGURED
+    return VerificationReport(tuple(reports.values()), router_result)
+
+
+async def _check_router(http: aiohttp.ClientSession, router: ModelServer) -> str:
+    prompt = create_short_prompt(**MIN_ONE_TOKEN)
+    try:
+        answer = await request_completion(http, router, prompt, CHAT_TOKENS, chat=True)
+        result = evaluate_completion(*answer, by_router=True, kind=ENCODER if router.is_encoder else COMPLETION)
+        if result.measurements.get("refused"):
+            # The model may have no chat template, or be of another kind.
+            result = await request_token(http, router, prompt, by_router=True)
+    except (aiohttp.ClientError, asyncio.TimeoutError) as e:
+        return describe_request_error(e)
+    return _describe(result)
+
+
+def _describe(result: CheckResult) -> str:
+    return "ok" if result.status is CheckStatus.OK else result.detail
+
+
+async def _check_rank(http: aiohttp.ClientSession, target: RankTarget) -> RankReport:
+    try:
+        async with http.get(f"{target.server.url}/health", ssl=SKIP_TLS_VERIFICATION) as response:
+            health = "ok" if response.status == 200 else f"HTTP {response.status}"
+        if target.server.is_decode and not target.prefill_servers:
+            result = UNTESTABLE
+        else:
+            prefill_servers = random.sample(target.prefill_servers, len(target.prefill_servers))
+            result = _describe(await send_test_request(http, target.server, prefill_servers, TIMEOUT_S))
+    except (aiohttp.ClientError, asyncio.TimeoutError) as e:
+        health = describe_request_error(e)
+        result = "not tested"
+    report = RankReport(target.name, health, result, target.uses_external_cache, is_decode=target.server.is_decode)
+    return replace(report, generates=target.server.generates)
+
+
+async def _check_cache(http: aiohttp.ClientSession, members: Sequence[RankTarget], reports: Reports) -> None:
+    """Send every member a long prompt that another one has stored, or its own again if it is alone."""
+    first = members[0]
+    others = members[1:]
+    before = {target: await read_cache_counts(http, target.server.url) for target in members}
+    for delay_s in STORE_DELAYS_S:
+        stored = [await _store_prompt(http, target, reports) for target in members[:2]]
+        await asyncio.sleep(delay_s)
+        prompts = {first: stored[-1], **dict.fromkeys(others, stored[0])}
+        await asyncio.gather(*(_send_prompt(http, t, prompt, reports) for t, prompt in prompts.items() if prompt))
+        for target in members:
+            old = before[target]
+            new = await read_cache_counts(http, target.server.url)
+            report = reports[target]
+            counts = (new.subtract(old) if old and new else None) or CacheCounts()
+            if report.completion == TIMED_OUT:
+                long = "prompts with external cache hits" if counts.external_hits else "long prompts"
+                report = replace(report, completion=f"{long} time out, short ones are answered")
+            reports[target] = replace(report, counts=counts)
+        if not others or all(reports[t].external_hits != 0 or not reports[t].passed for t in members):
+            break
+
+
+async def _store_prompt(http: aiohttp.ClientSession, target: RankTarget, reports: Reports) -> str:
+    """Send a new long prompt, or a shorter one if the model rejects it. Return the prompt, empty if it failed."""
+    for prompt in completion.create_long_prompts(target.prompt_words):
+        status = await _send_prompt(http, target, prompt, reports)
+        if status != 400:
+            return prompt if status == 200 else ""
+    return ""
+
+
+async def _send_prompt(http: aiohttp.ClientSession, target: RankTarget, prompt: str, reports: Reports) -> int:
+    """Return the HTTP status, or 0 without an answer. A rank that has failed gets no more prompts."""
+    if not reports[target].passed:
+        return 0
+    status = 0
+    error = ""
+    try:
+        request = request_completion(http, target.server, Prompt(prompt), 2, chat=target.server.kind is CHAT)
+        status, _ = await run_with_timeout(request, LONG_PROMPT_TIMEOUT_S)
+    except asyncio.TimeoutError:
+        error = TIMED_OUT
+    except aiohttp.ClientError as e:
+        error = f"long prompt: {describe_request_error(e)}"
+    if status >= 500:
+        error = f"long prompt: HTTP {status}"
+    if error:
+        reports[target] = replace(reports[target], completion=error)
+    return status

@@ -1,0 +1,239 @@
+"""Find the error with which the failure of a rank began, and describe it in one line.
+
+After the first error, each process that depends on the failed one raises an exception of its own, and so does each
+open request. CANN writes its reason below the exception, or above it if the operator ran asynchronously.
+"""
+
+from __future__ import annotations
+
+import itertools
+import re
+import signal
+import time
+from collections import Counter, deque
+from pathlib import Path
+
+from yrnode.model.known_errors import (
+    KNOWN_ERRORS,
+    PROCESS_DIED,
+    find_known_error,
+    is_consequence,
+    is_victim,
+    name_error,
+)
+from yrnode.model.limits import truncate_text
+from yrnode.process.exit import ProcessExit
+from yrnode.process.instance_output import read_blocks_backwards
+from yrnode.programs.vllm.logs.error_records import (
+    FAILURE_MARKS,
+    STARTED_MARK,
+    ErrorRecord,
+    Kind,
+    find_cann_code,
+    list_errors,
+    list_working_engines,
+)
+
+MAX_SEARCHED_BLOCKS = 512
+MAX_SEARCH_S = 1.0
+# The tracebacks of 16 workers may fill several blocks before the first exception.
+MAX_KEPT_BLOCKS = 8
+FOLLOWING_BLOCKS = 3
+SURVIVED_S = 60
+"""A worker's exception did not cause another exception that comes this much later."""
+# Each error, and each reason of CANN, is compared with the whole table of known errors.
+MAX_COMPARED = 64
+MAX_REASON_LENGTH = 500
+MAX_DISTANCE_LINES = 2000
+"""Between an exception and a separate message of CANN that explains it."""
+
+_REJECTION = re.compile(r"(\S+ pid=\S+ )?vllm[\w ]*: error: ")
+_OF_DEVICE = re.compile(r"inner error|function error|error code|HCCL|\bACL|aclnn", re.IGNORECASE)
+_HAS_DETAIL_BELOW = re.compile(r":$|validation errors? for \w+$|^terminate called after|Segfault")
+_FRAME_OF_MESSAGE = re.compile(r"\(PID:\d+, Device|[-=*]{5}")
+_NOISE = re.compile(
+    # Places in the source of torch_npu and CANN.
+    r"^\[[EF]\d+ [^\]]*\] |(?<!\S)[\w()]+:\S+\.(?:ts|cpp):\d+ |\[(?:FUNC|FILE|LINE):[^\]]*\]|c10_npu::(?:acl::)?"
+    # Processes and times, which differ in each repetition of an error.
+    r"|\[PID: ?\d+\]|\d{4}-\d\d-\d\d-[\d:.]+|^\s*E\w9999(?=\[)"
+    r"|!{3,}|what\(\):|File \"<unknown>\", line 0,|\[type=\w+, input_value.*|, please check the stack.*"
+)
+
+
+def read_failure_output(path: Path, instance: str) -> list[str]:
+    """The last lines of an instance, and before them those around the first signs of its failure."""
+    deadline = time.monotonic() + MAX_SEARCH_S
+    reports = Counter[str]()
+    recent: deque[tuple[int, str]] = deque(maxlen=FOLLOWING_BLOCKS + 1)
+    kept: dict[int, str] = {}
+    precedes_mark = False
+    for age, block in enumerate(itertools.islice(read_blocks_backwards(path, instance), MAX_SEARCHED_BLOCKS)):
+        recent.append((age, block))
+        has_mark = any(mark in block for mark in FAILURE_MARKS)
+        if has_mark or precedes_mark or age == 0:
+            kept.update(recent)
+            kept = {key: kept[key] for key in (0, *sorted(kept)[-MAX_KEPT_BLOCKS:])}
+        precedes_mark = has_mark
+        reports.update(list_working_engines(block))
+        has_survived = STARTED_MARK in block or max(reports.values(), default=0) >= 2
+        if has_survived or time.monotonic() > deadline:
+            break
+    return [line for age in sorted(kept, reverse=True) for line in kept[age].splitlines()]
+
+
+def find_fatal_exception(output: list[str]) -> str:
+    """The error that has ended a process or a step of the engine. Empty if there is none."""
+    errors = list_errors(output)
+    first = _find_first_error(errors)
+    return _describe(first, errors) if first else ""
+
+
+def find_last_exception(output: list[str]) -> str:
+    """For a rank that answers with errors: the fatal exception, or else the one that it has logged last."""
+    errors = list_errors(output)
+    found = _find_first_error(errors) or next((e for e in reversed(errors) if _is_informative(e)), None)
+    return _describe(found, errors) if found else ""
+
+
+def find_root_cause(output: list[str], process_exit: ProcessExit) -> str:
+    """Why the server has exited: the error of the argument parser, the first error, or else its last message."""
+    if process_exit.signal in (signal.SIGKILL, signal.SIGTERM):
+        # No error has caused the exit, unless an engine had already failed.
+        return find_fatal_exception(output)
+    if rejection := next((line for line in output if _REJECTION.match(line)), ""):
+        return rejection
+    errors = list_errors(output)
+    if found := _find_first_error(errors, has_exited=True) or _find_other_error(errors):
+        return _describe(found, errors)
+    # The last message of a killed process does not explain its exit. torch_npu ends every failure with ERR99999.
+    messages = (line.strip() for line in reversed(output) if process_exit.code is not None)
+    return next((line for line in messages if line and not re.search("^---|ERR99999|TBE Subprocess", line)), "")
+
+
+def _find_first_error(errors: list[ErrorRecord], has_exited: bool = False) -> ErrorRecord | None:
+    fatal = [e for e in errors if e.kind is not Kind.LOGGED and _is_informative(e)]
+    has_headline = any(e.kind in (Kind.ENGINE, Kind.WORKER, Kind.STEP) and not _is_death(e) for e in fatal)
+    has_ended = has_exited or any(e.kind not in (Kind.LOGGED, Kind.UNCAUGHT) or _is_consequence(e) for e in errors)
+    # Programs also print tracebacks of exceptions that they catch.
+    fatal = [
+        e for e in fatal if e.kind is not Kind.UNCAUGHT or (has_ended and not has_headline and not e.has_continued)
+    ]
+    first = None
+    for error in fatal[:MAX_COMPARED]:
+        if error.is_late and (error.kind is Kind.DEATH or _is_victim(error)):
+            # A rank that ends loses its peers too.
+            continue
+        if first is None or _replaces(error, first):
+            first = error
+        if error.kind in (Kind.ENGINE, Kind.CRASH) and not _is_death(first):
+            break
+    return first
+
+
+def _replaces(later: ErrorRecord, first: ErrorRecord) -> bool:
+    """Whether the later error is the better explanation."""
+    if _is_death(first):
+        # The process that has ended may have been slower to write than the one that watches it.
+        return later.kind in (Kind.WORKER, Kind.STEP) and not _is_victim(later)
+    if first.kind is Kind.WORKER:
+        return later.kind is Kind.WORKER and _is_victim(first) and not _is_victim(later)
+    if first.kind is not Kind.STEP or _is_victim(later):
+        return False
+    if _is_victim(first) and later.kind is not Kind.ENGINE:
+        # The peer that a worker has lost may be a worker of the same rank.
+        return later.kind is not Kind.STEP or later.process != first.process
+    is_much_later = first.at_s is not None and later.at_s is not None and abs(later.at_s - first.at_s) > SURVIVED_S
+    return is_much_later and not _is_death(later)
+
+
+def _find_other_error(errors: list[ErrorRecord]) -> ErrorRecord | None:
+    """For an exit without a fatal error. Requests and transfers also fail while a rank works."""
+    consequences = [e for e in errors if _is_consequence(e)]
+    own = [e for e in errors if _is_informative(e)]
+    if consequences:
+        is_start = any("initialization failed" in e.exceptions[-1] for e in consequences)
+        own = [
+            e
+            for e in own
+            if (e.kind is Kind.UNCAUGHT and is_start) or ("EngineCore" in e.process and not e.has_continued)
+        ]
+    else:
+        own = [e for e in own if e.kind is Kind.UNCAUGHT] or [e for e in own if not e.has_continued]
+    return next(iter([*own[-1:], *consequences]), None)
+
+
+def _is_informative(error: ErrorRecord) -> bool:
+    return any(not is_consequence(text) for text in _list_exceptions(error))
+
+
+def _is_consequence(error: ErrorRecord) -> bool:
+    return bool(error.exceptions) and not _is_informative(error)
+
+
+def _is_death(error: ErrorRecord) -> bool:
+    return PROCESS_DIED.pattern.search(error.exceptions[-1]) is not None
+
+
+def _is_victim(error: ErrorRecord) -> bool:
+    return is_victim(name_error(_describe(error, [])))
+
+
+def _list_exceptions(error: ErrorRecord) -> list[str]:
+    """A caught exception without a message, such as the timeout of a queue, explains nothing."""
+    return [*(text for text in error.exceptions[:-1] if " " in text), *error.exceptions[-1:]]
+
+
+def _describe(error: ErrorRecord, others: list[ErrorRecord]) -> str:
+    """Example: "RuntimeError: ... error code is 207001; EL0004: Failed to allocate memory. (device 3)"."""
+    chain = [text for text in _list_exceptions(error) if not is_consequence(text)] or error.exceptions[-1:]
+    first = chain[0]
+    last = chain[-1]
+    notes = error.notes
+    if _HAS_DETAIL_BELOW.search(last):
+        last = f"{last} {next((note for note in notes if not _FRAME_OF_MESSAGE.search(note)), '')}"
+    text = _remove_noise(last)
+    if len(chain) > 1 and first.partition(" ")[2] not in last.partition(" ")[2]:
+        # The end of a long line is cut off.
+        is_root_first = find_known_error(first) and not find_known_error(last)
+        text = f"{_remove_noise(first)}; then {text}" if is_root_first else f"{text}; after {_remove_noise(first)}"
+    if _OF_DEVICE.search(text) and not _find_reason(text, notes) and (source := _find_reason_nearby(error, others)):
+        notes = [*source.notes, *notes]
+        codes = re.findall(r"error code is \d+", " ".join(source.exceptions))
+        text = "; ".join([text.rstrip(".:"), *(code for code in codes[:1] if code not in text)])
+    text = "; ".join(filter(None, (text, _find_reason(text, notes))))
+    device = re.search(r"\(PID:\d+, Device:(\d+)", " ".join(notes))
+    return truncate_text(f"{text} (device {device[1]})" if device else text)
+
+
+def _find_reason_nearby(error: ErrorRecord, others: list[ErrorRecord]) -> ErrorRecord | None:
+    """The nearest message that CANN has written outside of a log record."""
+    native = [e for e in others if e is not error and not e.place and e.process in ("", error.process)]
+    native = [e for e in native if abs(e.last_line - error.last_line) <= MAX_DISTANCE_LINES]
+    explaining = [e for e in native if any(map(find_cann_code, e.notes)) or "error code is" in "".join(e.exceptions)]
+    return min(explaining, key=lambda e: abs(e.last_line - error.last_line), default=None)
+
+
+def _find_reason(exception: str, notes: list[str]) -> str:
+    """CANN's most specific line. Its summary after `[Error]:` only translates the number."""
+    lines = [line for line in notes if find_cann_code(line) or "[FUNC:" in line or line.startswith("[Error]:")]
+    lines = [line for line in lines if not line.endswith("Inner Error!")][:MAX_COMPARED]
+    exception_order = _get_table_order(exception) if lines else 0
+
+    def get_order(line: str) -> tuple[int, bool, bool, bool, bool]:
+        order = min(exception_order, _get_table_order(line[:MAX_REASON_LENGTH]))
+        code = find_cann_code(line)
+        is_general = not code or code.endswith("9999")
+        return order, is_general, "errorStr:" not in line, not code, line.startswith("[Error]:")
+
+    best = min(lines, key=get_order, default="")
+    return _remove_noise(best.rpartition("errorStr:")[2].removeprefix("[Error]:"))
+
+
+def _get_table_order(text: str) -> int:
+    known = find_known_error(text)
+    return list(KNOWN_ERRORS).index(known.name) if known else len(KNOWN_ERRORS)
+
+
+def _remove_noise(text: str) -> str:
+    text = re.sub("The Inner error is reported as above.{0,80} operator name is", "inner error in operator", text)
+    return " ".join(_NOISE.sub("", text).split())

@@ -1,0 +1,69 @@
+"""Check PYTHONHASHSEED. Ranks with different seeds do not find each other's blocks in the external cache."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+
+from yrnode.config.arguments import merge_node_env
+from yrnode.config.cluster import Cluster
+from yrnode.config.layout import list_group_nodes
+from yrnode.preflight.finding import Finding, PreflightContext
+from yrnode.programs.vllm.spec import rank_spec
+
+NAME = "hash seed"
+HASH_SEED_VARIABLE = "PYTHONHASHSEED"
+
+
+def check_hash_seed(context: PreflightContext) -> list[Finding]:
+    cluster = context.host.cluster
+    return evaluate_hash_seeds([list_hash_seeds(cluster, groups) for groups in list_sharing_groups(cluster)])
+
+
+def list_sharing_groups(cluster: Cluster) -> list[list[str]]:
+    """Groups that share blocks in the external cache: those of one model, and prefill and decode groups of a pair."""
+    sets: list[list[str]] = []
+    for name, group in cluster.groups.items():
+        if group.kv_connector.ascend_store is None:
+            continue
+        matching = [names for names in sets if any(_share_blocks(cluster, name, other) for other in names)]
+        sets = [names for names in sets if names not in matching]
+        sets.append([*(other for names in matching for other in names), name])
+    return sets
+
+
+def _share_blocks(cluster: Cluster, first: str, second: str) -> bool:
+    a = cluster.groups[first]
+    b = cluster.groups[second]
+    return a.model == b.model or a.peer == second or b.peer == first
+
+
+def list_hash_seeds(cluster: Cluster, groups: Iterable[str]) -> dict[str, str]:
+    """The seed by group and node. Empty: unset, so that each process has another one."""
+    seeds = {}
+    for name in groups:
+        group = cluster.groups[name]
+        for node in list_group_nodes(group):
+            env = {HASH_SEED_VARIABLE: rank_spec.HASH_SEED, **merge_node_env(cluster, group, node)}
+            seeds[f"{name} on {node}"] = "" if HASH_SEED_VARIABLE in group.unset else env[HASH_SEED_VARIABLE]
+    # Other variables are only known on their host.
+    return {place: seed for place, seed in seeds.items() if "${" not in seed}
+
+
+def evaluate_hash_seeds(sets: Iterable[Mapping[str, str]]) -> list[Finding]:
+    """`sets`: for each set of groups that share blocks, their seeds."""
+    sets = [seeds for seeds in sets if seeds]
+    if not sets:
+        return [Finding.not_applicable(NAME, "no group uses the external cache")]
+    problems = []
+    for seeds in sets:
+        if random := [place for place, seed in seeds.items() if seed in ("", "random")]:
+            problems.append(f"{HASH_SEED_VARIABLE} is not fixed for {', '.join(random)}")
+        elif len(set(seeds.values())) > 1:
+            values = ", ".join(f"{seed} for {place}" for place, seed in seeds.items())
+            problems.append(f"{HASH_SEED_VARIABLE} is {values}")
+    needed = "one number for all ranks that share blocks"
+    advice = f"remove {HASH_SEED_VARIABLE} from env and unset: yrnode sets {rank_spec.HASH_SEED}"
+    values = " and ".join(dict.fromkeys(seed for seeds in sets for seed in seeds.values()))
+    return [Finding.blocker(NAME, problem, needed, advice) for problem in problems] or [
+        Finding.ok(NAME, f"{HASH_SEED_VARIABLE} is {values} for all ranks that share blocks")
+    ]

@@ -1,0 +1,135 @@
+"""Check the NPUs that the cluster file assigns to this node's ranks: they exist, are healthy, have free memory
+and a network link to the NPUs of other nodes.
+
+Unverified on hardware: the output of `hccn_tool` is parsed as in its public reference, `link status: UP`.
+"""
+
+from __future__ import annotations
+
+import re
+import shutil
+from collections.abc import Iterable, Mapping
+
+from yrnode.preflight.command import CommandResult, run_command, run_commands
+from yrnode.preflight.finding import UNVERIFIED_ON_HARDWARE, Finding, PreflightContext
+from yrnode.programs.vllm.preflight.npu_smi import NpuDevice, parse_npu_info
+
+NAME = "NPUs"
+TOOL = "npu-smi"
+LINKS = "NPU links"
+LINK_TOOL = "hccn_tool"
+TOOL_PATH = "/usr/local/sbin:/usr/local/bin:/usr/local/Ascend/driver/tools"
+_LINK_STATUS = re.compile(r"link status\s*:\s*(\w+)", re.IGNORECASE)
+
+
+def find_driver_tool(env: Mapping[str, str], name: str) -> str | None:
+    return shutil.which(name, path=f"{env.get('PATH', '')}:{TOOL_PATH}")
+
+
+def has_npus(context: PreflightContext) -> bool:
+    """Whether this host or container has NPUs."""
+    tool = find_driver_tool(context.host.engine_env, TOOL)
+    return tool is not None or any((context.root / "dev").glob("davinci[0-9]*"))
+
+
+def get_required_devices(context: PreflightContext) -> dict[int, float]:
+    """The share of its memory that a rank uses, by device. 0 for a device that only the worker uses."""
+    shares = dict.fromkeys(context.host.cluster.datasystem.remote_h2d, 0.0)
+    return shares | {device: share for spec in context.specs for device, share in spec.device_shares.items()}
+
+
+def check_npus(context: PreflightContext) -> list[Finding]:
+    if not has_npus(context):
+        return [Finding.not_applicable(NAME, f"no {TOOL} and no /dev/davinci*: ranks run without NPUs")]
+    required = get_required_devices(context)
+    path = find_driver_tool(context.host.engine_env, TOOL)
+    if not required:
+        return [Finding.not_applicable(NAME, "no rank on this node")]
+    if path is None:
+        advice = f"mount {TOOL} into the container, as in the deployment guide"
+        return [Finding.warning(NAME, f"/dev/davinci* without {TOOL}", f"{TOOL} to check them", advice)]
+    return evaluate_npus(run_command([path, "info"], context.host.engine_env), required, context.node_running)
+
+
+def evaluate_npus(result: CommandResult, required: Mapping[int, float], node_running: bool) -> list[Finding]:
+    """`required`: see `get_required_devices`. The memory is not checked while this node's own ranks use it."""
+    devices = parse_npu_info(result.output)
+    # The list of processes follows the last device, so a table without it may lack devices.
+    if not devices or "process" not in result.output.lower():
+        message = f"{TOOL} info: {result.error or ('incomplete table' if devices else 'unknown output')}"
+        return [Finding.warning(NAME, message, f"its table ({UNVERIFIED_ON_HARDWARE})", f"run {TOOL} info yourself")]
+    found = _find_missing_devices(devices, required)
+    for device in (devices[number] for number in sorted(required) if number in devices):
+        found += _evaluate_device(device, 0.0 if node_running else required[device.number])
+    names = ", ".join(sorted({device.name for device in devices.values() if device.number in required}))
+    memory = "" if node_running else ", their memory free"
+    return found or [Finding.ok(NAME, f"{len(required)} devices ({names}), healthy{memory}", UNVERIFIED_ON_HARDWARE)]
+
+
+def _find_missing_devices(devices: Mapping[int, NpuDevice], required: Mapping[int, float]) -> list[Finding]:
+    missing = required.keys() - devices.keys()
+    if not missing:
+        return []
+    message = f"{TOOL} shows devices {_format_numbers(devices)}, not {_format_numbers(missing)}"
+    needed = f"devices {_format_numbers(required)} ({UNVERIFIED_ON_HARDWARE})"
+    advice = "correct devices in the cluster file, or give the container these devices"
+    # A container may number its devices differently, so it only needs enough of them.
+    create = Finding.blocker if len(devices) < len(required) else Finding.warning
+    return [create(NAME, message, needed, advice)]
+
+
+def _evaluate_device(device: NpuDevice, share: float) -> list[Finding]:
+    found = []
+    if device.health != "OK":
+        create = Finding.warning if device.health == "Warning" else Finding.blocker
+        advice = f"see {TOOL} info -t health -i {device.card}, or do not use the device"
+        message = f"device {device.number} is {device.health}"
+        needed = f"health OK ({UNVERIFIED_ON_HARDWARE})"
+        found.append(create(NAME, message, needed, advice))
+    if device.lacks_memory(share):
+        users = ", ".join(device.processes) or "an unknown process"
+        message = f"device {device.number}: {device.used_mb} of {device.total_mb} MB used by {users}"
+        needed = f"{share:.0%} of its memory free ({UNVERIFIED_ON_HARDWARE})"
+        advice = "end the process; yrnode clean shows leftovers of earlier starts"
+        found.append(Finding.warning(NAME, message, needed, advice))
+    return found
+
+
+def _format_numbers(numbers: Iterable[int]) -> str:
+    return ", ".join(map(str, sorted(numbers)))
+
+
+def check_npu_links(context: PreflightContext) -> list[Finding]:
+    if not has_npus(context):
+        return [Finding.not_applicable(LINKS, "no NPUs")]
+    if len(context.host.cluster.nodes) == 1:
+        return [Finding.not_applicable(LINKS, "this is the only node")]
+    path = find_driver_tool(context.host.engine_env, LINK_TOOL)
+    devices = sorted(get_required_devices(context))
+    if path is None:
+        message = f"no {LINK_TOOL}"
+        needed = f"{LINK_TOOL} to check them"
+        return [Finding.warning(LINKS, message, needed, f"mount {LINK_TOOL} into the container")]
+    results = run_commands([build_link_command(path, device) for device in devices], context.host.engine_env)
+    return [evaluate_npu_links(dict(zip(devices, results, strict=True)))]
+
+
+def build_link_command(tool: str, device: int) -> list[str]:
+    return [tool, "-i", str(device), "-link", "-g"]
+
+
+def parse_link_status(text: str) -> str:
+    """UP, DOWN, or empty if the output is not understood."""
+    match = _LINK_STATUS.search(text)
+    return match[1].upper() if match else ""
+
+
+def evaluate_npu_links(results: Mapping[int, CommandResult]) -> Finding:
+    """`results`: by device."""
+    statuses = {n: parse_link_status(r.output) or r.error or "unknown output" for n, r in results.items()}
+    problems = {device: status for device, status in statuses.items() if status != "UP"}
+    if not problems:
+        return Finding.ok(LINKS, f"{len(statuses)} links up", UNVERIFIED_ON_HARDWARE)
+    message = ", ".join(f"device {device}: {status}" for device, status in problems.items())
+    advice = f"run {LINK_TOOL} -i {next(iter(problems))} -link -g, and check its cable and switch"
+    return Finding.warning(LINKS, message, f"link status UP ({UNVERIFIED_ON_HARDWARE})", advice)

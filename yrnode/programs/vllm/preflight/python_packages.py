@@ -1,0 +1,73 @@
+"""Check that the ranks' Python has vLLM, and a transformers that knows GLM-5 if a group serves that."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+from yrnode.model.spec import ComponentSpec
+from yrnode.preflight.finding import Finding, PreflightContext
+from yrnode.preflight.probe import PYTHON_PROBE, NoResult, Probe, run_probe
+from yrnode.programs.vllm.preflight import model_files
+from yrnode.programs.vllm.spec.vllm_python import find_python_command, group_by_installation
+
+PROBE = Probe(PYTHON_PROBE, "describe_packages")
+NAME = "ranks' Python"
+VLLM = "vllm"
+TRANSFORMERS = "transformers"
+FIRST_WITH_GLM5 = "5.2.0"
+
+
+@dataclass(frozen=True)
+class InstalledPackages:
+    """`model_types`: GLM-5's, if transformers has it."""
+
+    versions: Mapping[str, str | None]
+    model_types: Sequence[str] = ()
+
+
+def check_python_packages(context: PreflightContext) -> list[Finding]:
+    batches = group_by_installation(spec for spec in context.specs if spec.kind == "rank")
+    found = dict.fromkeys(finding for ranks in batches for finding in _check_installation(context, ranks))
+    return list(found) or [Finding.not_applicable(NAME, "no rank on this node")]
+
+
+def read_packages(rank: ComponentSpec) -> InstalledPackages | None:
+    """None if the Python of the rank's program is not known. Raises NoResult."""
+    python = find_python_command(rank.program, rank.env)
+    return InstalledPackages(**run_probe(PROBE, python, rank, model_types=[model_files.GLM5])) if python else None
+
+
+def _check_installation(context: PreflightContext, ranks: Sequence[ComponentSpec]) -> list[Finding]:
+    try:
+        installed = read_packages(ranks[0])
+    except NoResult as e:
+        return [Finding.warning(NAME, str(e), "the versions of its packages", "see bin.vllm, and run it yourself")]
+    if installed is None:
+        return [Finding.not_applicable(NAME, "bin.vllm is not a Python program")]
+    models = {Path(context.host.cluster.groups[rank.group or ""].model) for rank in ranks}
+    found = [_evaluate_vllm(installed, os.path.basename(ranks[0].program[-1]) == "vllm")]
+    if any(model_files.is_glm5(model_files.load_model_config(path)) for path in models if path.is_absolute()):
+        found.append(_evaluate_transformers(installed))
+    return found
+
+
+def _evaluate_vllm(installed: InstalledPackages, is_required: bool) -> Finding:
+    if version := installed.versions.get(VLLM):
+        return Finding.ok(VLLM, version)
+    if not is_required:
+        return Finding.not_applicable(VLLM, "bin.vllm is another program, and its Python has no vllm")
+    return Finding.warning(VLLM, "not installed", "an installed vllm", "install it beside bin.vllm")
+
+
+def _evaluate_transformers(installed: InstalledPackages) -> Finding:
+    version = installed.versions.get(TRANSFORMERS)
+    needed = f"one that has GLM-5, such as {FIRST_WITH_GLM5}"
+    advice = f"pip install transformers=={FIRST_WITH_GLM5} --no-deps --force-reinstall, in the ranks' Python"
+    if model_files.GLM5 in installed.model_types:
+        return Finding.ok(TRANSFORMERS, version or "unknown version", needed)
+    if not version:
+        return Finding.warning(TRANSFORMERS, "not installed", needed, advice)
+    return Finding.blocker(TRANSFORMERS, version, needed, advice)

@@ -1,0 +1,77 @@
+"""Report whether the installed vLLM accepts each group of this node: its flags, configuration and connectors."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from yrnode.config.group import Group
+from yrnode.model.flag_check import FlagResult
+from yrnode.model.redaction import shorten_text
+from yrnode.model.spec import ComponentSpec
+from yrnode.preflight.finding import Finding, PreflightContext
+from yrnode.programs.vllm.preflight.vllm_flags import PROBE, RankCheck, Stage, check_ranks
+from yrnode.programs.vllm.spec.vllm_python import VLLM_MODULE, find_module
+
+MAX_MESSAGE_LENGTH = 600
+DENSE_MODEL_ERROR = "Non-MoE models do not support external data parallel"
+
+
+def check_vllm_config(context: PreflightContext, announce: Callable[[str], None]) -> list[Finding]:
+    """`announce`: called with a line for the operator before the slow import."""
+    # The ranks of a group on one node differ only in their numbers, ports and devices.
+    first_ranks: dict[str, ComponentSpec] = {}
+    for spec in context.specs:
+        if spec.group:
+            first_ranks.setdefault(spec.group, spec)
+    ranks = list(first_ranks.values())
+    modules = {find_module(rank) for rank in ranks}
+    if modules == {""}:
+        return [
+            Finding.not_applicable(_name_finding(name), "bin.vllm is not vLLM's own program") for name in first_ranks
+        ]
+    if VLLM_MODULE in modules:
+        announce(
+            f"waiting for vLLM to check {', '.join(first_ranks)}: about 30 s, at most {PROBE.timeout_s:g} s; "
+            "--quick leaves this out"
+        )
+    checks = zip(first_ranks, check_ranks(ranks), strict=True)
+    return [evaluate_rank_check(name, context.host.cluster.groups[name], check) for name, check in checks]
+
+
+def evaluate_rank_check(name: str, group: Group, check: RankCheck) -> Finding:
+    finding = _name_finding(name)
+    stage = check.stage.name.lower()
+    detail = shorten_text(check.detail, MAX_MESSAGE_LENGTH)
+    if check.result is FlagResult.ACCEPTED:
+        accepted = "flags" if check.stage is Stage.FLAGS else "flags, configuration and connectors"
+        return Finding.ok(finding, f"vLLM accepts its {accepted}")
+    if check.result is FlagResult.REJECTED:
+        return Finding.blocker(
+            finding, f"vLLM rejects the {stage} of {name}: {detail}", "", _advise(name, group, check)
+        )
+    message = f"vLLM could not check the {stage} of {name}: {detail}"
+    if check.stage is Stage.CONFIGURATION and not group.model.startswith("/"):
+        return Finding.not_applicable(finding, message)
+    return Finding.warning(finding, message, "", "watch its first start with yrnode status")
+
+
+def _name_finding(group: str) -> str:
+    return f"vLLM for {group}"
+
+
+def _advise(name: str, group: Group, check: RankCheck) -> str:
+    mooncake = group.kv_connector.mooncake
+    if DENSE_MODEL_ERROR in check.detail:
+        return f"write mode: headless in groups.{name}, or one group with one rank for each replica"
+    if mooncake is not None and mooncake.module_path and _names_module(check.detail, mooncake.module_path):
+        return f"remove groups.{name}.kv_connector.mooncake.module_path: vllm-ascend registers its connectors itself"
+    if "ModuleNotFoundError" in check.detail:
+        return f"install that module for the Python of bin.vllm, or remove what names it from groups.{name}"
+    return f"correct groups.{name}; yrnode render shows its command line"
+
+
+def _names_module(error: str, module: str) -> bool:
+    """Python names the first part of a dotted name that is missing, and vLLM a module that lacks the class."""
+    parts = module.split(".")
+    missing = (f"No module named '{'.'.join(parts[: count + 1])}'" for count in range(len(parts)))
+    return f"not found in {module}" in error or any(text in error for text in missing)

@@ -1,0 +1,95 @@
+"""Let the installed vLLM check the command lines of ranks, without starting a server (see `vllm_probe.py`)."""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, replace
+from enum import IntEnum
+from pathlib import Path
+
+from yrnode.model.flag_check import FlagCheck, FlagResult
+from yrnode.model.redaction import Redactor, shorten_text
+from yrnode.model.spec import RPC_PORT_PLACEHOLDER, ComponentSpec
+from yrnode.preflight.probe import NoResult, Probe, list_variables, run_probe
+from yrnode.programs.known_secrets import list_spec_secrets
+from yrnode.programs.vllm.spec.vllm_python import UnknownProgram, find_python, group_by_installation
+
+PROBE = Probe(Path(__file__).with_name("vllm_probe.py"), "check_commands", timeout_s=240.0, imports_vllm=True)
+MAX_DETAIL_LENGTH = 200
+EXAMPLE_RPC_PORT = "29550"
+
+
+class Stage(IntEnum):
+    """The steps of the check, in their order."""
+
+    FLAGS = 1
+    CONFIGURATION = 2
+    CONNECTORS = 3
+
+
+@dataclass(frozen=True)
+class RankCheck:
+    """`stage`: the step that has given the result. `detail`: one line without secrets."""
+
+    result: FlagResult
+    stage: Stage
+    detail: str = ""
+
+
+def check_ranks(ranks: Sequence[ComponentSpec]) -> list[RankCheck]:
+    """The result for each rank. Blocks for up to the probe's time limit for each installation of vLLM."""
+    checks: dict[int, RankCheck] = {}
+    for batch in group_by_installation(ranks):
+        checks.update(zip(map(id, batch), _check_batch(batch), strict=True))
+    ordered = (checks[id(rank)] for rank in ranks)
+    return [replace(check, detail=_format_detail(check.detail, ranks)) for check in ordered]
+
+
+def check_flags(new: ComponentSpec, running: ComponentSpec | None) -> FlagCheck:
+    """The result for a rollout, for which it is enough that the parser accepts the flags and no later stage objects.
+
+    The command line of `running` is known to work. If it is rejected too, the probe differs from a real start from
+    that stage on, for example because a plug-in needs an NPU.
+    """
+    checks = check_ranks([running, new] if running else [new])
+    check = checks[-1]
+    if running and checks[0].result is FlagResult.REJECTED:
+        stage = checks[0].stage
+        if stage is Stage.FLAGS or (check.result is FlagResult.REJECTED and stage <= check.stage):
+            detail = f"vLLM rejects the running command line: {checks[0].detail}"
+            check = RankCheck(FlagResult.NOT_CHECKED, Stage.FLAGS, detail)
+    if check.result is FlagResult.NOT_CHECKED and check.stage > Stage.FLAGS:
+        return FlagCheck(FlagResult.ACCEPTED)
+    return FlagCheck(check.result, shorten_text(check.detail, MAX_DETAIL_LENGTH))
+
+
+def _check_batch(ranks: Sequence[ComponentSpec]) -> list[RankCheck]:
+    """Check ranks of one installation in one process, which starts with the variables that they have in common."""
+    first = ranks[0]
+    common = {name: value for name, value in first.env.items() if all(r.env.get(name) == value for r in ranks)}
+    commands = [{"words": _list_words(rank), "env": list_variables(rank)} for rank in ranks]
+    uid = first.account.uid if first.account else os.geteuid()
+    try:
+        python, module, _ = find_python(first)
+        results = run_probe(PROBE, python, replace(first, env=common), module=module, commands=commands, uid=uid)
+    except (NoResult, UnknownProgram, OSError) as e:
+        return [RankCheck(FlagResult.NOT_CHECKED, Stage.FLAGS, str(e))] * len(ranks)
+    return [RankCheck(FlagResult(result), Stage[stage.upper()], detail) for result, stage, detail in results]
+
+
+def _list_words(rank: ComponentSpec) -> list[str]:
+    return [EXAMPLE_RPC_PORT if word == RPC_PORT_PLACEHOLDER else word for word in rank.argv[len(rank.program) :]]
+
+
+def _format_detail(message: str, specs: Iterable[ComponentSpec]) -> str:
+    message = " ".join(Redactor(list_spec_secrets(specs))(message).split())
+    # JSON may contain secrets, which cannot be found if it is invalid.
+    message = re.sub(r"Value [{\[].* cannot be converted to .*", "the value is not valid JSON", message)
+    # The value of a misspelled --api-key is not known as a secret, so only the flags are kept.
+    start, marker, words = message.partition("unrecognized arguments: ")
+    if marker:
+        message = start + marker + (" ".join(re.findall(r"(?<!\S)--[\w.-]+", words)) or "a value without a flag")
+    # Pydantic appends a part of the input, in which a secret is no longer recognized.
+    return message.partition(" [type=")[0]

@@ -1,0 +1,132 @@
+"""Check that vllm-ascend has a yuanrong backend that can start, and that the datasystem's SDK has what it uses.
+
+vLLM creates the backend only after it has loaded the weights.
+"""
+
+from __future__ import annotations
+
+import re
+import shlex
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from itertools import pairwise
+
+from yrnode.config.npu_copy import REMOTE_H2D
+from yrnode.model.spec import ComponentSpec
+from yrnode.policy.ranks.kv_connectors import KV_TRANSFER_FLAG
+from yrnode.preflight.finding import Finding, PreflightContext
+from yrnode.preflight.probe import PYTHON_PROBE, NoResult, Probe, run_probe
+from yrnode.programs.vllm.preflight import backend_source, npus
+from yrnode.programs.vllm.spec.vllm_python import FAKE_MODULE, find_module, find_python_command, group_by_installation
+
+PROBE = Probe(PYTHON_PROBE, "describe_backend")
+ASCEND = "vllm-ascend"
+SDK = "yr.datasystem"
+PAIR = "vllm-ascend with datasystem"
+SDK_DISTRIBUTION = "openyuanrong-datasystem"
+CONSTRUCTOR = "def __init__(self, parallel_config: ParallelConfig):"
+CURED_CONSTRUCTOR = "def __init__(self, parallel_config: ParallelConfig, lazy_init: bool = False):"
+"""The argument only allows a backend to connect later, so it can be ignored."""
+GUIDE_PATCHES = "0001-Implement-yuanrong-backend.patch and the others for this release"
+_BACKEND_SETTING = re.compile(r'"backend"\s*:\s*"yuanrong"', re.IGNORECASE)
+_EFFECTS = {
+    "__init__": "every engine fails at its start",
+    "exists": "every lookup in the cache fails",
+    "get": "every read of the cache fails",
+    "put": "every write to the cache fails",
+}
+"""By method of the backend. Its other methods use the SDK only with Remote H2D, and not on every NPU."""
+
+
+@dataclass(frozen=True)
+class InstalledBackend:
+    """`package`: the directory of vllm_ascend. `file`: of the backend. Both are empty if they are missing.
+    `sdk_error`: why the SDK cannot be imported. `client`: see `backend_source.list_missing_features`."""
+
+    versions: Mapping[str, str | None] = field(default_factory=dict)
+    package: str = ""
+    file: str = ""
+    source: str = ""
+    caller_source: str = ""
+    sdk_error: str = ""
+    client: Mapping[str, Sequence[str] | None] = field(default_factory=dict)
+
+
+def check_yuanrong_backend(context: PreflightContext) -> list[Finding]:
+    ranks = [spec for spec in context.specs if spec.kind == "rank" and _uses_backend(spec.argv)]
+    found = (f for batch in group_by_installation(ranks) for f in _check_installation(batch, npus.has_npus(context)))
+    return list(dict.fromkeys(found))
+
+
+def check_backend_before_start(context: PreflightContext) -> list[Finding]:
+    """The same, without the delay for the fake vLLM, which has no backend."""
+    ranks = [spec for spec in context.specs if spec.kind == "rank" and find_module(spec) != FAKE_MODULE]
+    return check_yuanrong_backend(replace(context, specs=ranks))
+
+
+def _uses_backend(argv: Sequence[str]) -> bool:
+    return any(flag == KV_TRANSFER_FLAG and _BACKEND_SETTING.search(value) for flag, value in pairwise(argv))
+
+
+def _check_installation(ranks: Sequence[ComponentSpec], has_npus: bool) -> list[Finding]:
+    python = find_python_command(ranks[0].program, ranks[0].env)
+    if not python:
+        return [Finding.not_applicable(ASCEND, "the Python of bin.vllm is not known")]
+    remote_h2d = any(rank.env.get(REMOTE_H2D) == "1" for rank in ranks)
+    try:
+        installed = InstalledBackend(**run_probe(PROBE, python, ranks[0]))
+        return [
+            _evaluate_ascend(installed, has_npus),
+            _evaluate_sdk(installed),
+            *_evaluate_pair(installed, remote_h2d),
+        ]
+    except (NoResult, SyntaxError) as e:
+        advice = f"run yourself: {shlex.join(python)} -c 'import {SDK}'"
+        return [Finding.warning(ASCEND, f"its yuanrong backend could not be checked: {e}", "", advice)]
+
+
+def _evaluate_ascend(installed: InstalledBackend, has_npus: bool) -> Finding:
+    version = installed.versions.get(ASCEND) or "unknown version"
+    if not installed.package:
+        if not has_npus:
+            return Finding.not_applicable(ASCEND, "no NPU and no vllm-ascend")
+        return Finding.warning(ASCEND, "not installed", ASCEND, "install it, or name the right program as bin.vllm")
+    if not installed.file:
+        advice = (
+            f"install vllm-ascend 0.23 or later and run yrnode check again; or get {GUIDE_PATCHES} from "
+            f"openYuanrong's deployment guide, and apply them with git am to the source of {installed.package}"
+        )
+        return Finding.blocker(ASCEND, f"{version}: no yuanrong backend", "yuanrong_backend.py in it", advice)
+    rejected = backend_source.list_rejected_keywords(installed.caller_source, installed.source)
+    if not rejected:
+        return Finding.ok(ASCEND, f"{version}, with the yuanrong backend")
+    error = f"{backend_source.BACKEND_CLASS}.__init__() got an unexpected keyword argument '{rejected[0]}'"
+    message = f"{version}: every engine fails after it has loaded the weights: {error}"
+    needed = "a yuanrong backend that takes the arguments of its caller"
+    if rejected != ["lazy_init"] or CONSTRUCTOR not in installed.source:
+        return Finding.blocker(ASCEND, message, needed, f"correct {installed.file}, or install another vllm-ascend")
+    command = shlex.join(["sed", "-i", f"s/{CONSTRUCTOR}/{CURED_CONSTRUCTOR}/", installed.file])
+    return replace(Finding.blocker(ASCEND, message, needed, f"run: {command}"), command=command)
+
+
+def _evaluate_sdk(installed: InstalledBackend) -> Finding:
+    needed = "it can be imported"
+    if installed.sdk_error:
+        return Finding.blocker(
+            SDK, installed.sdk_error, needed, f"pip install {SDK_DISTRIBUTION} into the ranks' Python"
+        )
+    return Finding.ok(SDK, installed.versions.get(SDK_DISTRIBUTION) or "unknown version", needed)
+
+
+def _evaluate_pair(installed: InstalledBackend, remote_h2d: bool) -> Iterator[Finding]:
+    missing = backend_source.list_missing_features(installed.source, installed.client) if installed.client else []
+    certain = [feature for feature in missing if feature.user in _EFFECTS]
+    if not certain and not (missing and remote_h2d):
+        return
+    names = ", ".join(dict.fromkeys(feature.name for feature in certain or missing))
+    effect = _EFFECTS[certain[0].user] if certain else "Remote H2D may fail"
+    ascend = installed.versions.get(ASCEND) or "of unknown version"
+    sdk = installed.versions.get(SDK_DISTRIBUTION) or "of unknown version"
+    message = f"vllm-ascend {ascend} uses {names}, which datasystem {sdk} does not have: {effect}"
+    advice = "install such a datasystem for ranks and workers, or change vllm-ascend"
+    yield (Finding.blocker if certain else Finding.warning)(PAIR, message, f"a datasystem with {names}", advice)

@@ -1,0 +1,57 @@
+"""The checks of a rank for wrong and slow answers. By default they restart nothing."""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Iterator, Mapping
+from functools import partial
+from typing import Any
+
+from yrnode.config import layout
+from yrnode.config.cluster import Cluster
+from yrnode.config.kv_connectors import KV_TRANSFER_KEY
+from yrnode.model.spec import SWITCHED_OFF, CheckSpec, ComponentSpec
+from yrnode.programs.check_settings import switch_off
+
+MIN_PERIOD_S = 30.0
+TIMEOUT_S = 30.0
+DEFAULT_BLOCK_SIZE = 128
+
+
+def build_answer_checks(
+    cluster: Cluster, spec: ComponentSpec, args: Mapping[str, Any], canary: CheckSpec, block_size: int
+) -> Iterator[CheckSpec]:
+    """`canary`: it has the address of the rank. `block_size`: 0 for the default."""
+    name = canary.params["group"]
+    group = cluster.groups[name]
+    replicas = layout.build_router_layout(cluster).replicas
+    size = layout.get_data_parallel_size(group)
+    has_own_servers = group.mode == "external"
+    is_prefill = group.role == "producer" or "kv_producer" in str(args.get(KV_TRANSFER_KEY))
+    params = {**canary.params, "is_prefill": is_prefill}
+    role = " (decode)" if params["is_decode"] else " (prefill)" if is_prefill else ""
+    servers = {server.name: server.node for server in layout.list_group_servers(name, group)}
+    node = servers[spec.name]
+    nodes = list(servers.values())
+    answers = {
+        "weights": group.model + role,
+        "block_size": block_size or DEFAULT_BLOCK_SIZE,
+        "nodes": len(layout.list_group_nodes(group)) if has_own_servers else 1,
+        "shares_cache": spec.uses_external_cache and (nodes.count(node) if has_own_servers else size) > 1,
+    }
+    speed = {
+        "command": hashlib.sha256(repr(spec.argv).encode()).hexdigest()[:12],
+        "replicas": tuple(other for other in replicas if other != name and name in replicas),
+    }
+    # In lockstep each probe delays all ranks, so a large group gets one a second.
+    report = partial(CheckSpec, period_s=max(MIN_PERIOD_S, size), timeout_s=TIMEOUT_S, failure_threshold=1)
+    report = partial(report, triggers_restart=False, depends_on=("canary",))
+    can_be_tested = canary.kind != SWITCHED_OFF and not params.get("is_encoder")
+    for check in (
+        report("answers", "answers", needs_corroboration=True, params=params | answers),
+        report("speed", "speed", params=params | speed),
+        report("template", "chat-template", params=params | {"ranks": ()}),
+    ):
+        yield (
+            check if can_be_tested else switch_off(check, canary.params.get("reason", "an encoder gives no answers"))
+        )

@@ -1,0 +1,81 @@
+"""Collect the settings that determine a group's blocks in the external cache, however the file spells them."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+from yrnode.config import layout
+from yrnode.config.arguments import merge_node_args, merge_node_env
+from yrnode.config.cluster import Cluster
+from yrnode.config.group import Group
+from yrnode.config.kv_connectors import KV_TRANSFER_KEY
+from yrnode.host.environment import expand_variables
+from yrnode.model.layout import BlockFormat
+from yrnode.programs.vllm.spec import block_settings
+from yrnode.programs.vllm.spec.kv_connectors import build_transfer_config
+from yrnode.programs.vllm.spec.rank_spec import HASH_SEED
+from yrnode.programs.vllm.spec.vllm_arguments import parse_flags
+
+_STORE = "ascend_store"
+_STORE_CONNECTORS = ("AscendStoreConnector", "MooncakeConnectorStoreV1")
+_FAKE_VLLM_PREFIX = "fake-"
+
+
+def compute_block_format(cluster: Cluster, group: Group) -> BlockFormat:
+    """Empty if no rank reads or writes blocks. Nodes with equal settings count once, so their number is harmless."""
+    nodes = [found for node in layout.list_group_nodes(group) if (found := _select_settings(cluster, group, node))]
+    names = {name for settings in nodes for name in settings}
+    return {name: frozenset(settings.get(name, "") for settings in nodes) for name in names}
+
+
+def _select_settings(cluster: Cluster, group: Group, node: str) -> dict[str, str]:
+    flags = parse_flags(merge_node_args(group, node))
+    transfer = flags.pop(KV_TRANSFER_KEY, None) or build_transfer_config(cluster, group, 0)
+    stores = list(_list_store_settings(transfer))
+    may_have_store_in_file = "config" in flags and not transfer and cluster.datasystem.enabled
+    if not stores and not may_have_store_in_file:
+        return {}
+    # The cluster file rejects any value but that of `tensor_parallel`.
+    flags.pop("tensor-parallel-size", None)
+    settings = {"model": group.model, "tensor_parallel": str(group.tensor_parallel)}
+    for name, value in (*flags.items(), *((_STORE, store) for store in stores)):
+        settings.update(_list_harmful_values(name, value))
+    return settings | _select_variables(cluster, group, node)
+
+
+def _list_store_settings(connector: Any) -> Iterator[Mapping[str, Any]]:
+    """Yield the `kv_connector_extra_config` of each store that reads or writes. A decode rank's does neither."""
+    if not isinstance(connector, dict):
+        return
+    extra = connector.get("kv_connector_extra_config")
+    extra = extra if isinstance(extra, dict) else {}
+    is_idle = connector.get("kv_role") == "kv_consumer"
+    is_idle = is_idle and not extra.get("consumer_is_to_load") and not extra.get("consumer_is_to_put")
+    if connector.get("kv_connector") in _STORE_CONNECTORS and not is_idle:
+        yield extra
+    parts = extra.get("connectors")
+    for part in parts if isinstance(parts, list) else ():
+        yield from _list_store_settings(part)
+
+
+def _list_harmful_values(flag: str, value: Any) -> Iterator[tuple[str, str]]:
+    if flag.removeprefix("no-") in block_settings.HARMLESS_FLAGS or flag.startswith(_FAKE_VLLM_PREFIX):
+        return
+    if isinstance(value, dict):
+        for key in value.keys() - block_settings.HARMLESS_KEYS.get(flag, frozenset()):
+            yield f"{flag}.{key}", json.dumps(value[key], sort_keys=True)
+    elif str(value) != block_settings.DEFAULTS.get(flag):
+        yield flag, json.dumps(value)
+
+
+def _select_variables(cluster: Cluster, group: Group, node: str) -> dict[str, str]:
+    env = expand_variables(merge_node_env(cluster, group, node), {"PYTHONHASHSEED": HASH_SEED})
+    return {name: value for name, value in env.items() if _is_harmful_variable(name) and name not in group.unset}
+
+
+def _is_harmful_variable(name: str) -> bool:
+    if name.startswith(block_settings.ASCEND_PREFIX):
+        return name not in block_settings.HARMLESS_ASCEND_VARIABLES
+    return name in block_settings.HARMFUL_VARIABLES

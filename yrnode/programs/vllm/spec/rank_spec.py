@@ -1,0 +1,330 @@
+"""The vLLM ranks of this node: their command lines, their checks, and why they exited."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from dataclasses import replace
+from functools import partial
+from typing import Any
+
+from yrnode.config import layout
+from yrnode.config.arguments import format_arguments, merge_node_args, merge_node_env
+from yrnode.config.cluster import Cluster
+from yrnode.config.fields import to_json
+from yrnode.config.first_defaults import FIRST_MODULE_PATH
+from yrnode.config.group import Group
+from yrnode.config.layout import Server
+from yrnode.host import environment, inherited_variables, proxy_variables
+from yrnode.host.account import build_login_variables, find_account
+from yrnode.host.host import Host
+from yrnode.model.cause import Cause, Reason
+from yrnode.model.lifecycle import Tier
+from yrnode.model.routing import Backend
+from yrnode.model.spec import RPC_PORT_PLACEHOLDER, CheckSpec, ComponentSpec, EarlierCommand, RequiredPort
+from yrnode.model.versions import COMMAND_CHANGES, SECOND_VERSION
+from yrnode.model.weights import WeightSource
+from yrnode.policy.ranks.error_causes import classify_rank_error
+from yrnode.policy.ranks.kv_connectors import has_store, uses_external_cache
+from yrnode.process.exit import ProcessExit
+from yrnode.programs.base.exit_causes import create_exit_cause
+from yrnode.programs.check_settings import get_router_test_period_s, switch_off
+from yrnode.programs.vllm.client.completion import LONG_PROMPT_WORDS, ModelServer, create_server
+from yrnode.programs.vllm.client.handshake import NO_HANDSHAKE
+from yrnode.programs.vllm.client.verification import RankTarget
+from yrnode.programs.vllm.logs.engine_errors import find_root_cause
+from yrnode.programs.vllm.spec import datasystem_client, decode_ranks, kv_connectors
+from yrnode.programs.vllm.spec.answer_checks import build_answer_checks
+from yrnode.programs.vllm.spec.network import build_network_variables
+from yrnode.programs.vllm.spec.vllm_arguments import parse_flags
+
+SHUTDOWN_TIMEOUT_S = 10
+DEFAULT_MEMORY_SHARE = 0.9
+"""vLLM's default of `gpu-memory-utilization`."""
+HASH_SEED = "0"
+"""The same for all ranks, so that they compute the same keys for cached blocks."""
+STALL_TIMEOUT_S = 180.0
+"""An engine that uses CPU without progress may be compiling for this long."""
+ABORT_TIMEOUT_S = 480
+"""vLLM's default for how long prefill keeps the blocks that no decode rank fetches."""
+DEFAULT_SEATS = 128
+"""The lowest of vLLM's defaults for `max-num-seqs`."""
+# Between them, an idle group gets one canary a second.
+MIN_CANARY_PERIOD_S = 5.0
+MAX_CANARY_PERIOD_S = 30.0
+
+
+def build_rank_specs(host: Host) -> list[ComponentSpec]:
+    return [
+        _build_spec(host, server, group)
+        for name, group in host.cluster.groups.items()
+        for server in layout.list_group_servers(name, group, host.node)
+    ]
+
+
+def _build_spec(host: Host, server: Server, group: Group) -> ComponentSpec:
+    cluster = host.cluster
+    name = server.name
+    program = environment.find_program(cluster.bin.vllm, host.engine_env)
+    args = _merge_arguments(host, server, group)
+    argv = (*program, "serve", group.model, *format_arguments(args))
+    stack_dir = None if "watchdog-config" in args else host.get_working_dir(name) / "stacks"
+    # `false` removes a flag, so nothing else may be derived from it.
+    args = {flag: value for flag, value in args.items() if value is not False}
+    env = _build_environment(host, server, group, program)
+    run_dir = host.get_run_dir(name)
+    # A headless server has no port. The head of its group answers for it.
+    head = server if server.port is not None else layout.list_group_servers(server.group, group)[0]
+    reads_ahead = cluster.restarts.read_ahead and group.model.startswith("/")
+    spec = ComponentSpec(
+        name,
+        "rank",
+        Tier.ENGINE,
+        argv,
+        env,
+        host.get_working_dir(name),
+        host.get_log_file(name),
+        group=server.group,
+        rank=server.first_rank,
+        unset_env=group.unset,
+        uses_external_cache=uses_external_cache(argv),
+        needs_worker=has_store(argv) or "DS_WORKER_ADDR" in env,
+        program_length=len(program),
+        standby=group.standby,
+        start_timeout_s=group.start_timeout,
+        stop_grace_s=_get_number(args, "shutdown-timeout", SHUTDOWN_TIMEOUT_S) + 10.0,
+        required_ports=tuple(_list_required_ports(host, server, group, args)),
+        device_shares=dict.fromkeys(server.devices, _get_memory_share(args)),
+        weights=WeightSource(group.model, str(args.get("load-format", "auto"))) if reads_ahead else None,
+        compile_dir=cluster.restarts.compile_dir or host.directories.state_dir / "compiled",
+        created_dirs=(run_dir,),
+        stale_paths=(run_dir,),
+        api_socket=layout.get_server_socket(cluster, server),
+        files=datasystem_client.build_client_files(host, name, env) if group.kv_connector.ascend_store else {},
+        url=layout.get_server_url(cluster, head),
+        account=find_account(group.user),
+        stack_dir=stack_dir,
+        earlier_commands=tuple(_build_earlier_commands(host, server, group, program)),
+    )
+    return replace(spec, checks=tuple(_build_checks(host, server, group, args, spec)))
+
+
+def _build_earlier_commands(
+    host: Host, server: Server, group: Group, program: tuple[str, ...]
+) -> Iterator[EarlierCommand]:
+    """While a node of the group runs an earlier yrnode, all its ranks start as that one starts them."""
+    for at, version in enumerate(COMMAND_CHANGES):
+        earlier = replace(host, left_out=COMMAND_CHANGES[at:])
+        argv = (*program, "serve", group.model, *format_arguments(_merge_arguments(earlier, server, group)))
+        yield EarlierCommand(version, argv, _build_environment(earlier, server, group, program))
+
+
+def _merge_arguments(host: Host, server: Server, group: Group) -> dict[str, Any]:
+    args = {**_derive_arguments(host, server, group), **merge_node_args(group, host.node)}
+    if server.port is None:
+        # The setting is for the head of the group. vLLM rejects it together with --headless.
+        args.pop("api-server-count", None)
+    return args
+
+
+def _build_environment(host: Host, server: Server, group: Group, program: tuple[str, ...]) -> dict[str, str]:
+    env = {
+        **build_network_variables(host, server.group),
+        **host.engine_env,
+        **build_login_variables(find_account(group.user), host.get_working_dir(server.name)),
+        "PYTHONHASHSEED": HASH_SEED,
+        "ASCEND_RT_VISIBLE_DEVICES": ",".join(map(str, server.devices)),
+        "VLLM_RPC_BASE_PATH": str(host.get_run_dir(server.name)),
+        # Otherwise vLLM's process titles overwrite the environment, which contains yrnode's mark.
+        "SPT_NOENV": "1",
+        **(datasystem_client.build_client_variables(host, server.name) if group.kv_connector.ascend_store else {}),
+    }
+    env = environment.prepend_program_dir(env, program)
+    env = environment.expand_variables(merge_node_env(host.cluster, group, host.node), env)
+    env = proxy_variables.bypass_proxies(host.cluster, env)
+    env = {name: value for name, value in env.items() if name not in group.unset}
+    inherited_variables.reject_service_link(host, server.group, env)
+    return env
+
+
+def _list_required_ports(host: Host, server: Server, group: Group, args: Mapping[str, Any]) -> Iterator[RequiredPort]:
+    if server.port is not None:
+        if "uds" not in args:
+            yield RequiredPort(str(args.get("host", host.address)), server.port, f"groups.{server.group}.port")
+        if group.rpc_port is not None and server.first_rank == 0 and layout.get_data_parallel_size(group) > 1:
+            # Rank 0 listens on it while the group starts.
+            yield RequiredPort(host.address, group.rpc_port, f"groups.{server.group}.rpc_port")
+
+
+def _derive_arguments(host: Host, server: Server, group: Group) -> dict[str, Any]:
+    """The arguments that follow from the cluster file. The `args` of the group override them."""
+    args: dict[str, Any] = {"tensor-parallel-size": str(group.tensor_parallel)}
+    args["shutdown-timeout"] = str(SHUTDOWN_TIMEOUT_S)
+    if server.port is None:
+        args["headless"] = True
+    else:
+        # Several nodes on one host use the same port, each on its own loopback address.
+        address = host.address if host.address.startswith("127.") else "0.0.0.0"  # noqa: S104  as in the guides
+        args |= {"host": address, "port": str(server.port), "enable-server-load-tracking": True}
+    if SECOND_VERSION not in host.left_out:
+        args["enable-mfu-metrics"] = True
+    size = layout.get_data_parallel_size(group)
+    if size > 1:
+        args |= {
+            "data-parallel-size": str(size),
+            "data-parallel-address": layout.get_head_address(host.cluster, group),
+            "data-parallel-rpc-port": str(group.rpc_port) if group.rpc_port else RPC_PORT_PLACEHOLDER,
+        }
+        if group.mode == "external":
+            args["data-parallel-rank"] = str(server.first_rank)
+        else:
+            args["data-parallel-size-local"] = str(server.rank_count)
+            is_head = server.port is not None
+            args |= {"api-server-count": "1"} if is_head else {"data-parallel-start-rank": str(server.first_rank)}
+    module_path = FIRST_MODULE_PATH if SECOND_VERSION in host.left_out else None
+    transfer = kv_connectors.build_transfer_config(host.cluster, group, server.first_rank, module_path)
+    return args if transfer is None else {**args, "kv-transfer-config": to_json(transfer)}
+
+
+def _build_checks(
+    host: Host, server: Server, group: Group, args: Mapping[str, Any], spec: ComponentSpec
+) -> Iterator[CheckSpec]:
+    is_head = server.port is not None
+    url = spec.url
+    own_settings = get_served_name(group, args), get_api_key(args, spec.env)
+    model, key = own_settings if is_head else get_request_settings(host, group)
+    ranks = list_engine_ranks(server, group)
+    by_rank = {"ranks": ranks} if ranks else {}
+    # A headless server sends canaries to its engines, through the head, only while it starts and when one of them
+    # seems to have stopped.
+    prompts = {"url": url, "model": model, "key": key, "group": server.group, "idle": is_head, **by_rank}
+    prompts["stack_dir"] = str(spec.stack_dir or "")
+    is_decode = decode_ranks.is_decode_group(group)
+    prompts |= {"is_decode": is_decode, "is_encoder": is_encoder_group(group)}
+    # Several API servers count their requests separately. A head without the flag has one server for each rank.
+    has_one_server = str(args.get("api-server-count", 0 if ranks else 1)) == "1"
+    tracks_load = has_one_server and "enable-server-load-tracking" in args
+    load = {"url": url, "load": tracks_load, "stall_timeout_s": STALL_TIMEOUT_S, **by_rank}
+    load |= {"group": server.group, "kv_source": decode_ranks.find_prefill_group(host.cluster, server.group)}
+    load["kv_targets"] = decode_ranks.list_decode_groups(host.cluster, server.group)
+    # Each request to a prefill rank has a single token, as the router's test has.
+    if server.group in layout.list_router_groups(host.cluster) and not load["kv_targets"]:
+        load["router_period_s"] = get_router_test_period_s(host.cluster)
+    load["seats"] = _get_seats(args, spec.env)
+    load["abort_timeout_s"] = _get_number(spec.env, "VLLM_MOONCAKE_ABORT_REQUEST_TIMEOUT", 0) or ABORT_TIMEOUT_S
+    # All ranks of a group wait for the slowest one, which may run on another node.
+    size = layout.get_data_parallel_size(group)
+    alone = size == 1 or set(layout.list_group_nodes(group)) == {host.node}
+    # None of these signals is reliable alone. `policy.ranks.delivery` combines them.
+    signal = partial(CheckSpec, failure_threshold=1, needs_corroboration=True)
+    test = partial(CheckSpec, period_s=30.0, timeout_s=10.0, failure_threshold=2, gate=True, needs_corroboration=True)
+    log = {"log_file": str(spec.log_file)}
+    yield signal("processes", "engine-processes", 0.5, 1.0, needs_corroboration=False, host_only=True, params=log)
+    health = {"url": f"{url}/health"}
+    yield signal("health", "http", 5.0, 5.0, failure_threshold=3, gate=True, runs_when_ready=is_head, params=health)
+    yield signal("engine", "engine-cpu", 1.0, 1.0, host_only=True, params={"alone": alone, **by_rank})
+    if is_head:
+        yield signal("progress", "engine-progress", 2.0, 5.0, depends_on=("health",), params=load)
+        generate = signal("generate", "health-generate", 30.0, 25.0, failure_threshold=2, params={"url": url})
+        yield replace(generate, depends_on=("canary",))
+    if "enable-sleep-mode" in args or spec.env.get("VLLM_SERVER_DEV_MODE", "0") != "0":
+        sleep = {"url": url, "group": server.group, **by_rank}
+        yield CheckSpec("sleep", "sleep", 1.0, 5.0, triggers_restart=False, depends_on=("health",), params=sleep)
+    canary = test("canary", "decode-canary" if is_decode else "canary", depends_on=("health",), params=prompts)
+    canary = replace(canary, period_s=min(max(MIN_CANARY_PERIOD_S, size), MAX_CANARY_PERIOD_S))
+    can_be_tested = not is_decode or decode_ranks.find_handshake_group(host.cluster, server.group)
+    canary = canary if can_be_tested else switch_off(canary, NO_HANDSHAKE)
+    yield canary
+    if is_head and spec.uses_external_cache:
+        # A canary is too short to retrieve anything from the external cache. Each word is at least one token.
+        params = {**prompts, "words": max(LONG_PROMPT_WORDS, 3 * _get_number(args, "block-size", 0))}
+        cache = test("cache", "cache-retrieval", depends_on=("canary",), gate_period_s=0.1, params=params)
+        yield switch_off(cache, "a decode rank must not get a prompt") if is_decode else cache
+    if is_head:
+        yield from build_answer_checks(host.cluster, spec, args, canary, _get_number(args, "block-size", 0))
+
+
+def _get_seats(args: Mapping[str, Any], env: Mapping[str, str]) -> int:
+    """With how many running requests a rank may keep the others from admitting any."""
+    by_variable = env.get("VLLM_ASCEND_BALANCE_SCHEDULING", "0") != "0"
+    if by_variable or "balance_scheduling" in str(args.get("additional-config")):
+        return 1
+    return _get_number(args, "max-num-seqs", 0) or DEFAULT_SEATS
+
+
+def list_engine_ranks(server: Server, group: Group) -> tuple[int, ...]:
+    """The ranks that requests through a head must name: all of the group for the head, its own for a headless server.
+    Empty if every rank has an API server."""
+    size = layout.get_data_parallel_size(group)
+    if group.mode == "external" or size == 1:
+        return ()
+    own = range(server.first_rank, server.first_rank + server.rank_count)
+    return tuple(range(size) if server.port is not None else own)
+
+
+def create_rank_target(spec: ComponentSpec) -> RankTarget:
+    """The rank as the functional checks need it."""
+    canary = next(check.params for check in spec.checks if check.name == "canary")
+    words = next((check.params["words"] for check in spec.checks if check.name == "cache"), LONG_PROMPT_WORDS)
+    return RankTarget(spec.name, spec.group or "", create_server(canary), spec.uses_external_cache, words)
+
+
+def create_model_server(cluster: Cluster, backend: Backend) -> ModelServer:
+    """A server on any node. Its key is empty if only that node knows it, from a script of `env_from`."""
+    group = cluster.groups[backend.group]
+    args = merge_node_args(group, backend.node)
+    env = merge_node_env(cluster, group, backend.node)
+    key = get_api_key(args, {name: value for name, value in env.items() if "$" not in value})
+    return ModelServer(backend.url, get_served_name(group, args), key, is_encoder=is_encoder_group(group))
+
+
+def is_encoder_group(group: Group) -> bool:
+    """Whether its ranks run only the encoder of a multimodal model."""
+    flags = parse_flags(merge_node_args(group, layout.get_head_node(group)))
+    transfer = flags.get("ec-transfer-config")
+    return "mm-encoder-only" in flags or (isinstance(transfer, dict) and transfer.get("ec_role") == "ec_producer")
+
+
+def get_request_settings(host: Host, group: Group) -> tuple[str, str]:
+    """The model's name and the API key for requests to the head of the group."""
+    head = layout.get_head_node(group)
+    args = merge_node_args(group, head)
+    return get_served_name(group, args), get_api_key(args, merge_node_env(host.cluster, group, head))
+
+
+def get_served_name(group: Group, args: Mapping[str, Any]) -> str:
+    """The model's name in requests: the first served name, else the model as given."""
+    return _get_first(args.get("served-model-name", group.model))
+
+
+def get_api_key(args: Mapping[str, Any], env: Mapping[str, str]) -> str:
+    """The key that requests need, or an empty string."""
+    return _get_first(args.get("api-key", env.get("VLLM_API_KEY", "")))
+
+
+def _get_memory_share(args: Mapping[str, Any]) -> float:
+    try:
+        return float(str(args.get("gpu-memory-utilization")))
+    except ValueError:
+        return DEFAULT_MEMORY_SHARE
+
+
+def _get_first(value: Any) -> str:
+    return str(value[0] if isinstance(value, tuple) else value)
+
+
+def _get_number(args: Mapping[str, Any], name: str, default: int) -> int:
+    """The value of an argument, 0 without it. `default` if it is not a number: vLLM rejects it."""
+    try:
+        return int(str(args.get(name, 0)))
+    except ValueError:
+        return default
+
+
+def explain_exit(process_exit: ProcessExit, ready: bool, lines: list[str], name: str) -> Cause:
+    """The cause of an unexpected exit."""
+    cause = create_exit_cause(process_exit, ready, find_root_cause(lines, process_exit), name)
+    if process_exit.code == 2 and not ready:
+        return replace(cause, reason=Reason.CONFIGURATION, message="rejected its command line (exit code 2)")
+    if process_exit.code == 0 and ready:
+        cause = replace(cause, message="exited with code 0, as vLLM does after its engine has failed")
+    return classify_rank_error(cause)

@@ -1,0 +1,119 @@
+"""Locate the installation behind `bin.vllm` without running it: its Python, its module and its version."""
+
+from __future__ import annotations
+
+import os
+import re
+import shutil
+from collections.abc import Iterable, Mapping
+from pathlib import Path
+
+from yrnode.model.spec import ComponentSpec
+from yrnode.process.user_rights import use_rights_of
+from yrnode.programs.datasystem.worker_spec import find_sdk_python
+
+VLLM_MODULE = "vllm.entrypoints.cli.main"
+FAKE_MODULE = "yrnode.fake_vllm"
+WRAPPERS = ("env", "nice", "numactl", "taskset")
+"""They only run the rest of their command line. Any other wrapper may have side effects, so it is never run."""
+_IMPORT_VARIABLE = re.compile(r"PATH|PYTHON(PATH|HOME|USERBASE|NOUSERSITE)|LD_\w+|VLLM_(PLUGINS|VERSION)")
+
+
+class UnknownProgram(Exception):
+    """It is not known which Python the program runs, or how."""
+
+
+def find_python_command(program: tuple[str, ...], env: Mapping[str, str]) -> tuple[str, ...]:
+    """The command that starts the program's Python: its wrappers, the interpreter, and the interpreter's options.
+
+    Empty if the program is missing, is not a Python one, or has an unknown wrapper.
+    """
+    if len(program) > 1 and not is_python(program[0]) and os.path.basename(program[0]) not in WRAPPERS:
+        return ()
+    prefix = program[:-2] if program[-2:-1] == ("-m",) else program[:-1]
+    if any(map(is_python, prefix)):
+        return prefix
+    script = locate_word(program[-1], program, env)
+    try:
+        with open(script, "rb") as file:
+            is_script = file.read(2) == b"#!"
+    except OSError:
+        return ()
+    python = find_sdk_python((script,))
+    return (*prefix, locate_word(python, program, env)) if is_script and is_python(python) else ()
+
+
+def find_interpreter(program: tuple[str, ...], env: Mapping[str, str]) -> str:
+    """The path of the program's Python, or an empty string if it is not known."""
+    python = next(filter(is_python, find_python_command(program, env)), "")
+    return python and locate_word(python, program, env)
+
+
+def locate_word(word: str, program: tuple[str, ...], env: Mapping[str, str]) -> str:
+    """The path of a program in the command line, by the PATH that it is started with."""
+    assigned = (other.removeprefix("PATH=") for other in program if other.startswith("PATH="))
+    return shutil.which(word, path=next(assigned, env.get("PATH", os.defpath))) or word
+
+
+def is_python(word: str) -> bool:
+    return "=" not in word and os.path.basename(word).startswith("python")
+
+
+def find_python(spec: ComponentSpec) -> tuple[tuple[str, ...], str, str]:
+    """Return the command that starts the program's Python, the module that it runs, and its script, if any."""
+    program = spec.program
+    if python := find_python_command(program, spec.env):
+        if program[-2:] in (("-m", VLLM_MODULE), ("-m", FAKE_MODULE)):
+            return python, program[-1], ""
+        script = locate_word(program[-1], program, spec.env)
+        if program[-2:-1] != ("-m",) and _script_contains(Path(script), f"from {VLLM_MODULE} import main"):
+            return python, VLLM_MODULE, script
+    raise UnknownProgram(f"bin.vllm is not vLLM's own program: {' '.join(program)}")
+
+
+def find_standby_python(spec: ComponentSpec) -> tuple[tuple[str, ...], str, str]:
+    """Like `find_python`, but rejects options in the script's first line, which a standby would lack."""
+    with use_rights_of(spec.account):
+        python, module, script = find_python(spec)
+        if script:
+            with open(script, "rb") as file:
+                if any(word.startswith(b"-") for word in file.readline(4096).split()):
+                    raise UnknownProgram(f"the first line of {script} has options")
+    return python, module, script
+
+
+def group_by_installation(ranks: Iterable[ComponentSpec]) -> list[list[ComponentSpec]]:
+    """Ranks in one list import the same code: they have the same program, user and search paths."""
+    groups: dict[object, list[ComponentSpec]] = {}
+    for rank in ranks:
+        variables = frozenset(item for item in rank.env.items() if _IMPORT_VARIABLE.fullmatch(item[0]))
+        groups.setdefault((rank.program, rank.account, variables), []).append(rank)
+    return list(groups.values())
+
+
+def find_module(spec: ComponentSpec) -> str:
+    """VLLM_MODULE, FAKE_MODULE, or an empty string for any other program."""
+    try:
+        return find_python(spec)[1]
+    except (UnknownProgram, OSError):
+        return ""
+
+
+def list_installed_versions(spec: ComponentSpec) -> list[str]:
+    """The versions of vLLM in the environment of its script. Empty for a wrapper, or another vLLM in PYTHONPATH."""
+    paths = (Path(path) for path in spec.env.get("PYTHONPATH", "").split(":") if path)
+    try:
+        script = Path(spec.argv[0]).resolve()
+        if script.name != "vllm" or not _script_contains(script, "vllm.entrypoints"):
+            return []
+        if any((path / "vllm").exists() for path in paths):
+            return []
+        records = script.parent.parent.glob("lib*/python*/*-packages/vllm-*.dist-info")
+        return [record.stem.removeprefix("vllm-") for record in records]
+    except OSError:
+        return []
+
+
+def _script_contains(path: Path, text: str) -> bool:
+    with open(path, "rb") as file:
+        return text.encode() in file.read(4096)
