@@ -17,6 +17,7 @@ from yrnode.model.spec import CheckSpec
 from yrnode.node import background
 from yrnode.node.scheduling import compute_delay, wait_turn
 from yrnode.process.instance import Instance
+from yrnode.programs import check_classes
 
 if sys.version_info >= (3, 11):
     from asyncio import timeout
@@ -63,7 +64,7 @@ class Prober:
             self._running[check.name] = check, background.start_task(name, partial(self._run, check), may_end=True)
 
     async def _run(self, spec: CheckSpec) -> None:
-        check = registry.create_check(spec, self._context)
+        check = check_classes.create_check(spec, self._context)
         guard = CpuStarvationGuard(check)
         try:
             while not self._closed:
