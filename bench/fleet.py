@@ -21,7 +21,7 @@ from yrnode.model.layout import ROUTER
 from yrnode.model.lifecycle import ComponentOperation, Tier
 from yrnode.model.rendered import RenderedRevision
 from yrnode.model.spec import CheckSpec, ComponentSpec
-from yrnode.node.composition import build_node
+from yrnode.node.daemon.composition import build_node
 from yrnode.node.revisions.rendering import LoadedRevision, Renderer, render_layouts
 from yrnode.node.revisions.startup import create_library, find_local_config, load_revisions
 from yrnode.programs.known_secrets import KnownSecrets

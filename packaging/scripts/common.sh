@@ -63,7 +63,7 @@ create_venv() {
             --no-index --find-links "$wheels" --require-hashes -r "$wheels/requirements.txt" >&2 &&
         # root's PYTHONPATH may name the current directory, which any user may own
         sed -i '1s/$/ -I/' "$new/bin/yrnode" && "$new/bin/yrnode" --version >/dev/null &&
-        "$new/bin/python" -I -c 'import yrnode.api.server, yrnode.cli.run, yrnode.node.supervisor'
+        "$new/bin/python" -I -c 'import yrnode.api.server, yrnode.cli.run, yrnode.node.daemon.supervisor'
 }
 
 # Check that the new version accepts the cluster file, using the arguments and environment of the running daemon.

@@ -273,6 +273,6 @@ async def test_without_colour_and_with_a_plain_encoding(serve, terminal):
 
 
 def test_other_commands_do_not_import_rich():
-    code = "import sys, yrnode.cli.main, yrnode.cli.status, yrnode.cli.run, yrnode.node.supervisor\n"
+    code = "import sys, yrnode.cli.main, yrnode.cli.status, yrnode.cli.run, yrnode.node.daemon.supervisor\n"
     code += "print('rich' in sys.modules)"
     assert subprocess.run([sys.executable, "-c", code], capture_output=True, check=True).stdout == b"False\n"

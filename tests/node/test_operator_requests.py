@@ -21,7 +21,7 @@ from yrnode.model.group import Phase, PhaseReport
 from yrnode.model.identity import DaemonIdentity, Requester
 from yrnode.model.routing import Desired
 from yrnode.node.coordination.group_coordinator import GroupCoordinator
-from yrnode.node.node_service import LocalNodeService
+from yrnode.node.daemon.node_service import LocalNodeService
 from yrnode.node.persisted_state import PersistedState
 from yrnode.node.revisions.installation import follow_revisions, set_current_revision
 from yrnode.node.revisions.startup import create_library, find_local_config, load_revisions

@@ -14,7 +14,7 @@ from tests.support.certs import make_certs
 from tests.support.etcd import start_etcd
 from tests.support.node import BIN, cluster_text, yrnode
 from tests.support.users import PASSWORD, enable_auth
-from yrnode.node.etcd import rejected_writes
+from yrnode.node import rejected_writes
 from yrnode.store.errors import LeaseExpired, StoreRejected, StoreUnavailable
 
 DENIED = StoreRejected("permission denied", code=7)

@@ -83,7 +83,7 @@ def build_prefix(report: object) -> list[str]:
 
 if __name__ == "__main__":
     from yrnode.cli.main import main
-    from yrnode.node.supervisor import Supervisor
+    from yrnode.node.daemon.supervisor import Supervisor
 
     _report, _run = sys.argv[1], Supervisor.run
 

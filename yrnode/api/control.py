@@ -20,7 +20,7 @@ from yrnode.deprecated.json_keys import add_deprecated_keys, translate_body, tra
 from yrnode.interface.doc import Doc
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.event import EventType
-from yrnode.node.node_service import LocalNodeService
+from yrnode.node.daemon.node_service import LocalNodeService
 from yrnode.node.operator.apply import ApplyRequest
 from yrnode.node.operator.rollout import RolloutStep
 from yrnode.node.revisions.history import HistoryRequest

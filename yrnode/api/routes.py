@@ -23,7 +23,7 @@ from yrnode.explain.incidents.history import build_timeline
 from yrnode.explain.incidents.overview import build_overview, list_unserved_reasons
 from yrnode.explain.status.cache_stats import DEFAULT_WINDOW_S, MAX_WINDOW_S, MIN_WINDOW_S
 from yrnode.model.errors import RequestRejected, UsageError
-from yrnode.node.node_service import LocalNodeService
+from yrnode.node.daemon.node_service import LocalNodeService
 from yrnode.telemetry.exposition import CONTENT_TYPE
 from yrnode.threads import Lane
 

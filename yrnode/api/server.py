@@ -26,7 +26,7 @@ from yrnode.model.cause import Cause, Reason
 from yrnode.model.errors import UsageError
 from yrnode.model.event import EventType
 from yrnode.node import background
-from yrnode.node.node_service import LocalNodeService
+from yrnode.node.daemon.node_service import LocalNodeService
 from yrnode.node.scheduling import compute_delay
 
 if TYPE_CHECKING:

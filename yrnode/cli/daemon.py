@@ -32,12 +32,12 @@ from yrnode.model.errors import UsageError
 from yrnode.model.lifecycle import WITH_PROCESS, Tier
 from yrnode.model.snapshot import Snapshot
 from yrnode.node import background
-from yrnode.node.composition import build_node
-from yrnode.node.node_service import LocalNodeService
+from yrnode.node.daemon.composition import build_node
+from yrnode.node.daemon.node_service import LocalNodeService
+from yrnode.node.daemon.supervisor import Supervisor
 from yrnode.node.revisions.library import RevisionLibrary
 from yrnode.node.revisions.rendering import LoadedRevision
 from yrnode.node.revisions.startup import LocalConfig, create_library, find_local_config, load_revisions
-from yrnode.node.supervisor import Supervisor
 from yrnode.preflight import secret_files
 from yrnode.preflight.directories import is_node_running
 from yrnode.process.launch import InstanceOwner

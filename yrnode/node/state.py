@@ -46,7 +46,7 @@ from yrnode.model.standby import StandbyStatus
 from yrnode.model.versions import ClusterVersion
 from yrnode.model.weights import WeightStatus
 from yrnode.node import transitions
-from yrnode.node.etcd.rejected_writes import RejectedWrites
+from yrnode.node.rejected_writes import RejectedWrites
 from yrnode.policy.cluster import operator_requests
 from yrnode.policy.components import health, phase
 

@@ -14,13 +14,13 @@ from yrnode.model.event import EventType
 from yrnode.model.identity import DaemonIdentity, Requester
 from yrnode.model.revision import name_revision
 from yrnode.model.snapshot import Snapshot
+from yrnode.node.daemon.supervisor import Supervisor
 from yrnode.node.operator import operator_requests, targets
 from yrnode.node.operator.apply import ApplyRequest, apply_revision
 from yrnode.node.operator.drill import FaultInjector
 from yrnode.node.operator.rollout import RolloutStep, request_rollout
 from yrnode.node.revisions.history import HistoryRequest, describe_revisions
 from yrnode.node.routing.draining import MAX_DRAIN_TIMEOUT_S
-from yrnode.node.supervisor import Supervisor
 from yrnode.programs.specs import list_output_files
 from yrnode.store.errors import StoreError
 from yrnode.telemetry.events import EventLog

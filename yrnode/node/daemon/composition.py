@@ -34,15 +34,16 @@ from yrnode.node.coordination.group_coordinator import (
 )
 from yrnode.node.coordination.node_registrar import NodeFacts, NodeRegistrar, collect_facts, compute_owner_id
 from yrnode.node.coordination.prefill_servers import list_ready_prefill_servers, list_ready_servers
+from yrnode.node.daemon.node_service import LocalNodeService
+from yrnode.node.daemon.restore import restore_node
+from yrnode.node.daemon.supervisor import Supervisor
 from yrnode.node.etcd.availability import ALARM_PERIOD_S, EtcdMonitor
 from yrnode.node.etcd.etcd_member import EtcdMembership
 from yrnode.node.incidents.incident_tracker import IncidentTracker
 from yrnode.node.incidents.resource_monitor import ResourceMonitor
 from yrnode.node.incidents.system_details import SAMPLE_PERIOD_S, SystemDetails
-from yrnode.node.node_service import LocalNodeService
 from yrnode.node.operator.drill import FaultInjector
 from yrnode.node.persisted_state import PersistedState
-from yrnode.node.restore import restore_node
 from yrnode.node.revisions.installation import follow_revisions
 from yrnode.node.revisions.library import RevisionLibrary
 from yrnode.node.revisions.revision_sync import RevisionSync
@@ -61,7 +62,6 @@ from yrnode.node.runner.worker_reconnect import reconnect_after_outages
 from yrnode.node.scheduling import spread_offsets
 from yrnode.node.state import NodeState
 from yrnode.node.step_errors import StepErrors
-from yrnode.node.supervisor import Supervisor
 from yrnode.node.warning_events import WarningEvents
 from yrnode.policy.components import phase
 from yrnode.policy.ranks.rank_faults import has_sleeping_rank
