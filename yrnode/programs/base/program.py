@@ -4,10 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
+from pathlib import Path
 
+from yrnode.checks.check_context import Check, CheckContext
+from yrnode.config.cluster import CheckSettings
 from yrnode.host.host import Host
 from yrnode.model.cause import Cause
-from yrnode.model.spec import ComponentSpec
+from yrnode.model.spec import CheckSpec, ComponentSpec
 from yrnode.process.exit import ProcessExit
 
 
@@ -24,6 +27,26 @@ class UnexpectedExit:
     """Of its main process."""
 
 
+@dataclass(frozen=True, kw_only=True)
+class CheckDescription:
+    """A health check that a program's components can have. The `CheckSpec` of the same name has its values."""
+
+    name: str
+    create: Callable[[CheckSpec, CheckContext], Check]
+    """Usually the class of the check."""
+    passes_if: str
+    """For the generated documentation."""
+    sends_requests: bool = False
+    """It sends requests as a client does, so the cluster file can switch it off."""
+    off_with: str | None = None
+    """Another check of the program. Switching that one off also switches off this one."""
+    acts_when_off: bool = False
+    """It keeps its mode when it is switched off, because a restart for other checks depends on that."""
+    has_stall_timeout: bool = False
+    configure: Callable[[CheckSpec, CheckSettings], CheckSpec] = lambda check, _: check
+    """Derives further values, after the settings of the cluster file have been applied."""
+
+
 @dataclass(frozen=True)
 class Program:
     """Each folder of `programs/` defines one in its `program.py`."""
@@ -33,3 +56,11 @@ class Program:
     build_specs: Callable[[Host], list[ComponentSpec]]
     """Its components on one node."""
     explain_exit: Callable[[UnexpectedExit], Cause]
+    checks: tuple[CheckDescription, ...] = ()
+    """All that its components can have, on any node."""
+    list_log_dirs: Callable[[ComponentSpec], list[Path]] = lambda _: []
+    """Directories with logs that a component writes and rotates itself."""
+    list_newest_logs: Callable[[ComponentSpec], list[Path]] = lambda _: []
+    """The files in them that continue its output."""
+    list_client_logs: Callable[[ComponentSpec], list[Path]] = lambda _: []
+    """The logs of libraries in a component or in its checks, which yrnode has to rotate."""
