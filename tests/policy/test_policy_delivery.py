@@ -13,7 +13,7 @@ from tests.policy.test_policy_replicas import BOTH, add_green
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.check_result import CheckHistory, fail, ok
 from yrnode.model.group import GroupState, Phase, PhaseReport
-from yrnode.model.lifecycle import ComponentOperation, ComponentState
+from yrnode.model.lifecycle import ComponentOperation, ComponentState, Tier
 from yrnode.model.routing import Backend, Desired, Role
 from yrnode.model.snapshot import MountOutage
 from yrnode.policy.components import component, mounts
@@ -155,7 +155,7 @@ def test_only_evidence_ends_a_start_before_its_timeout(results, text) -> None:
 @pytest.mark.parametrize(("needs_worker", "awaited"), [(True, ["worker (failed)"]), (False, [])])
 def test_only_a_rank_that_uses_the_worker_waits_for_it(needs_worker: bool, awaited: list[str]) -> None:
     rank = create(RANK)
-    rank = replace(rank, spec=replace(rank.spec, needs_worker=needs_worker))
+    rank = replace(rank, spec=replace(rank.spec, starts_without=() if needs_worker else (Tier.CACHE,)))
     s = snapshot(rank, replace(create("worker"), state=ComponentState.FAILED))
     assert component.find_unready_dependencies(rank, s) == awaited
 

@@ -12,8 +12,9 @@ from yrnode.config.group import Group
 from yrnode.config.paths import DEFAULT_RUN_DIR
 from yrnode.config.restarts import Network, Restarts
 from yrnode.config.router import Router
+from yrnode.config.service import Service
 
-COMPONENT_KINDS = ("etcd", "worker", "rank", "router", "node")
+COMPONENT_KINDS = ("etcd", "worker", "rank", "router", "service", "node")
 CHECK_PATTERN = rf"^({'|'.join(COMPONENT_KINDS)})\.[a-z0-9_-]+$"
 NIC_PATTERN = r"^[^\s/:]{1,15}$"
 
@@ -117,6 +118,8 @@ class Cluster(Model):
     """The groups of vLLM ranks, by name."""
     router: Router | None = None
     """The router. None when left out."""
+    services: dict[Name, Service] = Field(default={})
+    """Programs of your own that yrnode runs too, by name."""
     restarts: Restarts = Restarts()
     """Restarts after failures."""
     network: Network = Network()

@@ -14,10 +14,12 @@ def _list_second_version(cluster: Cluster, text: str) -> Iterator[str]:
     document = parse_yaml(text.encode(), "")
     if translate_file_keys(document).data != document.data:
         yield "a deprecated key"
+    if "services" in cluster.model_fields_set:
+        yield "services"
     if "local" in (*cluster.nodes, *cluster.groups):
         yield "the name local"
     yield from (f"checks.{name}.mode: off" for name, check in cluster.checks.items() if check.mode == "off")
-    added_checks = ("rank.answers", "rank.sleep", "rank.speed", "rank.template")
+    added_checks = ("rank.answers", "rank.sleep", "rank.speed", "rank.template", "service.process", "service.health")
     yield from (f"checks.{name}" for name in added_checks if name in cluster.checks)
     connectors = {name: g.kv_connector.mooncake for name, g in cluster.groups.items() if g.kv_connector.mooncake}
     for name, own in connectors.items():

@@ -54,7 +54,7 @@ _ETCD_FLAGS = {
 def find_problems(cluster: Cluster) -> list[KeyProblem]:
     """List every contradiction between values. The list is empty if the file can work."""
     problems = [*_check_names(cluster), *_check_nodes(cluster), *_check_etcd(cluster), *_check_datasystem(cluster)]
-    problems += [*_check_worker_login(cluster), *_check_router(cluster)]
+    problems += [*_check_worker_login(cluster), *_check_router(cluster), *_check_services(cluster)]
     for name, group in cluster.groups.items():
         problems += _check_group(cluster, name, group)
     problems += list(_check_variables(cluster)) or list(npu_copy.find_copy_problems(cluster))
@@ -110,10 +110,7 @@ def _check_etcd(cluster: Cluster) -> Iterator[KeyProblem]:
     etcd = cluster.etcd
     if etcd.nodes and etcd.external:
         yield ("etcd", "external"), "etcd is either on nodes or external; remove one of the two"
-    yield from _check_names_exist(("etcd", "nodes"), "node", etcd.nodes, cluster.nodes)
-    for node, count in Counter(etcd.nodes).items():
-        if count > 1:
-            yield ("etcd", "nodes"), f"{node} is named twice; name each node once"
+    yield from _check_node_list(("etcd", "nodes"), etcd.nodes, cluster)
     if etcd.nodes and len(etcd.nodes) not in (1, 3, 5):
         yield ("etcd", "nodes"), f"a majority needs an odd number of nodes, not {len(etcd.nodes)}; name 1, 3 or 5"
     if etcd.tls:
@@ -337,6 +334,12 @@ def _collect_request_settings(cluster: Cluster, group: Group) -> dict[str, set[s
     return settings
 
 
+def _check_services(cluster: Cluster) -> Iterator[KeyProblem]:
+    for name, service in cluster.services.items():
+        yield from _check_node_list(("services", name, "nodes"), service.nodes, cluster)
+        yield from _check_names_exist(("services", name, "needed_by"), "group", service.needed_by, cluster.groups)
+
+
 def _find_device_overlaps(cluster: Cluster) -> Iterator[KeyProblem]:
     for node in cluster.nodes:
         owners: dict[int, str] = {}
@@ -348,6 +351,13 @@ def _find_device_overlaps(cluster: Cluster) -> Iterator[KeyProblem]:
                 text = f"device {shared} of {node} is used by {owner} too; write devices for both groups"
                 yield ("groups", name, "devices", node), text
             owners = {**dict.fromkeys(devices, name), **owners}
+
+
+def _check_node_list(path: KeyPath, nodes: tuple[str, ...], cluster: Cluster) -> Iterator[KeyProblem]:
+    yield from _check_names_exist(path, "node", nodes, cluster.nodes)
+    for node, count in Counter(nodes).items():
+        if count > 1:
+            yield path, f"{node} is named twice; name each node once"
 
 
 def _check_names_exist(path: KeyPath, kind: str, names: Iterable[str], known: Iterable[str]) -> Iterator[KeyProblem]:

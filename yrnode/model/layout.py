@@ -12,9 +12,16 @@ ROUTER_PROCESS = "router process"
 ETCD_COMPONENT = "etcd"
 CACHE_GROUP = "cache"
 """The group of all datasystem workers, which share one hash ring in etcd."""
+SERVICE = "service"
+"""The kind of the components under `services` in the cluster file."""
 
 BlockFormat = Mapping[str, frozenset[str]]
 """The settings that determine a group's blocks in the external cache: by name, the values on its nodes."""
+
+
+def name_service(key: str) -> str:
+    """Return the name of the component, and of the rollout target, for a key under `services`."""
+    return f"{SERVICE}/{key}"
 
 
 @dataclass(frozen=True)

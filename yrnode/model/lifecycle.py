@@ -16,6 +16,7 @@ class Tier(str, Enum):
 
     ETCD = "etcd"
     CACHE = "cache"
+    SERVICE = "service"
     ENGINE = "engine"
     ROUTER = "router"
 

@@ -38,6 +38,8 @@ class RenderedRevision:
     component_nodes: Mapping[str, Mapping[str, tuple[str, ...]]] = field(default_factory=dict)
     settings: RestartSettings = RestartSettings()
     error: str = ""
+    needed_by: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
+    """By service, on any node: the groups that wait for it."""
 
     def list_specs(self, target: str) -> list[ComponentSpec]:
         return [spec for spec in self.specs if spec.rollout_target == target]

@@ -121,8 +121,10 @@ class ComponentSpec:
     unset_env: tuple[str, ...] = ()
     uses_launcher: bool = False
     uses_external_cache: bool = False
-    needs_worker: bool = True
-    """False if it does not connect to the datasystem worker, and so starts without it."""
+    starts_without: tuple[Tier, ...] = ()
+    """The lower tiers that it does not wait for."""
+    needed_by: tuple[str, ...] | None = None
+    """The groups that wait for it. None: all components of higher tiers do."""
     standby: bool = False
     start_timeout_s: float = 60.0
     stop_grace_s: float = 10.0

@@ -7,6 +7,7 @@ from yrnode.checks.http import HttpCheck
 from yrnode.checks.process import ProcessCheck
 from yrnode.checks.switched_off import SwitchedOffCheck
 from yrnode.model.spec import SWITCHED_OFF, CheckSpec
+from yrnode.programs.command.tcp_check import TcpCheck
 from yrnode.programs.datasystem.worker_kv import WorkerKvCheck
 from yrnode.programs.datasystem.worker_liveness import WorkerLivenessCheck
 from yrnode.programs.datasystem.worker_peers import WorkerPeersCheck
@@ -33,6 +34,7 @@ CHECK_CLASSES: dict[str, type[Check]] = {
     "process": ProcessCheck,
     "engine-processes": EngineProcessesCheck,
     "http": HttpCheck,
+    "tcp": TcpCheck,
     "completion": RouterCompletionCheck,
     "canary": CanaryCheck,
     "decode-canary": DecodeCanaryCheck,

@@ -27,6 +27,7 @@ CHECKS_BY_KIND: dict[str, tuple[str, ...]] = {
         *ANSWER_CHECKS,
     ),
     "router": ("process", "health", "completion"),
+    "service": ("process", "health"),
 }  # fmt: skip
 """Also of components that this node does not run."""
 TEST_REQUEST_CHECKS = (

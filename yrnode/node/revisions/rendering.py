@@ -25,7 +25,7 @@ from yrnode.config.target_settings import (
 from yrnode.host import environment
 from yrnode.host.host import Host
 from yrnode.model.errors import UsageError
-from yrnode.model.layout import CACHE_GROUP, ETCD_COMPONENT, ROUTER, GroupLayout
+from yrnode.model.layout import CACHE_GROUP, ETCD_COMPONENT, ROUTER, GroupLayout, name_service
 from yrnode.model.rendered import RenderedRevision, RestartSettings
 from yrnode.model.revision import Revision, name_revision
 from yrnode.model.versions import SECOND_VERSION, is_before
@@ -132,6 +132,7 @@ def render_layouts(loaded: LoadedRevision, current: LoadedRevision) -> RenderedR
             restarts.recovery_timeout,
         ),
         loaded.error,
+        needed_by={name_service(key): service.needed_by for key, service in cluster.services.items()},
     )
 
 
@@ -174,4 +175,5 @@ def _list_component_nodes(cluster: Cluster, nodes: tuple[str, ...]) -> dict[str,
             for name, g in cluster.groups.items()
         },
         ROUTER: {ROUTER: (cluster.router.node,) if cluster.router else ()},
+        **{name_service(key): {name_service(key): service.nodes} for key, service in cluster.services.items()},
     }

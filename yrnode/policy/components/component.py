@@ -92,8 +92,11 @@ def get_member_cause(component: ComponentView, group: GroupView, snapshot: Snaps
 
 
 def is_dependency(lower: ComponentView, component: ComponentView) -> bool:
-    """Only ranks that connect to the worker wait for it. The router waits for those ranks."""
-    return lower.tier is not Tier.CACHE or component.spec.needs_worker
+    """Whether the component waits for this one of a lower tier."""
+    needed_by = lower.spec.needed_by
+    if needed_by is not None:
+        return component.spec.group in needed_by
+    return lower.tier not in component.spec.starts_without
 
 
 def find_unready_dependencies(component: ComponentView, snapshot: Snapshot) -> list[str]:

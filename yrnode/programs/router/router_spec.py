@@ -102,7 +102,7 @@ def build_spec(host: Host) -> ComponentSpec:
         checks=_build_checks(host, router, url),
         required_ports=tuple(_list_required_ports(host, router)),
         url=url,
-        needs_worker=False,
+        starts_without=(Tier.CACHE,),
         account=account,
     )
 

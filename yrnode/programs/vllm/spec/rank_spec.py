@@ -87,7 +87,7 @@ def _build_spec(host: Host, server: Server, group: Group) -> ComponentSpec:
         rank=server.first_rank,
         unset_env=group.unset,
         uses_external_cache=uses_external_cache(argv),
-        needs_worker=has_store(argv) or "DS_WORKER_ADDR" in env,
+        starts_without=() if has_store(argv) or "DS_WORKER_ADDR" in env else (Tier.CACHE,),
         program_length=len(program),
         standby=group.standby,
         start_timeout_s=group.start_timeout,

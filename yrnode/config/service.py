@@ -1,0 +1,58 @@
+"""The `services` part of the cluster file."""
+
+import re
+from ipaddress import IPv4Address
+from typing import Annotated
+from urllib.parse import urlsplit
+
+from pydantic import AfterValidator, BeforeValidator, Field
+
+from yrnode.config.fields import Argv, Env, Model, PositiveDuration, Seq, User, require, to_text
+
+ADDRESS_PLACEHOLDER = "<address>"
+_CHECK = re.compile(r"(?P<scheme>tcp|https?)://(?P<host>[^:/]+):(?P<port>[0-9]{1,5})(?P<path>/[!-~]*)?")
+
+
+def _convert_words(value: object) -> object:
+    """YAML reads the port in `[redis-server, --port, 6379]` as a number."""
+    if not isinstance(value, list):
+        return value
+    return [to_text(word) if isinstance(word, int | float) else word for word in value]
+
+
+def _validate_check(url: str) -> str:
+    match = _CHECK.fullmatch(url)
+    if match is None or (match["scheme"] == "tcp" and match["path"]):
+        raise ValueError("it is no check; write tcp://<address>:PORT or http://<address>:PORT/PATH")
+    if not 1 <= int(match["port"]) <= 65535:
+        raise ValueError(f"{match['port']} is out of range; write a port from 1 to 65535")
+    try:
+        IPv4Address(match["host"].replace(ADDRESS_PLACEHOLDER, "127.0.0.1"))
+    except ValueError:
+        raise ValueError(f'"{match["host"]}" is no IPv4 address; write <address> or 127.0.0.1') from None
+    return url
+
+
+class Service(Model):
+    """A program of your own. `<address>` in `argv`, `env` and `check` stands for the address of its node."""
+
+    argv: Annotated[Argv, BeforeValidator(_convert_words)]
+    """A name, a path, or a list of words. No shell reads them. The program must stay in the foreground."""
+    nodes: Annotated[Seq[str], require(bool, "it is empty; add at least one")]
+    """The nodes that run it, one process each."""
+    env: Env = Field(default={})
+    """Its environment variables, in addition to those of `env_from`."""
+    user: User | None = None
+    """The user that it runs as. When left out: the user that runs yrnode."""
+    check: Annotated[str, AfterValidator(_validate_check)] | None = None
+    """`tcp://<address>:PORT` must accept a connection, `http://<address>:PORT/PATH` must answer with status 200.
+    When left out, the service is ready as long as its process runs."""
+    needed_by: Seq[str] = ()
+    """The groups that start only when it is ready on all its nodes."""
+    start_timeout: PositiveDuration = Field(default="60s", validate_default=True)
+    """The longest time that it may take to become ready."""
+
+    @property
+    def port(self) -> int | None:
+        """The port of its check."""
+        return urlsplit(self.check).port if self.check else None

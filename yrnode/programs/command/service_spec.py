@@ -1,0 +1,60 @@
+"""The services of this node."""
+
+from __future__ import annotations
+
+from urllib.parse import urlsplit
+
+from yrnode.config.service import ADDRESS_PLACEHOLDER, Service
+from yrnode.host import environment, proxy_variables
+from yrnode.host.account import build_login_variables, find_account
+from yrnode.host.host import Host
+from yrnode.model.layout import SERVICE, name_service
+from yrnode.model.lifecycle import Tier
+from yrnode.model.spec import CheckSpec, ComponentSpec, RequiredPort
+
+
+def list_node_services(host: Host) -> dict[str, Service]:
+    """By their key under `services`."""
+    return {key: service for key, service in host.cluster.services.items() if host.node in service.nodes}
+
+
+def build_specs(host: Host) -> list[ComponentSpec]:
+    return [_build_spec(host, key, service) for key, service in list_node_services(host).items()]
+
+
+def _build_spec(host: Host, key: str, service: Service) -> ComponentSpec:
+    name = name_service(key)
+    words = tuple(_fill_address(host, word) for word in service.argv)
+    argv = environment.find_program(words, host.engine_env)
+    account = find_account(service.user)
+    login = build_login_variables(account, host.get_working_dir(name))
+    # Otherwise Python's setproctitle overwrites the environment, which contains yrnode's mark.
+    inherited = environment.prepend_program_dir({**host.engine_env, **login, "SPT_NOENV": "1"}, argv)
+    own = {variable: _fill_address(host, value) for variable, value in service.env.items()}
+    url = _fill_address(host, service.check or "")
+    address = urlsplit(url).hostname or ""
+    return ComponentSpec(
+        name,
+        SERVICE,
+        Tier.SERVICE,
+        argv,
+        proxy_variables.bypass_proxies(host.cluster, environment.expand_variables(own, inherited)),
+        host.get_working_dir(name),
+        host.get_log_file(name),
+        starts_without=(Tier.ETCD, Tier.CACHE),
+        needed_by=service.needed_by,
+        start_timeout_s=service.start_timeout,
+        checks=(_build_check(url),) if url else (),
+        required_ports=(RequiredPort(address, service.port, f"services.{key}.check"),) if service.port else (),
+        url=url,
+        account=account,
+    )
+
+
+def _build_check(url: str) -> CheckSpec:
+    kind = "tcp" if url.startswith("tcp:") else "http"
+    return CheckSpec("health", kind, period_s=2.0, timeout_s=5.0, gate=True, params={"url": url})
+
+
+def _fill_address(host: Host, text: str) -> str:
+    return text.replace(ADDRESS_PLACEHOLDER, host.address)
