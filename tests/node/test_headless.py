@@ -10,7 +10,6 @@ import contextlib
 import http.client
 import json
 import os
-import re
 import signal
 import time
 from collections.abc import Callable, Iterator
@@ -62,13 +61,8 @@ def pair(first: int) -> Iterator[RunningCluster]:
 
 
 def is_idle(c: RunningCluster) -> bool:
-    """Whether no engine had a request for a second. Engines that still step notice the exit of another one."""
-    checks = [
-        node.component(f"rank/{group}/{n}")["checks"] for n, node in enumerate(c.nodes.values()) for group in BOTH
-    ]
-    details = [k[name]["detail"] for k in checks for name in ("canary", "cache") if name in k]
-    ages = [re.search(r"(\d+) s ago", text) for text in details]
-    return all(age and int(age[1]) >= 1 for age in ages)
+    """Engines that still step notice the exit of another one."""
+    return all(node.is_idle() for node in c.nodes.values())
 
 
 @pytest.fixture

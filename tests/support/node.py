@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import json
 import os
+import re
 import shutil
 import signal
 import subprocess
@@ -25,6 +26,14 @@ from yrnode.process import process_table
 BIN = Path(sys.executable).parent
 NO_PROBES = "\nchecks: {rank.answers: {mode: off}, rank.speed: {mode: off}}\n"
 """For the end of a cluster file, if a test takes the requests or tokens of a rank for its own."""
+RARE_TESTS = """
+checks:
+  rank.canary: {period: 30m}
+  rank.cache: {period: 30m}
+  rank.answers: {mode: off}
+  rank.speed: {mode: off}
+"""
+"""The same, if the engines must be idle: those that step notice the exit of another one, and exit too."""
 _OPEN = urllib.request.build_opener(urllib.request.ProxyHandler({})).open
 
 
@@ -136,6 +145,13 @@ class RunningNode:
             return next((e for e in events if (e["target"], e["type"]) == (target, type)), None)
 
         return self.wait(f"event {type} of {target}", find_event)
+
+    def is_idle(self) -> bool:
+        """Whether no engine had a test request for a second."""
+        ranks = [c["checks"] for name, c in self.status()["components"].items() if name.startswith("rank/")]
+        details = [checks[name]["detail"] for checks in ranks for name in ("canary", "cache") if name in checks]
+        ages = [re.search(r"(\d+) s ago", detail) for detail in details]
+        return bool(ages) and all(age and int(age[1]) >= 1 for age in ages)
 
     def wait_for_etcd(self) -> None:
         """Until the node accepts changes. It may be ready before it has read etcd."""
