@@ -181,7 +181,7 @@ bench: $(VENV)/.dev
 	@YRNODE_BENCH_PEERS=$(CURDIR)/$(PEERS)/bin $(PY) -m bench --only "$(ONLY)" $(ARGS)
 endif
 
-# Faults under yrnode and two simple probers, judged by clients: docs/benchmarks.md. `ARGS=--help` lists the options.
+# Faults under yrnode and two simple probers, judged by clients: docs/outages.md. `ARGS=--help` lists the options.
 outages: $(VENV)/.dev
 	@$(PY) -m bench.outages --only "$(ONLY)" $(ARGS)
 

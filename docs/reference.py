@@ -71,7 +71,7 @@ CHECKS = {
     "rank.engine": "its engine processes are not stopped, and use CPU",
     "rank.progress": "while it has requests, the engine works, and those of clients are neither stuck nor failing",
     "rank.generate": "`/health_generate` responds, or does not exist (before vLLM 0.35)",
-    "rank.canary": "the smallest request of its [kind](#kinds-of-server) is answered, within 30 s the first time",
+    "rank.canary": "the smallest request of its [kind](test-requests.md#kinds-of-server) is answered, within 30 s the first time",
     "rank.sleep": "always. With sleep mode or `VLLM_SERVER_DEV_MODE`, it finds out whether the rank is asleep",
     "rank.cache": "with an external cache: a long prompt that another rank has stored is answered",
     "rank.answers": "[probes](answers.md) that the model has passed before get right answers",
@@ -207,7 +207,7 @@ def format_labels() -> str:
             "of a recovery, in order: `detected`, "
             + ", ".join(f"`{phase}`" for phase in restart_timing.GROUP_PHASES),
         ),
-        ("start_phase", f"{_list_values(StartPhase)}: see [starts](how-it-decides.md#starts)"),
+        ("start_phase", f"{_list_values(StartPhase)}: see [starts](status.md#starts)"),
         ("kind", "of an incident or problem: its [reason](events.md#reasons); of leftovers: as in `yrnode clean`"),
     )
     return format_table(("label", "values"), ((f"`{name}`", text) for name, text in rows))

@@ -22,7 +22,7 @@ from bench.outages.judge import LOADS
 from bench.outages.plan import plan_runs
 from bench.outages.trial import SUPERVISORS, Run, run_trial
 
-PAGE = ROOT / "docs/benchmarks.md"
+PAGE = ROOT / "docs/outages.md"
 
 
 def parse_arguments(argv: Sequence[str] | None) -> argparse.Namespace:

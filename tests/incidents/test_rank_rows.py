@@ -75,7 +75,7 @@ def test_a_busy_rank_without_progress(lab: Lab) -> None:
     lab.expect_recovery("n0 rank/prefill/0")
 
 
-@row("a single request does not finish", has_timeout=True)
+@row("one request never ends, as after a lost KV transfer", has_timeout=True)
 def test_a_stuck_request(lab: Lab) -> None:
     with lab["n0"].send_request("[fake:stuck]"):
         lab.expect("serving", Problem("check-warning", "rank/prefill/0 on n0", text="stuck"))
