@@ -11,7 +11,9 @@ import random
 import signal
 import sys
 import time
+from dataclasses import asdict
 from pathlib import Path
+from statistics import median
 from typing import Any
 
 from bench import soak_evaluation as evaluation
@@ -229,10 +231,49 @@ class Soak:
         print(f"{time.monotonic() - self.began:7.1f} s  {text}", file=sys.stderr, flush=True)
 
     def report(self) -> dict[str, Any]:
+        """`held`: whether no invariant was violated."""
         requests = self.load.done if self.load is not None else []
-        return soak_report.of(
-            self, requests, evaluation.trends(self.quiet, WARM_S), evaluation.events_in_quiet(self.quiet)
-        )
+        trends = evaluation.trends(self.quiet, WARM_S)
+        quiet_bytes_s = evaluation.events_in_quiet(self.quiet)
+        lasted = max(g.at for looks in self.quiet for g in looks) - self.began if any(self.quiet) else 0.0
+        events = max((g.values["event_file_bytes"] for looks in self.quiet for g in looks), default=0.0)
+        failed = [r for r in requests if r.error]
+        broken = [
+            *self.broken,
+            *(
+                {"when": "the run", "problems": [f"{t.name} increases by {t.per_hour:.3g} per hour"]}
+                for t in trends
+                if t.good is False
+            ),
+        ]
+        if events > evaluation.MOST_EVENT_BYTES:
+            broken.append({"when": "the run", "problems": [f"the events file has {events:.0f} bytes"]})
+        if quiet_bytes_s > evaluation.QUIET_EVENT_BYTES_S:
+            broken.append(
+                {"when": "the run", "problems": [f"the events file grows by {quiet_bytes_s:.0f} bytes/s in pauses"]}
+            )
+        return {
+            "held": not broken and bool(self.rows),
+            "seed": self.seed,
+            "minutes_wanted": round(self.wanted_s / 60, 2),
+            "minutes": round(lasted / 60, 2),
+            "cut_short": self.stopping,
+            "machine": soak_report.machine(),
+            "versions": soak_report.versions(),
+            "actions": self.rows,
+            "daemon_starts": self.node.starts,
+            "requests": {
+                "total": len(requests),
+                "failed_allowed": sum(evaluation.allowed(r, self.windows) for r in failed),
+                "failed_elsewhere": sum(not evaluation.allowed(r, self.windows) for r in failed),
+                "median_ms": round(1000 * median([r.ended - r.began for r in requests if not r.error] or [0.0]), 1),
+                "longest_s": round(max((r.ended - r.began for r in requests if not r.error), default=0.0), 1),
+            },
+            "trends": [asdict(t) for t in trends],
+            "events_file_bytes": events,
+            "events_file_bytes_per_quiet_second": round(quiet_bytes_s, 2),
+            "broken": broken,
+        }
 
 
 def _lives(p: Any) -> bool:

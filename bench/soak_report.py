@@ -1,4 +1,4 @@
-"""The report of a soak test, as a dict and as Markdown."""
+"""The report of a soak test as Markdown, and the facts about its machine."""
 
 from __future__ import annotations
 
@@ -6,59 +6,11 @@ import importlib.metadata
 import os
 import platform
 from collections.abc import Sequence
-from dataclasses import asdict
 from statistics import median
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
-from bench.soak_evaluation import MOST_EVENT_BYTES, QUIET_EVENT_BYTES_S, Trend, allowed
-from bench.soak_stack import Request
+from bench.soak_evaluation import QUIET_EVENT_BYTES_S
 from yrnode import __version__
-
-if TYPE_CHECKING:
-    from bench.soak import Soak
-
-
-def of(soak: Soak, requests: Sequence[Request], trends: list[Trend], quiet_bytes_s: float) -> dict[str, Any]:
-    """`held`: whether no invariant was violated."""
-    lasted = max(g.at for looks in soak.quiet for g in looks) - soak.began if any(soak.quiet) else 0.0
-    events = max((g.values["event_file_bytes"] for looks in soak.quiet for g in looks), default=0.0)
-    failed = [r for r in requests if r.error]
-    broken = [
-        *soak.broken,
-        *(
-            {"when": "the run", "problems": [f"{t.name} increases by {t.per_hour:.3g} per hour"]}
-            for t in trends
-            if t.good is False
-        ),
-    ]
-    if events > MOST_EVENT_BYTES:
-        broken.append({"when": "the run", "problems": [f"the events file has {events:.0f} bytes"]})
-    if quiet_bytes_s > QUIET_EVENT_BYTES_S:
-        broken.append(
-            {"when": "the run", "problems": [f"the events file grows by {quiet_bytes_s:.0f} bytes/s in pauses"]}
-        )
-    return {
-        "held": not broken and bool(soak.rows),
-        "seed": soak.seed,
-        "minutes_wanted": round(soak.wanted_s / 60, 2),
-        "minutes": round(lasted / 60, 2),
-        "cut_short": soak.stopping,
-        "machine": machine(),
-        "versions": versions(),
-        "actions": soak.rows,
-        "daemon_starts": soak.node.starts,
-        "requests": {
-            "total": len(requests),
-            "failed_allowed": sum(allowed(r, soak.windows) for r in failed),
-            "failed_elsewhere": sum(not allowed(r, soak.windows) for r in failed),
-            "median_ms": round(1000 * median([r.ended - r.began for r in requests if not r.error] or [0.0]), 1),
-            "longest_s": round(max((r.ended - r.began for r in requests if not r.error), default=0.0), 1),
-        },
-        "trends": [asdict(t) for t in trends],
-        "events_file_bytes": events,
-        "events_file_bytes_per_quiet_second": round(quiet_bytes_s, 2),
-        "broken": broken,
-    }
 
 
 def machine() -> dict[str, Any]:

@@ -10,7 +10,6 @@ import signal
 import socket
 import ssl
 from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING
 
 from aiohttp import web
 from prometheus_client import Counter
@@ -19,23 +18,21 @@ from yrnode.fake_vllm.completions import BadRequest, Completions, build_error_bo
 from yrnode.fake_vllm.fault_tolerance_api import BASE_PATH, FaultToleranceApi
 from yrnode.fake_vllm.faults import Faults
 from yrnode.fake_vllm.frontend import EngineDeadError, Frontend
+from yrnode.fake_vllm.link import Link
 from yrnode.fake_vllm.metrics_page import MetricsPage
-from yrnode.fake_vllm.options import RELEASE, VERSION
+from yrnode.fake_vllm.options import RELEASE, VERSION, VllmOptions
 from yrnode.fake_vllm.other_tasks import OtherTasks
 from yrnode.fake_vllm.process_titles import write_access_line, write_log_record
 from yrnode.fake_vllm.transfers import Transfers
-
-if TYPE_CHECKING:
-    from yrnode.fake_vllm.leader import Leader
 
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 UNCOUNTED_ROUTES = ("/metrics", "/health", "/load", "/ping", "/version")
 
 
 class VllmApiServer:
-    def __init__(self, leader: Leader) -> None:
-        self._leader = leader
-        self._options = leader.options
+    def __init__(self, options: VllmOptions, stop_engines: Callable[[], None]) -> None:
+        self._options = options
+        self._stop_engines = stop_engines
         self._frontend = Frontend(self._options, self._handle_engine_death)
         self._transfers = Transfers(self._options, self._frontend)
         completions = Completions(self._options, self._frontend, self._transfers)
@@ -180,12 +177,12 @@ class VllmApiServer:
         models = [{"id": name, **model} for name in options.served_model_name]
         return web.json_response({"object": "list", "data": models})
 
-    async def run(self, http_socket: socket.socket) -> None:
-        """Serve until SIGTERM or the death of the engine."""
+    async def run(self, links: dict[int, Link], http_socket: socket.socket) -> None:
+        """Serve with engines that are ready, until SIGTERM or the death of one."""
         options = self._options
         for number in (signal.SIGTERM, signal.SIGINT):
             asyncio.get_running_loop().add_signal_handler(number, self._terminate)
-        await self._frontend.connect(self._leader.links)
+        await self._frontend.connect(links)
         await self._transfers.listen()
         runner = web.AppRunner(self._app, access_log=None, handler_cancellation=True, shutdown_timeout=0.2)
         await runner.setup()
@@ -203,7 +200,7 @@ class VllmApiServer:
         write_access_line("Shutting down")
         await site.stop()
         if options.fake_hang_on_term and self._frontend.is_stopping:
-            self._leader.stop()
+            self._stop_engines()
             write_access_line("Waiting for connections to close. (CTRL+C to force quit)")
             await self._idle.wait()
         self._frontend.end_requests()
@@ -228,7 +225,8 @@ class VllmApiServer:
             asyncio.get_running_loop().call_later(self._options.fake_death_linger, self._ended.set)
 
 
-async def serve_requests(leader: Leader, http_socket: socket.socket) -> None:
-    """Serve with engines that are ready, until the end."""
+async def serve_requests(
+    options: VllmOptions, links: dict[int, Link], http_socket: socket.socket, stop_engines: Callable[[], None]
+) -> None:
     logging.getLogger("asyncio").setLevel(logging.CRITICAL)
-    await VllmApiServer(leader).run(http_socket)
+    await VllmApiServer(options, stop_engines).run(links, http_socket)

@@ -147,7 +147,7 @@ def main(argv: list[str]) -> int:
             from yrnode.fake_vllm.api_server import serve_requests
 
             leader.wait_until_ready()
-            asyncio.run(serve_requests(leader, http_socket))
+            asyncio.run(serve_requests(options, leader.links, http_socket, leader.stop))
     except (OSError, ValueError, StartError) as error:
         write_line(f"Traceback (most recent call last):\n{type(error).__name__}: {error}\n")
         return 1
