@@ -126,9 +126,9 @@ def list_texts_of_the_page():
 
 
 def read_translations(name):
-    script = "".join(path.read_text() for path in WEB.glob("*.js"))
-    table = script.partition(f"const {name} = {{")[2].partition("\n};")[0]
-    return dict(re.findall(r'"([^"]+)": "([^"]+)"', table))
+    table = web_page._build_script().partition(f"const {name} = {{")[2].partition("};\n")[0]
+    included = read_translations("REASONS_ZH") if "...REASONS_ZH" in table else {}
+    return included | dict(re.findall(r'"([^"]+)": "([^"]+)"', table))
 
 
 def find_placeholders(text):

@@ -7,12 +7,12 @@ from pathlib import Path
 
 import pytest
 
-from yrnode.explain.incidents.advice import ADVICE, CANNOT_START, AdviceTemplate
+from yrnode.explain.incidents.advice import ADVICE, CANNOT_START, GENERAL_SECTION, AdviceTemplate
 from yrnode.explain.incidents.repetition_advice import PATTERN_ADVICE
 
 ROOT = Path(__file__).resolve().parents[2]
 RUNBOOK = (ROOT / "docs/runbook.md").read_text("utf-8")
-TEMPLATES = (*ADVICE.values(), *PATTERN_ADVICE.values(), CANNOT_START)
+TEMPLATES = (*ADVICE.values(), *PATTERN_ADVICE.values(), CANNOT_START, AdviceTemplate(True, "", GENERAL_SECTION))
 ALERTS = (ROOT / "packaging/prometheus/alerts.yaml").read_text("utf-8")
 
 
@@ -25,7 +25,8 @@ def test_every_alert_has_a_section_and_every_section_an_alert() -> None:
 def test_the_section_of_an_advice_exists_and_has_its_commands(advice: AdviceTemplate) -> None:
     section = RUNBOOK.partition(f"\n## {advice.runbook}\n")[2].partition("\n#")[0]
     assert section
-    assert [command for command in advice.commands if command.partition(" {")[0] not in section] == []
+    if advice.runbook != GENERAL_SECTION:
+        assert [command for command in advice.commands if command.partition(" {")[0] not in section] == []
 
 
 def test_the_chinese_runbook_has_every_heading_that_an_alert_or_an_advice_names() -> None:

@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from yrnode.api.timestamps import format_timestamp
+from yrnode.explain.incidents.advice import ADVICE
 from yrnode.model.event import Event, EventType
 from yrnode.model.known_errors import KNOWN_ERRORS
 from yrnode.model.units import format_time_span
@@ -46,10 +47,15 @@ def _read_asset(name: str) -> str:
 
 @functools.cache
 def _build_script() -> str:
-    phrases = json.dumps({event_type.value: event_type.phrase for event_type in EventType})
-    errors = json.dumps({name: {"meaning": e.meaning[1], "cure": e.cure[1]} for name, e in KNOWN_ERRORS.items()})
+    tables = {
+        "PHRASES": {event_type.value: event_type.phrase for event_type in EventType},
+        "ERRORS_ZH": {name: {"meaning": e.meaning[1], "cure": e.cure[1]} for name, e in KNOWN_ERRORS.items()},
+        "REASONS_ZH": {reason.value: advice.title_zh for reason, advice in ADVICE.items()},
+        "ADVICE_ZH": {reason.value: advice.text_zh for reason, advice in ADVICE.items()},
+    }
+    constants = "".join(f"const {name} = {json.dumps(t, ensure_ascii=False)};\n" for name, t in tables.items())
     scripts = "".join(map(_read_asset, _SCRIPTS))
-    return f'(() => {{\n"use strict";\nconst PHRASES = {phrases};\nconst ERRORS_ZH = {errors};\n{scripts}}})();'
+    return f'(() => {{\n"use strict";\n{constants}{scripts}}})();'
 
 
 @functools.cache

@@ -12,7 +12,10 @@ MAX_DETAIL_LENGTH = 300
 
 
 class Reason(OpenEnum):
-    """The kind of a cause. Decisions depend on it, and metrics have it as a label."""
+    """The kind of a cause. Decisions depend on it, and metrics have it as a label.
+
+    A new one needs a substitute below, and advice in `explain/incidents/advice.py`.
+    """
 
     START = "start"  # first start, or a start after a shutdown
     OPERATOR = "operator"  # requested by an operator
@@ -72,6 +75,17 @@ class Reason(OpenEnum):
     RESOURCE_LOW = "resource-low"  # open files, threads, memory or another resource is nearly used up
     SLOW_RECOVERY = "slow-recovery"  # a stop or a start takes much longer than usual
 
+
+REASON_SUBSTITUTES = {
+    Reason.NOT_ANSWERING: Reason.CHECK_WARNING,
+    Reason.ASLEEP: Reason.CHECK_WARNING,
+    Reason.SERVICE_FAILED: Reason.CHECK_WARNING,
+    Reason.NO_REMEDY: Reason.NOT_ROUTED,
+    Reason.RESOURCE_LOW: Reason.CHECK_WARNING,
+    Reason.MODEL_COLLAPSED: Reason.CHECK_FAILED,
+    Reason.WRONG_ANSWERS: Reason.CHECK_WARNING,
+}
+"""For each reason that version 0.1.0 does not know: one with which it decides the same (`substitutes.py`)."""
 
 COUNTED_REASONS = frozenset(
     {

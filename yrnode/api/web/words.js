@@ -1,6 +1,8 @@
 /* Chinese names of the values in the status and the events, with the terms of the Chinese documentation of Kubernetes,
-   vLLM Ascend and openYuanrong. PHRASES has the English phrase of each event type; the daemon inserts it. */
+   vLLM Ascend and openYuanrong. PHRASES has the English phrase of each event type; the daemon inserts it,
+   and REASONS_ZH from explain/incidents/advice.py. */
 const ZH = {
+  ...REASONS_ZH,
   // the headline
   "SERVING": "服务正常", "REDUCED": "服务降级", "NOT SERVING": "服务中断", "STARTING": "服务启动中", "STOPPED": "服务已停止",
   "UNKNOWN": "状态未知", "etcd unreachable": "etcd 不可达", "no updates from etcd": "未收到 etcd 的更新", "as of": "更新于",
@@ -22,24 +24,12 @@ const ZH = {
   // states of components and groups, phases
   "stopped": "已停止", "cleaning": "清理残留中", "starting": "启动中", "ready": "就绪", "unhealthy": "不健康",
   "stopping": "停止中", "backoff": "回退等待中", "failed": "失败", "running": "运行中", "clean": "无残留",
-  "restarting": "重启中", "recovering": "引擎内恢复中", "unreachable": "不可达",
+  "restarting": "重启中", "unreachable": "不可达",
   // check results
   "ok": "通过", "fail": "失败", "unknown": "未知",
-  // reasons
-  "start": "启动", "operator": "运维人员请求", "shutdown": "yrnode 停止", "group": "整组重启", "coupled": "关联组重启",
-  "exited": "进程退出", "check-failed": "检查失败", "hung": "进程挂起", "start-timeout": "启动超时",
-  "start-failed": "启动失败", "configuration": "配置错误", "data-corrupted": "数据损坏", "etcd-membership": "etcd 成员不匹配",
-  "etcd-data-lost": "etcd 数据丢失", "ring-lost": "哈希环丢失", "insufficient-memory": "内存不足",
-  "worker-restarted": "数据系统 Worker 已重启", "clock-changed": "时钟已变更", "leftovers": "存在残留",
-  "mount-unresponsive": "挂载点无响应", "engine-fault": "引擎异常", "scaled-down": "已缩容",
-  "disk-full": "磁盘已满", "internal-error": "内部错误", "recovered": "已恢复健康",
-  "node-lost": "断电或断网", "device-busy": "NPU 显存被占用", "port-in-use": "端口被占用", "task-limit": "进程数已达上限",
-  "killed": "进程被信号终止", "out-of-memory": "进程因内存耗尽被终止", "host-killed": "多个进程同时被终止", "check-warning": "检查告警", "check-postponed": "检查的新设置尚未生效",
-  "daemon-absent": "yrnode 未上报状态", "node-conflict": "节点名称或地址冲突", "nodes-differ": "节点间协议版本不一致",
-  "etcd-full": "etcd 拒绝写入", "not-routed": "未转发请求", "paused": "自愈已暂停", "repeated-failures": "反复失败",
-  "not-answering": "无法应答", "asleep": "休眠中", "wrong-answers": "回答错误", "model-collapsed": "模型输出失效",
-  "resource-low": "资源即将耗尽",
-  "restart-limit": "重启次数已达上限", "slow-recovery": "恢复缓慢", "revision-blocked": "暂时无法运行该修订版本",
+  // reasons without advice
+  "start": "启动", "shutdown": "yrnode 停止", "group": "整组重启", "coupled": "关联组重启",
+  "clock-changed": "时钟已变更",
   // events of components
   "backing-off": "回退后重新启动", "adopted": "已接管", "starting-slowly": "启动缓慢", "check-passed": "检查恢复通过",
   "system-detail": "系统详情",
@@ -55,10 +45,10 @@ const ZH = {
   "backend-added": "已加入路由", "backend-removed": "已移出路由", "rank-deregistered": "已从路由注销",
   "deregistration-failed": "从路由注销失败",
   // the ladder of remedies
-  "unanswered": "经路由的请求失败", "service-failed": "经路由的请求失败", "no-remedy": "无法自动修复", "remedy-started": "尝试修复",
+  "unanswered": "经路由的请求失败", "remedy-started": "尝试修复",
   "remedy-helped": "已恢复", "remedies-exhausted": "需要人工处理", "Requests through the router fail": "经路由的请求失败",
   // events of etcd
-  "etcd-available": "可用", "etcd-unavailable": "无法访问 etcd", "etcd-writes-rejected": "拒绝写入",
+  "etcd-available": "可用", "etcd-writes-rejected": "拒绝写入",
   "etcd-writes-accepted": "恢复写入", "etcd-cluster-created": "创建新集群", "etcd-member-starting": "使用已有数据启动",
   "etcd-member-joining": "正在加入集群", "etcd-member-added": "已加入集群成员", "etcd-member-removed": "已移出集群成员",
   "etcd-member-waiting": "等待中", "etcd-data-set-aside": "数据已移至别处",

@@ -1,4 +1,8 @@
-"""What happens next after each kind of cause, and what an operator has to do."""
+# ruff: noqa: RUF001
+"""What happens next after each kind of cause, and what an operator has to do.
+
+The status and the web page get their texts from here, in English and in Chinese.
+"""
 
 from __future__ import annotations
 
@@ -9,157 +13,330 @@ from yrnode.model.cause import Reason
 
 @dataclass(frozen=True)
 class AdviceTemplate:
-    """`runbook`: a heading of docs/runbook.md. Placeholders: `node` and `component` of the cause, `target` for what
-    restarts, and `etcd` for the nodes of etcd."""
+    """Its placeholders are `node` and `component` of the cause, `target` for what restarts, and `etcd` for the nodes
+    of etcd."""
 
     action_needed: bool
     text: str
     runbook: str
+    """A heading of docs/runbook.md. Advice without a section of its own names `GENERAL_SECTION`."""
     commands: tuple[str, ...] = ()
 
 
-def _wait(text: str, *commands: str) -> AdviceTemplate:
-    return AdviceTemplate(False, f"no action needed: {text}", "Why did it restart?", commands)
+@dataclass(frozen=True, kw_only=True)
+class ReasonAdvice(AdviceTemplate):
+    """With what the web page shows in Chinese."""
+
+    title_zh: str
+    text_zh: str
 
 
-def _watch(text: str, runbook: str, *commands: str) -> AdviceTemplate:
-    return AdviceTemplate(False, f"if this lasts, {text}", runbook, commands)
+def _inform(title_zh: str, text: str, text_zh: str, runbook: str, *commands: str) -> ReasonAdvice:
+    return ReasonAdvice(False, text, runbook, commands, title_zh=title_zh, text_zh=text_zh)
 
 
-def _act(text: str, runbook: str, *commands: str) -> AdviceTemplate:
-    return AdviceTemplate(True, f"action needed: {text}", runbook, commands)
+def _wait(title_zh: str, text: str, text_zh: str, *commands: str) -> ReasonAdvice:
+    return _inform(title_zh, f"no action needed: {text}", text_zh, "Why did it restart?", *commands)
 
 
+def _restarts(title_zh: str) -> ReasonAdvice:
+    return _wait(
+        title_zh, "it restarts by itself; its log is on {node}", "无需处理：将自动重启；日志位于 {node}。", _LOGS
+    )
+
+
+def _watch(title_zh: str, text: str, text_zh: str, runbook: str, *commands: str) -> ReasonAdvice:
+    return _inform(title_zh, f"if this lasts, {text}", text_zh, runbook, *commands)
+
+
+def _act(title_zh: str, text: str, text_zh: str, runbook: str, *commands: str) -> ReasonAdvice:
+    return ReasonAdvice(True, f"action needed: {text}", runbook, commands, title_zh=title_zh, text_zh=text_zh)
+
+
+GENERAL_SECTION = "YrnodeActionNeeded"
 _LOGS = "yrnode logs {component}"
 _RESTART = "yrnode restart {target}"
-_RESTARTS = _wait("it restarts by itself; its log is on {node}", _LOGS)
 _HELD = "YrnodeComponentHeld"
 _FAILED = "YrnodeComponentFailed"
 _OFTEN = "YrnodeRestartsOften"
 _NO_ANSWERS = "Requests through the router fail"
 
 ADVICE = {
-    Reason.EXITED: _RESTARTS,
-    Reason.CHECK_FAILED: _RESTARTS,
-    Reason.HUNG: _RESTARTS,
-    Reason.ENGINE_FAULT: _wait("it restarts by itself; the logs of its ranks show the fault"),
-    Reason.RECOVERING: _wait("the engines recover without a restart; if they cannot, {target} restarts by itself"),
-    Reason.START_TIMEOUT: _RESTARTS,
-    Reason.START_FAILED: _RESTARTS,
-    Reason.WORKER_RESTARTED: _RESTARTS,
+    Reason.EXITED: _restarts("进程退出"),
+    Reason.CHECK_FAILED: _restarts("检查失败"),
+    Reason.HUNG: _restarts("进程挂起"),
+    Reason.ENGINE_FAULT: _wait(
+        "引擎异常",
+        "it restarts by itself; the logs of its ranks show the fault",
+        "无需处理：将自动重启，异常详情见各 rank 的日志。",
+    ),
+    Reason.RECOVERING: _wait(
+        "引擎内恢复中",
+        "the engines recover without a restart; if they cannot, {target} restarts by itself",
+        "无需处理：引擎正在恢复，无需重启；若恢复失败，{target} 将自动重启。",
+    ),
+    Reason.START_TIMEOUT: _restarts("启动超时"),
+    Reason.START_FAILED: _restarts("启动失败"),
+    Reason.WORKER_RESTARTED: _restarts("数据系统 Worker 已重启"),
     Reason.KILLED: _wait(
-        "it restarts by itself; the journal of {node} may show what sent the signal", "journalctl -e"
+        "进程被信号终止",
+        "it restarts by itself; the journal of {node} may show what sent the signal",
+        "无需处理：将自动重启；如需排查信号来源，可查看 {node} 的系统日志。",
+        "journalctl -e",
     ),
     Reason.OUT_OF_MEMORY: _wait(
+        "进程因内存耗尽被终止",
         "it restarts by itself; to prevent the next kill, lower datasystem.shared_memory or raise the memory limit "
-        "on {node}"
+        "on {node}",
+        "无需处理：将自动重启；为避免再次发生，请调低 datasystem.shared_memory，或提高 {node} 的内存上限。",
     ),
     Reason.HOST_KILLED: _wait(
-        "everything restarts by itself; the journal or the container runtime of {node} may show why", "journalctl -e"
+        "多个进程同时被终止",
+        "everything restarts by itself; the journal or the container runtime of {node} may show why",
+        "无需处理：所有组件将自动重启；如需排查原因，可查看 {node} 的系统日志或容器运行时。",
+        "journalctl -e",
     ),
-    Reason.RECOVERED: _wait("the restart no longer waits for {node}, and continues by itself"),
-    Reason.ETCD_DATA_LOST: _wait("it recovers by itself; the cache may start empty"),
-    Reason.RING_LOST: _wait("all workers restart by themselves; the cache starts empty"),
+    Reason.RECOVERED: _wait(
+        "已恢复健康",
+        "the restart no longer waits for {node}, and continues by itself",
+        "无需处理：重启不再等待 {node}，将自动继续。",
+    ),
+    Reason.ETCD_DATA_LOST: _wait(
+        "etcd 数据丢失", "it recovers by itself; the cache may start empty", "无需处理：将自动恢复；缓存可能被清空。"
+    ),
+    Reason.RING_LOST: _wait(
+        "哈希环丢失",
+        "all workers restart by themselves; the cache starts empty",
+        "无需处理：所有 Worker 将自动重启；缓存会被清空。",
+    ),
     Reason.ETCD_MEMBERSHIP: _watch(
+        "etcd 成员不匹配",
         "check etcd on {etcd}: yrnode replaces a member only while the others have a quorum",
+        "如长时间未恢复，请检查 {etcd} 上的 etcd：只有其余成员构成多数派时，yrnode 才会更换成员。",
         "How do I replace an etcd member?",
     ),
-    Reason.ETCD_UNAVAILABLE: _watch("check {etcd}, where etcd runs, and the network", "YrnodeEtcdUnavailable"),
+    Reason.ETCD_UNAVAILABLE: _watch(
+        "无法访问 etcd",
+        "check {etcd}, where etcd runs, and the network",
+        "如长时间未恢复，请检查运行 etcd 的 {etcd} 及网络。",
+        "YrnodeEtcdUnavailable",
+    ),
     Reason.CHECK_WARNING: _watch(
-        "read the log on {node}; this check alone restarts nothing", "YrnodeCheckFails", _LOGS
+        "检查告警",
+        "read the log on {node}; this check alone restarts nothing",
+        "如长时间未恢复，请在 {node} 上查看日志；仅此项检查失败不会触发重启。",
+        "YrnodeCheckFails",
+        _LOGS,
     ),
     Reason.NOT_ANSWERING: _watch(
-        "read the log on {node}; the line above shows whether and when {target} restarts", "YrnodeNotServing", _LOGS
+        "无法应答",
+        "read the log on {node}; the line above shows whether and when {target} restarts",
+        "如持续如此，请在 {node} 上查看日志；{target} 是否以及何时重启，见上一行。",
+        "YrnodeNotServing",
+        _LOGS,
     ),
-    Reason.ASLEEP: AdviceTemplate(
-        False, "it gets no test requests and no restart until you wake it", "YrnodeNotServing"
+    Reason.ASLEEP: _inform(
+        "休眠中",
+        "it gets no test requests and no restart until you wake it",
+        "在你唤醒它之前，不会向它发送测试请求，也不会重启它。",
+        "YrnodeNotServing",
     ),
     Reason.CHECK_POSTPONED: _watch(
-        "correct the settings in the cluster file and apply it", "YrnodeCheckFails", "yrnode config diff"
+        "检查的新设置尚未生效",
+        "correct the settings in the cluster file and apply it",
+        "如长时间未消失，请修正集群文件中的 checks 并重新执行 apply。",
+        "YrnodeCheckFails",
+        "yrnode config diff",
     ),
-    Reason.SLOW_RECOVERY: _watch("see on {node} what it waits for", "YrnodeNodeNotReady", "yrnode status {target}"),
+    Reason.SLOW_RECOVERY: _watch(
+        "恢复缓慢",
+        "see on {node} what it waits for",
+        "如长时间未恢复，请在 {node} 上查看等待的原因。",
+        "YrnodeNodeNotReady",
+        "yrnode status {target}",
+    ),
     Reason.INTERNAL_ERROR: _watch(
-        "report it with an archive from {node}", "How do I report an internal error?", "yrnode collect"
+        "内部错误",
+        "report it with an archive from {node}",
+        "如长时间未恢复，请在 {node} 上收集诊断包并反馈问题。",
+        "How do I report an internal error?",
+        "yrnode collect",
     ),
     Reason.DEVICE_BUSY: _watch(
-        "end the process that holds the NPU on {node}; the start then continues", _HELD, "npu-smi info"
+        "NPU 显存被占用",
+        "end the process that holds the NPU on {node}; the start then continues",
+        "如长时间未恢复，请在 {node} 上结束该进程，之后启动将自动继续。",
+        _HELD,
+        "npu-smi info",
     ),
-    Reason.INSUFFICIENT_MEMORY: _watch("free memory on {node}, or lower datasystem.shared_memory", _HELD),
-    Reason.PORT_IN_USE: _act("free the port on {node}; the start then continues", _HELD),
-    Reason.LEFTOVERS: _act("remove this obstacle on {node}; the start then continues", _HELD),
-    Reason.TASK_LIMIT: _act("raise TasksMax or the container's limit of processes on {node}", _HELD),
+    Reason.INSUFFICIENT_MEMORY: _watch(
+        "内存不足",
+        "free memory on {node}, or lower datasystem.shared_memory",
+        "如长时间未恢复，请释放 {node} 的内存，或调低 datasystem.shared_memory。",
+        _HELD,
+    ),
+    Reason.PORT_IN_USE: _act(
+        "端口被占用",
+        "free the port on {node}; the start then continues",
+        "需要处理：请在 {node} 上释放该端口，之后启动将自动继续。",
+        _HELD,
+    ),
+    Reason.LEFTOVERS: _act(
+        "存在残留",
+        "remove this obstacle on {node}; the start then continues",
+        "需要处理：请在 {node} 上清除该残留，之后启动将自动继续。",
+        _HELD,
+    ),
+    Reason.TASK_LIMIT: _act(
+        "进程数已达上限",
+        "raise TasksMax or the container's limit of processes on {node}",
+        "需要处理：请在 {node} 上调高 TasksMax 或容器的进程数上限。",
+        _HELD,
+    ),
     Reason.RESOURCE_LOW: _act(
+        "资源即将耗尽",
         "raise the limit on {node}; if the use keeps growing, plan a restart before it is reached",
+        "需要处理：请在 {node} 上调高该上限；如用量持续增长，请在耗尽之前择机重启。",
         "YrnodeResourceLow",
     ),
-    Reason.DISK_FULL: _act("free space on {node}; yrnode then continues", "The disk is full"),
+    Reason.DISK_FULL: _act(
+        "磁盘已满",
+        "free space on {node}; yrnode then continues",
+        "需要处理：请清理 {node} 的磁盘空间，之后 yrnode 将自动继续。",
+        "The disk is full",
+    ),
     Reason.MOUNT_UNRESPONSIVE: _act(
-        "repair the mount on {node}; everything then continues", "A mount does not answer"
+        "挂载点无响应",
+        "repair the mount on {node}; everything then continues",
+        "需要处理：请修复 {node} 上的挂载点，之后将自动恢复。",
+        "A mount does not answer",
     ),
     Reason.NODE_LOST: _act(
+        "断电或断网",
         "switch on or reconnect {node}; only if it stays off, fence it and roll out a revision without it",
+        "需要处理：请将 {node} 开机或恢复其网络；仅当该节点不再开机时，才将其隔离，并上线不含该节点的修订版本。",
         "A node is lost",
         "yrnode fence {node} --confirm-off",
     ),
     Reason.DAEMON_ABSENT: _act(
-        "start yrnode on {node}, or repair its connection to etcd", "YrnodeDown", "systemctl start yrnode"
+        "yrnode 未上报状态",
+        "start yrnode on {node}, or repair its connection to etcd",
+        "需要处理：请在 {node} 上启动 yrnode，或修复其与 etcd 的连接。",
+        "YrnodeDown",
+        "systemctl start yrnode",
     ),
     Reason.NODE_CONFLICT: _act(
-        "give the name and the address of {node} to exactly one machine", "YrnodeNodeConflict"
+        "节点名称或地址冲突",
+        "give the name and the address of {node} to exactly one machine",
+        "需要处理：请确保有且只有一台机器使用 {node} 的名称和地址。",
+        "YrnodeNodeConflict",
     ),
     Reason.NODES_DIFFER: _act(
+        "节点间协议版本不一致",
         "install the same version on all nodes, and restart yrnode there",
+        "需要处理：请在所有节点上安装相同的版本，然后重启 yrnode。",
         "YrnodeConfigurationDiffers",
         "systemctl restart yrnode",
     ),
     Reason.ETCD_FULL: _act(
-        "free space in etcd or grant the missing rights, or nothing can restart", "YrnodeEtcdRejectsWrites"
+        "etcd 拒绝写入",
+        "free space in etcd or grant the missing rights, or nothing can restart",
+        "需要处理：请释放 etcd 的存储空间或授予缺少的权限，否则任何组件都无法重启。",
+        "YrnodeEtcdRejectsWrites",
     ),
     Reason.WRONG_ANSWERS: _act(
+        "回答错误",
         "restart {target}; if the answers stay wrong, check the model's files, the devices of {node} and the cache",
+        "需要处理：请重启 {target}；若回答仍然错误，请检查模型文件、{node} 的设备和缓存。",
         "A rank gives wrong answers",
         _RESTART,
     ),
     Reason.MODEL_COLLAPSED: _act(
+        "模型输出失效",
         "yrnode restarts it only once; check the model's files and the devices of {node}, then restart {target}",
+        "需要处理：yrnode 只会自动重启一次；请检查模型文件和 {node} 的设备，然后重启 {target}。",
         "A rank gives wrong answers",
         _RESTART,
     ),
-    Reason.SERVICE_FAILED: AdviceTemplate(
-        False, "no action needed: yrnode restarts one part after another until requests are answered", _NO_ANSWERS
+    Reason.SERVICE_FAILED: _inform(
+        "经路由的请求失败",
+        "no action needed: yrnode restarts one part after another until requests are answered",
+        "无需处理：yrnode 将逐一重启各部分，直到请求得到应答。",
+        _NO_ANSWERS,
     ),
     Reason.NO_REMEDY: _act(
+        "无法自动修复",
         "find the cause in the logs of the router and its groups, and in the network between them",
+        "需要处理：请查看路由及其后端各组的日志，并检查它们之间的网络，查明原因。",
         _NO_ANSWERS,
         "yrnode logs router",
         "yrnode verify",
     ),
-    Reason.NOT_ROUTED: _act("read the router's log on {node}, then restart it", "YrnodeNotServing", _LOGS, _RESTART),
+    Reason.NOT_ROUTED: _act(
+        "未转发请求",
+        "read the router's log on {node}, then restart it",
+        "需要处理：请在 {node} 上查看路由的日志，然后重启路由。",
+        "YrnodeNotServing",
+        _LOGS,
+        _RESTART,
+    ),
     Reason.CONFIGURATION: _act(
-        "correct the cluster file, apply it, and roll it out", _FAILED, "yrnode apply", "yrnode rollout"
+        "配置错误",
+        "correct the cluster file, apply it, and roll it out",
+        "需要处理：请修正集群文件，然后应用并上线。",
+        _FAILED,
+        "yrnode apply",
+        "yrnode rollout",
     ),
     Reason.REVISION_BLOCKED: _act(
-        "remove this obstacle on {node}, or apply another revision; the start then continues", _HELD
+        "暂时无法运行该修订版本",
+        "remove this obstacle on {node}, or apply another revision; the start then continues",
+        "需要处理：请在 {node} 上排除该问题，或应用其他修订版本，之后启动将自动继续。",
+        _HELD,
     ),
-    Reason.DATA_CORRUPTED: _act("move the damaged data away on {node}, then restart it there", _FAILED, _RESTART),
-    Reason.RESTART_LIMIT: _act("find the cause on {node}, then restart it there", _FAILED, _LOGS, _RESTART),
+    Reason.DATA_CORRUPTED: _act(
+        "数据损坏",
+        "move the damaged data away on {node}, then restart it there",
+        "需要处理：请在 {node} 上移走损坏的数据，然后在该节点上执行重启命令。",
+        _FAILED,
+        _RESTART,
+    ),
+    Reason.RESTART_LIMIT: _act(
+        "重启次数已达上限",
+        "find the cause on {node}, then restart it there",
+        "需要处理：请在 {node} 上查明原因，然后在该节点上执行重启命令。",
+        _FAILED,
+        _LOGS,
+        _RESTART,
+    ),
     Reason.REPEATED_FAILURES: _act(
-        "find the cause on {node}; yrnode keeps trying, with growing delays", _OFTEN, _LOGS
+        "反复失败",
+        "find the cause on {node}; yrnode keeps trying, with growing delays",
+        "需要处理：请在 {node} 上查明原因；yrnode 会继续重试，间隔逐渐延长。",
+        _OFTEN,
+        _LOGS,
     ),
-    Reason.SCALED_DOWN: AdviceTemplate(
-        False,
+    Reason.SCALED_DOWN: _inform(
+        "已缩容",
         "not urgent: repair the cause on {node}, then plan a restart of {target}, which interrupts its service",
+        "如需恢复全部 rank，请在 {node} 正常后择机重启 {target}；重启期间 {target} 不提供服务。",
         "YrnodeReduced",
-        (_LOGS, _RESTART),
+        _LOGS,
+        _RESTART,
     ),
     Reason.PAUSED: _act(
-        "nothing restarts until you end the pause", "YrnodePausedForLong", "yrnode resume {component}"
+        "自愈已暂停",
+        "nothing restarts until you end the pause",
+        "需要处理：解除暂停之前，不会自动重启。",
+        "YrnodePausedForLong",
+        "yrnode resume {component}",
     ),
-    Reason.OPERATOR: AdviceTemplate(
-        False,
+    Reason.OPERATOR: _inform(
+        "运维人员请求",
         "it stays stopped until you start it on {node}",
+        "将保持停止，直到在 {node} 上手动启动。",
         "How do I take a node out?",
-        ("yrnode start {component}",),
+        "yrnode start {component}",
     ),
 }
 """`RECOVERED` is for an incident whose lost node has returned or was removed."""
