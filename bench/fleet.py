@@ -16,9 +16,11 @@ from dataclasses import replace
 from pathlib import Path
 
 from bench import idle_children
-from yrnode.model.action import Action
+from yrnode.model.action import (
+    ComponentAction,
+)
 from yrnode.model.layout import ROUTER
-from yrnode.model.lifecycle import ComponentOperation, Tier
+from yrnode.model.lifecycle import Tier
 from yrnode.model.rendered import RenderedRevision
 from yrnode.model.spec import CheckSpec, ComponentSpec
 from yrnode.node.daemon.composition import build_node
@@ -72,11 +74,11 @@ async def main(where: Path, url: str, count: int) -> None:
         print("up", flush=True)
         operate_component = supervisor._operate_component
 
-        def operate(action: Action, operation: ComponentOperation, now: float) -> bool:
-            done = operate_component(action, operation, now)
+        def operate(action: ComponentAction, now: float) -> bool:
+            done = operate_component(action, now)
             if done:
-                print(action.target, operation.value, time.monotonic(), flush=True)
-            supervisor.node_state.mark_fault_injected(action.target)
+                print(action.name, action.operation.value, time.monotonic(), flush=True)
+            supervisor.node_state.mark_fault_injected(action.name)
             return done
 
         supervisor._operate_component = operate  # type: ignore[method-assign]

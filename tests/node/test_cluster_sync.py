@@ -17,7 +17,6 @@ import pytest_asyncio
 from tests.support.agent import GROUP, CoordinationAgent, until
 from tests.support.etcd import ETCD_35, free_port, start_etcd
 from tests.support.node_state import create_node_state
-from yrnode.model.action import Action
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.cluster import PROTOCOL_VERSION, ClusterState, KnownNames, NodeRegistration, OperatorRequest
 from yrnode.model.errors import RequestRejected
@@ -27,7 +26,7 @@ from yrnode.model.snapshot import Connection, WriteRejection
 from yrnode.node import background
 from yrnode.node.coordination.absent_nodes import probe_port
 from yrnode.node.coordination.cluster_sync import WriteConflict
-from yrnode.policy.cluster import cluster_sync
+from yrnode.policy.cluster import cluster_sync, writes
 from yrnode.store import cluster, codec
 from yrnode.store.datasystem import DatasystemKeys
 from yrnode.store.errors import StoreUnavailable
@@ -80,7 +79,9 @@ async def test_a_record_that_changes_after_the_decision_is_not_overwritten(agent
     revision = await agent.write_record(newer)
     # the decision was made before the watch has delivered that record
     agent.state.cluster = before
-    agent.cluster_sync.start_write(Action(GroupOperation.RESTART, GROUP, EXITED, record=restart))
+    snapshot = agent.state.create_snapshot(0.0)
+    action = writes.write_records(GroupOperation.RESTART, snapshot.groups[GROUP], EXITED, restart, snapshot)
+    agent.cluster_sync.start_write(action)
     agent.state.cluster = before.with_record(GROUP, newer, revision)
     await until("the result", lambda: not agent.state.groups[GROUP].write_pending)
     kv = await agent.store.get(agent.keys.record(GROUP))
@@ -94,10 +95,10 @@ async def test_only_workers_of_known_nodes_prevent_the_start_of_the_cache_group(
     lease, _ = await agent.store.lease_grant(60)
     keys = DatasystemKeys("")
     await agent.store.put(keys.worker("192.0.2.1:31501"), b"1;ready", lease=lease)
-    assert await sync._compare_workers(group, agent.state.cluster)
+    assert await sync._compare_workers(writes.require_unused_ring(group, agent.state.cluster).stopped_nodes)
     await agent.store.put(keys.worker("10.0.0.2:31501"), b"1;ready", lease=lease)
     with pytest.raises(WriteConflict, match=r"10\.0\.0\.2:31501"):
-        await sync._compare_workers(group, agent.state.cluster)
+        await sync._compare_workers(writes.require_unused_ring(group, agent.state.cluster).stopped_nodes)
 
 
 async def test_a_record_shows_who_has_written_it_and_when(agent: CoordinationAgent) -> None:

@@ -16,7 +16,9 @@ import pytest
 from tests.policy.snapshots import DEATH, ME, TIERS, cluster_state, record, spec
 from tests.support.node_state import create_node_state
 from yrnode.explain.status.readiness import is_fully_stopped
-from yrnode.model.action import Action
+from yrnode.model.action import (
+    ComponentAction,
+)
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.errors import RequestRejected, UsageError
 from yrnode.model.identity import Requester
@@ -194,7 +196,7 @@ async def test_an_injected_fault_emits_an_event_and_does_not_count(lab: Lab) -> 
 async def test_after_a_rejected_drill_the_next_failure_counts(lab: Lab, target: str, dry_run: bool) -> None:
     with pytest.raises((RequestRejected, UsageError)):
         await lab.inject("spin", target, dry_run)
-    lab.node_state.apply_action(Action(ComponentOperation.STOP, target, DEATH), 100.0)
+    lab.node_state.apply_action(ComponentAction(ComponentOperation.STOP, target, DEATH), 100.0)
     assert lab.node_state.components[target].last_failure is not None
     assert (lab.list_events(), lab.instance.child.poll()) == ([], None)
 

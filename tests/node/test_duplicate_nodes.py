@@ -17,7 +17,10 @@ from tests.support.cluster import RunningCluster, cluster_of
 from tests.support.etcd import ETCD_35, start_etcd
 from tests.support.netns import NetNode, Switch, address, get_mac, networked
 from tests.support.node import BIN, RunningNode
-from yrnode.model.action import Action
+from yrnode.model.action import (
+    PublishPhase,
+    WriteRecords,
+)
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.cluster import NodeRegistration
 from yrnode.model.group import GroupOperation, GroupRecord, GroupState, Phase, PhaseReport
@@ -142,8 +145,10 @@ async def test_writes_fail_that_were_decided_before_the_name_was_lost(etcd_url: 
         taken = await agent.store.txn([], [Put(key, codec.encode(NodeRegistration("d", "other")), lease)])
         cause = Cause(Reason.SHUTDOWN, "yrnode is shutting down")
         for action in (
-            Action(GroupOperation.RESTART, GROUP, cause, record=GroupRecord(2, GroupState.STOPPING, cause)),
-            Action(GroupOperation.PUBLISH_PHASE, GROUP, cause, phase_report=PhaseReport(1, Phase.STOPPED)),
+            WriteRecords(
+                GroupOperation.RESTART, GROUP, cause, GroupRecord(2, GroupState.STOPPING, cause), conditions=()
+            ),
+            PublishPhase(GROUP, PhaseReport(1, Phase.STOPPED)),
         ):
             agent.cluster_sync.start_write(action)
             await until("the result", lambda: not agent.state.groups[GROUP].write_pending)

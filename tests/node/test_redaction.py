@@ -11,7 +11,9 @@ import pytest
 
 from tests.policy.snapshots import spec
 from tests.support.node_state import create_node_state
-from yrnode.model.action import Action
+from yrnode.model.action import (
+    ComponentAction,
+)
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.check_result import CheckResult, fail, ok
 from yrnode.model.lifecycle import ComponentOperation, ComponentState
@@ -55,7 +57,7 @@ def test_causes_are_redacted(field: str, text: str) -> None:
 def test_the_cause_of_an_action_is_redacted_in_all_fields(text: str) -> None:
     node_state = create_state()
     cause = Cause(Reason.ETCD_MEMBERSHIP, "was removed from its cluster", text, "etcd")
-    node_state.apply_action(Action(ComponentOperation.STOP, "etcd", cause), 1.0)
+    node_state.apply_action(ComponentAction(ComponentOperation.STOP, "etcd", cause), 1.0)
     view = node_state.components["etcd"]
     assert view.stop_cause is not None
     assert view.cause is not None

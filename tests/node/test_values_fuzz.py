@@ -15,7 +15,7 @@ import pytest
 from tests.policy.incident_snapshots import fault, incident
 from tests.policy.snapshots import TIERS, spec
 from tests.support.cluster import cluster_of
-from tests.support.node_state import create_node_state
+from tests.support.node_state import create_node_state, record_action
 from yrnode.api.status import build_status
 from yrnode.cli import status as shown
 from yrnode.model.cause import Cause, Reason
@@ -183,7 +183,7 @@ def test_damaged_values_in_etcd(tmp_path: Path, caplog: pytest.LogCaptureFixture
         # valid values are applied as in the daemon
         for action in decide_actions(w.create_snapshot(now, 0.5)):
             if not isinstance(action.operation, ComponentOperation):
-                w.apply_action(action, now)
+                record_action(w, action, now)
                 applied += 1
         get_next_deadline(w.create_snapshot(now))
         if batch % 8 == 0:

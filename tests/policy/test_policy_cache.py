@@ -59,7 +59,7 @@ def decide_all(
 
 
 def decide(record: GroupRecord, worker: ComponentView, **fields: Any) -> dict[str, Any]:
-    return {action.target: action.operation for action in decide_all(record, worker, **fields)}
+    return {action.name: action.operation for action in decide_all(record, worker, **fields)}
 
 
 RUNNING = GroupRecord(1, GroupState.RUNNING, START, etcd_data_id="a")
@@ -75,14 +75,14 @@ FULL = WriteRejection(1.0, "alarm NOSPACE on member a")
 
 def test_other_data_in_etcd_restart_all_workers() -> None:
     (action, *_) = decide_all(RUNNING, READY, etcd_data_id="b")
-    assert (action.target, action.operation) == ("cache", GroupOperation.RESTART)
+    assert (action.name, action.operation) == ("cache", GroupOperation.RESTART)
     assert (action.cause.reason, action.cause.component) == (Reason.ETCD_DATA_LOST, "")
     assert "b instead of a" in action.cause.detail
 
 
 def test_a_worker_missing_in_the_ring_restarts_all_workers() -> None:
     (action,) = decide_all(RUNNING, NOT_IN_RING)
-    assert (action.target, action.operation) == ("cache", GroupOperation.RESTART)
+    assert (action.name, action.operation) == ("cache", GroupOperation.RESTART)
     assert (action.cause.reason, action.cause.component) == (Reason.RING_LOST, "worker")
 
 
@@ -124,7 +124,7 @@ def test_no_worker_stops_or_starts_while_etcd_rejects_writes() -> None:
 
 def test_a_killed_worker_restarts_alone() -> None:
     (action,) = decide_all(RUNNING, replace(READY, exit_cause=DEATH))
-    assert (action.target, action.operation, action.cause) == ("worker", ComponentOperation.STOP, DEATH)
+    assert (action.name, action.operation, action.cause) == ("worker", ComponentOperation.STOP, DEATH)
     assert decide(RUNNING, worker(S.BACKOFF, stop_cause=DEATH)) == {"worker": ComponentOperation.CLEAN}
     assert decide(RUNNING, CLEAN) == {"worker": ComponentOperation.START}
 

@@ -42,7 +42,7 @@ def decide(view: ComponentView, *others: ComponentView, **fields: Any) -> tuple[
     if action is None:
         return None
     assert isinstance(action.operation, ComponentOperation)
-    assert action.target == view.name
+    assert action.name == view.name
     assert action.cause.message or action.cause.reason is R.STOPPED
     assert action.operation in TRANSITIONS[view.state]
     return action.operation, action.cause.reason

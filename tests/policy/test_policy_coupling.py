@@ -112,11 +112,11 @@ def test_no_member_starts_while_its_group_restarts_with_another_one() -> None:
     rank = replace(rank, spec=replace(rank.spec, name="rank/decode/0", group="decode"))
     decode = replace(serve(record(n=8, nodes=("n0",))), name="decode", members=(rank.name,))
     s = replace(s, groups={**s.groups, "decode": decode}, components={**s.components, rank.name: rank})
-    operations = {action.target: action.operation for action in plan.decide_actions(s)}
+    operations = {action.name: action.operation for action in plan.decide_actions(s)}
     assert operations["serve"] is GroupOperation.RESTART
     assert rank.name not in operations
     alone = plan.decide_actions(replace(s, groups={"decode": decode}, components={rank.name: rank}))
-    assert [action.operation for action in alone if action.target == rank.name] == [ComponentOperation.START]
+    assert [action.operation for action in alone if action.name == rank.name] == [ComponentOperation.START]
 
 
 @pytest.mark.parametrize(

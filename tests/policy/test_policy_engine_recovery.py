@@ -12,7 +12,9 @@ from tests.policy.incident_snapshots import NODES, change_group, cluster, fault,
 from tests.policy.snapshots import DEATH, ME, RANKS, record, view
 from tests.policy.test_policy_hang import NO_CPU, missed, stalled
 from tests.policy.test_policy_hang import create as checked
-from yrnode.model.action import Action
+from yrnode.model.action import (
+    ComponentAction,
+)
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.check_result import fail, ok
 from yrnode.model.cluster import OperatorRequest
@@ -177,14 +179,14 @@ def test_a_recovery_explains_a_stall_but_hides_no_hang(name: str) -> None:
 
 
 def test_a_drill_that_has_passed_without_a_restart_no_longer_counts() -> None:
-    action = Action(ComponentOperation.MARK_RECOVERED, RANKS[0], DEATH)
+    action = ComponentAction(ComponentOperation.MARK_RECOVERED, RANKS[0], DEATH)
     before = view(RANKS[0], ComponentState.UNHEALTHY, fault_injected=True)
-    assert not apply_operation(before, ComponentOperation.MARK_RECOVERED, action, 0.0).fault_injected
+    assert not apply_operation(before, action, 0.0).fault_injected
 
 
 def test_lost_ranks_stop_and_do_not_start_again() -> None:
     def list_operations(*views: ComponentView) -> list[object]:
-        return [a.operation for a in plan.decide_actions(create(without(ME), [], *views)) if a.target in RANKS]
+        return [a.operation for a in plan.decide_actions(create(without(ME), [], *views)) if a.name in RANKS]
 
     assert list_operations() == [ComponentOperation.STOP] * 2
     assert list_operations(*(view(name, ComponentState.STOPPED) for name in RANKS)) == []

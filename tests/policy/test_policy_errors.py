@@ -9,7 +9,6 @@ import pytest
 from tests.policy.snapshots import DEATH, ME, RANKS, record, serve, snapshot, spec, view
 from tests.support.node_state import create_node_state
 from yrnode.explain.incidents import culprit, fault_reports, group_incident
-from yrnode.model.action import Action
 from yrnode.model.cause import Reason
 from yrnode.model.event import EventType
 from yrnode.model.group import GroupOperation, GroupState
@@ -43,7 +42,7 @@ def decide(state):
     errors = StepErrors(node)
     actions = plan.decide_actions(state, errors.catch)
     errors.update_failures(0.0)
-    return {action.target: action.operation for action in actions}, list(node.failed_tasks)
+    return {action.name: action.operation for action in actions}, list(node.failed_tasks)
 
 
 def remove_reports(state):
@@ -109,7 +108,7 @@ def test_a_record_is_followed_without_the_reports_of_faults(monkeypatch, functio
     node = create_node_state([spec(RANKS[0])], 0.0)
     node.catch = StepErrors(node).catch
     monkeypatch.setattr(fault_reports, function, fail)
-    node.apply_action(Action(GroupOperation.SAVE_RECORD, "serve", DEATH, record=STOPPING.record), 1.0)
+    node.accept_record("serve", STOPPING.record, 1.0)
     assert node.groups["serve"].record == STOPPING.record
 
 

@@ -28,9 +28,8 @@ def decide(group: GroupView, *ranks: ComponentView, **fields: object) -> tuple[G
     action = decision.decide_action(group, snapshot(*ranks, group=group, **fields))
     if action is None or action.operation is G.PUBLISH_PHASE:
         return None
-    assert isinstance(action.operation, GroupOperation)
-    assert action.record is not None
-    assert (action.target, action.record.cause) == ("serve", action.cause)
+    assert action.name == "serve"
+    assert action.operation is G.SAVE_RECORD or action.record.cause == action.cause
     # These fields are only shown, and have their own tests.
     return action.operation, replace(action.record, began_at=None, incident=None)
 
@@ -203,7 +202,7 @@ def test_nothing_to_do() -> None:
 
 def test_groups_come_first_and_every_target_has_one_action() -> None:
     actions = plan.decide_actions(snapshot(view("worker", exit_cause=DEATH), view(RANKS[0], exit_cause=DEATH)))
-    assert [action.target for action in actions] == ["serve", "worker", RANKS[0]]
+    assert [action.name for action in actions] == ["serve", "worker", RANKS[0]]
     assert [action.operation for action in actions] == [G.RESTART, ComponentOperation.STOP, ComponentOperation.STOP]
 
 

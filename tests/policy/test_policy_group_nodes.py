@@ -347,7 +347,7 @@ def test_which_other_nodes_are_not_known_to_be_ready(phases: tuple[Any, ...], sy
 
 def decide_requests(**fields: Any) -> dict[str, ClusterOperation]:
     actions = operator_requests.decide_request_actions(snapshot(*READY, group=three(), **fields))
-    return {action.target: action.operation for action in actions}
+    return {action.name: action.operation for action in actions}
 
 
 def cluster(**fields: Any) -> ClusterState:

@@ -14,9 +14,16 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, precondition, rule
 
 from tests.policy.snapshots import RANKS, TIERS, spec
-from tests.support.node_state import create_node_state
+from tests.support.node_state import create_node_state, record_action
 from yrnode.explain.status.readiness import is_fully_stopped
-from yrnode.model.action import Action
+from yrnode.model.action import (
+    AcceptRequest,
+    Action,
+    ComponentAction,
+    PublishPhase,
+    PublishRequest,
+    WriteRecords,
+)
 from yrnode.model.cause import FAILURE_REASONS, Cause, Reason
 from yrnode.model.check_result import fail, ok
 from yrnode.model.cluster import ClusterOperation, ClusterState
@@ -204,13 +211,13 @@ class NodeHistory(RuleBasedStateMachine):
             actions = plan.decide_actions(s)
             if not actions:
                 return
-            targets = [a.target for a in actions if not isinstance(a.operation, ClusterOperation)]
+            targets = [a.name for a in actions if not isinstance(a.operation, ClusterOperation)]
             assert len(set(targets)) == len(targets)
             for action in actions:
                 self.check(action, s)
-                self.node.apply_action(action, self.now)
+                record_action(self.node, action, self.now)
                 if isinstance(action.operation, ComponentOperation):
-                    self.perform(action.operation, action.target)
+                    self.perform(action.operation, action.name)
                 elif action.operation is not GroupOperation.SAVE_RECORD:
                     self.write(action)
         assert reconciles is not None, f"more actions: {actions}"
@@ -219,16 +226,16 @@ class NodeHistory(RuleBasedStateMachine):
         """Write to etcd. On a single node every transaction succeeds."""
         self.revision += 1
         cluster = self.node.cluster
-        if action.record is not None:
-            cluster = cluster.with_record(action.target, action.record, self.revision)
-        elif action.phase_report is not None:
-            if action.phase_report.phase is Phase.CLEAN:
+        if isinstance(action, WriteRecords):
+            cluster = cluster.with_record(action.name, action.record, self.revision)
+        elif isinstance(action, PublishPhase):
+            if action.report.phase is Phase.CLEAN:
                 self.node.restore_group(
-                    replace(self.node.groups[action.target], clean_generation=action.phase_report.generation)
+                    replace(self.node.groups[action.name], clean_generation=action.report.generation)
                 )
-            cluster = cluster.with_phase_report(action.target, "n0", action.phase_report)
-        elif action.request is not None:
-            cluster = replace(cluster, operator_requests={**cluster.operator_requests, action.target: action.request})
+            cluster = cluster.with_phase_report(action.name, "n0", action.report)
+        elif isinstance(action, AcceptRequest | PublishRequest):
+            cluster = replace(cluster, operator_requests={**cluster.operator_requests, action.name: action.request})
         self.node.update_cluster(cluster, self.now)
 
     def perform(self, operation: ComponentOperation, name: str) -> None:
@@ -249,11 +256,12 @@ class NodeHistory(RuleBasedStateMachine):
     # Rules
 
     def check(self, action: Action, s: Snapshot) -> None:
-        assert action.cause.message or action.cause.reason is Reason.STOPPED
+        if isinstance(action, ComponentAction | WriteRecords | AcceptRequest):
+            assert action.cause.message or action.cause.reason is Reason.STOPPED
         if not isinstance(action.operation, ComponentOperation):
             self.check_group(action, s)
             return
-        c = s.components[action.target]
+        c = s.components[action.name]
         assert action.operation in TRANSITIONS[c.state]
         match action.operation:
             case ComponentOperation.START:
@@ -295,14 +303,13 @@ class NodeHistory(RuleBasedStateMachine):
             assert s.components["etcd"].state is ComponentState.READY
 
     def check_group(self, action: Action, s: Snapshot) -> None:
-        record = action.record
-        if record is None or action.operation in (
-            GroupOperation.SAVE_RECORD,
+        if not isinstance(action, WriteRecords) or action.operation in (
             GroupOperation.RESTORE_RECORD,
             GroupOperation.RESET_FAILURES,
         ):
             return
-        group = s.groups[action.target]
+        record = action.record
+        group = s.groups[action.name]
         if action.operation is GroupOperation.CLOSE_INCIDENT:
             assert (record.order, record.incident) == (group.record.order, None)
             return

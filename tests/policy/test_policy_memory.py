@@ -42,7 +42,7 @@ def worker(
 def find_restart(*views: ComponentView, **fields: Any) -> Cause | None:
     """Return why the serving group restarts, if it does."""
     actions = decide_actions(snapshot(*views, **fields))
-    restarts = (a.cause for a in actions if a.target == "serve" and a.operation is GroupOperation.RESTART)
+    restarts = (a.cause for a in actions if a.name == "serve" and a.operation is GroupOperation.RESTART)
     return next(restarts, None)
 
 
@@ -100,7 +100,7 @@ def test_only_groups_that_use_the_memory_restart() -> None:
         s = snapshot(component)
         s = replace(s, components={**s.components, rank.name: rank}, groups=groups)
         s = replace(s, cluster=replace(s.cluster, records=records))
-        return {action.target for action in decide_actions(s) if action.operation is GroupOperation.RESTART}
+        return {action.name for action in decide_actions(s) if action.operation is GroupOperation.RESTART}
 
     assert list_restarted(worker(200, retained(60))) == {"serve"}
     assert list_restarted(worker(200, retained(60, rank.name))) == {"other"}
@@ -116,7 +116,7 @@ def test_the_restart_counts_no_failure_and_the_worker_starts_first() -> None:
     stopped = [view(name, S.STOPPED) for name in RANKS]
     stopping = serve(record(GroupState.STOPPING, 2))
     actions = decide_actions(snapshot(worker(300, cleanup_done=True), *stopped, group=stopping))
-    assert [(action.operation, action.target) for action in actions] == [(ComponentOperation.START, "worker")]
+    assert [(action.operation, action.name) for action in actions] == [(ComponentOperation.START, "worker")]
 
 
 def test_a_failure_of_a_rank_is_handled_first() -> None:
@@ -186,12 +186,12 @@ def test_ranks_keep_running_without_a_new_ready_worker(component: ComponentView)
 def test_a_problem_of_the_host_is_no_failure_and_delays_the_next_start(reason: Reason) -> None:
     problem = Cause(reason, "could not be started: no space left on device (/x)")
     s = snapshot(view(RANKS[0], S.STARTING, exit_cause=problem), group=serve(record(failures=2)))
-    (restart,) = [action for action in decide_actions(s) if action.target == "serve"]
+    (restart,) = [action for action in decide_actions(s) if action.name == "serve"]
     assert restart.record is not None
     assert (restart.operation, restart.record.failures) == (GroupOperation.RESTART, 2)
     assert (restart.record.backoff_s, restart.cause.component) == (3.0, RANKS[0])
     (stop,) = decide_actions(snapshot(view("worker", S.STARTING, exit_cause=problem)))
-    assert (stop.operation, stop.target, stop.cause.is_failure) == (ComponentOperation.STOP, "worker", False)
+    assert (stop.operation, stop.name, stop.cause.is_failure) == (ComponentOperation.STOP, "worker", False)
     stopped = view("worker", S.STOPPING, fully_stopped=True, stop_cause=problem)
     (back_off,) = decide_actions(snapshot(stopped))
     assert (back_off.operation, back_off.delay_s) == (ComponentOperation.BACK_OFF, 3.0)

@@ -7,7 +7,9 @@ from dataclasses import replace
 from tests.policy.snapshots import spec
 from tests.support.node_state import create_node_state
 from yrnode.explain.status.postponed_work import describe_postponed_work
-from yrnode.model.action import Action
+from yrnode.model.action import (
+    ComponentAction,
+)
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.lifecycle import ComponentOperation, ComponentState
 from yrnode.model.snapshot import ComponentView, Failure
@@ -22,7 +24,7 @@ def perform(*operations: ComponentOperation, state: ComponentState = S.STOPPED, 
     node = create_node_state([spec("etcd")], 0.0)
     node.adopt_component(replace(node.components["etcd"], state=state, **fields))
     for at, operation in enumerate(operations, 1):
-        node.apply_action(Action(operation, "etcd", EXITED, delay_s=5.0), float(at))
+        node.apply_action(ComponentAction(operation, "etcd", EXITED, delay_s=5.0), float(at))
     return node.components["etcd"]
 
 
@@ -66,6 +68,6 @@ def test_etcd_is_unavailable_since_the_start_of_yrnode_and_not_since_the_boot() 
 def test_the_last_failure_is_counted() -> None:
     node = create_node_state([spec("etcd")], 0.0)
     node.adopt_component(replace(node.components["etcd"], state=S.STOPPING, failure_count=2))
-    node.apply_action(Action(Op.FAIL, "etcd", EXITED, failure_count=3), 1.0)
+    node.apply_action(ComponentAction(Op.FAIL, "etcd", EXITED, failure_count=3), 1.0)
     assert node.components["etcd"].failure_count == 3
     assert perform(Op.FAIL, state=S.CLEANING, failure_count=2).failure_count == 2

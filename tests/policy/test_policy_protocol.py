@@ -36,7 +36,13 @@ from yrnode.policy.group import prerequisites
 G, C = GroupOperation, ClusterOperation
 CLEAN = [view(name, ComponentState.CLEANING, cleanup_done=True, generation=0) for name in RANKS]
 RESTART = Cause(Reason.OPERATOR, "restart serve")
-WRITES = {*GroupOperation, *ClusterOperation} - {G.SAVE_RECORD, G.PUBLISH_PHASE, C.ACCEPT_REQUEST, C.ACCEPT_VERSION}
+WRITES = {*GroupOperation, *ClusterOperation} - {
+    G.SAVE_RECORD,
+    G.PUBLISH_PHASE,
+    C.ACCEPT_REQUEST,
+    C.ACCEPT_VERSION,
+    C.SAVE_ROLLOUT,
+}
 
 
 def add_node(s: Snapshot, version: int = PROTOCOL_VERSION + 1) -> Snapshot:
@@ -96,7 +102,7 @@ def test_every_write_is_tested() -> None:
 def test_running_components_continue_and_an_exited_one_is_stopped() -> None:
     assert plan.decide_actions(add_node(snapshot())) == []
     actions = plan.decide_actions(add_node(snapshot(view(RANKS[0], exit_cause=DEATH))))
-    others = [(action.target, action.operation) for action in actions if action.operation is not G.PUBLISH_PHASE]
+    others = [(action.name, action.operation) for action in actions if action.operation is not G.PUBLISH_PHASE]
     assert others == [(RANKS[0], ComponentOperation.STOP)]
 
 
@@ -109,7 +115,7 @@ def test_records_of_other_nodes_are_saved_and_a_begun_start_continues() -> None:
 
 def test_the_node_still_publishes_its_phase() -> None:
     s = with_cluster(add_node(snapshot(*CLEAN, group=serve(record(GroupState.STOPPING)))), reports_by_group={})
-    reports = [action.phase_report for action in plan.decide_actions(s) if action.operation is G.PUBLISH_PHASE]
+    reports = [action.report for action in plan.decide_actions(s) if action.operation is G.PUBLISH_PHASE]
     assert [report.phase for report in reports if report is not None] == [Phase.CLEAN]
 
 

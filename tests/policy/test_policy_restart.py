@@ -9,7 +9,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tests.policy.snapshots import DEATH, FAILING, snapshot, view
-from yrnode.model.action import Action
+from yrnode.model.action import (
+    ComponentAction,
+)
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.lifecycle import ComponentOperation, ComponentState
 from yrnode.model.rendered import RestartSettings
@@ -66,7 +68,7 @@ def test_what_follows_a_failure(
 def test_the_count_is_reset_after_ten_minutes_of_being_ready(ready_s: float, count: int) -> None:
     stop = ComponentOperation.STOP
     assert (
-        apply_operation(view("etcd", failure_count=5), stop, Action(stop, "etcd", DEATH), ready_s).failure_count
+        apply_operation(view("etcd", failure_count=5), ComponentAction(stop, "etcd", DEATH), ready_s).failure_count
         == count
     )
 

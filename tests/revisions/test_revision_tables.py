@@ -12,6 +12,10 @@ from tests.revisions.two_revisions import Edits, TwoRevisions, load
 from yrnode.config.diff import diff_clusters
 from yrnode.config.fixed_keys import list_fixed_changes, merge_current_keys
 from yrnode.explain.incidents.node_health import may_wait_for_next_write
+from yrnode.model.action import (
+    PublishRequest,
+    WriteRecords,
+)
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.cluster import NodeRegistration
 from yrnode.model.errors import RequestRejected
@@ -197,7 +201,9 @@ def test_a_revision_is_good_after_ten_minutes() -> None:
     node = TwoRevisions(FLAG)
     node.run({"blue": RolloutState(node.new, 1, node.old)})
     assert not node.decide_revisions(599.0)
-    (record,) = (action.record for action in decide_actions(node.create_snapshot(600.0)) if action.record)
+    (record,) = (
+        action.record for action in decide_actions(node.create_snapshot(600.0)) if isinstance(action, WriteRecords)
+    )
     assert (record.generation, record.rollout.good) == (1, node.new)
 
 
@@ -224,7 +230,9 @@ def test_a_withdrawn_rollout_is_not_carried_out_by_the_next_fault() -> None:
     assert roll_out(node, "blue")["substitutes"] == ["green"]
     assert not node.decide_revisions()
     node.remove_node("c")
-    (request,) = (action.request for action in decide_actions(node.create_snapshot()) if action.request)
+    (request,) = (
+        action.request for action in decide_actions(node.create_snapshot()) if isinstance(action, PublishRequest)
+    )
     node.state.accept_request("blue", request)
     node.change("rank/blue/0", exit_cause=KILLED)
     assert node.decide_revisions() == {"blue": 1}

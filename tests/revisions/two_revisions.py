@@ -9,6 +9,10 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+from yrnode.model.action import (
+    SaveRollout,
+    WriteRecords,
+)
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.cluster import ClusterState, NodeRegistration
 from yrnode.model.group import GroupRecord, GroupState, Phase, PhaseReport
@@ -116,7 +120,8 @@ class TwoRevisions:
         """By target whose record or rollout state is written next: the number of its revision."""
         states = {}
         for action in decide_actions(self.create_snapshot(now)):
-            records = {action.target: action.record, **action.coupled_records} if action.record else {}
-            states |= {name: record.rollout for name, record in records.items()}
-            states |= {action.target: action.rollout} if action.rollout else {}
+            if isinstance(action, WriteRecords):
+                states |= {name: record.rollout for name, record in action.records.items()}
+            elif isinstance(action, SaveRollout):
+                states[action.name] = action.rollout
         return {name: get_number(state.revision) for name, state in states.items()}

@@ -267,7 +267,6 @@ def simulate(
     kinds: Sequence[str],
     count: int,
     *,
-    compares_revisions: bool = True,
     early: bool = False,
     coupled: bool = False,
     rules: SyncRules | None = None,
@@ -277,7 +276,6 @@ def simulate(
     Return the final state of each group. Raise InvariantViolation. `early`: faults begin during the first start.
     """
     cluster = SimulatedCluster(size, seed, rules, coupled=coupled)
-    cluster.etcd.compares_revisions = compares_revisions
     return run_faults(cluster, FaultInjection(cluster, 20.0 if early else FAULTS_S, kinds), count, early=early)
 
 

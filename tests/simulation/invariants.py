@@ -20,7 +20,13 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from tests.simulation.processes import CACHE, get_group
-from yrnode.model.action import Action
+from yrnode.model.action import (
+    AcceptRequest,
+    Action,
+    PublishPhase,
+    SaveRecord,
+    WriteRecords,
+)
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.cluster import ClusterState
 from yrnode.model.group import GroupOperation, GroupRecord, GroupState, Phase
@@ -79,11 +85,11 @@ def check_stop(cluster: SimulatedCluster, node: SimulatedNode, component: Compon
 
 def check_saved_value(cluster: SimulatedCluster, node: SimulatedNode, action: Action) -> None:
     """A node keeps what it knows, even if etcd has lost it."""
-    if action.record is not None and action.record.order < node.state.groups[action.target].record.order:
-        cluster.fail(f"E: {node.name} returns {action.target} to generation {action.record.generation}")
-    known = node.state.operator_requests.get(action.target)
-    if action.request is not None and known is not None and action.request.seq < known.seq:
-        cluster.fail(f"F: {node.name} forgets a later request for {action.target}")
+    if isinstance(action, SaveRecord) and action.record.order < node.state.groups[action.name].record.order:
+        cluster.fail(f"E: {node.name} returns {action.name} to generation {action.record.generation}")
+    known = node.state.operator_requests.get(action.name)
+    if isinstance(action, AcceptRequest) and known is not None and action.request.seq < known.seq:
+        cluster.fail(f"F: {node.name} forgets a later request for {action.name}")
 
 
 def check_protocol(cluster: SimulatedCluster, node: SimulatedNode, action: Action, known: ClusterState) -> None:
@@ -91,36 +97,37 @@ def check_protocol(cluster: SimulatedCluster, node: SimulatedNode, action: Actio
     # The version of the daemon that sent the transaction. The node may have been upgraded since.
     different = [name for name, version in versions.items() if version != node.state.protocol_version]
     if different and action.operation is not GroupOperation.PUBLISH_PHASE:
-        cluster.fail(f"H: {action.operation.value} of {action.target} beside {', '.join(different)}")
+        cluster.fail(f"H: {action.operation.value} of {action.name} beside {', '.join(different)}")
 
 
-def check_record(cluster: SimulatedCluster, action: Action, record: GroupRecord, previous: ClusterState) -> None:
+def check_record(cluster: SimulatedCluster, action: WriteRecords, previous: ClusterState) -> None:
     """`previous`: the shared keys before the record was written."""
     operation = action.operation
+    record = action.record
     if operation not in (GroupOperation.START, GroupOperation.RESTART, GroupOperation.FAIL):
         return
-    for group in (action.target, *action.coupled_records):
+    for group in action.records:
         requests = cluster.etcd.state.operator_requests
         if any(request.paused for target, request in requests.items() if target in ("all", group)):
             cluster.fail(f"F: {operation.value} of {group} while paused")
-    written = {action.target: record, **action.coupled_records}
+    written = action.records
     changes_revision = any(new.rollout != previous.records[name].record.rollout for name, new in written.items())
     for group, coupled in action.coupled_records.items():
         old = previous.records[group].record
         is_next = coupled.generation == old.generation + 1 and coupled.failures == old.failures
         if (old.state is not GroupState.RUNNING or not is_next) and not changes_revision:
             text = f"{group} from {old.generation}/{old.state.value} to {coupled.generation}"
-            cluster.fail(f"B: {action.target} restarts {text}")
-        cluster.failures.setdefault((group, old.generation), f"restarts with {action.target}")
+            cluster.fail(f"B: {action.name} restarts {text}")
+        cluster.failures.setdefault((group, old.generation), f"restarts with {action.name}")
     if operation is GroupOperation.START:
-        if action.target == CACHE:
+        if action.name == CACHE:
             _check_deleted_ring(cluster)
         return
-    is_known_failure = (action.target, record.generation - 1) in cluster.failures
+    is_known_failure = (action.name, record.generation - 1) in cluster.failures
     is_late = record.cause.reason is Reason.START_TIMEOUT and cluster.failures
     is_excused = is_late or record.cause.reason in (Reason.ETCD_DATA_LOST, Reason.RING_LOST)
     if record.cause.is_failure and not is_known_failure and not is_excused:
-        cluster.fail(f"B: {action.target} restarts as {record.generation} without a failure: {record.cause}")
+        cluster.fail(f"B: {action.name} restarts as {record.generation} without a failure: {record.cause}")
 
 
 def _check_deleted_ring(cluster: SimulatedCluster) -> None:
@@ -171,12 +178,18 @@ def _list_decisions(actions: list[Action], bare: Snapshot) -> list[Action]:
     """Return the actions without culprits and reports, and without those that pass on nothing else."""
     decisions = []
     for action in actions:
-        report = action.phase_report and replace(action.phase_report, ended=())
-        record = action.record and _remove_culprits(action.record)
-        if report and report == bare.cluster.phase_reports(action.target).get(bare.node_name):
-            continue
-        coupled = {name: _remove_culprits(other) for name, other in action.coupled_records.items()}
-        decisions.append(replace(action, phase_report=report, record=record, coupled_records=coupled))
+        match action:
+            case PublishPhase(name, report):
+                report = replace(report, ended=())
+                if report != bare.cluster.phase_reports(name).get(bare.node_name):
+                    decisions.append(PublishPhase(name, report))
+            case SaveRecord(name, record):
+                decisions.append(SaveRecord(name, _remove_culprits(record)))
+            case WriteRecords():
+                coupled = {name: _remove_culprits(other) for name, other in action.coupled_records.items()}
+                decisions.append(replace(action, record=_remove_culprits(action.record), coupled_records=coupled))
+            case _:
+                decisions.append(action)
     return decisions
 
 

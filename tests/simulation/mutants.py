@@ -11,12 +11,16 @@ from tests.simulation.faults import simulate
 from tests.simulation.scenarios import start_second_ring, use_outdated_fence
 from tests.simulation.simulated_cluster import SyncRules
 from tests.simulation.simulated_node import SimulatedNode
-from yrnode.model.action import Action
+from yrnode.model.action import (
+    AcceptRequest,
+    Action,
+    SaveRecord,
+)
 from yrnode.model.cause import Cause, Reason
-from yrnode.model.cluster import ClusterOperation
-from yrnode.model.group import GroupOperation, GroupRecord, GroupState
+from yrnode.model.conditions import SameData
+from yrnode.model.group import GroupRecord, GroupState
 from yrnode.model.snapshot import ComponentView, Connection, GroupView, Snapshot
-from yrnode.policy.cluster import operator_requests, protocol
+from yrnode.policy.cluster import operator_requests, protocol, writes
 from yrnode.policy.components import component
 from yrnode.policy.group import coupling, decision, prerequisites, serving
 
@@ -31,8 +35,8 @@ class Mutant:
     apply: Callable[[pytest.MonkeyPatch], None] = lambda patch: None
 
 
-def inject(*kinds: str, compares_revisions: bool = True, coupled: bool = False) -> Callable[[int], object]:
-    return lambda seed: simulate(seed, 4, kinds, 6, compares_revisions=compares_revisions, coupled=coupled)
+def inject(*kinds: str, coupled: bool = False) -> Callable[[int], object]:
+    return lambda seed: simulate(seed, 4, kinds, 6, coupled=coupled)
 
 
 def start_without_group_start(patch: pytest.MonkeyPatch) -> None:
@@ -59,7 +63,11 @@ def treat_silence_as_refusal(patch: pytest.MonkeyPatch) -> None:
 
 
 def ignore_changed_fences(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(prerequisites, "list_used_fences", lambda group, cluster: {})
+    patch.setattr(writes, "require_used_fences", lambda group, cluster: [])
+
+
+def ignore_changed_records(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(writes, "require_record", lambda group, cluster: SameData(cluster.etcd_data_id))
 
 
 def forget_former_nodes(patch: pytest.MonkeyPatch) -> None:
@@ -112,7 +120,7 @@ def accept_older_records(patch: pytest.MonkeyPatch) -> None:
     def decide_action(group: GroupView, snapshot: Snapshot) -> Action | None:
         stored = snapshot.cluster.records.get(group.name)
         if stored is not None and stored.record != group.record:
-            return Action(GroupOperation.SAVE_RECORD, group.name, stored.record.cause, record=stored.record)
+            return SaveRecord(group.name, stored.record)
         return original(group, snapshot)
 
     patch.setattr(decision, "decide_action", decide_action)
@@ -128,7 +136,7 @@ def accept_older_requests(patch: pytest.MonkeyPatch) -> None:
             is_replaced = saved is None or saved.mod_revision or not snapshot.cluster_synced
             if saved != stored and target not in snapshot.pending_writes and is_replaced:
                 cause = Cause(Reason.OPERATOR, "as stored")
-                actions.append(Action(ClusterOperation.ACCEPT_REQUEST, target, cause, request=stored))
+                actions.append(AcceptRequest(target, cause, stored))
         return actions or original(snapshot)
 
     patch.setattr(operator_requests, "decide_request_actions", decide_request_actions)
@@ -154,7 +162,8 @@ MUTANTS = [
     Mutant(
         "records are written without a comparison",
         "",
-        inject(*RANKS, "node_is_disconnected", compares_revisions=False),
+        inject(*RANKS, "node_is_disconnected"),
+        ignore_changed_records,
     ),
     Mutant(
         "ranks start before the group record says so",

@@ -10,13 +10,21 @@ from dataclasses import dataclass, replace
 
 from tests.simulation import invariants
 from tests.simulation.etcd import SimulatedEtcd
-from tests.simulation.processes import CACHE, COUPLED, ENGINE, GROUP, Process, get_group
+from tests.simulation.processes import COUPLED, ENGINE, GROUP, Process, get_group
 from tests.simulation.simulated_node import SimulatedNode
-from yrnode.model.action import Action
+from yrnode.model.action import (
+    Action,
+    PublishPhase,
+    PublishRequest,
+    PublishVersion,
+    RemoveFence,
+    SaveRecord,
+    Write,
+    WriteRecords,
+)
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.check_result import ok
-from yrnode.model.cluster import PROTOCOL_VERSION, ClusterOperation, ClusterState
-from yrnode.model.group import GroupOperation, GroupRecord
+from yrnode.model.cluster import PROTOCOL_VERSION, ClusterState
 from yrnode.model.incident import Incident
 from yrnode.policy.cluster import cluster_sync
 
@@ -101,12 +109,14 @@ class SimulatedCluster:
         self.history.append(f"{self.now:9.3f}  {text}")
 
     def log_action(self, node: SimulatedNode, action: Action) -> None:
-        if action.phase_report is not None:
-            report = action.phase_report
-            self.log(f"{node.name}: publishes {action.target} {report.phase.value} ({report.generation})")
-        else:
-            record = f" {action.record.generation}/{action.record.state.value}" if action.record else ""
-            self.log(f"{node.name}: {action.operation.value} {action.target}{record}: {action.cause}")
+        if isinstance(action, PublishPhase):
+            self.log(f"{node.name}: publishes {action.name} {action.report.phase.value} ({action.report.generation})")
+            return
+        text = f"{node.name}: {action.operation.value} {action.name}"
+        if isinstance(action, SaveRecord | WriteRecords):
+            text += f" {action.record.generation}/{action.record.state.value}"
+        cause = action.record.cause if isinstance(action, SaveRecord) else getattr(action, "cause", None)
+        self.log(f"{text}: {cause}" if cause else text)
 
     def fail(self, text: str) -> None:
         self.log(f"VIOLATION {text}")
@@ -141,54 +151,44 @@ class SimulatedCluster:
                 self.notify_watchers()
         self.schedule(self.now + 1.0, self._expire_leases)
 
-    def commit(self, node: SimulatedNode, action: Action, known: ClusterState, fences: dict[str, int]) -> bool:
+    def commit(self, node: SimulatedNode, action: Write, known: ClusterState) -> bool:
         """Carry out a transaction that was built from the shared keys `known`. Return whether it succeeded."""
         invariants.check_protocol(self, node, action, known)
-        committed = self._commit(node, action, known, fences)
+        committed = self._commit(node, action)
         if committed:
             self.notify_watchers()
         return committed
 
-    def _commit(self, node: SimulatedNode, action: Action, known: ClusterState, fences: dict[str, int]) -> bool:
-        etcd, target = self.etcd, action.target
-        if action.phase_report is not None:
+    def _commit(self, node: SimulatedNode, action: Write) -> bool:
+        etcd = self.etcd
+        if isinstance(action, PublishPhase):
             if self.now >= node.lease_valid_until or node.name not in etcd.state.nodes:
                 return False
-            etcd.write_phase_report(target, node.name, action.phase_report)
+            etcd.write_phase_report(action.name, node.name, action.report)
             return True
-        if action.request is not None:
-            stored = known.operator_requests.get(target)
-            return etcd.write_request(target, action.request, stored.mod_revision if stored else 0)
-        if action.operation is ClusterOperation.REMOVE_FENCE:
-            revisions = {group: record.mod_revision for group, record in known.records.items()}
-            return etcd.remove_fence(node.name, revisions)
-        return action.record is not None and self._write_records(action, action.record, known, fences)
-
-    def _write_records(
-        self, action: Action, record: GroupRecord, known: ClusterState, fences: dict[str, int]
-    ) -> bool:
-        starts_cache = action.operation is GroupOperation.START and action.target == CACHE
-        if starts_cache and not self._may_delete_ring(record, known):
+        if not all(map(etcd.holds, action.conditions)):
             return False
-        records = {action.target: record, **action.coupled_records}
-        revisions = {group: known.records[group].mod_revision if group in known.records else 0 for group in records}
-        is_restore = action.operation is GroupOperation.RESTORE_RECORD
-        requests_revision = None if is_restore else known.etcd_revision
-        previous = self.etcd.state
-        if not self.etcd.write_records(records, revisions, requests_revision=requests_revision, fences=fences):
-            return False
-        invariants.check_record(self, action, record, previous)
-        if record.incident is not None and record.incident.is_final:
-            self.incidents.setdefault(record.incident.name, record.incident)
-        if starts_cache:
-            self.etcd.ring.clear()
+        match action:
+            case PublishRequest(target, request):
+                etcd.write_request(target, request)
+            case RemoveFence(name):
+                etcd.remove_fence(name)
+            case WriteRecords():
+                self._write_records(action)
+            case PublishVersion():
+                # The simulated nodes have no version of yrnode.
+                return False
         return True
 
-    def _may_delete_ring(self, record: GroupRecord, known: ClusterState) -> bool:
-        """The transaction compares the data ID, and fails if a worker that may still run has a key."""
-        reports = known.phase_reports(CACHE)
-        stopped = {name for name, report in reports.items() if report.generation == record.generation}
-        return record.etcd_data_id == self.etcd.state.etcd_data_id and not set(self.etcd.ring) - stopped
+    def _write_records(self, action: WriteRecords) -> None:
+        previous = self.etcd.state
+        self.etcd.write_records(action.records)
+        invariants.check_record(self, action, previous)
+        incident = action.record.incident
+        if incident is not None and incident.is_final:
+            self.incidents.setdefault(incident.name, incident)
+        if action.deletes_ring:
+            self.etcd.ring.clear()
 
     # Processes
 

@@ -8,13 +8,19 @@ from typing import TYPE_CHECKING, Any
 
 from tests.simulation import invariants
 from tests.simulation.processes import CACHE, GROUP, START_TIMEOUT_S, Process, create_spec
-from tests.support.node_state import create_node_state
+from tests.support.node_state import create_node_state, record_action
 from yrnode.explain.incidents import fault_reports
-from yrnode.model.action import Action
+from yrnode.model.action import (
+    Action,
+    ComponentAction,
+    PublishPhase,
+    Write,
+    WriteRecords,
+)
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.check_result import fail, ok
-from yrnode.model.cluster import PROTOCOL_VERSION, ClusterOperation, ClusterState, NodeRegistration, OperatorRequest
-from yrnode.model.group import GroupOperation, Phase
+from yrnode.model.cluster import PROTOCOL_VERSION, ClusterState, NodeRegistration, OperatorRequest
+from yrnode.model.group import Phase
 from yrnode.model.layout import GroupLayout
 from yrnode.model.lifecycle import RUNNING, ComponentOperation, ComponentState, Tier
 from yrnode.model.snapshot import Connection, GroupView, Snapshot
@@ -22,7 +28,6 @@ from yrnode.node.operator import operator_requests
 from yrnode.node.state import NodeState
 from yrnode.policy import plan
 from yrnode.policy.cluster import cluster_sync
-from yrnode.policy.group import prerequisites
 
 if TYPE_CHECKING:
     from tests.simulation.simulated_cluster import SimulatedCluster
@@ -251,22 +256,18 @@ class SimulatedNode:
 
     def _perform(self, action: Action) -> bool:
         """Return whether the action is complete. Transactions take longer."""
-        match action.operation:
-            case GroupOperation.SAVE_RECORD | ClusterOperation.ACCEPT_REQUEST:
-                invariants.check_saved_value(self.cluster, self, action)
-                self.state.apply_action(action, self.cluster.now)
+        if isinstance(action, Write):
+            if isinstance(action, PublishPhase) and action.report.phase is Phase.CLEAN:
+                self.state.record_clean_generation(action.name, action.report.generation)
                 self.save()
-                return True
-            case GroupOperation() | ClusterOperation():
-                report = action.phase_report
-                if report is not None and report.phase is Phase.CLEAN:
-                    self.state.restore_group(
-                        replace(self.state.groups[action.target], clean_generation=report.generation)
-                    )
-                    self.save()
-                self._begin_transaction(action)
-                return False
-        component = self.state.components[action.target]
+            self._begin_transaction(action)
+            return False
+        if not isinstance(action, ComponentAction):
+            invariants.check_saved_value(self.cluster, self, action)
+            record_action(self.state, action, self.cluster.now)
+            self.save()
+            return True
+        component = self.state.components[action.name]
         if action.operation is ComponentOperation.START:
             invariants.check_start(self.cluster, self, component)
         elif action.operation is ComponentOperation.STOP and component.state in RUNNING:
@@ -313,46 +314,37 @@ class SimulatedNode:
 
     # Transactions
 
-    def _begin_transaction(self, action: Action) -> None:
+    def _begin_transaction(self, action: Write) -> None:
         cluster, daemon_number, known = self.cluster, self.daemon_number, self.state.cluster
-        if isinstance(action.operation, GroupOperation):
-            self.state.restore_group(replace(self.state.groups[action.target], write_pending=True))
-        else:
-            self.state.pending_writes = self.state.pending_writes | {action.target}
-        group = self.state.groups.get(action.target)
-        is_start = group is not None and action.operation is GroupOperation.START
-        fences = prerequisites.list_used_fences(group, known) if group is not None and is_start else {}
+        self.state.set_write_pending(action, True)
         arrival = cluster.now + cluster.draw(0.001, 0.05)
-        cluster.schedule(arrival, lambda: self._commit(daemon_number, action, known, fences))
+        cluster.schedule(arrival, lambda: self._commit(daemon_number, action, known))
 
-    def _commit(self, daemon_number: int, action: Action, known: ClusterState, fences: dict[str, int]) -> None:
+    def _commit(self, daemon_number: int, action: Write, known: ClusterState) -> None:
         """Commit the transaction, even if yrnode has ended since it was sent. Sometimes the answer is lost."""
         cluster = self.cluster
-        committed = self.can_reach_etcd() and cluster.commit(self, action, known, fences)
+        committed = self.can_reach_etcd() and cluster.commit(self, action, known)
         if not (committed and cluster.draw(0.0, 1.0) > cluster.lost_answer_share):
             cluster.schedule(cluster.now + 0.2, lambda: self._finish_transaction(daemon_number, action))
             return
         answer = cluster.now + cluster.draw(0.001, 0.02)
         cluster.schedule(answer, lambda: self._finish_transaction(daemon_number, action, cluster.etcd.state))
 
-    def _finish_transaction(self, daemon_number: int, action: Action, written: ClusterState | None = None) -> None:
+    def _finish_transaction(self, daemon_number: int, action: Write, written: ClusterState | None = None) -> None:
         if daemon_number != self.daemon_number:
             return
         if written is not None:
             self._apply_answer(action, written)
-        if isinstance(action.operation, GroupOperation):
-            self.state.restore_group(replace(self.state.groups[action.target], write_pending=False))
-        else:
-            self.state.pending_writes = self.state.pending_writes - {action.target}
+        self.state.set_write_pending(action, False)
         self.wake()
 
-    def _apply_answer(self, action: Action, written: ClusterState) -> None:
+    def _apply_answer(self, action: Write, written: ClusterState) -> None:
         """The answer has only the written keys, but arrives before the watch."""
-        known, target = self.state.cluster, action.target
-        if action.phase_report is not None:
-            self.state.cluster = known.with_phase_report(target, self.name, action.phase_report)
-        elif action.record is not None:
-            for group in (target, *action.coupled_records):
+        known, target = self.state.cluster, action.name
+        if isinstance(action, PublishPhase):
+            self.state.cluster = known.with_phase_report(target, self.name, action.report)
+        elif isinstance(action, WriteRecords):
+            for group in action.records:
                 new, old = written.records.get(group), known.records.get(group)
                 if new is not None and (old is None or old.mod_revision < new.mod_revision):
                     known = known.with_record(group, new.record, new.mod_revision)

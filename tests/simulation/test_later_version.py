@@ -9,9 +9,12 @@ from tests.simulation.faults import ALL_FAULTS, FAULTS_S, FaultInjection, run_fa
 from tests.simulation.invariants import InvariantViolation
 from tests.simulation.simulated_cluster import SimulatedCluster
 from tests.support import future
+from yrnode.model.action import (
+    PublishRequest,
+    WriteRecords,
+)
 from yrnode.model.cause import Reason
-from yrnode.model.group import GroupOperation
-from yrnode.policy.group import decision
+from yrnode.model.group import GroupOperation, GroupRecord
 from yrnode.store import codec
 
 
@@ -25,16 +28,16 @@ class MixedCluster(SimulatedCluster):
 
     written_back = 0
 
-    def commit(self, node, action, known, fences):
+    def commit(self, node, action, known):
         is_later = self.node_names.index(node.name) % 2 == 1
-        written = replace(
-            action,
-            record=action.record and pass_through_etcd(action.record, is_later=is_later),
-            coupled_records={g: pass_through_etcd(r, is_later=is_later) for g, r in action.coupled_records.items()},
-            request=action.request and pass_through_etcd(action.request, is_later=is_later),
-        )
+        written = action
+        if isinstance(action, WriteRecords):
+            records = {group: pass_through_etcd(r, is_later=is_later) for group, r in action.records.items()}
+            written = replace(action, record=records.pop(action.name), coupled_records=records)
+        elif isinstance(action, PublishRequest):
+            written = replace(action, request=pass_through_etcd(action.request, is_later=is_later))
         before = self.etcd.state
-        is_committed = super().commit(node, written, known, fences)
+        is_committed = super().commit(node, written, known)
         if is_committed and not is_later:
             self._check_unknown_fields(action, before)
         return is_committed
@@ -42,9 +45,9 @@ class MixedCluster(SimulatedCluster):
     def _check_unknown_fields(self, action, before):
         if action.operation is GroupOperation.RESTORE_RECORD:
             if action.cause.reason is Reason.ETCD_DATA_LOST and not any("INJECT etcd_is" in h for h in self.history):
-                self.fail(f"U: the record of {action.target} is taken for lost")
+                self.fail(f"U: the record of {action.name} is taken for lost")
             return
-        for group in (action.target, *action.coupled_records) if action.record else ():
+        for group in action.records if isinstance(action, WriteRecords) else ():
             old, new = before.records[group].record, self.etcd.state.records[group].record
             if (old.unknown_fields, old.rollout.unknown_fields) != (new.unknown_fields, new.rollout.unknown_fields):
                 self.fail(f"U: {action.operation.value} of {group} loses unknown fields")
@@ -66,7 +69,9 @@ def test_nothing_of_a_later_version_is_lost():
 
 
 def test_a_version_that_drops_unknown_fields_is_detected(monkeypatch):
-    create = decision._create_next_record
-    monkeypatch.setattr(decision, "_create_next_record", lambda *a, **k: replace(create(*a, **k), unknown_fields=()))
+    create = GroupRecord.begin_next_generation
+    monkeypatch.setattr(
+        GroupRecord, "begin_next_generation", lambda *a, **k: replace(create(*a, **k), unknown_fields=())
+    )
     with pytest.raises(InvariantViolation, match=r"U: restart of \w+ loses unknown fields"):
         list(map(run_seed, range(40)))

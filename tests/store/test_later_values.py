@@ -9,7 +9,15 @@ import pytest
 
 from tests.node.test_values_fuzz import KEYS, NEW, RECORD, ROLLOUT, VALID, create_state_with_two_revisions, show
 from tests.support import future
+from tests.support.node_state import record_action
 from tests.support.releases import FORMAT_2, build_release
+from yrnode.model.action import (
+    AcceptRequest,
+    ComponentAction,
+    PublishRequest,
+    SaveRecord,
+    WriteRecords,
+)
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.cluster import Fence, NodeRegistration, OperatorRequest, RestartRequest
 from yrnode.model.engine_recovery import EngineRecovery, RankLoss
@@ -90,8 +98,8 @@ def test_the_values_of_a_later_node_are_followed_and_shown(state):
     for _ in range(3):
         follow_revisions(state, time.monotonic())
         for action in decide_actions(state.create_snapshot(time.monotonic())):
-            if action.record or action.request or action.rollout:
-                state.apply_action(action, time.monotonic())
+            if not isinstance(action, ComponentAction):
+                record_action(state, action, time.monotonic())
         show(state, time.monotonic())
     assert state.groups["serve"].record.cause.reason.value == future.REASON
     assert state.cluster.nodes["n1"].version == "1.0"
@@ -116,7 +124,11 @@ def test_a_newer_value_is_neither_lost_data_nor_overwritten(state, key, value, p
 
     def list_writes():
         actions = decide_actions(state.create_snapshot(1.0))
-        return {action.operation.value for action in actions if action.record or action.request}
+        return {
+            action.operation.value
+            for action in actions
+            if isinstance(action, SaveRecord | WriteRecords | AcceptRequest | PublishRequest)
+        }
 
     read_keys(state, {key: value})
     assert problem in state.cluster.newer_values[key]

@@ -21,7 +21,10 @@ from pathlib import Path
 
 from tests.support.node_state import create_node_state
 from yrnode.explain.incidents.node_health import build_health
-from yrnode.model.action import Action
+from yrnode.model.action import (
+    Action,
+    ComponentAction,
+)
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.check_result import ok
 from yrnode.model.cluster import NodeRegistration
@@ -119,9 +122,9 @@ class CoordinationAgent:
         return self.state.create_snapshot(now, random.random())
 
     def _perform_action(self, action: Action, now: float) -> bool:
-        operation = action.operation
-        if not isinstance(operation, ComponentOperation):
+        if not isinstance(action, ComponentAction):
             return self.groups.perform_action(action, now)
+        operation = action.operation
         if operation is ComponentOperation.START and not self.groups.record_start(GROUP):
             return False
         self.state.apply_action(action, now)

@@ -5,6 +5,14 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import replace
 
+from yrnode.model.action import (
+    AcceptRequest,
+    AcceptVersion,
+    Action,
+    ComponentAction,
+    SaveRecord,
+    SaveRollout,
+)
 from yrnode.model.cluster import (
     KnownNames,
 )
@@ -65,3 +73,18 @@ def create_node_state(
         etcd_status_since=now,
         settings=settings or RestartSettings(),
     )
+
+
+def record_action(state: NodeState, action: Action, now: float) -> None:
+    """Change the state as the daemon does, without files and events. A write to etcd changes nothing."""
+    match action:
+        case ComponentAction():
+            state.apply_action(action, now)
+        case SaveRecord(name, record):
+            state.accept_record(name, record, now)
+        case SaveRollout(target, rollout):
+            state.set_rollout(target, rollout)
+        case AcceptRequest(target, _, request):
+            state.accept_request(target, request)
+        case AcceptVersion(version=version):
+            state.cluster_version = version

@@ -1,4 +1,8 @@
-"""What a decision requests from the node."""
+"""What a decision requests from the node.
+
+Every action has an `operation`, and the `name` of the component, group, node or target that it concerns. An action
+that writes to etcd changes nothing on this node until the value is read back.
+"""
 
 from __future__ import annotations
 
@@ -8,33 +12,120 @@ from dataclasses import dataclass, field
 
 from yrnode.model.cause import Cause
 from yrnode.model.cluster import ClusterOperation, OperatorRequest
+from yrnode.model.conditions import Condition
 from yrnode.model.group import GroupOperation, GroupRecord, PhaseReport
 from yrnode.model.lifecycle import ComponentOperation
-from yrnode.model.revision import RolloutOperation, RolloutState
+from yrnode.model.revision import RolloutState
 from yrnode.model.versions import ClusterVersion
 
-Operation = ComponentOperation | GroupOperation | ClusterOperation | RolloutOperation
 Catch = Callable[[str], AbstractContextManager[object]]
 """Returns a context for the named step, which may catch its error so that the following steps still run."""
 
 
 @dataclass(frozen=True)
-class Action:
-    """One operation on a component, a group or a key in etcd, and its cause.
+class ComponentAction:
+    """Change the state of a component of this node."""
 
-    `delay_s`: the time until the next attempt. `failure_count`: of the component, after a failure. `record`: the
-    group record to save or write. `coupled_records`: records of other groups that are written in the same
-    transaction. `phase_report`, `request`, `rollout`, `version`: what is saved or published.
-    """
-
-    operation: Operation
-    target: str
+    operation: ComponentOperation
+    name: str
     cause: Cause
-    delay_s: float = 0.0
-    record: GroupRecord | None = None
+    delay_s: float = 0.0  # until the next attempt
+    failure_count: int = 0  # after a failure
+
+
+@dataclass(frozen=True)
+class SaveRecord:
+    """Follow a group's record from etcd, and save it to disk."""
+
+    operation = GroupOperation.SAVE_RECORD
+    name: str
+    record: GroupRecord
+
+
+@dataclass(frozen=True)
+class SaveRollout:
+    """Change the revision of etcd or the router on this node, or mark it as good."""
+
+    operation = ClusterOperation.SAVE_ROLLOUT
+    name: str
+    rollout: RolloutState
+
+
+@dataclass(frozen=True)
+class AcceptRequest:
+    """Act on a newer request from etcd, and save it."""
+
+    operation = ClusterOperation.ACCEPT_REQUEST
+    name: str
+    cause: Cause
+    request: OperatorRequest
+
+
+@dataclass(frozen=True)
+class AcceptVersion:
+    """Save the later version of the cluster that etcd has."""
+
+    operation = ClusterOperation.ACCEPT_VERSION
+    name: str
+    cause: Cause
+    version: ClusterVersion
+
+
+@dataclass(frozen=True)
+class WriteRecords:
+    """Write a group's record to etcd, in one transaction with those of the groups that restart with it."""
+
+    operation: GroupOperation
+    name: str
+    cause: Cause
+    record: GroupRecord
+    conditions: tuple[Condition, ...]
     coupled_records: Mapping[str, GroupRecord] = field(default_factory=dict)
-    phase_report: PhaseReport | None = None
-    request: OperatorRequest | None = None
-    failure_count: int = 0
-    rollout: RolloutState | None = None
-    version: ClusterVersion | None = None
+    deletes_ring: bool = False  # also delete the datasystem's keys
+
+    @property
+    def records(self) -> dict[str, GroupRecord]:
+        return {self.name: self.record, **self.coupled_records}
+
+
+@dataclass(frozen=True)
+class PublishPhase:
+    """Write this node's phase of a group to etcd. No other node writes that key, so it needs no conditions."""
+
+    operation = GroupOperation.PUBLISH_PHASE
+    name: str
+    report: PhaseReport
+
+
+@dataclass(frozen=True)
+class PublishRequest:
+    """Write this node's newer request to etcd."""
+
+    operation = ClusterOperation.PUBLISH_REQUEST
+    name: str
+    request: OperatorRequest
+    conditions: tuple[Condition, ...]
+
+
+@dataclass(frozen=True)
+class PublishVersion:
+    """Write the version that all nodes have reached to etcd."""
+
+    operation = ClusterOperation.PUBLISH_VERSION
+    name: str
+    version: ClusterVersion
+    conditions: tuple[Condition, ...]
+
+
+@dataclass(frozen=True)
+class RemoveFence:
+    """Delete the fence of this node, which runs again."""
+
+    operation = ClusterOperation.REMOVE_FENCE
+    name: str
+    cause: Cause
+    conditions: tuple[Condition, ...]
+
+
+Write = WriteRecords | PublishPhase | PublishRequest | PublishVersion | RemoveFence
+Action = ComponentAction | SaveRecord | SaveRollout | AcceptRequest | AcceptVersion | Write

@@ -174,10 +174,11 @@ class ClusterState:
 
 
 class ClusterOperation(str, Enum):
-    """What a node does with requests, fences and the version. The target is the request's, or the node."""
+    """Names the actions on requests, rollouts, fences and the version in messages. See `model/action.py`."""
 
-    ACCEPT_REQUEST = "accept-request"  # act on a newer request from etcd, and save it
-    PUBLISH_REQUEST = "publish-request"  # write this node's newer request to etcd
-    REMOVE_FENCE = "remove-fence"  # this node runs again, and no earlier generation runs on it
-    ACCEPT_VERSION = "accept-version"  # save the later version of the cluster that etcd has
-    PUBLISH_VERSION = "publish-version"  # write the version that all nodes have reached to etcd
+    ACCEPT_REQUEST = "accept-request"
+    PUBLISH_REQUEST = "publish-request"
+    SAVE_ROLLOUT = "save-rollout"
+    REMOVE_FENCE = "remove-fence"
+    ACCEPT_VERSION = "accept-version"
+    PUBLISH_VERSION = "publish-version"

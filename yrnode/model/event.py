@@ -7,8 +7,6 @@ from dataclasses import dataclass
 from enum import Enum
 from typing import Any
 
-from yrnode.model.action import Operation
-from yrnode.model.cluster import ClusterOperation
 from yrnode.model.formats import Extensible, OpenEnum, to_json_data
 from yrnode.model.group import GroupOperation, GroupState
 from yrnode.model.incident import IncidentSummary
@@ -153,12 +151,11 @@ COMPONENT_EVENTS = {
     ComponentOperation.BACK_OFF: EventType.BACKING_OFF,
     ComponentOperation.FAIL: EventType.FAILED,
 }
-WRITE_EVENTS: dict[Operation, EventType] = {
+WRITE_EVENTS = {
     GroupOperation.RESTORE_RECORD: EventType.GROUP_RECORD_RESTORED,
     GroupOperation.RESET_FAILURES: EventType.GROUP_FAILURES_RESET,
-    ClusterOperation.REMOVE_FENCE: EventType.FENCE_REMOVED,
 }
-"""Writes to etcd that the writing node reports. For other writes, every node reports the new record."""
+"""Writes of a record that the writing node reports. For the others, every node reports the new record."""
 RECORD_EVENTS = {
     GroupState.STOPPING: EventType.GROUP_RESTARTING,
     GroupState.RUNNING: EventType.GROUP_STARTING,

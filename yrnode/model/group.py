@@ -5,7 +5,7 @@ ARCHITECTURE.md and `policy/group/decision.py` show how a group restarts.
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from enum import Enum
 
 from yrnode.model.cause import Cause
@@ -65,6 +65,26 @@ class GroupRecord(Extensible):
     def needs_reports(self) -> bool:
         """Whether the culprit of its incident is not final yet."""
         return self.incident is not None and not self.incident.is_final
+
+    def begin_next_generation(self, state: GroupState, cause: Cause) -> GroupRecord:
+        """Return the record that follows a restart or a failure.
+
+        Every field is kept unless it is reset here, as an earlier version keeps the fields that it does not know.
+        """
+        return replace(
+            self,
+            generation=self.generation + 1,
+            state=state,
+            cause=cause,
+            backoff_s=0.0,
+            rpc_port=None,
+            etcd_data_id="",
+            written_by="",
+            written_at=0.0,
+            began_at=None,
+            recovery=EngineRecovery(),
+            started_as="",
+        )
 
     def has_same_state(self, other: GroupRecord) -> bool:
         """Whether the group has neither restarted nor started between the two records."""

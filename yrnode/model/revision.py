@@ -9,7 +9,6 @@ import hashlib
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
-from enum import Enum
 from typing import Any
 
 from yrnode.model.flag_check import FlagCheck
@@ -167,11 +166,3 @@ class RevisionReport:
     has_unapplied_file: bool = False
     components: Mapping[Name, ComponentRollout] = field(default_factory=dict)
     start_s: Mapping[Name, Count] = field(default_factory=dict)
-
-
-class RolloutOperation(str, Enum):
-    """Changes the `RolloutState` of etcd or the router on this node."""
-
-    ROLL_OUT = "roll-out"
-    RETURN = "return"
-    MARK_GOOD = "mark-component-good"

@@ -8,18 +8,23 @@ from contextlib import nullcontext
 from dataclasses import dataclass, field, fields, replace
 
 from yrnode.explain.incidents import fault_reports
-from yrnode.model.action import Action, Catch
+from yrnode.model.action import (
+    Catch,
+    ComponentAction,
+    PublishPhase,
+    Write,
+    WriteRecords,
+)
 from yrnode.model.cause import MAX_DETAIL_LENGTH, Cause, Reason
 from yrnode.model.check_result import CheckHistory, CheckResult
 from yrnode.model.cluster import (
     PROTOCOL_VERSION,
-    ClusterOperation,
     ClusterState,
     KnownNames,
     OperatorRequest,
 )
 from yrnode.model.engine_recovery import EnginePoll
-from yrnode.model.group import GroupKind, GroupOperation, GroupRecord
+from yrnode.model.group import GroupKind, GroupRecord
 from yrnode.model.incident import FaultReport, Incident, NodeTime
 from yrnode.model.layout import GroupLayout, RouterLayout
 from yrnode.model.lifecycle import ComponentOperation, ComponentState
@@ -29,6 +34,7 @@ from yrnode.model.remedy import Ladder
 from yrnode.model.rendered import RestartSettings, RevisionView
 from yrnode.model.repetition import Repetition
 from yrnode.model.resources import ResourceUse
+from yrnode.model.revision import RolloutState
 from yrnode.model.routing import DrainStatus, RouterStatus
 from yrnode.model.snapshot import (
     ComponentView,
@@ -149,20 +155,6 @@ class NodeState:
 
     def create_snapshot(self, now: float, jitter: float = 0.0) -> Snapshot:
         return Snapshot(now, jitter, **{name: getattr(self, name) for name in _SNAPSHOT_FIELDS})
-
-    def apply_action(self, action: Action, now: float) -> None:
-        """Record an action that the caller carries out. Writes to etcd change nothing before they are read back."""
-        if isinstance(action.operation, ComponentOperation):
-            self._apply_component_operation(action.operation, action, now)
-        elif action.operation is GroupOperation.SAVE_RECORD and action.record is not None:
-            self._set_group_record(self.groups[action.target], action.record, now)
-        elif action.operation is ClusterOperation.ACCEPT_REQUEST and action.request is not None:
-            self.accept_request(action.target, action.request)
-        elif action.operation is ClusterOperation.ACCEPT_VERSION and action.version is not None:
-            self.cluster_version = action.version
-        elif action.rollout is not None:
-            rollouts = {**self.revisions.rollouts, action.target: action.rollout}
-            self.revisions = replace(self.revisions, rollouts=rollouts)
 
     # redaction
 
@@ -316,14 +308,14 @@ class NodeState:
         """This node has published that it is clean for a generation."""
         self._set_group(replace(self.groups[name], clean_generation=generation))
 
-    def set_write_pending(self, action: Action, pending: bool) -> None:
+    def set_write_pending(self, action: Write, pending: bool) -> None:
         """While a write to etcd is pending, no other one is decided for the same target."""
-        if isinstance(action.operation, GroupOperation):
-            self._set_group(replace(self.groups[action.target], write_pending=pending))
+        if isinstance(action, WriteRecords | PublishPhase):
+            self._set_group(replace(self.groups[action.name], write_pending=pending))
         elif pending:
-            self.pending_writes |= {action.target}
+            self.pending_writes |= {action.name}
         else:
-            self.pending_writes -= {action.target}
+            self.pending_writes -= {action.name}
 
     def update_cluster(self, cluster: ClusterState, now: float) -> None:
         """Set the cluster state that was read from etcd."""
@@ -366,18 +358,24 @@ class NodeState:
 
     # actions
 
-    def _set_group_record(self, group: GroupView, record: GroupRecord, now: float) -> None:
+    def accept_record(self, name: str, record: GroupRecord, now: float) -> None:
+        """Follow a group's record that was read from etcd."""
+        group = self.groups[name]
         changed = transitions.apply_record(group, record, self.cluster, now)
         with self.catch(f"fault reports of {group.name}"):
             changed = replace(changed, ended=()) if fault_reports.are_reports_obsolete(group, record) else changed
             changed = fault_reports.add_silent_nodes(changed, record.nodes, self.create_snapshot(now))
         self._set_group(changed)
 
-    def _apply_component_operation(self, operation: ComponentOperation, action: Action, now: float) -> None:
-        before = self.components[action.target]
+    def set_rollout(self, target: str, rollout: RolloutState) -> None:
+        self.revisions = replace(self.revisions, rollouts={**self.revisions.rollouts, target: rollout})
+
+    def apply_action(self, action: ComponentAction, now: float) -> None:
+        """Record an operation that the component's runner begins."""
+        before = self.components[action.name]
         action = replace(action, cause=self.redact_cause(action.cause))
-        view = transitions.apply_operation(before, operation, action, now)
-        if operation is ComponentOperation.START:
+        view = transitions.apply_operation(before, action, now)
+        if action.operation is ComponentOperation.START:
             generation = before.generation + 1
             cache_group = before.spec.cache_group
             if before.spec.group is not None:
@@ -387,7 +385,7 @@ class NodeState:
             group_generation = self.groups[cache_group].record.generation if cache_group else 0
             view = replace(view, generation=generation, group_generation=group_generation)
         self._set(view)
-        if operation is ComponentOperation.STOP:
+        if action.operation is ComponentOperation.STOP:
             if before.spec.group is not None and not (group := self.groups[before.spec.group]).should_run:
                 self._set_group(replace(group, stopped_on_purpose=action.cause.reason is Reason.OPERATOR))
             with self.catch(f"fault report of {before.name}"):

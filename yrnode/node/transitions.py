@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import replace
 
-from yrnode.model.action import Action
+from yrnode.model.action import ComponentAction
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.check_result import CheckHistory
 from yrnode.model.cluster import ClusterState
@@ -31,14 +31,12 @@ def get_decision_inputs(history: CheckHistory) -> tuple[object, ...]:
     return result.status, result.measurements, history.consecutive_failures, history.failing, history.passed
 
 
-def apply_operation(
-    before: ComponentView, operation: ComponentOperation, action: Action, now: float
-) -> ComponentView:
+def apply_operation(before: ComponentView, action: ComponentAction, now: float) -> ComponentView:
     """Return the view at the beginning of the action's operation."""
     cause = action.cause
-    state = get_next_state(before.state, operation)
+    state = get_next_state(before.state, action.operation)
     view = replace(before, state=state, since=now, cause=cause, deadline=None)
-    match operation:
+    match action.operation:
         case ComponentOperation.CLEAN:
             view = replace(view, cleanup_done=False, cleanup_blocker=None, memory=None, restart_request=None)
             view = replace(view, exit_cause=None, exited_at=None, exit_unobserved=False)

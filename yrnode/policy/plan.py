@@ -5,9 +5,13 @@ from __future__ import annotations
 from contextlib import nullcontext
 from dataclasses import replace
 
-from yrnode.model.action import Action, Catch
-from yrnode.model.cluster import ClusterOperation
-from yrnode.model.group import GroupOperation
+from yrnode.model.action import (
+    AcceptRequest,
+    Action,
+    Catch,
+    SaveRecord,
+    WriteRecords,
+)
 from yrnode.model.lifecycle import ComponentOperation
 from yrnode.model.snapshot import GroupView, Snapshot
 from yrnode.policy.cluster import operator_requests
@@ -25,20 +29,25 @@ def decide_actions(snapshot: Snapshot, catch: Catch = nullcontext) -> list[Actio
     actions: list[Action] = []
     with catch("decision for requests"):
         actions += operator_requests.decide_request_actions(snapshot)
-    if any(action.operation is ClusterOperation.ACCEPT_REQUEST for action in actions):
+    if any(isinstance(action, AcceptRequest) for action in actions):
         # The new request may change all other decisions.
         return actions
     with catch("decision for the version"):
         actions += filter(None, [decide_version_action(snapshot)])
     if rollouts := list(decide_rollout_actions(snapshot, catch)):
-        return actions + rollouts
+        return [*actions, *rollouts]
     actions += decide_withdrawals(snapshot, catch)
-    group_actions = [_decide_for_group(group, snapshot, catch) for group in snapshot.groups.values()]
     changed_groups: set[str | None] = set()
-    for action in filter(None, group_actions):
+    for group in snapshot.groups.values():
+        action = _decide_for_group(group, snapshot, catch)
+        if action is None:
+            continue
         actions.append(action)
-        if action.operation is not GroupOperation.PUBLISH_PHASE:
-            changed_groups |= {action.target, *action.coupled_records}
+        match action:
+            case SaveRecord():
+                changed_groups.add(action.name)
+            case WriteRecords():
+                changed_groups.update(action.records)
     for view in snapshot.components.values():
         component_action = None
         with catch(f"decision for {view.name}"):

@@ -16,7 +16,9 @@ from tests.simulation.processes import GROUP
 from tests.simulation.recovery.engines import SimulatedEngines
 from tests.simulation.simulated_cluster import SimulatedCluster
 from tests.simulation.simulated_node import SimulatedNode
-from yrnode.model.action import Action
+from yrnode.model.action import (
+    Write,
+)
 from yrnode.model.check_result import fail, ok
 from yrnode.model.cluster import ClusterState
 from yrnode.model.engine_recovery import EnginePoll, EngineRecovery, EngineState
@@ -138,9 +140,9 @@ class TolerantCluster(SimulatedCluster):
             self.fail(f"Q: rank {rank} gets {body}")
         self.schedule(self.now + self.draw(0.001, 0.5), lambda: engines.apply_instruction(rank, body))
 
-    def commit(self, node: SimulatedNode, action: Action, known: ClusterState, fences: dict[str, int]) -> bool:
-        is_committed = super().commit(node, action, known, fences)
-        if is_committed and action.operation is GroupOperation.RECOVER and action.record is not None:
+    def commit(self, node: SimulatedNode, action: Write, known: ClusterState) -> bool:
+        is_committed = super().commit(node, action, known)
+        if is_committed and action.operation is GroupOperation.RECOVER:
             self._check_step(known.records[GROUP].record.recovery, action.record)
         return is_committed
 

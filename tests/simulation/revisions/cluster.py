@@ -11,7 +11,13 @@ from tests.simulation.revisions.node import RevisionNode, Task
 from tests.simulation.revisions.steps import Step
 from tests.simulation.simulated_cluster import SimulatedCluster
 from tests.simulation.simulated_node import SimulatedNode
-from yrnode.model.action import Action
+from yrnode.model.action import (
+    Action,
+    PublishPhase,
+    PublishRequest,
+    Write,
+    WriteRecords,
+)
 from yrnode.model.cluster import ClusterState
 from yrnode.model.group import GroupOperation, Phase
 from yrnode.model.revision import Revision, hash_text
@@ -88,35 +94,35 @@ class RevisionCluster(SimulatedCluster):
             self.reach_step(Step.STORED, node)
         return True
 
-    def commit(self, node: RevisionNode, action: Action, known: ClusterState, fences: dict[str, int]) -> bool:
+    def commit(self, node: RevisionNode, action: Write, known: ClusterState) -> bool:
         previous = self.etcd.state
         # Every transaction compares the node's registration.
-        if node.name not in previous.nodes or not super().commit(node, action, known, fences):
+        if node.name not in previous.nodes or not super().commit(node, action, known):
             return False
-        for name, record in {action.target: action.record, **action.coupled_records}.items() if action.record else ():
+        for name, record in action.records.items() if isinstance(action, WriteRecords) else ():
             self.log(f"ETCD {node.name} writes {name} {record.generation}/{record.state.value} {record.rollout}")
-        if action.request is not None:
-            self.log(f"ETCD {node.name} writes request {action.request.seq} {action.target} {action.request.rollout}")
+        if isinstance(action, PublishRequest):
+            self.log(f"ETCD {node.name} writes request {action.request.seq} {action.name} {action.request.rollout}")
         if step := _find_step(action, previous):
             if step is Step.WITHDRAWN:
-                self.ledger.record_withdrawal(action.target, previous)
+                self.ledger.record_withdrawal(action.name, previous)
             self.reach_step(step, node)
         return True
 
 
 def _find_step(action: Action, previous: ClusterState) -> Step | None:
     """Return the step that a transaction has completed. `previous`: the shared keys before it."""
-    if action.target not in previous.records:
+    if action.name not in previous.records:
         return None
-    old = previous.records[action.target].record.rollout
-    if action.request is not None:
-        rollout, before = action.request.rollout, previous.operator_requests.get(action.target)
+    old = previous.records[action.name].record.rollout
+    if isinstance(action, PublishRequest):
+        rollout, before = action.request.rollout, previous.operator_requests.get(action.name)
         if rollout is None or (before is not None and before.rollout == rollout):
             return None
         return Step.WITHDRAWN if rollout.withdrawn else Step.PUBLISHED
     if action.operation is GroupOperation.RESTART and (new := action.record.rollout).revision != old.revision:
         return Step.RETURN_STOPPING if new.returned_from else Step.STOPPING
-    event = action.phase_report.phase if action.phase_report else action.operation
+    event = action.report.phase if isinstance(action, PublishPhase) else action.operation
     if old.returned_from:
         return {Phase.CLEAN: Step.RETURN_CLEAN, GroupOperation.START: Step.RETURN_STARTING}.get(event)
     steps = {Phase.CLEAN: Step.CLEAN, GroupOperation.START: Step.STARTING, Phase.READY: Step.READY}

@@ -120,12 +120,12 @@ def check_installed(cluster: RevisionCluster, node: RevisionNode) -> None:
 
 
 def check_stop(cluster: RevisionCluster, node: RevisionNode, action: Action) -> None:
-    group, process = get_group(action.target), node.processes.get(action.target)
+    group, process = get_group(action.name), node.processes.get(action.name)
     if process is None or process.state == "exited" or cluster.operators_interfere:
         return
     has_lost_ring = group == CACHE and cluster.etcd.data_count > 1
     if process.state == "serving" and (group, process.generation) not in cluster.failures and not has_lost_ring:
-        cluster.fail(f"J: {node.name} stops {action.target} without a failure or a request: {action.cause}")
+        cluster.fail(f"J: {node.name} stops {action.name} without a failure or a request: {action.cause}")
 
 
 def find_unfinished_work(cluster: RevisionCluster) -> str:

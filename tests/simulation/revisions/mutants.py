@@ -64,7 +64,7 @@ def keep_withdrawn_attempt(patch: pytest.MonkeyPatch) -> None:
 
     def decide_withdrawals(snapshot: Snapshot, catch) -> Iterator[Action]:
         for action in original(snapshot, catch):
-            rollout = snapshot.operator_requests[action.target].rollout
+            rollout = snapshot.operator_requests[action.name].rollout
             if not rollout.withdrawn:
                 yield replace(action, request=replace(action.request, rollout=replace(rollout, withdrawn="yes")))
 

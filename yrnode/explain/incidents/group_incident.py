@@ -6,7 +6,9 @@ from dataclasses import replace
 
 from yrnode.explain.incidents import culprit
 from yrnode.explain.incidents.service import find_service_failure
-from yrnode.model.action import Action
+from yrnode.model.action import (
+    WriteRecords,
+)
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.engine_recovery import EngineRecovery
 from yrnode.model.group import GroupKind, GroupOperation, GroupState, Phase
@@ -14,6 +16,7 @@ from yrnode.model.incident import Certainty, Incident
 from yrnode.model.limits import DAY_S
 from yrnode.model.snapshot import GroupView, Snapshot
 from yrnode.policy.cluster.cluster_sync import LEASE_TTL_S
+from yrnode.policy.cluster.writes import write_records
 
 ROUTING_TIMEOUT_S = 10.0
 """A group that has been ready for this long has recovered. If the router lacks it, that is another problem."""
@@ -55,7 +58,7 @@ def follow_recovery(group: GroupView, recovery: EngineRecovery, snapshot: Snapsh
     return replace(incident, culprits=losses, certainty=Certainty.CERTAIN) if losses else incident
 
 
-def decide_close(group: GroupView, snapshot: Snapshot) -> Action | None:
+def decide_close(group: GroupView, snapshot: Snapshot) -> WriteRecords | None:
     """Close the incident when the group serves again, or when an operator has stopped it."""
     incident = group.record.incident
     is_running = group.record.state is GroupState.RUNNING
@@ -67,7 +70,7 @@ def decide_close(group: GroupView, snapshot: Snapshot) -> Action | None:
     if is_running and _is_needed_by_coupled_group(group, incident, snapshot):
         return None
     cause = Cause(Reason.RECOVERED, f"{incident.name} is over")
-    return Action(GroupOperation.CLOSE_INCIDENT, group.name, cause, record=replace(group.record, incident=None))
+    return write_records(GroupOperation.CLOSE_INCIDENT, group, cause, replace(group.record, incident=None), snapshot)
 
 
 def _is_needed_by_coupled_group(group: GroupView, incident: Incident, snapshot: Snapshot) -> bool:

@@ -1,6 +1,6 @@
 """Keep the cluster state up to date with etcd, and write to etcd what this node has decided.
 
-One watch reads all keys. Each write is a transaction that fails if a key has changed on which its decision was based.
+One watch reads all keys. Each write is a transaction that fails unless the conditions of its action hold.
 """
 
 from __future__ import annotations
@@ -13,27 +13,44 @@ from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future
 from dataclasses import dataclass, replace
 
-from yrnode.model.action import Action
+from yrnode.model.action import (
+    PublishPhase,
+    PublishRequest,
+    PublishVersion,
+    RemoveFence,
+    Write,
+    WriteRecords,
+)
 from yrnode.model.cause import Reason
-from yrnode.model.cluster import ClusterOperation, ClusterState, Fence, OperatorRequest, StoredRecord
+from yrnode.model.cluster import ClusterState, Fence
+from yrnode.model.conditions import Condition, KeyKind, KeyUnchanged, NoLaterRequest, RingUnused, SameData
 from yrnode.model.errors import RequestRejected
-from yrnode.model.event import WRITE_EVENTS
-from yrnode.model.group import GroupKind, GroupOperation, GroupRecord, PhaseReport
-from yrnode.model.snapshot import GroupView
-from yrnode.model.versions import ClusterVersion
+from yrnode.model.event import WRITE_EVENTS, EventType
+from yrnode.model.group import GroupOperation, GroupRecord, PhaseReport
 from yrnode.node import background
 from yrnode.node.coordination.node_registrar import NodeRegistrar
 from yrnode.node.persisted_state import PersistedState, describe_save_error
 from yrnode.node.state import NodeState
 from yrnode.policy.cluster import cluster_sync
 from yrnode.policy.components import cache
-from yrnode.policy.group import prerequisites
 from yrnode.store import cluster, codec
 from yrnode.store.datasystem import DatasystemKeys
 from yrnode.store.errors import StoreError
 from yrnode.store.etcd import Store
 from yrnode.store.keys import ClusterKeys
-from yrnode.store.operations import Compare, Delete, Get, KeyEvent, Op, Put, absent, mod_is, not_put_since, value_is
+from yrnode.store.operations import (
+    Compare,
+    Delete,
+    Get,
+    KeyEvent,
+    Listing,
+    Op,
+    Put,
+    absent,
+    mod_is,
+    not_put_since,
+    value_is,
+)
 from yrnode.store.watch import Watch
 from yrnode.telemetry.events import EventLog
 
@@ -219,74 +236,87 @@ class ClusterSync:
 
     # writing
 
-    def start_write(self, action: Action) -> None:
-        """Write in the background. Until the result is known, no other write is decided for the same target."""
+    def start_write(self, action: Write) -> None:
+        """Write in the background. Until the result is known, no other write is decided for the same name."""
         self._node_state.set_write_pending(action, True)
         # The present cluster state is the one that the decision was based on.
         work = self._write(action, self._node_state.cluster)
-        background.run_in_background(self._tasks, f"{action.operation.value} {action.target}", work)
+        background.run_in_background(self._tasks, f"{action.operation.value} {action.name}", work)
 
-    async def _write(self, action: Action, seen: ClusterState) -> None:
+    async def _write(self, action: Write, seen: ClusterState) -> None:
         """Write what the action asks for. `seen`: the cluster state that it was based on."""
         delay_s = RETRY_DELAY_S
         try:
-            with self._node_state.rejected_writes.observe(f"{action.operation.value} of {action.target}"):
+            with self._node_state.rejected_writes.observe(f"{action.operation.value} of {action.name}"):
                 await self._write_keys(action, seen)
             delay_s = 0.0
-            self._emit_event(action)
         except WriteConflict as e:
-            log.debug("%s of %s was not written: %s", action.operation.value, action.target, e)
+            log.debug("%s of %s was not written: %s", action.operation.value, action.name, e)
             delay_s = e.retry_delay_s
         except StoreError as e:
             # It may have been written nevertheless. Then the watch delivers it, and the next write compares with it.
-            log.debug("%s of %s may not have been written: %s", action.operation.value, action.target, e)
+            log.debug("%s of %s may not have been written: %s", action.operation.value, action.name, e)
         except Exception:
-            log.exception("%s of %s failed", action.operation.value, action.target)
+            log.exception("%s of %s failed", action.operation.value, action.name)
         if delay_s:
             await asyncio.sleep(delay_s)
         self._node_state.set_write_pending(action, False)
         self._node_state.wake.set()
 
-    async def _write_keys(self, action: Action, seen: ClusterState) -> None:
-        match action.operation:
-            case GroupOperation.PUBLISH_PHASE if action.phase_report is not None:
-                await self._write_phase(action.target, action.phase_report)
-            case GroupOperation() if action.record is not None:
-                await self._write_record(action, action.record, seen)
-            case ClusterOperation.PUBLISH_REQUEST if action.request is not None:
-                key = self._keys.operator_request(action.target)
-                revision = _get_revision(key, seen.operator_requests.get(action.target), seen)
-                await self._run_transaction([mod_is(key, revision)], [Put(key, codec.encode(action.request))])
-            case ClusterOperation.PUBLISH_VERSION if action.version is not None:
-                key = self._keys.version
-                revision = _get_revision(key, seen.version, seen)
-                await self._run_transaction([mod_is(key, revision)], [Put(key, codec.encode(action.version))])
-            case ClusterOperation.REMOVE_FENCE:
-                await self._remove_fence(action.target, seen)
-            case _:
-                raise ValueError(f"{action.operation.value} is not a write")
+    async def _write_keys(self, action: Write, seen: ClusterState) -> None:
+        match action:
+            case PublishPhase(group, report):
+                await self._write_phase(group, report)
+            case WriteRecords():
+                await self._write_records(action, seen)
+                # The other events follow from reading the record.
+                is_first_start = action.record.generation == 1 and action.cause.reason is Reason.START
+                if action.operation in WRITE_EVENTS and not is_first_start:
+                    event = WRITE_EVENTS[action.operation]
+                    self._events.emit(action.name, event, action.cause, generation=action.record.generation)
+            case PublishRequest(target, request, conditions):
+                put = Put(self._keys.operator_request(target), codec.encode(request))
+                await self._run_transaction(await self._translate(conditions, seen), put)
+            case PublishVersion(_, version, conditions):
+                put = Put(self._keys.version, codec.encode(version))
+                await self._run_transaction(await self._translate(conditions, seen), put)
+            case RemoveFence(node, cause, conditions):
+                await self._run_transaction(await self._translate(conditions, seen), Delete(self._keys.fence(node)))
+                self._events.emit(node, EventType.FENCE_REMOVED, cause)
 
-    async def _run_transaction(self, compares: list[Compare], operations: list[Op]) -> int:
+    async def _translate(self, conditions: Sequence[Condition], seen: ClusterState) -> list[Compare]:
+        """Return the comparisons of etcd that hold if the conditions do."""
+        keys = self._keys
+        compares = []
+        for condition in conditions:
+            match condition:
+                case KeyUnchanged(kind, name, mod_revision):
+                    compares.append(_compare_key(self._get_key(kind, name), mod_revision, seen))
+                case NoLaterRequest(store_version):
+                    compares.append(not_put_since(Listing(keys.operator_requests, store_version)))
+                case SameData(etcd_data_id):
+                    compares.append(value_is(keys.etcd_data_id, etcd_data_id.encode()))
+                case RingUnused(stopped_nodes):
+                    compares.append(await self._compare_workers(stopped_nodes))
+        return compares
+
+    def _get_key(self, kind: KeyKind, name: str) -> str:
+        match kind:
+            case "record":
+                return self._keys.record(name)
+            case "request":
+                return self._keys.operator_request(name)
+            case "fence":
+                return self._keys.fence(name)
+            case "version":
+                return self._keys.version
+
+    async def _run_transaction(self, compares: list[Compare], operation: Op) -> int:
         """Return the revision of the write."""
-        result = await self._store.txn([*compares, self._registrar.compare_key()], operations)
+        result = await self._store.txn([*compares, self._registrar.compare_key()], [operation])
         if not result.succeeded:
             raise WriteConflict("a key has changed")
         return result.revision
-
-    async def _remove_fence(self, node: str, seen: ClusterState) -> None:
-        """Remove the fence of this node, which runs again, unless a group's record has changed."""
-        compares = [mod_is(self._keys.fence(node), seen.fences[node].mod_revision)]
-        groups = seen.records.keys() & self._node_state.groups.keys()
-        compares += [mod_is(self._keys.record(group), seen.records[group].mod_revision) for group in groups]
-        await self._run_transaction(compares, [Delete(self._keys.fence(node))])
-
-    def _emit_event(self, action: Action) -> None:
-        """Emit the events that do not follow from reading the record."""
-        record = action.record
-        is_first_start = record is not None and record.generation == 1 and action.cause.reason is Reason.START
-        if action.operation in WRITE_EVENTS and not is_first_start:
-            generation = record.generation if record is not None else 0
-            self._events.emit(action.target, WRITE_EVENTS[action.operation], action.cause, generation=generation)
 
     async def _write_phase(self, group: str, report: PhaseReport) -> None:
         lease = self._registrar.lease.id
@@ -294,31 +324,20 @@ class ClusterSync:
             raise WriteConflict("this node has no lease yet")
         node = self._node_state.node_name
         key = self._keys.phase_report(group, node)
-        revision = await self._run_transaction([], [Put(key, codec.encode(report), lease)])
+        revision = await self._run_transaction([], Put(key, codec.encode(report), lease))
         self._apply_write(revision, lambda state: state.with_phase_report(group, node, report))
 
-    async def _write_record(self, action: Action, record: GroupRecord, seen: ClusterState) -> None:
-        """Write the records of a group and of the groups that restart with it."""
-        group = self._node_state.groups[action.target]
-        key = self._keys.record(action.target)
-        revision = _get_revision(key, seen.records.get(group.name), seen)
-        records = {group.name: record, **action.coupled_records}
-        read = {name: seen.records[name].mod_revision for name in action.coupled_records}
-        compares = [mod_is(self._keys.record(name), rev) for name, rev in {group.name: revision, **read}.items()]
+    async def _write_records(self, action: WriteRecords, seen: ClusterState) -> None:
+        key = self._keys.record(action.name)
+        records = action.records
         if action.operation is not GroupOperation.RESTORE_RECORD:
             node = self._node_state.node_name
             now = time.time()
             records = {name: replace(r, written_by=node, written_at=now) for name, r in records.items()}
-            # No operator's request was written meanwhile. They are never deleted, so this comparison is sufficient.
-            compares.append(Compare(self._keys.operator_requests, "MOD", "LESS", seen.etcd_revision + 1, prefix=True))
         operations: list[Op] = [Put(self._keys.record(name), codec.encode(r)) for name, r in records.items()]
-        if action.operation is GroupOperation.START:
-            fences = prerequisites.list_used_fences(group, seen)
-            compares += [mod_is(self._keys.fence(node), revision) for node, revision in fences.items()]
-            if group.kind is GroupKind.CACHE:
-                compares.append(value_is(self._keys.etcd_data_id, record.etcd_data_id.encode()))
-                compares.append(await self._compare_workers(group, seen))
-                operations += [Delete(prefix, prefix=True) for prefix in self._datasystem_keys.prefixes]
+        if action.deletes_ring:
+            operations += [Delete(prefix, prefix=True) for prefix in self._datasystem_keys.prefixes]
+        compares = await self._translate(action.conditions, seen)
         result = await self._store.txn([*compares, self._registrar.compare_key()], operations, [Get(key)])
         if result.succeeded:
             for name, written in records.items():
@@ -327,19 +346,16 @@ class ClusterSync:
         if result.results and result.results[0]:
             kv = result.results[0][0]
             with contextlib.suppress(codec.InvalidValueError):
-                self._apply_record(group.name, codec.decode_as(GroupRecord, kv.value), kv.mod_revision)
-                if kv.mod_revision != revision:
+                self._apply_record(action.name, codec.decode_as(GroupRecord, kv.value), kv.mod_revision)
+                if mod_is(key, kv.mod_revision) not in compares:
                     # The next decision can be based on the other node's record at once.
                     raise WriteConflict("another node has written the record", retry_delay_s=0.0)
         raise WriteConflict("a record, a request or a fence has changed")
 
-    async def _compare_workers(self, group: GroupView, seen: ClusterState) -> Compare:
-        """Before the datasystem's keys are deleted: make sure that no worker uses them, which would kill it."""
+    async def _compare_workers(self, stopped_nodes: frozenset[str]) -> Compare:
+        """WriteConflict if the worker of another node has a key. The comparison fails if one gets a key later."""
         workers = await self._store.list(self._datasystem_keys.workers)
-        reports = seen.phase_reports(group.name)
-        generation = group.record.generation
-        clean = {node for node in group.nodes if node in reports and reports[node].generation == generation}
-        may_run = {address for node, address in self._list_worker_addresses().items() if node not in clean}
+        may_run = {address for node, address in self._list_worker_addresses().items() if node not in stopped_nodes}
         # A running worker's key has a lease.
         leased = {kv.key.removeprefix(self._datasystem_keys.workers) for kv in workers.items if kv.lease}
         if running := sorted(leased & may_run):
@@ -359,7 +375,7 @@ class ClusterSync:
         """Declare a node powered off. RequestRejected if etcd has not confirmed that."""
         key = self._keys.fence(node)
         fence = Fence(requested_by, reason, time.time())
-        compares = [mod_is(key, _get_revision(key, None, self._node_state.cluster)), absent(self._keys.node(node))]
+        compares = [_compare_key(key, 0, self._node_state.cluster), absent(self._keys.node(node))]
         try:
             result = await self._store.txn(compares, [Put(key, codec.encode(fence))])
         except StoreError as e:
@@ -372,12 +388,10 @@ class ClusterSync:
         await self._watch.close()
 
 
-def _get_revision(
-    key: str, stored: StoredRecord | OperatorRequest | ClusterVersion | None, seen: ClusterState
-) -> int:
-    """The revision of the key's last write, or 0 if there is no key. An invalid value may be overwritten."""
-    known = stored or seen.invalid_values.get(key)
-    return known.mod_revision if known is not None else 0
+def _compare_key(key: str, mod_revision: int, seen: ClusterState) -> Compare:
+    """A key with an invalid value counts as absent, so that value may be overwritten."""
+    invalid = seen.invalid_values.get(key)
+    return mod_is(key, invalid.mod_revision if invalid and not mod_revision else mod_revision)
 
 
 def _log_save_error(save: Future[None]) -> None:

@@ -15,12 +15,18 @@ from yrnode.config.layout import (
 )
 from yrnode.config.ports import list_node_ports
 from yrnode.explain.incidents.culprit import describe_culprits
-from yrnode.model.action import Action
+from yrnode.model.action import (
+    AcceptRequest,
+    AcceptVersion,
+    PublishPhase,
+    SaveRecord,
+    SaveRollout,
+    Write,
+)
 from yrnode.model.cause import Cause, Reason
-from yrnode.model.cluster import ClusterOperation
 from yrnode.model.event import RECORD_EVENTS, EventType
-from yrnode.model.group import GroupOperation, GroupRecord, GroupState, Phase
-from yrnode.model.revision import RolloutOperation, RolloutState, name_revision
+from yrnode.model.group import GroupRecord, GroupState, Phase
+from yrnode.model.revision import RolloutState, name_revision
 from yrnode.model.snapshot import GroupView
 from yrnode.node.coordination.cluster_sync import ClusterSync
 from yrnode.node.coordination.node_registrar import NodeRegistrar
@@ -66,43 +72,43 @@ class GroupCoordinator:
     """The latest of each group, and under None that of the requests."""
     _failed_at: dict[str | None, float] = field(default_factory=dict, init=False)
 
-    def perform_action(self, action: Action, now: float) -> bool:
+    def perform_action(
+        self, action: SaveRecord | SaveRollout | AcceptRequest | AcceptVersion | Write, now: float
+    ) -> bool:
         """Return whether the action is complete. Others are writes to etcd, or will be decided again because a file
         is not written yet."""
-        match action.operation:
-            case GroupOperation.SAVE_RECORD if action.record is not None:
-                return self._accept_record(action, action.record, now)
-            case RolloutOperation() if action.rollout is not None:
-                self._report_revision(
-                    action.target, self.node_state.revisions.rollouts[action.target], action.rollout
-                )
-                self.node_state.apply_action(action, now)
-                return True
-            case ClusterOperation.ACCEPT_REQUEST:
-                self.node_state.apply_action(action, now)
+        match action:
+            case SaveRecord(name, record):
+                self._accept_record(name, record, now)
+            case SaveRollout(target, rollout):
+                self._report_revision(target, self.node_state.revisions.rollouts[target], rollout)
+                self.node_state.set_rollout(target, rollout)
+            case AcceptRequest(target, cause, request):
+                self.node_state.accept_request(target, request)
                 self.save_requests()
-                self.events.emit(action.target, EventType.REQUEST_ACCEPTED, action.cause)
-                return True
-            case ClusterOperation.ACCEPT_VERSION if action.version is not None:
-                self.node_state.apply_action(action, now)
+                self.events.emit(target, EventType.REQUEST_ACCEPTED, cause)
+            case AcceptVersion(name, cause, version):
+                self.node_state.cluster_version = version
                 # If it cannot be saved, the next daemon reads it from etcd again.
-                self.persisted_state.save_cluster_version(action.version)
-                self.events.cluster_version = action.version.version
-                self.events.emit(action.target, EventType.VERSION_REACHED, action.cause)
-                return True
-            case GroupOperation.PUBLISH_PHASE if action.phase_report and action.phase_report.phase is Phase.CLEAN:
-                if not self._save_clean_generation(action.target, action.phase_report.generation):
-                    return False
-                report = replace(action.phase_report, rpc_port=self.choose_port(action.target))
-                action = replace(action, phase_report=report)
-        self.cluster_sync.start_write(action)
-        return False
+                self.persisted_state.save_cluster_version(version)
+                self.events.cluster_version = version.version
+                self.events.emit(name, EventType.VERSION_REACHED, cause)
+            case PublishPhase(name, report) if report.phase is Phase.CLEAN:
+                if self._save_clean_generation(name, report.generation):
+                    self.cluster_sync.start_write(
+                        PublishPhase(name, replace(report, rpc_port=self.choose_port(name)))
+                    )
+                return False
+            case _:
+                self.cluster_sync.start_write(action)
+                return False
+        return True
 
-    def _accept_record(self, action: Action, record: GroupRecord, now: float) -> bool:
+    def _accept_record(self, name: str, record: GroupRecord, now: float) -> None:
         """Follow a record that was read from etcd, and begin to save it. Members may stop before it is saved."""
-        group = self.node_state.groups[action.target]
-        self.node_state.apply_action(action, now)
-        self._save_group(self.node_state.groups[group.name])
+        group = self.node_state.groups[name]
+        self.node_state.accept_record(name, record, now)
+        self._save_group(self.node_state.groups[name])
         if record.order > group.record.order and record.recovery.step:
             event = EventType.GROUP_RECOVERING if record.recovery.is_active else EventType.GROUP_RECOVERED
             self.events.emit(group.name, event, describe_step(record.recovery), generation=record.generation)
@@ -114,7 +120,6 @@ class GroupCoordinator:
                     cause = Cause(Reason.GROUP, f"incident {incident.name}: {describe_culprits(incident)}")
             self.events.emit(group.name, RECORD_EVENTS[record.state], cause, generation=record.generation)
             self._report_revision(group.name, group.record.rollout, record.rollout)
-        return True
 
     def _report_revision(self, target: str, old: RolloutState, new: RolloutState) -> None:
         if old.revision not in ("", new.revision):

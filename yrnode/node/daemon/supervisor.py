@@ -10,7 +10,10 @@ from dataclasses import dataclass, field
 
 from yrnode.explain.incidents.node_health import build_health
 from yrnode.explain.status.readiness import is_fully_stopped
-from yrnode.model.action import Action
+from yrnode.model.action import (
+    Action,
+    ComponentAction,
+)
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.event import COMPONENT_EVENTS, EventType
 from yrnode.model.lifecycle import ComponentOperation
@@ -162,33 +165,34 @@ class Supervisor:
         return any(completed)
 
     def _perform_action(self, action: Action, now: float) -> bool:
-        """Return whether the action was carried out. An error with one target does not affect the others."""
+        """Return whether the action was carried out. An error in one action does not affect the others."""
         try:
-            if isinstance(action.operation, ComponentOperation):
-                return self._operate_component(action, action.operation, now)
+            if isinstance(action, ComponentAction):
+                return self._operate_component(action, now)
             return self.groups.perform_action(action, now)
         except Exception as e:
-            log.exception("%s of %s failed", action.operation.value, action.target)
+            log.exception("%s of %s failed", action.operation.value, action.name)
             cause = Cause(Reason.INTERNAL_ERROR, f"{action.operation.value} failed: {e!r}; retrying")
-            self.warnings.report_problem(action.target, cause)
+            self.warnings.report_problem(action.name, cause)
             return False
 
-    def _operate_component(self, action: Action, operation: ComponentOperation, now: float) -> bool:
-        before = self.node_state.components[action.target]
+    def _operate_component(self, action: ComponentAction, now: float) -> bool:
+        operation = action.operation
+        before = self.node_state.components[action.name]
         group = before.spec.group or before.spec.cache_group
         if operation is ComponentOperation.START and group is not None and not self.groups.record_start(group):
             return False
         if operation is ComponentOperation.START and not self.revisions.library.is_saved(before.spec.rollout_target):
             return False
-        if operation is ComponentOperation.MARK_READY and not self.runners[action.target].save_ready_at(now):
+        if operation is ComponentOperation.MARK_READY and not self.runners[action.name].save_ready_at(now):
             return False
         self.node_state.apply_action(action, now)
         port = self.node_state.groups[before.spec.group].record.rpc_port if before.spec.group else None
         arguments = {} if port is None else {RPC_PORT_PLACEHOLDER: str(port)}
-        self.runners[action.target].start_operation(operation, arguments)
+        self.runners[action.name].start_operation(operation, arguments)
         if operation is ComponentOperation.STOP and group is not None:
             self.groups.record_stop(group)
-        after = self.node_state.components[action.target]
+        after = self.node_state.components[action.name]
         if operation is ComponentOperation.START and before.generation:
             is_own_failure = action.cause.component in ("", after.name)
             reason = action.cause.reason if is_own_failure else Reason.GROUP

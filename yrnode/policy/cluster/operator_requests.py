@@ -8,14 +8,17 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 
-from yrnode.model.action import Action
+from yrnode.model.action import (
+    AcceptRequest,
+    Action,
+)
 from yrnode.model.cause import Cause, Reason
-from yrnode.model.cluster import ClusterOperation, OperatorRequest, RestartRequest, is_later
+from yrnode.model.cluster import OperatorRequest, RestartRequest, is_later
 from yrnode.model.group import GroupRecord
 from yrnode.model.lifecycle import WITH_PROCESS
 from yrnode.model.revision import RolloutRequest
 from yrnode.model.snapshot import ComponentView, GroupView, Snapshot
-from yrnode.policy.cluster import protocol
+from yrnode.policy.cluster import protocol, writes
 
 ALL_TARGETS = "all"
 ACCEPT_TIMEOUT_S = 10.0
@@ -26,15 +29,15 @@ def decide_request_actions(snapshot: Snapshot) -> list[Action]:
     """Accept newer requests from etcd. If there are none, publish this node's and remove its fence."""
     saved = snapshot.operator_requests
     stored = snapshot.cluster.operator_requests
-    accept = [
-        Action(ClusterOperation.ACCEPT_REQUEST, target, _create_cause(request), request=request)
+    accept: list[Action] = [
+        AcceptRequest(target, _create_cause(request), request)
         for target, request in stored.items()
         if target not in saved or (request != saved[target] and not is_later(saved[target].seq, request.seq))
     ]
     if accept or not snapshot.cluster_synced or protocol.describe_mismatch(snapshot):
         return accept
-    actions = [
-        Action(ClusterOperation.PUBLISH_REQUEST, target, _create_cause(request), request=request)
+    actions: list[Action] = [
+        writes.publish_request(target, request, snapshot.cluster)
         for target, request in saved.items()
         if target not in snapshot.pending_writes
         and (target not in stored or is_later(request.seq, stored[target].seq))
@@ -43,7 +46,7 @@ def decide_request_actions(snapshot: Snapshot) -> list[Action]:
     is_fenced = node in snapshot.cluster.fences and node not in snapshot.pending_writes
     if is_fenced and snapshot.records_restored and not _may_run_earlier_generation(snapshot):
         cause = Cause(Reason.RECOVERED, "the node runs again, without processes of an earlier generation")
-        actions.append(Action(ClusterOperation.REMOVE_FENCE, node, cause))
+        actions.append(writes.remove_fence(cause, snapshot))
     return actions
 
 

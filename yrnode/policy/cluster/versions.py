@@ -8,29 +8,32 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import replace
 
-from yrnode.model.action import Action
+from yrnode.model.action import (
+    AcceptVersion,
+    PublishVersion,
+)
 from yrnode.model.cause import Cause, Reason
-from yrnode.model.cluster import ClusterOperation
 from yrnode.model.snapshot import Snapshot
 from yrnode.model.versions import FIRST_VERSION, ClusterVersion, is_before, parse_version
-from yrnode.policy.cluster import protocol
+from yrnode.policy.cluster import protocol, writes
 
-TARGET = "yrnode"
+NAME = "yrnode"
+"""Of the actions and events that concern the version."""
 
 
-def decide_version_action(snapshot: Snapshot) -> Action | None:
+def decide_version_action(snapshot: Snapshot) -> AcceptVersion | PublishVersion | None:
     """Accept a later version from etcd, or write one that was just reached or that etcd has lost."""
     own = snapshot.cluster_version
     stored = snapshot.cluster.version or ClusterVersion()
     if is_before(own.version, stored.version):
         message = f"all nodes run {stored.version} or later, and cannot return to an earlier version"
-        return Action(ClusterOperation.ACCEPT_VERSION, TARGET, Cause(Reason.READY, message), version=stored)
-    if not snapshot.cluster_synced or TARGET in snapshot.pending_writes or not _is_writer(snapshot):
+        return AcceptVersion(NAME, Cause(Reason.READY, message), stored)
+    if not snapshot.cluster_synced or NAME in snapshot.pending_writes or not _is_writer(snapshot):
         return None
     reached = _raise_version(own, snapshot)
     if not is_before(stored.version, reached.version) or protocol.describe_mismatch(snapshot):
         return None
-    return Action(ClusterOperation.PUBLISH_VERSION, TARGET, Cause(Reason.READY, reached.version), version=reached)
+    return writes.publish_version(NAME, reached, snapshot.cluster)
 
 
 def _is_writer(snapshot: Snapshot) -> bool:

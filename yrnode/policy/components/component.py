@@ -6,7 +6,7 @@ group record says so. Only a process that has exited is always stopped and clean
 
 from __future__ import annotations
 
-from yrnode.model.action import Action
+from yrnode.model.action import ComponentAction
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.check_result import CheckName
 from yrnode.model.group import GroupKind, GroupState
@@ -29,16 +29,18 @@ ETCD_AFTERMATH_S = 120.0
 """Workers may fail for this long after a failure of etcd."""
 
 
-def decide_action(component: ComponentView, snapshot: Snapshot) -> Action | None:
+def decide_action(component: ComponentView, snapshot: Snapshot) -> ComponentAction | None:
     """Return the next operation for the component, or None if there is nothing to do."""
     state = component.state
     if not should_run(component, snapshot) and state is not ComponentState.STOPPING:
         if state is ComponentState.STOPPED or (state in RUNNING and not may_stop(component, snapshot)):
             return None
-        return Action(ComponentOperation.STOP, component.name, _get_stop_cause(component, snapshot))
+        return ComponentAction(ComponentOperation.STOP, component.name, _get_stop_cause(component, snapshot))
     if _must_stop_for_revision(component, snapshot):
         revision = name_revision(snapshot.revisions.assigned.get(component.spec.rollout_target, ""))
-        return Action(ComponentOperation.STOP, component.name, Cause(Reason.OPERATOR, f"restarts with {revision}"))
+        return ComponentAction(
+            ComponentOperation.STOP, component.name, Cause(Reason.OPERATOR, f"restarts with {revision}")
+        )
     match state:
         case ComponentState.STOPPED | ComponentState.BACKOFF:
             return _decide_when_stopped(component, snapshot)
@@ -220,37 +222,45 @@ def _is_about_to_stop(component: ComponentView, snapshot: Snapshot) -> bool:
     return is_stopping or (group is not None and group.record.state is not GroupState.RUNNING)
 
 
-def _decide_when_running(component: ComponentView, snapshot: Snapshot) -> Action | None:
+def _decide_when_running(component: ComponentView, snapshot: Snapshot) -> ComponentAction | None:
     request = component.restart_request
     # Unfinished requests may need the router and the worker.
     if request is not None and not operator_requests.find_draining_groups(snapshot):
-        return Action(ComponentOperation.STOP, component.name, request) if may_stop(component, snapshot) else None
+        return (
+            ComponentAction(ComponentOperation.STOP, component.name, request)
+            if may_stop(component, snapshot)
+            else None
+        )
     group = _get_group(component, snapshot) or snapshot.groups.get(component.spec.cache_group or "")
     if group is not None and group.must_stop(component):
-        return Action(ComponentOperation.STOP, component.name, get_member_cause(component, group, snapshot))
+        return ComponentAction(ComponentOperation.STOP, component.name, get_member_cause(component, group, snapshot))
     if not operator_requests.is_component_paused(component, snapshot):
         # All failures of a rank but an exit are handled by its group.
         cause = component.exit_cause if component.spec.group else find_failure(component, snapshot)
         if cause is not None:
-            return Action(ComponentOperation.STOP, component.name, cause)
+            return ComponentAction(ComponentOperation.STOP, component.name, cause)
     return _update_health(component, snapshot)
 
 
-def _update_health(component: ComponentView, snapshot: Snapshot) -> Action | None:
+def _update_health(component: ComponentView, snapshot: Snapshot) -> ComponentAction | None:
     if component.state is ComponentState.STARTING:
         if not _is_start_complete(component):
             return None
         checks = ", ".join(check.name for check in component.spec.gates)
-        return Action(ComponentOperation.MARK_READY, component.name, Cause(Reason.READY, f"passed checks {checks}"))
+        return ComponentAction(
+            ComponentOperation.MARK_READY, component.name, Cause(Reason.READY, f"passed checks {checks}")
+        )
     problem = find_health_problem(component, snapshot)
     if problem is not None and component.state is ComponentState.READY:
-        return Action(ComponentOperation.MARK_UNHEALTHY, component.name, problem)
+        return ComponentAction(ComponentOperation.MARK_UNHEALTHY, component.name, problem)
     if problem is None and component.state is ComponentState.UNHEALTHY:
-        return Action(ComponentOperation.MARK_RECOVERED, component.name, Cause(Reason.RECOVERED, "all checks pass"))
+        return ComponentAction(
+            ComponentOperation.MARK_RECOVERED, component.name, Cause(Reason.RECOVERED, "all checks pass")
+        )
     return None
 
 
-def _decide_when_stopped(component: ComponentView, snapshot: Snapshot) -> Action | None:
+def _decide_when_stopped(component: ComponentView, snapshot: Snapshot) -> ComponentAction | None:
     in_backoff = component.state is ComponentState.BACKOFF and snapshot.now < (component.deadline or 0.0)
     # A pause does not interrupt the first start, or a restart that an operator has requested.
     is_automatic = component.stop_cause is not None and component.stop_cause.reason is not Reason.OPERATOR
@@ -261,7 +271,7 @@ def _decide_when_stopped(component: ComponentView, snapshot: Snapshot) -> Action
     group = _get_group(component, snapshot)
     if group is None:
         cause = component.restart_request or component.stop_cause or Cause(Reason.START, "first start")
-        return Action(ComponentOperation.CLEAN, component.name, cause)
+        return ComponentAction(ComponentOperation.CLEAN, component.name, cause)
     if group.record.state is GroupState.FAILED:
         return _fail_with_group(component, group, snapshot)
     # If yrnode was restarted just before it started the member, the start continues. If the member was already
@@ -269,14 +279,14 @@ def _decide_when_stopped(component: ComponentView, snapshot: Snapshot) -> Action
     was_started = group.started_generation == group.record.generation
     if group.record.state is GroupState.RUNNING and (was_started or not may_start(component, group, snapshot)):
         return None
-    return Action(ComponentOperation.CLEAN, component.name, _get_start_cause(component, group, snapshot))
+    return ComponentAction(ComponentOperation.CLEAN, component.name, _get_start_cause(component, group, snapshot))
 
 
-def _decide_when_clean(component: ComponentView, snapshot: Snapshot) -> Action | None:
+def _decide_when_clean(component: ComponentView, snapshot: Snapshot) -> ComponentAction | None:
     own_group = _get_group(component, snapshot)
     cache_group = snapshot.groups.get(component.spec.cache_group or "")
     if own_group is None and component.cleanup_blocker is not None:
-        return Action(ComponentOperation.FAIL, component.name, component.cleanup_blocker)
+        return ComponentAction(ComponentOperation.FAIL, component.name, component.cleanup_blocker)
     group = own_group or (cache_group if component.cleanup_done else None)
     if group is not None and group.record.state is GroupState.FAILED:
         return _fail_with_group(component, group, snapshot)
@@ -287,7 +297,7 @@ def _decide_when_clean(component: ComponentView, snapshot: Snapshot) -> Action |
         return None
     cause = component.cause or Cause(Reason.START, "first start")
     cause = cause if own_group is None else _get_start_cause(component, own_group, snapshot)
-    return Action(ComponentOperation.START, component.name, cause)
+    return ComponentAction(ComponentOperation.START, component.name, cause)
 
 
 def may_start(component: ComponentView, group: GroupView, snapshot: Snapshot) -> bool:
@@ -298,8 +308,8 @@ def may_start(component: ComponentView, group: GroupView, snapshot: Snapshot) ->
     return record.state is GroupState.RUNNING and is_clean_node and component.generation < record.generation
 
 
-def _decide_after_stop(component: ComponentView, snapshot: Snapshot) -> Action | None:
-    finish = Action(ComponentOperation.FINISH_STOP, component.name, Cause(Reason.STOPPED, ""))
+def _decide_after_stop(component: ComponentView, snapshot: Snapshot) -> ComponentAction | None:
+    finish = ComponentAction(ComponentOperation.FINISH_STOP, component.name, Cause(Reason.STOPPED, ""))
     if not should_run(component, snapshot) or component.restart_request is not None:
         return finish
     group = _get_group(component, snapshot)
@@ -314,7 +324,7 @@ def _decide_after_stop(component: ComponentView, snapshot: Snapshot) -> Action |
     decision = restart.decide_restart(cause, component.failure_count, max_delay_s, snapshot, exemption)
     operation = ComponentOperation.FAIL if decision.delay_s is None else ComponentOperation.BACK_OFF
     delay_s = decision.delay_s or 0.0
-    return Action(operation, component.name, decision.cause, delay_s, failure_count=decision.failure_count)
+    return ComponentAction(operation, component.name, decision.cause, delay_s, failure_count=decision.failure_count)
 
 
 def find_exemption(component: ComponentView, snapshot: Snapshot) -> str:
@@ -329,13 +339,15 @@ def find_exemption(component: ComponentView, snapshot: Snapshot) -> str:
     return failure.cause.describe() if failure and snapshot.now - failure.at < ETCD_AFTERMATH_S else ""
 
 
-def _decide_after_failure(component: ComponentView, snapshot: Snapshot) -> Action | None:
+def _decide_after_failure(component: ComponentView, snapshot: Snapshot) -> ComponentAction | None:
     group = _get_group(component, snapshot)
     if group is not None and group.record.state is GroupState.STOPPING:
-        return Action(ComponentOperation.FINISH_STOP, component.name, get_member_cause(component, group, snapshot))
+        return ComponentAction(
+            ComponentOperation.FINISH_STOP, component.name, get_member_cause(component, group, snapshot)
+        )
     if group is not None or component.restart_request is None or find_unready_dependencies(component, snapshot):
         return None
-    return Action(ComponentOperation.CLEAN, component.name, component.restart_request)
+    return ComponentAction(ComponentOperation.CLEAN, component.name, component.restart_request)
 
 
 def _get_group(component: ComponentView, snapshot: Snapshot) -> GroupView | None:
@@ -354,5 +366,5 @@ def _get_start_cause(component: ComponentView, group: GroupView, snapshot: Snaps
     return get_member_cause(component, group, snapshot)
 
 
-def _fail_with_group(component: ComponentView, group: GroupView, snapshot: Snapshot) -> Action:
-    return Action(ComponentOperation.FAIL, component.name, get_member_cause(component, group, snapshot))
+def _fail_with_group(component: ComponentView, group: GroupView, snapshot: Snapshot) -> ComponentAction:
+    return ComponentAction(ComponentOperation.FAIL, component.name, get_member_cause(component, group, snapshot))

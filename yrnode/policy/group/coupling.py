@@ -29,12 +29,8 @@ def create_following_record(old: GroupRecord, first: str, origin: GroupRecord) -
     cause = Cause(
         Reason.COUPLED, f"restarts with {first} ({origin.incident.name if origin.incident else origin.cause.message})"
     )
-    record = GroupRecord(
-        old.generation + 1, GroupState.STOPPING, cause, old.failures, nodes=old.nodes, rollout=old.rollout
-    )
-    incident = old.incident or origin.incident
-    record = replace(record, unknown_fields=old.unknown_fields)
-    return replace(record, longest_stall_s=old.longest_stall_s, began_at=origin.began_at, incident=incident)
+    record = old.begin_next_generation(GroupState.STOPPING, cause)
+    return replace(record, began_at=origin.began_at, incident=old.incident or origin.incident)
 
 
 def find_coupled_records(names: Iterable[str], snapshot: Snapshot) -> dict[str, GroupRecord]:

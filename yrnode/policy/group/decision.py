@@ -24,7 +24,11 @@ from __future__ import annotations
 from dataclasses import replace
 
 from yrnode.explain.incidents import culprit, group_incident
-from yrnode.model.action import Action
+from yrnode.model.action import (
+    PublishPhase,
+    SaveRecord,
+    WriteRecords,
+)
 from yrnode.model.cause import HOST_PROBLEMS, Cause, Reason
 from yrnode.model.cluster import StoredRecord
 from yrnode.model.engine_recovery import EngineRecovery
@@ -32,6 +36,7 @@ from yrnode.model.group import GroupKind, GroupOperation, GroupRecord, GroupStat
 from yrnode.model.snapshot import GroupView, Snapshot
 from yrnode.policy.cluster import cluster_sync, operator_requests, protocol
 from yrnode.policy.cluster.versions import find_lowest_version
+from yrnode.policy.cluster.writes import write_records
 from yrnode.policy.components import cache, component, phase, remedy_steps, restart
 from yrnode.policy.group import coupling, prerequisites, serving
 from yrnode.policy.ranks import engine_recovery, stall_limit
@@ -50,14 +55,14 @@ def create_first_record() -> GroupRecord:
     return GroupRecord(1, GroupState.STOPPING, Cause(Reason.START, "first start"))
 
 
-def decide_action(group: GroupView, snapshot: Snapshot) -> Action | None:
+def decide_action(group: GroupView, snapshot: Snapshot) -> SaveRecord | WriteRecords | PublishPhase | None:
     """Return the next action for the group, or None if there is nothing to do or the cluster state is outdated."""
     stored = snapshot.cluster.records.get(group.name)
     if stored is not None and not _is_plausible(stored.record, group.record):
         stored = None
     if stored is not None and stored.record != group.record and stored.record.order >= group.record.order:
         # Saved to disk before a member starts, so that this node can restore it if etcd loses data.
-        return Action(GroupOperation.SAVE_RECORD, group.name, stored.record.cause, record=stored.record)
+        return SaveRecord(group.name, stored.record)
     if group.write_pending or not snapshot.cluster_synced:
         return None
     if stored is None or stored.record != group.record:
@@ -81,17 +86,17 @@ def _is_plausible(record: GroupRecord, own: GroupRecord) -> bool:
     return not recovery.vacated_nodes or bool(recovery.list_remaining_nodes(record.nodes))
 
 
-def preview_record_update(group: GroupView, snapshot: Snapshot) -> Action | None:
+def preview_record_update(group: GroupView, snapshot: Snapshot) -> WriteRecords | None:
     """Return the record update that is postponed until etcd is available, for the status page."""
     return _update_record(group, replace(snapshot, cluster_synced=True, records_restored=True))
 
 
-def _require_same_protocol(action: Action | None, snapshot: Snapshot) -> Action | None:
+def _require_same_protocol(action: WriteRecords | None, snapshot: Snapshot) -> WriteRecords | None:
     """Drop the action while another version of yrnode may interpret the record differently."""
     return action if action is not None and not protocol.describe_mismatch(snapshot) else None
 
 
-def _restore_record(group: GroupView, stored: StoredRecord | None, snapshot: Snapshot) -> Action | None:
+def _restore_record(group: GroupView, stored: StoredRecord | None, snapshot: Snapshot) -> WriteRecords | None:
     """Write this node's record to etcd, which has an older one or none."""
     if stored is None and group.record == create_first_record():
         # Nothing was lost. The group is new, and writing its first record starts it.
@@ -101,18 +106,18 @@ def _restore_record(group: GroupView, stored: StoredRecord | None, snapshot: Sna
         if snapshot.records_restored_at:
             # etcd has lost data before. A node that has just returned may be about to restore an earlier record.
             record = replace(record, backoff_s=cluster_sync.RESTORE_PERIOD_S)
-        return Action(GroupOperation.RESTORE_RECORD, group.name, record.cause, record=record)
+        return write_records(GroupOperation.RESTORE_RECORD, group, record.cause, record, snapshot)
     found = f"generation {stored.record.generation}, {stored.record.state.value}" if stored else "no record"
     cause = Cause(Reason.ETCD_DATA_LOST, "etcd lost data", f"it had {found}")
-    return Action(GroupOperation.RESTORE_RECORD, group.name, cause, record=group.record)
+    return write_records(GroupOperation.RESTORE_RECORD, group, cause, group.record, snapshot)
 
 
-def _update_record(group: GroupView, snapshot: Snapshot) -> Action | None:
+def _update_record(group: GroupView, snapshot: Snapshot) -> WriteRecords | None:
     revisions = snapshot.revisions
     if not group.record.rollout.revision and revisions.current and not revisions.is_provisional:
         # The record is older than the first revision. Without one, `apply` would change what the group runs.
         record = replace(group.record, rollout=replace(group.record.rollout, revision=revisions.current))
-        return Action(GroupOperation.ASSIGN_REVISION, group.name, record.cause, record=record)
+        return write_records(GroupOperation.ASSIGN_REVISION, group, record.cause, record, snapshot)
     if operator_requests.is_paused(group.name, snapshot):
         # This stops no process, and returns the group to the router.
         complete = engine_recovery.complete_recovery(group, snapshot)
@@ -123,7 +128,7 @@ def _update_record(group: GroupView, snapshot: Snapshot) -> Action | None:
     return update if change is None else _change_revisions(group, change, snapshot)
 
 
-def _change_revisions(group: GroupView, change: group_revision.RevisionChange, snapshot: Snapshot) -> Action:
+def _change_revisions(group: GroupView, change: group_revision.RevisionChange, snapshot: Snapshot) -> WriteRecords:
     """Restart the groups with their next revisions. Failures of the previous ones no longer count."""
     first = _create_next_record(group, GroupState.STOPPING, change.cause, snapshot, 0)
     # A group that has not started yet has no connections to the groups that are coupled with it.
@@ -134,10 +139,10 @@ def _change_revisions(group: GroupView, change: group_revision.RevisionChange, s
             record = records.get(name) or coupling.create_following_record(old, group.name, first)
             records[name] = replace(record, rollout=rollout, failures=0)
     first = records.pop(group.name)
-    return Action(GroupOperation.RESTART, group.name, first.cause, record=first, coupled_records=records)
+    return write_records(GroupOperation.RESTART, group, first.cause, first, snapshot, records)
 
 
-def _supervise_group(group: GroupView, snapshot: Snapshot) -> Action | None:
+def _supervise_group(group: GroupView, snapshot: Snapshot) -> WriteRecords | None:
     """Restart, start or fail the group, or record that it is stable, if one of these is due."""
     if group.restart_request is not None and (group.should_run or group.kind is GroupKind.CACHE):
         # The components that depend on a serving group, such as the router, stop before it.
@@ -153,7 +158,7 @@ def _supervise_group(group: GroupView, snapshot: Snapshot) -> Action | None:
             return None
 
 
-def _check_running_group(group: GroupView, snapshot: Snapshot) -> Action | None:
+def _check_running_group(group: GroupView, snapshot: Snapshot) -> WriteRecords | None:
     """Restart the group if it has failed, should stop or must restart with its worker or as a remedy."""
     if snapshot.node_name in group.record.recovery.vacated_nodes:
         # The group serves without this node, which may be stopped and repaired.
@@ -174,20 +179,20 @@ def _check_running_group(group: GroupView, snapshot: Snapshot) -> Action | None:
     return _record_stability(group, snapshot)
 
 
-def _write_recovery(group: GroupView, recovery: EngineRecovery, snapshot: Snapshot) -> Action:
+def _write_recovery(group: GroupView, recovery: EngineRecovery, snapshot: Snapshot) -> WriteRecords:
     incident = group.record.incident
     if snapshot.tracks_incidents:
         incident = group_incident.follow_recovery(group, recovery, snapshot)
     record = replace(group.record, recovery=replace(recovery, step=recovery.step + 1), incident=incident)
-    return Action(GroupOperation.RECOVER, group.name, engine_recovery.describe_step(recovery), record=record)
+    return write_records(GroupOperation.RECOVER, group, engine_recovery.describe_step(recovery), record, snapshot)
 
 
-def _record_stability(group: GroupView, snapshot: Snapshot) -> Action | None:
+def _record_stability(group: GroupView, snapshot: Snapshot) -> WriteRecords | None:
     """Reset the failure count, and mark the revision as good, if the group has been ready for long enough."""
     ready_s = snapshot.now - group.ready_since if group.ready_since is not None else 0.0
     if group.record.failures and ready_s >= restart.FAILURE_RESET_S:
         cause = Cause(Reason.RECOVERED, f"ready for {restart.FAILURE_RESET_S / 60:g} min")
-        return Action(GroupOperation.RESET_FAILURES, group.name, cause, record=replace(group.record, failures=0))
+        return write_records(GroupOperation.RESET_FAILURES, group, cause, replace(group.record, failures=0), snapshot)
     state = group.record.rollout
     ready_since = group.ready_since
     if state.good == state.revision:
@@ -201,11 +206,11 @@ def _record_stability(group: GroupView, snapshot: Snapshot) -> Action | None:
     writer = next((node for node in group.remaining_nodes if node in snapshot.cluster.nodes), "")
     if writer == snapshot.node_name and trial.has_become_good(state, ready_since, snapshot.now):
         record = replace(group.record, rollout=replace(state, good=state.revision))
-        return Action(GroupOperation.MARK_GOOD, group.name, Cause(Reason.READY, ""), record=record)
+        return write_records(GroupOperation.MARK_GOOD, group, Cause(Reason.READY, ""), record, snapshot)
     return None
 
 
-def _restart_or_fail_group(group: GroupView, cause: Cause, snapshot: Snapshot) -> Action:
+def _restart_or_fail_group(group: GroupView, cause: Cause, snapshot: Snapshot) -> WriteRecords:
     """Restart the group, or mark it as failed if the cause is permanent or the restart limit is reached."""
     settings = snapshot.settings
     members = snapshot.list_members(group)
@@ -223,7 +228,7 @@ def _restart_or_fail_group(group: GroupView, cause: Cause, snapshot: Snapshot) -
     return _restart_group(group, cause, snapshot, failures=decision.failure_count, backoff_s=decision.delay_s)
 
 
-def _start_group_when_clean(group: GroupView, snapshot: Snapshot) -> Action | None:
+def _start_group_when_clean(group: GroupView, snapshot: Snapshot) -> WriteRecords | None:
     """Start the group once its backoff is over, every node is clean and the members' dependencies are ready."""
     blocker = prerequisites.find_blocker(group, snapshot)
     if blocker is not None:
@@ -245,10 +250,10 @@ def _start_group_when_clean(group: GroupView, snapshot: Snapshot) -> Action | No
         rollout=replace(group.record.rollout, follows_current=False),
         incident=culprit.finalize_incident(group, snapshot) if snapshot.tracks_incidents else None,
     )
-    return Action(GroupOperation.START, group.name, group.record.cause, record=record)
+    return write_records(GroupOperation.START, group, group.record.cause, record, snapshot)
 
 
-def _publish_phase(group: GroupView, snapshot: Snapshot) -> Action | None:
+def _publish_phase(group: GroupView, snapshot: Snapshot) -> PublishPhase | None:
     """Publish this node's phase if it has changed."""
     if not group.members and snapshot.node_name not in group.record.nodes:
         return None
@@ -260,22 +265,22 @@ def _publish_phase(group: GroupView, snapshot: Snapshot) -> Action | None:
     in_progress = report.phase in (Phase.STOPPING, Phase.STARTING)
     if in_progress and snapshot.now < group.record_read_at + PROGRESS_DELAY_S:
         return None
-    return Action(GroupOperation.PUBLISH_PHASE, group.name, group.record.cause, phase_report=report)
+    return PublishPhase(group.name, report)
 
 
 def _restart_group(
     group: GroupView, cause: Cause, snapshot: Snapshot, *, failures: int = 0, backoff_s: float = 0.0
-) -> Action:
+) -> WriteRecords:
     """Begin the next generation of the group, and of the groups that restart with it."""
     record = _create_next_record(group, GroupState.STOPPING, cause, snapshot, failures, backoff_s)
     coupled = coupling.build_records(group, record, snapshot)
-    return Action(GroupOperation.RESTART, group.name, record.cause, record=record, coupled_records=coupled)
+    return write_records(GroupOperation.RESTART, group, record.cause, record, snapshot, coupled)
 
 
-def _fail_group(group: GroupView, cause: Cause, snapshot: Snapshot, failures: int) -> Action:
+def _fail_group(group: GroupView, cause: Cause, snapshot: Snapshot, failures: int) -> WriteRecords:
     """Stop the group on all nodes until an operator restarts it."""
     record = _create_next_record(group, GroupState.FAILED, cause, snapshot, failures)
-    return Action(GroupOperation.FAIL, group.name, record.cause, record=record)
+    return write_records(GroupOperation.FAIL, group, record.cause, record, snapshot)
 
 
 def _create_next_record(
@@ -287,12 +292,11 @@ def _create_next_record(
     incident = group.record.incident
     if snapshot.tracks_incidents:
         incident = group_incident.inherit_incident(group) or group_incident.create_incident(group, cause, snapshot)
-    record = GroupRecord(group.record.generation + 1, state, cause, failures, backoff_s, nodes=group.record.nodes)
     return replace(
-        record,
-        rollout=group.record.rollout,
+        group.record.begin_next_generation(state, cause),
+        failures=failures,
+        backoff_s=backoff_s,
         longest_stall_s=stall_limit.update_longest_stall(group.record, cause),
         began_at=snapshot.to_node_time(snapshot.now),
         incident=incident,
-        unknown_fields=group.record.unknown_fields,
     )

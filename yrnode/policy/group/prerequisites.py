@@ -6,7 +6,6 @@ from collections.abc import Iterator
 from dataclasses import replace
 
 from yrnode.model.cause import Cause
-from yrnode.model.cluster import ClusterState
 from yrnode.model.group import GroupKind, Phase, PhaseReport
 from yrnode.model.lifecycle import ComponentState
 from yrnode.model.snapshot import GroupView, Snapshot
@@ -78,9 +77,3 @@ def find_blocker(group: GroupView, snapshot: Snapshot) -> Cause | None:
         if member.state is ComponentState.CLEANING and member.cleanup_blocker is not None:
             return replace(member.cleanup_blocker, component=member.name)
     return None
-
-
-def list_used_fences(group: GroupView, cluster: ClusterState) -> dict[str, int]:
-    """Return the fences that the start relies on, each with its `mod_revision`."""
-    nodes = {*group.nodes, *group.record.nodes}
-    return {node: cluster.fences[node].mod_revision for node in nodes if node in cluster.fences}

@@ -8,35 +8,32 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import replace
 
-from yrnode.model.action import Action, Catch
-from yrnode.model.cause import Cause, Reason
+from yrnode.model.action import Catch, SaveRollout
 from yrnode.model.lifecycle import ComponentState
-from yrnode.model.revision import RolloutOperation, RolloutState
+from yrnode.model.revision import RolloutState
 from yrnode.model.snapshot import Snapshot
 from yrnode.policy.cluster.operator_requests import is_paused
 from yrnode.policy.revisions import trial
 
 
-def decide_rollout_actions(snapshot: Snapshot, catch: Catch) -> Iterator[Action]:
+def decide_rollout_actions(snapshot: Snapshot, catch: Catch) -> Iterator[SaveRollout]:
     for name, state in snapshot.revisions.rollouts.items():
         if not is_paused(name, snapshot) and not snapshot.shutting_down:
             with catch(f"rollout of {name}"):
                 yield from filter(None, [_roll_out(name, state, snapshot) or _finish_trial(name, state, snapshot)])
 
 
-def _roll_out(name: str, state: RolloutState, snapshot: Snapshot) -> Action | None:
+def _roll_out(name: str, state: RolloutState, snapshot: Snapshot) -> SaveRollout | None:
     # The request in etcd counts, so that it is stored before etcd stops.
     request = snapshot.cluster.operator_requests.get(name)
     if request is None or (rollout := request.rollout) is None or rollout.attempt <= state.attempt:
         return None
     if rollout.node not in ("", snapshot.node_name) or rollout.revision not in snapshot.revisions.rendered:
         return None
-    return Action(
-        RolloutOperation.ROLL_OUT, name, Cause(Reason.OPERATOR, request.reason), rollout=state.roll_out(rollout)
-    )
+    return SaveRollout(name, state.roll_out(rollout))
 
 
-def _finish_trial(name: str, state: RolloutState, snapshot: Snapshot) -> Action | None:
+def _finish_trial(name: str, state: RolloutState, snapshot: Snapshot) -> SaveRollout | None:
     component = snapshot.components.get(name)
     good = snapshot.revisions.rendered.get(state.good)
     if component is None or snapshot.revisions.is_outdated(name):
@@ -48,10 +45,8 @@ def _finish_trial(name: str, state: RolloutState, snapshot: Snapshot) -> Action 
         and (cause := trial.find_component_failure(component, snapshot))
     ):
         reason = str(replace(cause, node=snapshot.node_name))
-        return Action(RolloutOperation.RETURN, name, cause, rollout=state.return_to_good(reason))
+        return SaveRollout(name, state.return_to_good(reason))
     is_ready = component.state is ComponentState.READY and component.exit_cause is None
     if is_ready and trial.has_become_good(state, component.ready_at, snapshot.now):
-        return Action(
-            RolloutOperation.MARK_GOOD, name, Cause(Reason.READY, ""), rollout=replace(state, good=state.revision)
-        )
+        return SaveRollout(name, replace(state, good=state.revision))
     return None

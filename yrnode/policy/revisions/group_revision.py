@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 
-from yrnode.model.action import Action
+from yrnode.model.action import WriteRecords
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.group import GroupOperation
 from yrnode.model.layout import CACHE_GROUP
@@ -33,7 +33,7 @@ class RevisionChange:
     rollouts: Mapping[str, RolloutState]
 
 
-def decide_change(group: GroupView, update: Action | None, snapshot: Snapshot) -> RevisionChange | None:
+def decide_change(group: GroupView, update: WriteRecords | None, snapshot: Snapshot) -> RevisionChange | None:
     """`update`: what is due for the group's record apart from revisions."""
     restart = update if update and update.operation in (GroupOperation.RESTART, GroupOperation.FAIL) else None
     change = _roll_out(group, restart, snapshot) or _return_to_good(group, restart, snapshot)
@@ -42,7 +42,7 @@ def decide_change(group: GroupView, update: Action | None, snapshot: Snapshot) -
     return change if is_writable else None
 
 
-def _roll_out(group: GroupView, restart: Action | None, snapshot: Snapshot) -> RevisionChange | None:
+def _roll_out(group: GroupView, restart: WriteRecords | None, snapshot: Snapshot) -> RevisionChange | None:
     """Carry out a request after its drain, or as soon as one of its groups restarts anyway."""
     for name, rollout in operator_requests.find_requested_rollouts(snapshot).items():
         request = snapshot.operator_requests[name]
@@ -97,7 +97,7 @@ def _follow_current(group: GroupView, snapshot: Snapshot) -> RevisionChange | No
     return RevisionChange(cause, {group.name: replace(state, revision=revisions.current)})
 
 
-def _return_to_good(group: GroupView, restart: Action | None, snapshot: Snapshot) -> RevisionChange | None:
+def _return_to_good(group: GroupView, restart: WriteRecords | None, snapshot: Snapshot) -> RevisionChange | None:
     cause = trial.find_group_failure(group, restart, snapshot) if group.record.rollout.may_return else None
     if cause is None:
         return None

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from yrnode.model.action import Action
+from yrnode.model.action import WriteRecords
 from yrnode.model.cause import COUNTED_REASONS, Cause, Reason
 from yrnode.model.group import GroupKind, GroupState
 from yrnode.model.lifecycle import ComponentState
@@ -29,12 +29,12 @@ def has_become_good(state: RolloutState, ready_since: float | None, now: float) 
     return not state.good or now - ready_since >= restart.FAILURE_RESET_S
 
 
-def find_group_failure(group: GroupView, update: Action | None, snapshot: Snapshot) -> Cause | None:
+def find_group_failure(group: GroupView, update: WriteRecords | None, snapshot: Snapshot) -> Cause | None:
     """`update`: the restart or failure of the group that is due, if any."""
     if wrong := wrong_answers.find_failed_trial(group, snapshot):
         return wrong
     members = snapshot.list_remaining_members(group)
-    if update is not None and update.record is not None:
+    if update is not None:
         cause = update.cause
         record = update.record
         is_counted = record.failures > group.record.failures or cause.reason is Reason.CONFIGURATION

@@ -5,15 +5,13 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator
 from dataclasses import replace
 
-from yrnode.model.action import Action, Catch
-from yrnode.model.cause import Cause, Reason
-from yrnode.model.cluster import ClusterOperation
+from yrnode.model.action import Catch, PublishRequest
 from yrnode.model.group import GroupState, Phase
 from yrnode.model.layout import CACHE_GROUP
 from yrnode.model.limits import END
 from yrnode.model.revision import RolloutRequest
 from yrnode.model.snapshot import Snapshot
-from yrnode.policy.cluster import operator_requests
+from yrnode.policy.cluster import operator_requests, writes
 from yrnode.policy.cluster.protocol import describe_mismatch
 from yrnode.policy.components.phase import describe_unready_nodes
 
@@ -50,7 +48,7 @@ def must_withdraw(name: str, rollout: RolloutRequest, snapshot: Snapshot) -> boo
     return rollout.avoids_outage and not list_substitutes((name, *rollout.joined_groups), snapshot)
 
 
-def decide_withdrawals(snapshot: Snapshot, catch: Catch) -> Iterator[Action]:
+def decide_withdrawals(snapshot: Snapshot, catch: Catch) -> Iterator[PublishRequest]:
     if not snapshot.cluster_synced or not snapshot.records_restored or describe_mismatch(snapshot):
         return
     for name, rollout in operator_requests.find_requested_rollouts(snapshot).items():
@@ -58,13 +56,13 @@ def decide_withdrawals(snapshot: Snapshot, catch: Catch) -> Iterator[Action]:
             yield from filter(None, [_decide_withdrawal(name, rollout, snapshot)])
 
 
-def _decide_withdrawal(name: str, rollout: RolloutRequest, snapshot: Snapshot) -> Action | None:
+def _decide_withdrawal(name: str, rollout: RolloutRequest, snapshot: Snapshot) -> PublishRequest | None:
     """The attempt is set back. Otherwise the next fault would roll out the revision."""
     request = snapshot.operator_requests[name]
     is_stored = request == snapshot.cluster.operator_requests.get(name) and name not in snapshot.pending_writes
     if name not in snapshot.groups or not is_stored or not must_withdraw(name, rollout, snapshot):
         return None
     withdrawn = replace(rollout, attempt=0, withdrawn="no other group serves any more")
-    cause = Cause(Reason.OPERATOR, f"rollout withdrawn: {withdrawn.withdrawn}")
-    request = replace(request, seq=(request.seq + 1) % END, reason=cause.message, restart=None, rollout=withdrawn)
-    return Action(ClusterOperation.PUBLISH_REQUEST, name, cause, request=request)
+    reason = f"rollout withdrawn: {withdrawn.withdrawn}"
+    request = replace(request, seq=(request.seq + 1) % END, reason=reason, restart=None, rollout=withdrawn)
+    return writes.publish_request(name, request, snapshot.cluster)

@@ -1,0 +1,74 @@
+"""Build the actions that write to etcd, each with the conditions that its decision relies on."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from yrnode.model.action import PublishRequest, PublishVersion, RemoveFence, WriteRecords
+from yrnode.model.cause import Cause
+from yrnode.model.cluster import ClusterState, OperatorRequest
+from yrnode.model.conditions import Condition, KeyUnchanged, NoLaterRequest, RingUnused, SameData
+from yrnode.model.group import GroupKind, GroupOperation, GroupRecord
+from yrnode.model.snapshot import GroupView, Snapshot
+from yrnode.model.versions import ClusterVersion
+
+
+def write_records(
+    operation: GroupOperation,
+    group: GroupView,
+    cause: Cause,
+    record: GroupRecord,
+    snapshot: Snapshot,
+    coupled_records: Mapping[str, GroupRecord] | None = None,
+) -> WriteRecords:
+    """Of several nodes that decide on the same records, only one succeeds."""
+    cluster = snapshot.cluster
+    coupled_records = coupled_records or {}
+    conditions: list[Condition] = [require_record(name, cluster) for name in (group.name, *coupled_records)]
+    if operation is not GroupOperation.RESTORE_RECORD:
+        # An operator may have paused or stopped the group meanwhile.
+        conditions.append(NoLaterRequest(cluster.etcd_revision))
+    if operation is GroupOperation.START:
+        conditions += require_used_fences(group, cluster)
+    deletes_ring = operation is GroupOperation.START and group.kind is GroupKind.CACHE
+    if deletes_ring:
+        conditions += [SameData(record.etcd_data_id), require_unused_ring(group, cluster)]
+    return WriteRecords(operation, group.name, cause, record, tuple(conditions), coupled_records, deletes_ring)
+
+
+def publish_request(target: str, request: OperatorRequest, cluster: ClusterState) -> PublishRequest:
+    stored = cluster.operator_requests.get(target)
+    return PublishRequest(target, request, (KeyUnchanged("request", target, stored.mod_revision if stored else 0),))
+
+
+def publish_version(name: str, version: ClusterVersion, cluster: ClusterState) -> PublishVersion:
+    stored = cluster.version
+    return PublishVersion(name, version, (KeyUnchanged("version", name, stored.mod_revision if stored else 0),))
+
+
+def remove_fence(cause: Cause, snapshot: Snapshot) -> RemoveFence:
+    """A group may have started meanwhile, relying on the fence of this node."""
+    node = snapshot.node_name
+    cluster = snapshot.cluster
+    records = (require_record(name, cluster) for name in snapshot.groups if name in cluster.records)
+    return RemoveFence(node, cause, (KeyUnchanged("fence", node, cluster.fences[node].mod_revision), *records))
+
+
+def require_record(group: str, cluster: ClusterState) -> KeyUnchanged:
+    stored = cluster.records.get(group)
+    return KeyUnchanged("record", group, stored.mod_revision if stored else 0)
+
+
+def require_used_fences(group: GroupView, cluster: ClusterState) -> list[KeyUnchanged]:
+    """A start does not wait for fenced nodes, so none of them may have returned."""
+    nodes = sorted(cluster.fences.keys() & {*group.nodes, *group.record.nodes})
+    return [KeyUnchanged("fence", node, cluster.fences[node].mod_revision) for node in nodes]
+
+
+def require_unused_ring(group: GroupView, cluster: ClusterState) -> RingUnused:
+    """Deleting the datasystem's keys kills every worker that uses them."""
+    reports = cluster.phase_reports(group.name)
+    stopped = (
+        node for node in group.nodes if node in reports and reports[node].generation == group.record.generation
+    )
+    return RingUnused(frozenset(stopped))
