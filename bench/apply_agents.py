@@ -18,6 +18,7 @@ from unittest.mock import patch
 
 from tests.support.agent import CoordinationAgent
 from yrnode.model.snapshot import Snapshot
+from yrnode.node.revisions import library as revision_library
 from yrnode.node.revisions import rendering, revision_sync, startup, validation
 from yrnode.node.revisions.installation import follow_revisions
 from yrnode.programs.known_secrets import KnownSecrets
@@ -70,7 +71,7 @@ async def run_agents(url: str, file: Path, names: list[str]) -> None:
     share_results(rendering.Renderer, "parse_text", lambda _, text, name: text)
     share_results(rendering, "render_layouts", lambda *loaded: tuple(each.revision.id for each in loaded))
     share_results(rendering, "merge_current_keys", lambda *clusters: tuple(map(id, clusters)))
-    share_results(revision_sync, "list_fixed_changes", lambda *clusters: tuple(map(id, clusters)))
+    share_results(revision_library, "list_fixed_changes", lambda *clusters: tuple(map(id, clusters)))
     share_results(revision_sync, "find_storage_problem", lambda revision, *_: revision.id)
     share_results(cluster, "decode_as", lambda kind, value: (kind, value))
     share_results(KnownSecrets, "add_secrets", lambda _, cluster, *rest: id(cluster))

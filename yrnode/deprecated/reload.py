@@ -19,7 +19,6 @@ from yrnode.deprecated.reload_command import format_comparison
 from yrnode.init.contract import is_child_of_init
 from yrnode.model.errors import UsageError
 from yrnode.node import background
-from yrnode.node.revisions.files import hash_scripts
 from yrnode.node.revisions.library import RevisionLibrary
 from yrnode.node.revisions.rendering import LoadedRevision, render_layouts
 from yrnode.process.systemd_job import find_own_unit
@@ -82,7 +81,7 @@ def _compare_file(library: RevisionLibrary) -> ReloadJson:
     # `state_dir` as it is written: the loaded revision has the one in use.
     written = renderer.parse_text(old.revision.text, renderer.file)
     revision = old.revision
-    if cluster.env_from == written.env_from and hash_scripts(cluster.env_from) != library.scripts_digest:
+    if library.has_edited_scripts(cluster):
         revision = replace(revision, scripts_changed_in=revision.number + 1)
     new = LoadedRevision(revision, renderer.keep_state_dir(cluster))
     # Both with the new fixed and live keys, whose changes no rollout carries out.

@@ -174,8 +174,7 @@ class RevisionNode(SimulatedNode):
         if current != before.current or loaded != self.loaded:
             yield IO_S
             rendered = self._render(loaded, current)
-        is_other = current != before.current or not before.rollouts
-        if current == wanted and is_other and (is_stored or not before.is_provisional):
+        if current == wanted and policy.should_make_current(wanted, before, is_stored=is_stored):
             self.texts[current], self._next_current = loaded[current], ""
             installation.set_current_revision(self.state, current, rendered)
             self.cluster.log(f"{self.name}: {current} is current")

@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Annotated
 
-from yrnode import __version__, threads
+from yrnode import __version__
 from yrnode.config.cluster import Cluster
 from yrnode.config.diff import diff_clusters, format_config_change
 from yrnode.config.fixed_keys import IDENTITY_KEYS, list_fixed_changes
@@ -23,12 +23,10 @@ from yrnode.model.identity import Requester
 from yrnode.model.limits import Count, Name, Text
 from yrnode.model.revision import CurrentRevision, Revision, get_number, name_revision
 from yrnode.model.snapshot import Snapshot
-from yrnode.node.revisions.files import hash_scripts
 from yrnode.node.revisions.history import find_revision
 from yrnode.node.revisions.library import RevisionLibrary
 from yrnode.node.revisions.rendering import LoadedRevision, render_layouts
 from yrnode.node.revisions.revision_sync import RevisionSync, find_storage_problem
-from yrnode.node.state import NodeState
 from yrnode.policy.cluster.versions import list_awaited_nodes
 from yrnode.policy.revisions import current as policy
 from yrnode.policy.revisions.effects import describe_effects
@@ -66,7 +64,7 @@ async def apply_revision(
 ) -> ComparisonJson | AppliedJson:
     """Return the comparison, and unless it is a dry run the answers of the nodes. UsageError or RequestRejected if
     nothing was changed."""
-    state = sync.library.node_state
+    state = sync.node_state
     if request.number:
         request = replace(
             request, text=(await find_revision(sync, request.number)).text, file=f"revision {request.number}"
@@ -79,11 +77,12 @@ async def apply_revision(
         number = get_number(stored.id if stored else "") + 1
         revision = Revision(number, request.text, applied_by, time.time(), version=__version__)
         new = await asyncio.to_thread(_prepare_revision, sync.library, revision, request.file)
-        is_same = (new.revision.text, new.revision.scripts_changed_in) == (
-            current.revision.text,
-            current.revision.scripts_changed_in,
+        is_changed = (
+            new.revision.text != current.revision.text
+            or new.revision.scripts_changed_in != current.revision.scripts_changed_in
+            or stored is None
+            or stored.id != current.revision.id
         )
-        is_changed = not is_same or stored is None or stored.id != current.revision.id
         if is_changed and (problem := find_storage_problem(new.revision, new.cluster, current.cluster)):
             raise UsageError(f"{request.file}: {problem}")
         await asyncio.to_thread(_reject_newer_settings, new, current, request.file, snapshot)
@@ -121,7 +120,7 @@ def _describe_compared(stored: CurrentRevision) -> ComparedRevisionJson:
 
 async def _read_current(sync: RevisionSync, request: ApplyRequest) -> Snapshot:
     """Return the snapshot that the change is based on."""
-    state = sync.library.node_state
+    state = sync.node_state
     snapshot = state.create_snapshot(time.monotonic())
     stored = snapshot.cluster.current_revision
     if blocker := policy.find_change_blocker(snapshot):
@@ -146,12 +145,8 @@ def _prepare_revision(library: RevisionLibrary, revision: Revision, file: str) -
     current = library.current
     cluster = renderer.parse_text(revision.text, file)
     reject_fixed_changes(renderer.parse_text(current.revision.text, file), cluster, file)
-    is_edited = (
-        cluster.env_from == current.cluster.env_from and hash_scripts(cluster.env_from) != library.scripts_digest
-    )
-    revision = replace(
-        revision, scripts_changed_in=revision.number if is_edited else current.revision.scripts_changed_in
-    )
+    edited_in = revision.number if library.has_edited_scripts(cluster) else current.revision.scripts_changed_in
+    revision = replace(revision, scripts_changed_in=edited_in)
     new = LoadedRevision(revision, renderer.keep_state_dir(cluster))
     try:
         renderer.render_revision(new, new)
@@ -189,21 +184,11 @@ def _list_changes(library: RevisionLibrary, new: LoadedRevision, snapshot: Snaps
 
 
 async def _store_revision(sync: RevisionSync, revision: Revision, seen: ClusterState) -> None:
-    """First on this node's disk: otherwise an accepted change could vanish when etcd loses its last writes."""
-    library = sync.library
     try:
-        await asyncio.to_thread(library.files.save_text, revision)
-        library.next_current = revision.id
-        await threads.wait_until_done(save := library.save_state())
-        save.result()
-        await _make_current(sync.store, revision, seen)
-    except (OSError, RequestRejected) as e:
-        library.next_current = ""
-        await threads.wait_until_done(library.save_state())
-        await asyncio.to_thread(library.files.remove_text, revision.id)
-        if isinstance(e, OSError):
-            raise RequestRejected(f"apply: cannot save {e.filename}: {e.strerror}; nothing was changed") from None
-        raise
+        async with sync.library.save_ahead(revision):
+            await _make_current(sync.store, revision, seen)
+    except OSError as e:
+        raise RequestRejected(f"apply: cannot save {e.filename}: {e.strerror}; nothing was changed") from None
 
 
 async def _make_current(store: RevisionStore, revision: Revision, seen: ClusterState) -> None:
@@ -220,13 +205,9 @@ async def _make_current(store: RevisionStore, revision: Revision, seen: ClusterS
         raise RequestRejected(f"apply: etcd did not confirm the write: {e}; run this command again") from None
 
 
-def _is_replaced(state: NodeState, revision: str) -> bool:
-    return get_number(state.revisions.current) > get_number(revision)
-
-
 async def _wait_for_answers(sync: RevisionSync, revision: str, nodes: Sequence[str]) -> NodeAnswersJson:
     """Absent nodes are not waited for."""
-    state = sync.library.node_state
+    state = sync.node_state
     deadline = time.monotonic() + ANSWER_TIMEOUT_S
     accepted = dict[str, str]()
     while True:
@@ -239,7 +220,8 @@ async def _wait_for_answers(sync: RevisionSync, revision: str, nodes: Sequence[s
         # A rollout is rejected until this node's watch has delivered the revision.
         is_watched = state.cluster.current_revision is not None and state.cluster.current_revision.id == revision
         is_complete = is_watched and answers.keys() >= present.keys()
-        if is_complete or time.monotonic() >= deadline or _is_replaced(state, revision):
+        is_replaced = get_number(state.revisions.current) > get_number(revision)
+        if is_complete or is_replaced or time.monotonic() >= deadline:
             return {
                 "accepted": [node for node in nodes if answers.get(node) == ""],
                 "rejected": {node: answers[node] for node in nodes if answers.get(node)},

@@ -13,7 +13,6 @@ from yrnode.interface.doc import Doc
 from yrnode.model.errors import UsageError
 from yrnode.model.limits import Count
 from yrnode.model.revision import Revision
-from yrnode.node.revisions.library import RevisionLibrary
 from yrnode.node.revisions.revision_sync import RevisionSync
 from yrnode.programs.known_secrets import create_redactor
 from yrnode.store.errors import StoreError
@@ -56,18 +55,18 @@ async def find_revision(sync: RevisionSync, number: int) -> Revision:
 async def describe_revisions(sync: RevisionSync, request: HistoryRequest) -> list[RevisionJson]:
     """Each revision has its text, and its changes from the previous one in the list."""
     revisions = [await find_revision(sync, number) for number in request.numbers[:2]] or await list_revisions(sync)
-    return await asyncio.to_thread(lambda: list(_describe(sync.library, revisions, with_text=bool(request.numbers))))
+    return await asyncio.to_thread(lambda: list(_describe(sync, revisions, with_text=bool(request.numbers))))
 
 
-def _describe(library: RevisionLibrary, revisions: Iterable[Revision], *, with_text: bool) -> Iterator[RevisionJson]:
+def _describe(sync: RevisionSync, revisions: Iterable[Revision], *, with_text: bool) -> Iterator[RevisionJson]:
     previous = None
-    redact = library.node_state.redact
+    renderer = sync.library.renderer
     for revision in revisions:
         cluster = None
         text = revision.text
         with contextlib.suppress(UsageError):
-            cluster = library.renderer.parse_revision(revision)
-            text = create_redactor(cluster, library.renderer.file, ())(text)
+            cluster = renderer.parse_revision(revision)
+            text = create_redactor(cluster, renderer.file, ())(text)
         described: RevisionJson = {
             "id": revision.id,
             "number": revision.number,
@@ -78,5 +77,5 @@ def _describe(library: RevisionLibrary, revisions: Iterable[Revision], *, with_t
             if previous and cluster
             else None,
         }
-        yield {**described, "text": redact(text)} if with_text else described
+        yield {**described, "text": sync.node_state.redact(text)} if with_text else described
         previous = cluster

@@ -2,37 +2,59 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import asyncio
+import contextlib
+from collections.abc import AsyncIterator, Mapping
 from concurrent.futures import Future
+from dataclasses import dataclass, replace
 
 from yrnode import threads
 from yrnode.config.cluster import Cluster
-from yrnode.config.fixed_keys import merge_current_keys
+from yrnode.config.fixed_keys import list_fixed_changes, merge_current_keys
 from yrnode.config.layout import list_router_groups
-from yrnode.model.errors import UsageError
+from yrnode.model.errors import RequestRejected, UsageError
 from yrnode.model.layout import CACHE_GROUP, ROUTER
 from yrnode.model.rendered import RenderedRevision
-from yrnode.node.revisions.files import RevisionFiles, SavedRevisions
+from yrnode.model.revision import Revision
+from yrnode.node.revisions.files import RevisionFiles, SavedRevisions, hash_scripts
+from yrnode.node.revisions.installation import set_current_revision
 from yrnode.node.revisions.rendering import LoadedRevision, Renderer
 from yrnode.node.state import NodeState
 from yrnode.programs.known_secrets import KnownSecrets
+from yrnode.store.revisions import list_old_revisions
 from yrnode.threads import Lane
 
 
-class RevisionLibrary:
-    """Keeps `NodeState.revisions` and the files in step. `loaded`: by ID; replaced, never changed in place.
+@dataclass(frozen=True)
+class RevisionSet:
+    """The revisions that a node needs, each rendered with the fixed and live keys of `current`. All are by ID."""
 
-    `next_current`: saved as the current revision, although this daemon does not use it yet.
+    current: str
+    loaded: Mapping[str, LoadedRevision]
+    rendered: Mapping[str, RenderedRevision]
+    unavailable: Mapping[str, str]
+    """Why a revision cannot be used."""
+
+
+class RevisionLibrary:
+    """The only writer of the loaded revisions and of the current one, in `NodeState.revisions` and on the disk.
+
+    Its coroutines must not run at the same time: their callers hold `RevisionSync.lock`.
     """
 
-    def __init__(self, renderer: Renderer, node_state: NodeState, secrets: KnownSecrets) -> None:
+    def __init__(
+        self, renderer: Renderer, node_state: NodeState, secrets: KnownSecrets, loaded: Mapping[str, LoadedRevision]
+    ) -> None:
         self.renderer = renderer
         self.node_state = node_state
-        self._secrets = secrets
         self.files = RevisionFiles(renderer.state_dir)
-        self.loaded: Mapping[str, LoadedRevision] = {}
-        self.next_current = self.scripts_digest = ""
         self.saved = self.files.load_state()
+        self.loaded = loaded
+        """By ID. It is replaced and never changed in place, because threads read it."""
+        self.scripts_digest = ""
+        self._next_current = ""
+        """Saved as the current revision, although this daemon does not use it yet."""
+        self._secrets = secrets
         self._saving: tuple[SavedRevisions, Future[None]] | None = None
         self._lane = Lane()
         self._running: tuple[object, object, Cluster] | None = None
@@ -41,10 +63,12 @@ class RevisionLibrary:
     def current(self) -> LoadedRevision:
         return self.loaded[self.node_state.revisions.current]
 
-    def render_revisions(
-        self, loaded: Mapping[str, LoadedRevision], current: str
-    ) -> tuple[dict[str, RenderedRevision], dict[str, str]]:
-        """Return by ID the rendered revisions, and why the others cannot be rendered. Blocks."""
+    @property
+    def next_current(self) -> str:
+        return self._next_current
+
+    def render_revisions(self, loaded: Mapping[str, LoadedRevision], current: str) -> RevisionSet:
+        """Blocks."""
         rendered = {}
         unavailable = {}
         for revision_id, revision in loaded.items():
@@ -53,7 +77,77 @@ class RevisionLibrary:
                 self._secrets.add_secrets(revision.cluster, self.renderer.file, rendered[revision_id].specs)
             except (UsageError, ValueError) as e:
                 unavailable[revision_id] = self._secrets(str(e).splitlines()[0])
-        return rendered, unavailable
+        usable = {name: found for name, found in loaded.items() if name in rendered or name == current}
+        return RevisionSet(current, usable, rendered, unavailable)
+
+    async def prepare_revisions(
+        self, chosen: str, loaded: dict[str, LoadedRevision], unavailable: dict[str, str]
+    ) -> RevisionSet:
+        """Render them with `chosen` as the current revision, or with the present one if `chosen` cannot be used."""
+        view = self.node_state.revisions
+        is_other = chosen in loaded and chosen != view.current
+        if is_other and (keys := list_fixed_changes(self.current.cluster, loaded[chosen].cluster)):
+            advice = "stop yrnode here and start it again"
+            unavailable[chosen] = f"it has another {keys[0]} than yrnode was started with; {advice}"
+            self._next_current = chosen
+            del loaded[chosen]
+        current = chosen if chosen in loaded else view.current
+        if current == view.current and loaded == self.loaded and loaded.keys() == view.rendered.keys():
+            return RevisionSet(current, loaded, view.rendered, unavailable)
+        prepared = await asyncio.to_thread(self.render_revisions, loaded, current)
+        unavailable |= prepared.unavailable
+        if current in prepared.unavailable:
+            prepared = await asyncio.to_thread(self.render_revisions, loaded, view.current)
+            # Otherwise it would block `apply` and the next daemon. Its scripts run again with the next attempt.
+            self._next_current = ""
+        return replace(prepared, unavailable=unavailable)
+
+    def use_revisions(self, prepared: RevisionSet) -> None:
+        state = self.node_state
+        self.loaded = prepared.loaded
+        state.revisions = replace(state.revisions, rendered=prepared.rendered, unavailable=prepared.unavailable)
+        state.wake.set()
+
+    async def make_current(self, prepared: RevisionSet, file_hash: str) -> None:
+        """The text is saved first. Then all state changes without a wait, so no reconcile sees a part of it."""
+        await asyncio.to_thread(self._save_texts, prepared, file_hash)
+        set_current_revision(self.node_state, prepared.current, prepared.rendered)
+        self._next_current = ""
+        self.use_revisions(prepared)
+
+    def _save_texts(self, prepared: RevisionSet, file_hash: str) -> None:
+        """Also remove old ones, except the text of this node's file, which would count as an edit otherwise."""
+        old = self.current
+        new = prepared.loaded[prepared.current]
+        self.files.save_text(new.revision)
+        if old.cluster.etcd != new.cluster.etcd or self.renderer.node not in new.cluster.nodes:
+            # A later daemon needs it, also if it was only this node's file.
+            self.files.save_text(old.revision)
+        self.scripts_digest = hash_scripts(new.cluster.env_from)
+        for revision_id in list_old_revisions(self.files.list_ids(), prepared.loaded):
+            if not revision_id.endswith(file_hash):
+                self.files.remove_text(revision_id)
+
+    @contextlib.asynccontextmanager
+    async def save_ahead(self, revision: Revision) -> AsyncIterator[None]:
+        """Save it as the current revision before the block writes it to etcd. Otherwise an accepted change could
+        vanish when etcd loses its last writes. OSError and RequestRejected take that back."""
+        try:
+            await asyncio.to_thread(self.files.save_text, revision)
+            self._next_current = revision.id
+            await threads.wait_until_done(save := self.save_state())
+            save.result()
+            yield
+        except (OSError, RequestRejected):
+            self._next_current = ""
+            await threads.wait_until_done(self.save_state())
+            await asyncio.to_thread(self.files.remove_text, revision.id)
+            raise
+
+    def has_edited_scripts(self, cluster: Cluster) -> bool:
+        """Whether it has the scripts of the current revision, and one was edited since. Blocks."""
+        scripts = cluster.env_from
+        return scripts == self.current.cluster.env_from and hash_scripts(scripts) != self.scripts_digest
 
     def get_running_cluster(self) -> Cluster:
         """The same object until the revision of a target changes."""
@@ -74,7 +168,7 @@ class RevisionLibrary:
         """Begin to save which revisions are in use, unless exactly that is saved or being saved."""
         revisions = self.node_state.revisions
         renderer = self.renderer
-        current = self.next_current or ("" if revisions.is_provisional else revisions.current)
+        current = self._next_current or ("" if revisions.is_provisional else revisions.current)
         state = SavedRevisions(
             current,
             revisions.installed,

@@ -5,12 +5,10 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-from collections.abc import Callable, Iterable, Mapping
-from dataclasses import replace
+from collections.abc import Callable, Iterable
 
 from yrnode import __version__
 from yrnode.config.cluster import Cluster
-from yrnode.config.fixed_keys import list_fixed_changes
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.errors import RequestRejected, UsageError
 from yrnode.model.event import CONFIG, EventType
@@ -18,8 +16,6 @@ from yrnode.model.rendered import RevisionView
 from yrnode.model.revision import Revision, get_number, hash_text, name_revision
 from yrnode.model.snapshot import Snapshot
 from yrnode.node import background
-from yrnode.node.revisions.files import hash_scripts
-from yrnode.node.revisions.installation import set_current_revision
 from yrnode.node.revisions.library import RevisionLibrary
 from yrnode.node.revisions.rendering import LoadedRevision
 from yrnode.node.revisions.validation import RevisionValidator
@@ -28,7 +24,7 @@ from yrnode.programs.known_secrets import find_secret_comment, find_secret_key
 from yrnode.store import codec
 from yrnode.store.backoff import run_with_timeout
 from yrnode.store.errors import StoreError
-from yrnode.store.revisions import RevisionStore, list_old_revisions
+from yrnode.store.revisions import RevisionStore
 from yrnode.telemetry.events import EventLog
 
 log = logging.getLogger("yrnode.node")
@@ -38,7 +34,7 @@ MAX_RETRY_DELAY_S = 10.0
 
 
 class RevisionSync:
-    """`get_connection`: returns a value that changes when etcd may have lost data. `lock`: held during a change."""
+    """Exchanges revisions between etcd and the library."""
 
     def __init__(
         self,
@@ -52,9 +48,11 @@ class RevisionSync:
         self.store = store
         self.events = events
         self.validator = validator
-        self._state = library.node_state
+        self.node_state = library.node_state
         self._get_connection = get_connection
+        """Returns a value that changes when etcd may have lost data."""
         self.lock = asyncio.Lock()
+        """Held while the library changes."""
         self._wake = asyncio.Event()
         self._inputs: object = None
         self._acceptance: object = None
@@ -102,8 +100,8 @@ class RevisionSync:
         """Return False if something has to be tried again."""
         try:
             async with self.lock:
-                snapshot = self._state.create_snapshot(0.0)
-                with self._state.rejected_writes.observe("the revisions"):
+                snapshot = self.node_state.create_snapshot(0.0)
+                with self.node_state.rejected_writes.observe("the revisions"):
                     await self.load_revisions(
                         policy.choose_current(snapshot), is_stored=snapshot.cluster.current_revision is not None
                     )
@@ -111,52 +109,24 @@ class RevisionSync:
         except (StoreError, OSError) as e:
             log.info("cannot synchronize the revisions: %s", e)
             return False
-        return not self._state.revisions.unavailable and not any(
+        return not self.node_state.revisions.unavailable and not any(
             loaded.error for loaded in self.library.loaded.values()
         )
 
-    async def load_revisions(self, wanted: str, *, is_stored: bool = True) -> None:
-        """Load what is needed, and make `wanted` the current revision if it can be used. `is_stored`: in etcd."""
+    async def load_revisions(self, chosen: str, *, is_stored: bool = True) -> None:
+        """Load what is needed, and make `chosen` the current revision if it can be used. `is_stored`: in etcd."""
         library = self.library
-        before = self._state.revisions
-        loaded, unavailable = await self._load_needed(
-            policy.list_needed_revisions(self._state.create_snapshot(0.0)) | {wanted}
-        )
-        if (
-            wanted in loaded
-            and wanted != before.current
-            and (keys := list_fixed_changes(library.current.cluster, loaded[wanted].cluster))
-        ):
-            unavailable[wanted] = (
-                f"it has another {keys[0]} than yrnode was started with; stop yrnode here and start it again"
-            )
-            library.next_current = loaded.pop(wanted).revision.id
-        current = wanted if wanted in loaded else before.current
-        rendered = before.rendered
-        if current != before.current or loaded.keys() != rendered.keys() or loaded != library.loaded:
-            rendered, errors = await asyncio.to_thread(library.render_revisions, loaded, current)
-            unavailable |= errors
-            if current in errors:
-                current = before.current
-                rendered, _ = await asyncio.to_thread(library.render_revisions, loaded, current)
-                # Otherwise it would block `apply` and the next daemon. Its scripts run again with the next attempt.
-                library.next_current = ""
-            loaded = {name: found for name, found in loaded.items() if name in rendered or name == current}
-        is_new = (
-            current == wanted
-            and (current != before.current or not before.rollouts)
-            and (is_stored or not before.is_provisional)
-        )
-        if is_new:
-            if before.is_provisional and not current.endswith(hash_text(library.current.revision.text)):
-                await self._save_revisions_of_file()
-            await asyncio.to_thread(self._save_texts, loaded, current)
-            set_current_revision(self._state, current, rendered)
-            self._report_current(loaded[current].revision, before)
-            library.next_current = ""
-        library.loaded = loaded
-        self._state.revisions = replace(self._state.revisions, rendered=rendered, unavailable=unavailable)
-        self._state.wake.set()
+        before = self.node_state.revisions
+        needed = policy.list_needed_revisions(self.node_state.create_snapshot(0.0))
+        loaded, unavailable = await self._load_needed(needed | {chosen})
+        prepared = await library.prepare_revisions(chosen, loaded, unavailable)
+        if prepared.current != chosen or not policy.should_make_current(chosen, before, is_stored=is_stored):
+            library.use_revisions(prepared)
+            return
+        if before.is_provisional and not chosen.endswith(hash_text(library.current.revision.text)):
+            await self._save_revisions_of_file()
+        await library.make_current(prepared, self.validator.file_hash)
+        self._report_current(library.current.revision, before)
 
     async def _load_needed(self, needed: Iterable[str]) -> tuple[dict[str, LoadedRevision], dict[str, str]]:
         """Return by ID the loaded revisions, and why the others cannot be loaded. Failed scripts run again."""
@@ -166,11 +136,11 @@ class RevisionSync:
             known = self.library.loaded.get(revision_id)
             try:
                 if known is None or known.error:
-                    revision = known.revision if known else await self.fetch_revision(revision_id)
+                    revision = known.revision if known else await self._fetch_revision(revision_id)
                     known = await asyncio.to_thread(self.library.renderer.load_revision, revision)
                 loaded[revision_id] = known
             except UsageError as e:
-                unavailable[revision_id] = self._state.redact(
+                unavailable[revision_id] = self.node_state.redact(
                     f"yrnode {__version__} cannot read it, and may need an upgrade: {e.lines[0]}"
                 )
             except (RequestRejected, StoreError) as e:
@@ -179,7 +149,7 @@ class RevisionSync:
                 unavailable[revision_id] = f"it cannot be saved: {e.filename}: {e.strerror}"
         return loaded, unavailable
 
-    async def fetch_revision(self, revision_id: str) -> Revision:
+    async def _fetch_revision(self, revision_id: str) -> Revision:
         """Read it from the disk, etcd or this node's file, and save it. RequestRejected if none has it."""
         library = self.library
         is_trusted = self.trusts_etcd
@@ -205,22 +175,6 @@ class RevisionSync:
             if revision.text == self.library.current.revision.text:
                 await asyncio.to_thread(self.library.files.save_text, revision)
 
-    def _save_texts(self, loaded: Mapping[str, LoadedRevision], current: str) -> None:
-        """Also remove old ones, except the text of this node's file, which would count as an edit otherwise."""
-        library = self.library
-        own = self._state.revisions.current
-        library.files.save_text(loaded[current].revision)
-        if (
-            loaded[own].cluster.etcd != loaded[current].cluster.etcd
-            or library.renderer.node not in loaded[current].cluster.nodes
-        ):
-            # A later daemon needs it, also if it was only this node's file.
-            library.files.save_text(loaded[own].revision)
-        library.scripts_digest = hash_scripts(loaded[current].cluster.env_from)
-        for old in list_old_revisions(library.files.list_ids(), loaded):
-            if not old.endswith(self.validator.file_hash):
-                library.files.remove_text(old)
-
     def _report_current(self, revision: Revision, before: RevisionView) -> None:
         if revision.id != before.current:
             replaced = "this node's file" if before.is_provisional else name_revision(before.current)
@@ -230,7 +184,7 @@ class RevisionSync:
             self.events.emit(CONFIG, EventType.REVISION_CURRENT, Cause(Reason.OPERATOR, message))
 
     async def _write_back(self) -> None:
-        snapshot = self._state.create_snapshot(0.0)
+        snapshot = self.node_state.create_snapshot(0.0)
         connection = self._get_connection()
         current = self.library.current
         if policy.should_store_current(snapshot):

@@ -132,19 +132,18 @@ def create_library(
     current = local.current.id
     saved = local.saved
     state = NodeState({}, node_name=local.renderer.node, redact=secrets, etcd_status_since=now)
-    library = RevisionLibrary(local.renderer, state, secrets)
-    library.loaded = loaded
+    library = RevisionLibrary(local.renderer, state, secrets, loaded)
     library.scripts_digest = saved.scripts_digest or hash_scripts(loaded[current].cluster.env_from)
-    rendered, unavailable = library.render_revisions(loaded, current)
-    if current in unavailable:
-        raise UsageError(unavailable[current])
+    prepared = library.render_revisions(loaded, current)
+    if current in prepared.unavailable:
+        raise UsageError(prepared.unavailable[current])
     # The checks before the start have covered a revision that is in use.
     check = RevisionCheck(current if local.is_in_use else "")
     state.revisions = RevisionView(
         current,
-        not saved.current,
-        rendered,
-        unavailable,
+        is_provisional=not saved.current,
+        rendered=prepared.rendered,
+        unavailable=prepared.unavailable,
         rollouts=saved.rollouts,
         check=check,
         check_limits=saved.check_limits,

@@ -6,6 +6,7 @@ The highest number counts. For equal numbers the one in etcd counts, and so does
 from __future__ import annotations
 
 from yrnode.model.layout import ETCD_COMPONENT, ROUTER
+from yrnode.model.rendered import RevisionView
 from yrnode.model.revision import ComponentRollout, get_number
 from yrnode.model.snapshot import Snapshot
 from yrnode.policy.cluster import protocol
@@ -19,6 +20,14 @@ def choose_current(snapshot: Snapshot) -> str:
     own = snapshot.revisions.current
     stored = snapshot.cluster.current_revision
     return stored.id if stored and 0 <= get_number(stored.id) - get_number(own) <= MAX_REVISIONS_AHEAD else own
+
+
+def should_make_current(chosen: str, revisions: RevisionView, *, is_stored: bool) -> bool:
+    """Whether a loaded revision becomes the current one. `is_stored`: etcd has a current revision."""
+    if revisions.is_provisional and not is_stored:
+        return False
+    # The node's own file may turn out to be the first revision. It has no rollout states until then.
+    return chosen != revisions.current or not revisions.rollouts
 
 
 def should_store_current(snapshot: Snapshot) -> bool:
