@@ -29,7 +29,7 @@ from yrnode.node.revisions.startup import create_library, find_local_config, loa
 from yrnode.programs.known_secrets import KnownSecrets
 
 # With a short period, because each measurement waits until the child is ready.
-CHECK = CheckSpec("process", "process", 1.0, 1.0, gate=True, host_only=True, gate_period_s=0.05)
+CHECK = CheckSpec("process", period_s=1.0, timeout_s=1.0, gate=True, host_only=True, gate_period_s=0.05)
 FILE = """
 cluster: fleet
 nodes: {{n0: {{address: 127.0.0.1}}}}
@@ -51,7 +51,7 @@ def specs(where: Path, count: int) -> list[ComponentSpec]:
     env = {"PATH": os.defpath, "BIRTHS": str(where / "births")}
     return [
         ChildSpec(
-            name, "command", Tier.ROUTER, idle_children.argv(name), env, where / "state" / name, where / "log" / name,
+            name, "router", Tier.ROUTER, idle_children.argv(name), env, where / "state" / name, where / "log" / name,
             checks=(CHECK,),
         )
         for name in (f"c{i}" for i in range(count))

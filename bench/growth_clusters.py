@@ -31,7 +31,9 @@ from yrnode.store.keys import ClusterKeys
 from yrnode.store.operations import KeyEvent, KeyValue
 
 GROUP, ME, NOW = "serve", "n0", 1000.0
-CHECKS = tuple(CheckSpec(name, "x", 1.0, 1.0, gate=name == "gate") for name in ("gate", "canary", "health"))
+CHECKS = tuple(
+    CheckSpec(name, period_s=1.0, timeout_s=1.0, gate=name == "gate") for name in ("gate", "canary", "health")
+)
 PASSED = {c.name: CheckHistory(ok("fine"), consecutive_successes=1, passed=True, last_run_at=NOW) for c in CHECKS}
 KEYS = ClusterKeys("growth")
 STAGES = ("quiet", "stopping", "gathering", "clean", "starting", "incident", "absent")

@@ -34,7 +34,7 @@ from yrnode.model.snapshot import Snapshot
 from yrnode.model.spec import CheckSpec
 from yrnode.model.units import format_time_span
 from yrnode.policy.components import restart
-from yrnode.programs import specs
+from yrnode.programs import health_checks, specs
 from yrnode.telemetry.gauges import Gauges
 from yrnode.telemetry.metrics import Metrics
 
@@ -52,36 +52,6 @@ STATES = {
     ComponentState.BACKOFF: "waits before the next start",
     ComponentState.FAILED: "is not started again until an operator runs `yrnode restart NAME`",
 }
-CHECKS = {
-    "etcd.process": "its main process exists, and is neither stopped nor blocked in the kernel",
-    "etcd.quorum": "with several members: enough of them are available",
-    "etcd.read": "a linearizable read succeeds. A member that only lacks its quorum does not count as failed",
-    "etcd.write": "a value is written and read back",
-    "etcd.alarms": "etcd has no alarm, and its database is not nearly full",
-    "worker.process": "as for etcd",
-    "worker.liveness": "its liveness file is not older than the timeout",
-    "worker.registration": "its key in etcd has the state `ready`",
-    "worker.ring": "it is in the ring. If it is not, all workers restart",
-    "worker.kv": "a key is written and read with the SDK",
-    "worker.sockets": "the files of its sockets exist, through which new clients get shared memory",
-    "worker.peers": "with several nodes: the keys of the other workers work. If not, it names the node",
-    "rank.process": "as for etcd",
-    "rank.processes": "none of its engine processes has exited",
-    "rank.health": "`/health` responds",
-    "rank.engine": "its engine processes are not stopped, and use CPU",
-    "rank.progress": "while it has requests, the engine works, and those of clients are neither stuck nor failing",
-    "rank.generate": "`/health_generate` responds, or does not exist (before vLLM 0.35)",
-    "rank.canary": "the smallest request of its [kind](test-requests.md#kinds-of-server) is answered, within 30 s the first time",
-    "rank.sleep": "always. With sleep mode or `VLLM_SERVER_DEV_MODE`, it finds out whether the rank is asleep",
-    "rank.cache": "with an external cache: a long prompt that another rank has stored is answered",
-    "rank.answers": "[probes](answers.md) that the model has passed before get right answers",
-    "rank.speed": "a test request is not [several times slower](answers.md#slow-answers) than usual",
-    "rank.template": "after a rollout, a chat has the same tokens as with the good revision",
-    "router.process": "as for etcd",
-    "router.health": "its health URL responds",
-    "router.completion": "a request through the router gets a valid answer. If not: [the ladder](#the-ladder)",
-}
-"""What each check tests, by its name in the cluster file."""
 EVENT_NOTES = {
     EventType.ADOPTED: "a new yrnode has taken ownership of the running component",
     EventType.STARTING_SLOWLY: "takes more than twice as long as usual. Nothing is done about it",
@@ -110,6 +80,7 @@ nodes: {n0: {address: 127.0.0.1}, n1: {address: 127.0.0.2}, n2: {address: 127.0.
 etcd: {nodes: [n0, n1, n2]}
 groups: {serve: {ranks: {n0: 1}, model: m, args: {enable-sleep-mode: true}, kv_connector: {ascend_store: {}}}}
 router: {node: n0, kind: command, argv: [r]}
+services: {s: {nodes: [n0], argv: [s], check: "tcp://127.0.0.1:9000"}}
 """
 """Its first node has every check."""
 _PART = re.compile(r"(<!-- ([a-z-]+): begin -->\n).*?(<!-- \2: end -->)", re.DOTALL)
@@ -223,6 +194,7 @@ def format_states() -> str:
 
 def format_checks() -> str:
     columns = ("check", "period", "timeout", "failures", "if it fails", "passes if")
+    descriptions = health_checks.list_checks()
     rows = []
     for name, check in list_checks().items():
         # Checks that send prompts run more often than they send one.
@@ -232,7 +204,14 @@ def format_checks() -> str:
         )
         effect = describe_effect(check)
         rows.append(
-            (f"`{name}`", f"{period_s:g} s", f"{timeout_s:g} s", check.failure_threshold, effect, CHECKS[name])
+            (
+                f"`{name}`",
+                f"{period_s:g} s",
+                f"{timeout_s:g} s",
+                check.failure_threshold,
+                effect,
+                descriptions[name].passes_if,
+            )
         )
     return format_table(columns, rows)
 

@@ -81,7 +81,7 @@ def measure_alarms(node: RunningNode, model: Path, probes: int) -> Iterator[Resu
         "is_prefill": False,
         "shares_cache": False,
     }
-    spec, saved = CheckSpec("answers", "answers", 1.0, 1.0, params=params), node.dir / ANSWERS_FILE
+    spec, saved = CheckSpec("answers", period_s=1.0, timeout_s=1.0, params=params), node.dir / ANSWERS_FILE
     shutil.copy(node.home / ANSWERS_FILE, saved)
     for chats in (0, CHATS):
         counts = asyncio.run(count_outcomes(spec, saved, probes // 2, chats))

@@ -33,7 +33,7 @@ BEGAN = int(100 * (1000 - 2 * COLD_S))
 
 
 def spec(name: str, tier: Tier, group: str | None = None) -> ComponentSpec:
-    checks = (CheckSpec("health", "http", 1.0, 1.0, gate=True),)
+    checks = (CheckSpec("health", period_s=1.0, timeout_s=1.0, gate=True),)
     kind = name.split("/", maxsplit=1)[0]
     return ComponentSpec(name, kind, tier, (), {}, Path("/"), Path("/"), group=group, checks=checks)
 
@@ -47,7 +47,7 @@ def view(name: str, tier: Tier, state: ComponentState = ComponentState.READY, **
 def rank(name: str, external: bool = True) -> ComponentView:
     """A rank with hit rates, of the external cache too unless `external` is false."""
     component = view(name, Tier.ENGINE)
-    checks = (*component.spec.checks, CheckSpec("progress", "engine-progress", 2.0, 5.0))
+    checks = (*component.spec.checks, CheckSpec("progress", period_s=2.0, timeout_s=5.0))
     component = replace(component, checks={**component.checks, "progress": CheckHistory()})
     return replace(component, spec=replace(component.spec, checks=checks, uses_external_cache=external))
 

@@ -17,7 +17,7 @@ from yrnode.fake_vllm.text_model import continue_text
 from yrnode.model.check_result import CheckResult, CheckStatus
 from yrnode.model.spec import CheckSpec
 from yrnode.policy.ranks.calibration import REQUIRED_RIGHT, Calibration, Outcome
-from yrnode.programs.check_classes import create_check
+from yrnode.programs.health_checks import create_check
 from yrnode.programs.vllm.checks.answer_probes import _PARAPHRASES, AnswerProbe
 from yrnode.programs.vllm.checks.answer_records import AnswerRecords, load_answers
 from yrnode.programs.vllm.checks.answer_requests import evaluate_answer
@@ -66,11 +66,13 @@ class Lab:
         reply = {"choices": [choice], TRANSFER: {**PLACE, "remote_block_ids": [1]}}
         return web.json_response(reply, status=self.status)
 
-    def create(self, kind: str = "answers", **params: Any) -> Check:
+    def create(self, name: str = "answers", **params: Any) -> Check:
         defaults = {"url": f"{self.url}/own", "model": "m", "key": "", "group": "serve", "is_prefill": False}
         defaults |= {"idle_s": 0.001, "answer_s": 60.0, "weights": "/m", "block_size": 16, "nodes": 1}
         defaults |= {"shares_cache": False, "command": "c", "replicas": ()}
-        check = create_check(CheckSpec(kind, kind, 1.0, 1.0, params=defaults | params), self.context)
+        check = create_check(
+            "rank", CheckSpec(name, period_s=1.0, timeout_s=1.0, params=defaults | params), self.context
+        )
         check.get_time = lambda: self.now
         return check
 
@@ -237,7 +239,7 @@ async def test_a_slow_rank(lab: Lab, replicas: tuple[str, ...], replica_s: float
 
 
 async def test_another_template_is_reported_until_its_revision_is_good(lab: Lab) -> None:
-    await lab.run(check := lab.create("chat-template"))
+    await lab.run(check := lab.create("template"))
     lab.is_on_trial = True
     assert (await lab.run(check)).status is CheckStatus.OK
     lab.tokens = [1, 2]

@@ -99,7 +99,9 @@ class ProgressCheck:
         self.clock = Clock()
         self.context = create_context(http, clock=self.clock)
         params |= {"url": server.url, "load": True, "group": "serve", "stall_timeout_s": 180.0}
-        self.check = EngineProgressCheck(CheckSpec("progress", "progress", 2.0, 5.0, params=params), self.context)
+        self.check = EngineProgressCheck(
+            CheckSpec("progress", period_s=2.0, timeout_s=5.0, params=params), self.context
+        )
 
     async def probe(self, after_s: float = 2.0, instance: str = "i1") -> CheckStatus:
         self.clock.now += after_s

@@ -29,7 +29,7 @@ class Checks:
     def create(self, name: str, instance: str = "i1") -> RankCheck:
         params = {"url": f"{self.ranks.url}/{name}", "model": "m", "key": "", "group": "serve", "words": PROMPT_WORDS}
         params |= {"idle_s": PERIOD_S, "answer_s": TIMEOUT_S}
-        check = CacheRetrievalCheck(CheckSpec("cache", "cache-retrieval", 1.0, 60.0, params=params), self.context)
+        check = CacheRetrievalCheck(CheckSpec("cache", period_s=1.0, timeout_s=60.0, params=params), self.context)
         return RankCheck(self, CheckTarget(name, instance, 1), check)
 
     async def start(self, name: str, instance: str = "i1") -> RankCheck:

@@ -17,7 +17,7 @@ from tests.process.process_lab import until
 from tests.support.etcd import free_port
 from yrnode.model.check_result import CheckResult, CheckStatus
 from yrnode.model.spec import CheckSpec
-from yrnode.programs.check_classes import create_check
+from yrnode.programs.health_checks import create_check
 from yrnode.programs.vllm.checks.engine_activity import EngineActivity
 from yrnode.programs.vllm.checks.engine_progress import EngineProgressCheck
 
@@ -41,9 +41,11 @@ class Checks:
         self.context = replace(create_context(http, clock=self.clock), list_group_urls=lambda _: self.group_urls)
         params |= {"url": url, "model": "m", "key": "", "group": "serve", "idle_s": 30.0, "answer_s": 0.2}
         params |= {"load": True, "stall_timeout_s": 180.0, "seats": 2}
-        self.canary_spec = CheckSpec("canary", "canary", 1.0, 35.0, 2, params=params)
-        self.canary = create_check(self.canary_spec, self.context)
-        self.progress = create_check(CheckSpec("progress", "engine-progress", 2.0, 5.0, params=params), self.context)
+        self.canary_spec = CheckSpec("canary", period_s=1.0, timeout_s=35.0, failure_threshold=2, params=params)
+        self.canary = create_check("rank", self.canary_spec, self.context)
+        self.progress = create_check(
+            "rank", CheckSpec("progress", period_s=2.0, timeout_s=5.0, params=params), self.context
+        )
 
     @property
     def activity(self) -> EngineActivity:
@@ -137,7 +139,7 @@ async def test_an_idle_rank_gets_no_canary_while_another_rank_is_not_ready(rank:
     """After the death of one vLLM rank, the next request kills the others."""
     checks = rank.checks
     checks.context = replace(checks.context, describe_other_unready_nodes=lambda _: "n1 is not ready")
-    checks.canary = create_check(checks.canary_spec, checks.context)
+    checks.canary = create_check("rank", checks.canary_spec, checks.context)
     await checks.probe_canary()
     found = await checks.probe_canary(60.0)
     assert (found.status, rank.completions) == (OK, 2)
@@ -338,7 +340,7 @@ async def test_an_api_server_that_answers_late_is_silent_until_then(http, serve)
 
 
 async def test_a_wake_up_that_does_not_end_is_no_sleep(rank: Rank) -> None:
-    sleep = create_check(replace(rank.checks.canary_spec, kind="sleep"), rank.checks.context)
+    sleep = create_check("rank", replace(rank.checks.canary_spec, name="sleep"), rank.checks.context)
     rank.is_sleeping = True
     await sleep.probe(RANK)
     sleep.params = {**sleep.params, "url": f"http://127.0.0.1:{free_port()}"}
@@ -358,7 +360,7 @@ async def test_a_headless_server_passes_if_its_engines_work_for_clients(http, se
 
 
 async def test_a_sleeping_rank_gets_no_canary(rank: Rank) -> None:
-    sleep = create_check(replace(rank.checks.canary_spec, kind="sleep"), rank.checks.context)
+    sleep = create_check("rank", replace(rank.checks.canary_spec, name="sleep"), rank.checks.context)
     rank.is_sleeping, rank.load = True, 2
     assert (await sleep.probe(RANK)).measurements == {"asleep": 1}
     for _ in range(3):
@@ -379,7 +381,9 @@ async def test_a_rejected_canary_proves_that_the_server_works(rank: Rank, status
 
 async def test_the_engine_counts_the_requests_if_the_server_does_not(http: aiohttp.ClientSession, rank: Rank) -> None:
     params = {"url": rank.url, "group": "serve", "load": False, "stall_timeout_s": 180.0}
-    progress = EngineProgressCheck(CheckSpec("progress", "progress", 2.0, 5.0, params=params), create_context(http))
+    progress = EngineProgressCheck(
+        CheckSpec("progress", period_s=2.0, timeout_s=5.0, params=params), create_context(http)
+    )
     assert (await progress.probe(RANK)).detail.startswith("5 in flight")
 
 

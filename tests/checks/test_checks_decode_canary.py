@@ -14,7 +14,7 @@ from tests.checks.conftest import COMPLETION, RANK, Clock, create_context
 from tests.support.etcd import free_port
 from yrnode.model.check_result import CheckStatus
 from yrnode.model.spec import CheckSpec
-from yrnode.programs.check_classes import create_check
+from yrnode.programs.health_checks import create_check
 from yrnode.programs.vllm.client import completion, verification
 from yrnode.programs.vllm.client.completion import ModelServer
 from yrnode.programs.vllm.client.verification import RankTarget
@@ -63,7 +63,9 @@ class Pair:
         self.activity = self.context.activities.get_activity(RANK.component, RANK.instance)
         self.params = {"url": decode.url, "model": "m", "key": "k", "group": "d", "is_decode": True}
         self.params |= {"idle_s": 30.0, "answer_s": ANSWER_S}
-        self.check = create_check(CheckSpec("canary", "decode-canary", 1.0, 90.0, params=self.params), self.context)
+        self.check = create_check(
+            "rank", CheckSpec("canary", period_s=1.0, timeout_s=90.0, params=self.params), self.context
+        )
 
     async def probe(self, after_s: float = 30.0):
         self.clock.now += after_s

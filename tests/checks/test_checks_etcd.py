@@ -49,7 +49,7 @@ async def store(etcd: Etcd) -> AsyncIterator[GatewayStore]:
 
 
 def create_spec(**params: object) -> CheckSpec:
-    return CheckSpec("x", "x", 1.0, 1.0, params=params)
+    return CheckSpec("x", period_s=1.0, timeout_s=1.0, params=params)
 
 
 async def read(store: object) -> CheckResult:

@@ -66,11 +66,13 @@ async def check_quorum(trio: list[Etcd], context: CheckContext) -> CheckResult:
     """As on the first member's node. The others are n1 and n2."""
     own_url, *others = map(get_peer_url, trio)
     params = {"peer": own_url, "others": {f"n{i}": url for i, url in enumerate(others, 1)}}
-    return await EtcdQuorumCheck(CheckSpec("quorum", "etcd-quorum", 1.0, 3.0, params=params), context).probe(TARGET)
+    return await EtcdQuorumCheck(CheckSpec("quorum", period_s=1.0, timeout_s=3.0, params=params), context).probe(
+        TARGET
+    )
 
 
 async def read(trio: list[Etcd], context: CheckContext) -> CheckResult:
-    spec = CheckSpec("read", "etcd-read", 1.0, 2.0, params={"key": KEY, "url": trio[0].url})
+    spec = CheckSpec("read", period_s=1.0, timeout_s=2.0, params={"key": KEY, "url": trio[0].url})
     return await EtcdReadCheck(spec, context).probe(TARGET)
 
 
@@ -102,7 +104,7 @@ async def test_a_lost_quorum_is_not_a_failure_of_the_member(trio: list[Etcd], co
         trio[0].restart(wait=False)
         alone = await wait_for_result(lambda: check_quorum(trio, context), lambda r: r.status is CheckStatus.FAIL)
         assert alone.measurements == {"waits": 1.0}
-        write = CheckSpec("write", "etcd-write", 1.0, 2.0, params={"key": "/yrnode/c/probe/n0"})
+        write = CheckSpec("write", period_s=1.0, timeout_s=2.0, params={"key": "/yrnode/c/probe/n0"})
         assert (await EtcdWriteCheck(write, context).probe(TARGET)).status is CheckStatus.FAIL
     finally:
         trio[2].thaw()

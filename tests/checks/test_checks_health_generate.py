@@ -8,7 +8,7 @@ from aiohttp import web
 
 from tests.checks.conftest import RANK, Serve, create_context
 from yrnode.model.spec import CheckSpec
-from yrnode.programs.check_classes import create_check
+from yrnode.programs.health_checks import create_check
 
 
 @pytest.mark.parametrize(
@@ -33,7 +33,9 @@ async def test_answers(
         return web.json_response(body, status=status)
 
     params = {"url": await serve(web.get("/health_generate", answer))}
-    check = create_check(CheckSpec("generate", "health-generate", 30.0, 25.0, params=params), create_context(http))
+    check = create_check(
+        "rank", CheckSpec("generate", period_s=30.0, timeout_s=25.0, params=params), create_context(http)
+    )
     for _ in range(2):
         result = await check.probe(RANK)
         assert (result.status.value, text in result.detail) == (expected, True)

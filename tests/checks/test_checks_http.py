@@ -17,18 +17,18 @@ from tests.support.etcd import free_port
 from yrnode.checks.http import HttpCheck, classify_request_error, describe_request_error
 from yrnode.model.check_result import CheckResult, CheckStatus
 from yrnode.model.spec import CheckSpec
-from yrnode.programs.check_classes import CHECK_CLASSES, create_check
+from yrnode.programs.health_checks import create_check, list_checks
 from yrnode.programs.vllm.client.completion import CompletionCheck, evaluate_completion
 
 
 async def get(http: aiohttp.ClientSession, url: str) -> CheckResult:
-    check = HttpCheck(CheckSpec("health", "http", 1.0, 1.0, params={"url": url}), create_context(http))
+    check = HttpCheck(CheckSpec("health", period_s=1.0, timeout_s=1.0, params={"url": url}), create_context(http))
     return await check.probe(TARGET)
 
 
 async def complete(http: aiohttp.ClientSession, url: str, key: str = "") -> CheckResult:
     params = {"url": url, "model": "demo", "key": key}
-    check = CompletionCheck(CheckSpec("canary", "completion", 1.0, 1.0, params=params), create_context(http))
+    check = CompletionCheck(CheckSpec("canary", period_s=1.0, timeout_s=1.0, params=params), create_context(http))
     return await check.probe(TARGET)
 
 
@@ -176,12 +176,15 @@ def test_request_errors_are_short() -> None:
     assert "TimeoutError" not in describe_request_error(asyncio.TimeoutError())
 
 
-async def test_every_kind_of_check_can_be_created() -> None:
-    for kind in CHECK_CLASSES:
-        check = create_check(CheckSpec("x", kind, 1.0, 1.0, params=defaultdict(str)), create_context())
+async def test_every_check_can_be_created() -> None:
+    for key in list_checks():
+        kind, name = key.split(".")
+        check = create_check(
+            kind, CheckSpec(name, period_s=1.0, timeout_s=1.0, params=defaultdict(str)), create_context()
+        )
         await check.close()
     with pytest.raises(KeyError):
-        create_check(CheckSpec("x", "no-such", 1.0, 1.0), create_context())
+        create_check("rank", CheckSpec("no-such", period_s=1.0, timeout_s=1.0), create_context())
 
 
 def test_an_invalid_certificate_is_unknown_and_refers_to_yrnode_check() -> None:

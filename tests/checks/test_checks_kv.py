@@ -33,7 +33,7 @@ def python(tmp_path: Path) -> FakeSdkPython:
 def create_check(python: str, directory: Path) -> WorkerKvCheck:
     worker = {"address": "127.0.0.1:18481"}
     params = {"python": python, **worker, "env": {"PATH": os.defpath}, "log": str(directory / "log/probe.log")}
-    return WorkerKvCheck(CheckSpec("kv", "worker-kv", 1.0, 1.0, params=params), create_context())
+    return WorkerKvCheck(CheckSpec("kv", period_s=1.0, timeout_s=1.0, params=params), create_context())
 
 
 @pytest_asyncio.fixture

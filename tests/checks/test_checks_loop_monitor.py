@@ -15,7 +15,6 @@ from yrnode.checks.check_context import Check, CheckTarget
 from yrnode.checks.loop_monitor import RECOVERY_PERIOD_S, TICK_S, LoopMonitor
 from yrnode.model.check_result import CheckResult, CheckStatus, fail
 from yrnode.model.spec import CheckSpec
-from yrnode.programs.check_classes import CHECK_CLASSES, create_check
 
 
 def advance_clock(seconds: float, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -46,8 +45,7 @@ class FailingCheck(Check):
 
 async def test_a_failure_during_a_stall_is_unknown(monkeypatch: pytest.MonkeyPatch) -> None:
     context = create_context()
-    monkeypatch.setitem(CHECK_CLASSES, "failing", FailingCheck)
-    check = create_check(CheckSpec("failing", "failing", 1.0, 1.0), context)
+    check = FailingCheck(CheckSpec("failing", period_s=1.0, timeout_s=1.0), context)
     assert (await check.run(TARGET)).status is CheckStatus.FAIL
     advance_clock(40.0, monkeypatch)
     result = await check.run(TARGET)

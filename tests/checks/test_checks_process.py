@@ -35,7 +35,7 @@ def child() -> Iterator[subprocess.Popen[bytes]]:
 
 
 async def probe_process(pid: int | None) -> CheckResult:
-    check = ProcessCheck(CheckSpec("process", "process", 1.0, 1.0), create_context())
+    check = ProcessCheck(CheckSpec("process", period_s=1.0, timeout_s=1.0), create_context())
     return await check.probe(CheckTarget("etcd", "i1", pid))
 
 
@@ -70,7 +70,7 @@ async def test_running_and_waiting_are_good_states(state: str, monkeypatch: pyte
 
 def test_a_process_is_blocked_while_it_is_stopped_or_waits_for_the_kernel_without_cpu_time() -> None:
     clock = Clock()
-    check = ProcessCheck(CheckSpec("process", "process", 1.0, 1.0), create_context(clock=clock))
+    check = ProcessCheck(CheckSpec("process", period_s=1.0, timeout_s=1.0), create_context(clock=clock))
     blocked_s = []
     for state, cpu in (("T", 1), ("T", 1), ("S", 1), ("T", 1), ("D", 1), ("D", 1), ("D", 2), ("t", 2), ("R", 2)):
         blocked_s.append(check.get_blocked_s(ProcessInfo(5, "core", state, 1, 5, 5, 7, cpu)))
@@ -82,7 +82,7 @@ async def test_an_engine_fails_only_if_its_process_stays_stopped(child: subproce
     clock = Clock()
     context = create_context(clock=clock)
     activity = context.activities.get_activity(RANK.component, RANK.instance)
-    check = EngineCheck(CheckSpec("engine", "engine-cpu", 1.0, 1.0, params={"alone": True}), context)
+    check = EngineCheck(CheckSpec("engine", period_s=1.0, timeout_s=1.0, params={"alone": True}), context)
     assert (await check.probe(RANK)).status is UNKNOWN
     process = process_table.read_process(child.pid)
     assert process is not None
@@ -105,7 +105,7 @@ async def test_an_engine_fails_only_if_its_process_stays_stopped(child: subproce
     assert (await check.probe(RANK)).status is OK
     assert not activity.process_stopped
     # A rank on another node may be the one that computes.
-    distributed = EngineCheck(CheckSpec("engine", "engine-cpu", 1.0, 1.0, params={"alone": False}), context)
+    distributed = EngineCheck(CheckSpec("engine", period_s=1.0, timeout_s=1.0, params={"alone": False}), context)
     await distributed.probe(RANK)
     clock.now += 60.0
     assert (await distributed.probe(RANK)).measurements == {}
@@ -136,7 +136,7 @@ async def test_a_rank_fails_when_one_of_its_engine_processes_has_exited(tmp_path
     log.write_text(f"{prefix} EngineCore failed to start.\n{prefix} ValueError: {'x ' * 135}{secret} {'y ' * 50}\n")
     argv = [sys.executable, "-S", "-c", SERVER, "VLLM::EngineCore", "VLLM::Worker", "resource_tracker"]
     server = subprocess.Popen(argv, stdout=subprocess.PIPE, start_new_session=True)
-    spec = CheckSpec("processes", "engine-processes", 1.0, 60.0, params={"log_file": str(log)})
+    spec = CheckSpec("processes", period_s=1.0, timeout_s=60.0, params={"log_file": str(log)})
     check = EngineProcessesCheck(spec, replace(create_context(), redact=Redactor([secret])))
     target = CheckTarget("rank/serve/0", "i1", server.pid)
 
@@ -167,5 +167,5 @@ async def test_a_rank_fails_when_one_of_its_engine_processes_has_exited(tmp_path
 
 
 async def test_a_rank_without_titled_processes_has_an_unknown_result() -> None:
-    check = EngineProcessesCheck(CheckSpec("processes", "engine-processes", 1.0, 1.0), create_context())
+    check = EngineProcessesCheck(CheckSpec("processes", period_s=1.0, timeout_s=1.0), create_context())
     assert (await check.probe(CheckTarget("rank/serve/0", "i1", os.getpid()))).status is UNKNOWN

@@ -14,7 +14,7 @@ from tests.checks.conftest import COMPLETION, RANK, Clock, create_context
 from yrnode.model.check_result import CheckResult, CheckStatus
 from yrnode.model.remedy import ServiceRoute
 from yrnode.model.spec import CheckSpec
-from yrnode.programs.check_classes import create_check
+from yrnode.programs.health_checks import create_check
 from yrnode.programs.router import router_completion
 from yrnode.programs.vllm.client.completion import ModelServer
 
@@ -70,7 +70,11 @@ class Service:
             list_prefill_servers=lambda _: [servers["pre"]],
         )
         params = {"url": router.url, "model": "m", "key": "", "idle_s": 10.0, "answer_s": 5.0}
-        self.check = create_check(CheckSpec("completion", "completion", 1.0, 40.0, 2, params=params), context)
+        self.check = create_check(
+            "router",
+            CheckSpec("completion", period_s=1.0, timeout_s=40.0, failure_threshold=2, params=params),
+            context,
+        )
 
     async def run(self, seconds: int) -> list[CheckResult]:
         """One probe in each second."""

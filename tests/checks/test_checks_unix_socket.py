@@ -32,7 +32,7 @@ async def check_health(directory: Path, args: str) -> CheckResult:
     group = f"{{ranks: {{n0: 1}}, model: m, args: {{root-path: /v, {args}}}}}"
     file.write_text(f"cluster: c\nnodes: {{n0: {{address: 127.0.0.1}}}}\ngroups: {{serve: {group}}}\n", "utf-8")
     (backend,) = layout.list_group_backends(load_cluster(file), "serve")
-    spec = CheckSpec("health", "http", 1.0, 5.0, params={"url": f"{backend.url}/health"})
+    spec = CheckSpec("health", period_s=1.0, timeout_s=5.0, params={"url": f"{backend.url}/health"})
     async with open_session(ServerConnector()) as http:
         return await HttpCheck(spec, create_context(http)).probe(RANK)
 

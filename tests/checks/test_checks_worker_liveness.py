@@ -31,7 +31,7 @@ def path(tmp_path: Path) -> Path:
 
 @pytest.fixture
 def check(path: Path, clock: Clock) -> WorkerLivenessCheck:
-    spec = CheckSpec("liveness", "worker-liveness", 0.5, 3.0, params={"path": str(path)})
+    spec = CheckSpec("liveness", period_s=0.5, timeout_s=3.0, params={"path": str(path)})
     return WorkerLivenessCheck(spec, create_context(clock=clock))
 
 

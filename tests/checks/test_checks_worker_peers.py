@@ -33,7 +33,7 @@ async def test_peers(
 ) -> None:
     python = FakeSdkPython(tmp_path).write(f"answer(error='x') if request['suffix'] in {failing} else answer()")
     client = {"python": python, "address": "own:1", "env": {}, "log": str(tmp_path / "log")}
-    spec = CheckSpec("x", "x", 1, 60, params={**client, "cluster_name": "", "nodes": NODES})
+    spec = CheckSpec("x", period_s=1, timeout_s=60, params={**client, "cluster_name": "", "nodes": NODES})
     check = WorkerPeersCheck(spec, create_context(store=KeyStore(ring, ("/datasystem/cluster/a:1", b"1;ready"))))
     result = await check.probe(TARGET)
     await check.close()

@@ -18,7 +18,7 @@ from yrnode.store.operations import KeyValue
 
 ADDRESS = "10.0.0.1:1848"
 PARAMS = {"address": ADDRESS, "cluster_name": ""}
-SPEC = CheckSpec("x", "x", 1.0, 1.0, failure_threshold=3, params=PARAMS)
+SPEC = CheckSpec("x", period_s=1.0, timeout_s=1.0, failure_threshold=3, params=PARAMS)
 THRESHOLD_S = 3.0
 """etcd must have been available for this time before failures count: period times failure threshold."""
 
@@ -112,7 +112,9 @@ class SilentStore(FakeStore):
 @pytest.mark.parametrize("create_check", [WorkerRegistrationCheck, WorkerRingCheck])
 async def test_a_request_to_etcd_ends_before_the_probe_times_out(create_check: type) -> None:
     """A timeout of the probe would count as a failure of the worker."""
-    check = create_check(CheckSpec("x", "x", 0.1, 0.2, params=PARAMS), create_context(store=SilentStore()))
+    check = create_check(
+        CheckSpec("x", period_s=0.1, timeout_s=0.2, params=PARAMS), create_context(store=SilentStore())
+    )
     assert (await asyncio.wait_for(check.probe(TARGET), 0.2)).status.value == "unknown"
 
 

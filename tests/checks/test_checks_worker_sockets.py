@@ -17,7 +17,7 @@ async def test_a_removed_socket_is_found_also_by_a_later_daemon(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
-    first, later = (WorkerSocketsCheck(CheckSpec("x", "x", 1, 1), create_context()) for _ in range(2))
+    first, later = (WorkerSocketsCheck(CheckSpec("x", period_s=1, timeout_s=1), create_context()) for _ in range(2))
     with socket.socket(socket.AF_UNIX) as server:
         server.bind("a b")
         server.listen()

@@ -29,7 +29,7 @@ WORKER_STARTED_TICKS = int(100 * (1000 - 2 * COLD_S))
 def create_rank() -> ComponentView:
     """A rank with an external cache."""
     rank = view(R0, Tier.ENGINE)
-    checks = (*rank.spec.checks, CheckSpec("progress", "engine-progress", 2.0, 5.0))
+    checks = (*rank.spec.checks, CheckSpec("progress", period_s=2.0, timeout_s=5.0))
     spec = replace(rank.spec, checks=checks, uses_external_cache=True)
     return replace(rank, spec=spec, checks={**rank.checks, "progress": CheckHistory()})
 

@@ -115,7 +115,7 @@ def test_old_and_new_metrics_of_a_component_can_be_joined():
 
 def test_the_check_of_the_registration_has_its_old_name_too_and_is_shown_once():
     worker = view("worker", Tier.CACHE, checks={"registration": BAD})
-    checks = (CheckSpec("registration", "worker-registration", 1.0, 1.0),)
+    checks = (CheckSpec("registration", period_s=1.0, timeout_s=1.0),)
     state = snapshot(replace(worker, spec=replace(worker.spec, checks=checks)))
     found = add_deprecated_keys("status", get_status(state))["components"]["worker"]["checks"]
     assert found["key"]["verdict"] == found["registration"]["status"] == "fail"

@@ -9,7 +9,7 @@ import reference
 
 from yrnode.model.cause import Reason
 from yrnode.model.event import EventType
-from yrnode.programs.check_settings import CHECKS_BY_KIND
+from yrnode.programs.health_checks import list_checks
 
 PAGES = {page.name: page.read_text("utf-8") for page in sorted(reference.DOCS.glob("*.md"))}
 
@@ -26,8 +26,7 @@ def test_every_part_is_on_a_page() -> None:
 
 
 def test_every_check_is_listed() -> None:
-    names = {f"{kind}.{name}" for kind, names in CHECKS_BY_KIND.items() for name in names}
-    assert set(reference.list_checks()) == names == set(reference.CHECKS)
+    assert set(reference.list_checks()) == set(list_checks())
 
 
 def test_every_event_and_reason_is_listed() -> None:

@@ -15,6 +15,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.ascend import RELEASES
+from tests.support.exits import explain_exit
 from yrnode.model.cause import Reason
 from yrnode.model.rank_start import StartPhase
 from yrnode.process.exit import ProcessExit
@@ -22,7 +23,6 @@ from yrnode.programs.vllm.client.cache_counters import parse_cache_counters
 from yrnode.programs.vllm.client.engine_metrics import parse_engine_metrics
 from yrnode.programs.vllm.logs.engine_errors import find_fatal_exception
 from yrnode.programs.vllm.logs.start_log import find_start_markers
-from yrnode.programs.vllm.spec.rank_spec import explain_exit
 
 ON_CPU = pytest.param("vllm", marks=[pytest.mark.vllm, pytest.mark.timeout(900)])
 ASCEND = [pytest.param(release, marks=[pytest.mark.ascend, pytest.mark.timeout(900)]) for release in RELEASES]
@@ -46,7 +46,7 @@ def needs_faults():
 def explain(server, ready=False):
     """Wait for the end of a server. Return the cause that yrnode reports."""
     code = server.gone(server.lab.patience)
-    return explain_exit(ProcessExit(code=code), ready, server.text().splitlines(), "rank")
+    return explain_exit("rank", ProcessExit(code=code), ready, server.text().splitlines())
 
 
 @contextlib.contextmanager

@@ -21,7 +21,6 @@ from yrnode.deprecated import names, reload
 from yrnode.deprecated.commands import HIDDEN_COMMANDS, parse_arguments
 from yrnode.deprecated.json_keys import add_deprecated_keys, translate_request
 from yrnode.model.event import EventType
-from yrnode.programs.check_settings import CHECKS_BY_KIND
 
 PRESENT = SURFACES / f"{__version__}.txt"
 

@@ -107,7 +107,7 @@ def test_group_states_are_in_order() -> None:
 
 
 def test_all_gates_and_no_other_checks_must_pass() -> None:
-    checks = [CheckSpec(name, "http", 1, 1, gate=name != "c") for name in "abc"]
+    checks = [CheckSpec(name, period_s=1, timeout_s=1, gate=name != "c") for name in "abc"]
     spec = ComponentSpec("x", "x", Tier.CACHE, ("true",), {}, Path("/d"), Path("/l"), checks=tuple(checks))
 
     def list_missing(passed: str) -> list[str]:

@@ -289,7 +289,7 @@ def test_a_daemon_that_cannot_watch_etcd_reports_it_and_leaves_nothing():
     "function",
     [
         "yrnode.process.standby:launch_instance",
-        "yrnode.programs.check_classes:create_check",
+        "yrnode.programs.health_checks:create_check",
         RUNNER + "ComponentRunner._record_launch",
     ],
 )

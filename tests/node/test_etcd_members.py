@@ -141,7 +141,7 @@ def test_members_with_tls(tmp_path: Path) -> None:
 
 
 def test_waiting_for_other_members_extends_the_start_timeout() -> None:
-    gate = CheckSpec("quorum", "etcd-quorum", 1.0, 3.0, gate=True, triggers_restart=False)
+    gate = CheckSpec("quorum", period_s=1.0, timeout_s=3.0, gate=True, triggers_restart=False)
     spec = ComponentSpec("etcd", "etcd", Tier.ETCD, (), {}, Path(), Path(), start_timeout_s=60.0, checks=(gate,))
     node_state = create_node_state([spec], 0.0)
     starting = {"state": ComponentState.STARTING, "instance": "i1", "deadline": 60.0}

@@ -27,7 +27,7 @@ SOURCE = Path(__file__).resolve().parents[2] / "yrnode"
 
 
 def create_state() -> NodeState:
-    component = replace(spec("etcd"), checks=(CheckSpec("read", "http", 1.0, 1.0),))
+    component = replace(spec("etcd"), checks=(CheckSpec("read", period_s=1.0, timeout_s=1.0),))
     found = create_node_state([component], 0.0, redact=Redactor([KNOWN]))
     found.adopt_component(replace(found.components["etcd"], state=ComponentState.READY, instance="i1", ready_at=0.0))
     return found

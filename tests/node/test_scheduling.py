@@ -17,7 +17,7 @@ from yrnode.model.lifecycle import Tier
 from yrnode.model.spec import CheckSpec, ComponentSpec
 from yrnode.node.runner.prober import Prober
 from yrnode.node.scheduling import compute_delay, spread_offsets, wait_turn
-from yrnode.programs import check_classes
+from yrnode.programs import health_checks
 
 PERIODS = st.sampled_from((0.1, 0.5, 1.0, 2.0, 5.0, 7.3, 30.0))
 OFFSETS = st.floats(0.0, 1.0)
@@ -96,8 +96,8 @@ async def test_the_checks_of_a_component_begin_in_different_iterations_of_the_lo
 
         async def close(self) -> None: ...
 
-    monkeypatch.setattr(check_classes, "create_check", lambda spec, tools: FakeCheck())
-    checks = tuple(CheckSpec(f"check{i}", "x", 0.1, 1.0) for i in range(6))
+    monkeypatch.setattr(health_checks, "create_check", lambda *_: FakeCheck())
+    checks = tuple(CheckSpec(f"check{i}", period_s=0.1, timeout_s=1.0) for i in range(6))
     spec = ComponentSpec("c", "x", Tier.CACHE, (), {}, Path("/x"), Path("/x"), checks=checks)
     tallies = {c.name: CheckHistory(passed=True) for c in checks}
     steps = asyncio.Lock()

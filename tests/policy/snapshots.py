@@ -16,9 +16,9 @@ from yrnode.model.snapshot import ComponentView, GroupView, Snapshot
 from yrnode.model.spec import CheckSpec, ComponentSpec
 from yrnode.policy.components import phase
 
-GATE = CheckSpec("gate", "http", 1.0, 1.0, gate=True)
-ACTS = CheckSpec("acts", "http", 1.0, 1.0)
-OBSERVES = CheckSpec("observes", "http", 1.0, 1.0, triggers_restart=False)
+GATE = CheckSpec("gate", period_s=1.0, timeout_s=1.0, gate=True)
+ACTS = CheckSpec("acts", period_s=1.0, timeout_s=1.0)
+OBSERVES = CheckSpec("observes", period_s=1.0, timeout_s=1.0, triggers_restart=False)
 START_TIMEOUT_S = 60.0
 ME = "n0"
 PASSED = CheckHistory(ok("fine"), consecutive_successes=1, passed=True)

@@ -28,7 +28,10 @@ S = ComponentState
 
 def view(tier: Tier, state: ComponentState, **fields: Any) -> ComponentView:
     name, here = ("worker" if tier is Tier.CACHE else "etcd"), Path("/x")
-    checks = (CheckSpec("ring", "worker-ring", 2, 2, triggers_restart=False), CheckSpec("kv", "worker-kv", 1, 2))
+    checks = (
+        CheckSpec("ring", period_s=2, timeout_s=2, triggers_restart=False),
+        CheckSpec("kv", period_s=1, timeout_s=2),
+    )
     group = "cache" if tier is Tier.CACHE else None
     spec = ComponentSpec(name, name, tier, ("x",), {}, here, here, cache_group=group, checks=checks)
     histories = {"ring": CheckHistory(passed=True), "kv": CheckHistory(passed=True), **fields.pop("checks", {})}

@@ -326,7 +326,7 @@ def test_other_components_need_a_quorum_and_not_this_member() -> None:
         assert component.find_unready_dependencies(s.components["worker"], s) == unready
 
 
-QUORUM = CheckSpec("quorum", "etcd-quorum", 1.0, 3.0, gate=True, triggers_restart=False)
+QUORUM = CheckSpec("quorum", period_s=1.0, timeout_s=3.0, gate=True, triggers_restart=False)
 
 
 @pytest.mark.parametrize(

@@ -9,6 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from docs import reference
 from tests.policy.snapshots import DEATH, RANKS, serve, snapshot, view
 from tests.policy.snapshots import record as group_record
 from yrnode.model.cause import Cause, Reason
@@ -16,15 +17,13 @@ from yrnode.model.check_result import CheckHistory, CheckName, CheckResult, Chec
 from yrnode.model.group import GroupOperation
 from yrnode.model.lifecycle import ComponentOperation, ComponentState
 from yrnode.model.snapshot import ComponentView
-from yrnode.model.spec import CheckSpec
 from yrnode.policy.components import component
 from yrnode.policy.components.component import find_failure
-from yrnode.policy.components.hang import CORROBORATING_CHECKS, find_hang
+from yrnode.policy.components.hang import find_hang
 from yrnode.policy.group import decision
 from yrnode.policy.ranks import stall_limit
 from yrnode.policy.ranks.delivery import UNTESTED_FROZEN_S
 from yrnode.policy.ranks.excuses import SETTLED_S
-from yrnode.programs.check_settings import CHECKS_BY_KIND
 
 CHECKS = {
     "etcd": ("process", "read"),
@@ -32,6 +31,7 @@ CHECKS = {
     "rank": ("process", "health", "engine", "progress", "canary"),
     "router": ("process", "health"),
 }
+REAL_CHECKS = reference.list_checks()
 PARAMS = {"stall_timeout_s": 180.0, "abort_timeout_s": 480.0, "kv_source": None, "kv_targets": ()}
 PASSED = CheckHistory(ok("fine"), consecutive_successes=1, passed=True)
 FROZEN = fail("frozen: core (pid 9, state T) for 3 s")
@@ -64,11 +64,9 @@ def create(name: str, observing: tuple[str, ...] = (), uses_cache: bool = False,
     names = CHECKS[base.spec.kind] + tuple(
         check for check in ("cache", "generate", "sleep", "processes") if check in results
     )
-    checks = tuple(
-        CheckSpec(check, check, 1.0, 1.0, needs_corroboration=True, triggers_restart=check not in observing)
-        for check in names
-    )
-    checks = tuple(replace(check, params=PARAMS) for check in checks)
+    # The pairs of checks are those of the real programs.
+    real = (REAL_CHECKS[f"{base.spec.kind}.{check}"] for check in names)
+    checks = tuple(replace(c, is_signal=True, triggers_restart=c.name not in observing, params=PARAMS) for c in real)
     histories = {check: r if isinstance(r, CheckHistory) else create_history(r) for check, r in results.items()}
     spec = replace(base.spec, checks=checks, uses_external_cache=uses_cache)
     return replace(base, spec=spec, checks=dict.fromkeys(names, PASSED) | histories)
@@ -85,9 +83,15 @@ def find(component: ComponentView, *others: ComponentView) -> str | None:
 
 
 def test_every_check_that_decisions_name_exists() -> None:
-    assert set(get_args(CheckName)) <= {name for names in CHECKS_BY_KIND.values() for name in names}
-    for kind, pairs in CORROBORATING_CHECKS.items():
-        assert {name for pair in pairs for name in pair} <= set(CHECKS_BY_KIND[kind])
+    assert set(get_args(CheckName)) <= {check.name for check in REAL_CHECKS.values()}
+    for key, check in REAL_CHECKS.items():
+        assert {f"{key.partition('.')[0]}.{name}" for name in check.confirmed_by} <= set(REAL_CHECKS)
+
+
+def test_every_signal_is_read() -> None:
+    """Otherwise its failure would never restart anything."""
+    confirming = {name for check in REAL_CHECKS.values() for name in check.confirmed_by}
+    assert {check.name for check in REAL_CHECKS.values() if check.is_signal} <= {*confirming, *get_args(CheckName)}
 
 
 @pytest.mark.parametrize(

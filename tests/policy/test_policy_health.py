@@ -12,7 +12,7 @@ RESULTS = {"+": ok("fine"), "-": fail("bad"), "?": unknown("cannot tell")}
 
 
 def run_check(results: str, failures: int = 3, successes: int = 1) -> CheckHistory:
-    spec = CheckSpec("x", "http", 1.0, 1.0, failure_threshold=failures, success_threshold=successes)
+    spec = CheckSpec("x", period_s=1.0, timeout_s=1.0, failure_threshold=failures, success_threshold=successes)
     history = CheckHistory()
     for at, mark in enumerate(results):
         history = add_result(history, RESULTS[mark], float(at), spec)
@@ -63,7 +63,7 @@ def test_periods_of_failure_are_counted(results: str, periods: int) -> None:
 
 
 def test_a_rejected_test_request_completes_only_the_start() -> None:
-    spec = CheckSpec("x", "canary", 1.0, 1.0, gate=True)
+    spec = CheckSpec("x", period_s=1.0, timeout_s=1.0, gate=True)
     history = add_result(run_check("--"), unknown("canary not authorised", passes_gate=True), 9.0, spec)
     assert (history.passed, history.consecutive_failures, history.failing) == (True, 2, False)
 

@@ -14,7 +14,7 @@ from yrnode.model.check_result import CheckHistory, fail
 from yrnode.model.lifecycle import ComponentState
 from yrnode.model.revision import RolloutState
 from yrnode.model.snapshot import ComponentView
-from yrnode.model.spec import SWITCHED_OFF, CheckSpec
+from yrnode.model.spec import CheckSpec
 from yrnode.policy.components import component, phase
 from yrnode.policy.ranks import calibration, speed
 from yrnode.policy.ranks.calibration import Calibration, Outcome
@@ -32,10 +32,12 @@ def parse(text: str) -> list[Outcome]:
 
 
 def create_rank(
-    history: CheckHistory, *, acts: bool = False, kind: str = "answers", **fields: object
+    history: CheckHistory, *, acts: bool = False, off_reason: str | None = None, **fields: object
 ) -> ComponentView:
     rank = view("rank/serve/0", checks={"answers": history}, **fields)
-    check = CheckSpec("answers", kind, 1.0, 1.0, triggers_restart=acts, needs_corroboration=True)
+    check = CheckSpec(
+        "answers", period_s=1.0, timeout_s=1.0, triggers_restart=acts, is_signal=True, off_reason=off_reason
+    )
     return replace(rank, spec=replace(rank.spec, checks=(*rank.spec.checks, check)))
 
 
@@ -105,7 +107,7 @@ def test_a_restart_that_has_not_helped_is_not_repeated(ready_at: float, restarts
     [
         (create_rank(CheckHistory()), ON_TRIAL, True, False),
         (create_rank(CheckHistory()), RolloutState(), False, False),
-        (create_rank(CheckHistory(), kind=SWITCHED_OFF), ON_TRIAL, False, False),
+        (create_rank(CheckHistory(), off_reason="switched off"), ON_TRIAL, False, False),
         (create_rank(PASSED), ON_TRIAL, False, False),
         (create_rank(ONE_KIND), ON_TRIAL, False, True),
         (create_rank(ONE_KIND), RolloutState(), False, False),

@@ -19,9 +19,9 @@ from pathlib import Path
 import pytest
 
 from tests.support.etcd import ETCD_34, ETCD_35, Etcd, start_etcd
+from tests.support.exits import explain_exit
 from yrnode.model.cause import Cause, Reason
 from yrnode.process.exit import ProcessExit
-from yrnode.programs.etcd import etcd_spec as component
 
 KEYS = 100
 
@@ -130,8 +130,8 @@ def start(etcd: Etcd) -> Cause | None:
     except RuntimeError:
         assert etcd.process is not None
         code = etcd.process.wait(30)
-        return component.explain_exit(
-            ProcessExit(code=code), False, etcd.log.read_text().splitlines(), etcd.directory / "data"
+        return explain_exit(
+            "etcd", ProcessExit(code=code), False, etcd.log.read_text().splitlines(), data_dir=etcd.directory / "data"
         )
     finally:
         etcd.kill()
@@ -233,7 +233,7 @@ def entry(level: str, msg: str, error: str = "") -> str:
     ],
 )
 def test_the_last_error_shows_whether_the_data_is_damaged(lines: list[str], reason: Reason, detail: str) -> None:
-    cause = component.explain_exit(ProcessExit(code=2), True, lines, Path("/data"))
+    cause = explain_exit("etcd", ProcessExit(code=2), True, lines, data_dir=Path("/data"))
     assert cause.reason is reason
     assert detail in cause.detail
     assert ("/data" in cause.message) == (reason is Reason.DATA_CORRUPTED)

@@ -8,7 +8,7 @@ import pytest
 
 from tests.programs.conftest import HostOf, by_name
 from yrnode.model.errors import UsageError
-from yrnode.model.spec import SWITCHED_OFF
+from yrnode.model.spec import CheckSpec
 from yrnode.programs.vllm.spec.decode_ranks import list_prefill_backends
 
 TEXT = """
@@ -29,9 +29,18 @@ def write(connector: str, role: str, flag: str = "kv-transfer-config") -> str:
     return f"args: {{{flag}: {json.dumps({'kv_connector': connector, 'kv_role': f'kv_{role}'})}}}"
 
 
+SWITCHED_OFF = "switched-off"
+
+
+def get_kind(check: CheckSpec) -> str:
+    if check.off_reason is not None:
+        return SWITCHED_OFF
+    return f"decode-{check.name}" if check.params.get("is_decode") else check.name
+
+
 def get_kinds(create_host: HostOf, p: str, d: str, router: str = PD, more: str = "", node: str = "n1") -> dict:
     specs = by_name(create_host(TEXT.format(p=p, d=d, router=router) + more, node)).values()
-    return {f"{spec.kind}.{check.name}": check.kind for spec in specs for check in spec.checks}
+    return {f"{spec.kind}.{check.name}": get_kind(check) for spec in specs for check in spec.checks}
 
 
 V1, LAYERWISE = "MooncakeConnectorV1", "MooncakeLayerwiseConnector"
@@ -66,7 +75,7 @@ def test_the_canary_of_a_decode_rank(create_host: HostOf, p: str, d: str, kind: 
 
 def test_prefill_keeps_its_ordinary_checks_and_decode_gets_no_long_prompt(create_host: HostOf) -> None:
     prefill = get_kinds(create_host, PRODUCER + LOADING, CONSUMER + LOADING, node="n0")
-    assert (prefill["rank.canary"], prefill["rank.cache"]) == ("canary", "cache-retrieval")
+    assert (prefill["rank.canary"], prefill["rank.cache"]) == ("canary", "cache")
     assert get_kinds(create_host, PRODUCER + LOADING, CONSUMER + LOADING)["rank.cache"] == SWITCHED_OFF
 
 
@@ -101,5 +110,5 @@ def test_every_test_request_can_be_switched_off(create_host: HostOf, name: str, 
 
 
 def test_other_checks_cannot_be_switched_off(create_host: HostOf) -> None:
-    with pytest.raises(UsageError, match=r"checks\.rank\.health\.mode: only rank\.canary, .* can be off"):
+    with pytest.raises(UsageError, match=r"checks\.rank\.health\.mode: only .*rank\.canary, .* can be off"):
         get_kinds(create_host, PRODUCER, CONSUMER, more="checks: {rank.health: {mode: off}}")

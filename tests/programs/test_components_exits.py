@@ -12,15 +12,13 @@ import pytest
 
 from tests.programs.conftest import by_name
 from tests.support.etcd import ETCD_34, ETCD_35, free_port
+from tests.support.exits import explain_exit
 from yrnode.host.host import Host
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.limits import MAX_TEXT_LENGTH
 from yrnode.process.exit import ProcessExit
 from yrnode.programs import specs as node
-from yrnode.programs.datasystem import worker_spec
-from yrnode.programs.etcd import etcd_spec
-from yrnode.programs.router import router_spec
-from yrnode.programs.vllm.spec import rank_spec
+from yrnode.programs.base.program import UnexpectedExit
 
 R = Reason
 
@@ -75,7 +73,7 @@ CORRUPT = '{"level":"panic","msg":"failed to recover v3 backend from snapshot","
     ],
 )
 def test_etcd_exits_with_its_last_error(lines: list[str], ready: bool, reason: Reason, detail: str) -> None:
-    found = etcd_spec.explain_exit(ProcessExit(code=1), ready, lines)
+    found = explain_exit("etcd", ProcessExit(code=1), ready, lines)
     assert (found.reason, found.component) == (reason, "etcd")
     assert "code 1" in found.message
     assert detail in found.detail
@@ -104,7 +102,7 @@ def test_a_real_etcd_that_cannot_start(demo_host: Host, tmp_path: Path, binary: 
     if case == "unknown":
         argv.append("--no-such-flag=1")
     done = subprocess.run(argv, env=env, cwd=tmp_path, capture_output=True, text=True, timeout=20, check=False)
-    found = etcd_spec.explain_exit(ProcessExit(code=done.returncode), False, (done.stdout + done.stderr).splitlines())
+    found = explain_exit("etcd", ProcessExit(code=done.returncode), False, (done.stdout + done.stderr).splitlines())
     expected = {
         "shadowed": (R.CONFIGURATION, "conflicting environment variable"),
         "unknown": (R.CONFIGURATION, "flag provided but not defined: -no-such-flag"),
@@ -195,7 +193,7 @@ IN_USE = "ZMQ bind to tcp://127.0.0.1:21881 unsuccessful: Address already in use
     ],
 )
 def test_a_worker_that_did_not_start(tmp_path: Path, lines: list[str], reason: Reason, detail: str) -> None:
-    found = worker_spec.explain_exit(ProcessExit(code=1), False, lines, tmp_path, None)
+    found = explain_exit("worker", ProcessExit(code=1), False, lines, None, working_dir=tmp_path)
     assert (found.reason, found.detail, found.component) == (reason, detail, "worker")
 
 
@@ -206,8 +204,13 @@ def test_a_real_dscli_with_an_unknown_flag(tmp_path: Path, demo_host: Host) -> N
     where = ["--worker_address", f"127.0.0.1:{free_port()}", "--etcd_address", f"127.0.0.1:{free_port()}"]
     argv = [dscli, "start", "-t", "30", "-d", str(tmp_path), "-w", *where, "--foo_bar", "1"]
     done = subprocess.run(argv, cwd=tmp_path, capture_output=True, text=True, timeout=60, check=False)
-    found = worker_spec.explain_exit(
-        ProcessExit(code=done.returncode), False, (done.stdout + done.stderr).splitlines(), tmp_path, None
+    found = explain_exit(
+        "worker",
+        ProcessExit(code=done.returncode),
+        False,
+        (done.stdout + done.stderr).splitlines(),
+        None,
+        working_dir=tmp_path,
     )
     assert found.reason is R.CONFIGURATION
     assert found.detail == "ERROR: unknown command line flag 'foo_bar'"
@@ -217,33 +220,39 @@ KILLED = "local node failed time 31200.6 has been reached 10000, need kill local
 HEAD = "2026-11-30T01:07:34.012350 | E | etcd_store.cpp:631 |   | {pid}:2655 |  |  |  "
 
 
-def test_a_worker_that_ended_itself(tmp_path: Path) -> None:
-    log = tmp_path / "datasystem_worker.INFO.log"
-    older = tmp_path / "older.INFO.log"
+@pytest.fixture
+def logs(tmp_path: Path) -> Path:
+    (tmp_path / "datasystem/logs").mkdir(parents=True)
+    return tmp_path / "datasystem/logs"
+
+
+def test_a_worker_that_ended_itself(tmp_path: Path, logs: Path) -> None:
+    log = logs / "datasystem_worker.INFO.log"
+    older = logs / "older.INFO.log"
     older.write_text(HEAD.format(pid=2601) + "ready for passive scaling down\n")
     os.utime(older, (1, 1))
     log.write_text("x\n" * 50000 + HEAD.format(pid=2601) + f"{KILLED}\nlast message\n")
-    found = worker_spec.explain_exit(ProcessExit(signal=9), True, [], tmp_path, 2601)
+    found = explain_exit("worker", ProcessExit(signal=9), True, [], 2601, working_dir=tmp_path)
     assert "ended itself" in found.message
     assert found.detail.endswith(KILLED)
     unexplained = Cause(R.KILLED, "was killed by SIGKILL", "", "worker", signal=9)
     # All instances write to one file: the last messages of an earlier one do not count.
     for pid in (260, 26011, None):
-        assert worker_spec.explain_exit(ProcessExit(signal=9), True, [], tmp_path, pid) == unexplained
+        assert explain_exit("worker", ProcessExit(signal=9), True, [], pid, working_dir=tmp_path) == unexplained
     log.write_text("another message\n")
-    assert worker_spec.explain_exit(ProcessExit(signal=9), True, [], tmp_path, 2601) == unexplained
+    assert explain_exit("worker", ProcessExit(signal=9), True, [], 2601, working_dir=tmp_path) == unexplained
     log.unlink()
     older.unlink()
-    assert worker_spec.explain_exit(ProcessExit(signal=9), True, [], tmp_path / "none", 2601) == unexplained
+    assert explain_exit("worker", ProcessExit(signal=9), True, [], 2601, working_dir=tmp_path / "none") == unexplained
 
 
-def test_a_worker_that_had_stalled_before_it_was_killed(tmp_path: Path) -> None:
+def test_a_worker_that_had_stalled_before_it_was_killed(tmp_path: Path, logs: Path) -> None:
     message = "Worker was hanged about 10724.51 ms"
-    (tmp_path / "datasystem_worker.INFO.log").write_text(HEAD.format(pid=2601) + f"{message}\n")
-    found = worker_spec.explain_exit(ProcessExit(signal=9), True, [], tmp_path, 2601)
+    (logs / "datasystem_worker.INFO.log").write_text(HEAD.format(pid=2601) + f"{message}\n")
+    found = explain_exit("worker", ProcessExit(signal=9), True, [], 2601, working_dir=tmp_path)
     assert found.detail.endswith(message)
-    assert worker_spec.explain_exit(ProcessExit(signal=9), True, [], tmp_path, 2602).detail == ""
-    assert worker_spec.explain_exit(ProcessExit(code=0), True, [], tmp_path, 2601).detail == ""
+    assert explain_exit("worker", ProcessExit(signal=9), True, [], 2602, working_dir=tmp_path).detail == ""
+    assert explain_exit("worker", ProcessExit(code=0), True, [], 2601, working_dir=tmp_path).detail == ""
 
 
 # ranks
@@ -300,7 +309,7 @@ BYE = "(APIServer pid=801) INFO:     Application shutdown complete."
 def test_a_rank_exits_with_its_root_cause(
     process_exit: ProcessExit, ready: bool, lines: list[str], reason: Reason, detail: str
 ) -> None:
-    found = rank_spec.explain_exit(process_exit, ready, lines, "rank/serve/0")
+    found = explain_exit("rank/serve/0", process_exit, ready, lines)
     assert (found.reason, found.component, bool(found.detail)) == (reason, "rank/serve/0", bool(detail))
     # An exception is shown without the prefix of its line.
     assert found.detail in (detail, re.sub(r"^\(.*?\) (ERROR.*?\] )?", "", detail))
@@ -332,7 +341,7 @@ FATAL = ("EngineCore", "core.py:9", "EngineCore encountered a fatal error.", *TR
     ids=["input first", "earlier error", "chain", "worker", "no headline"],
 )
 def test_the_cause_of_a_failed_engine_is_its_exception(lines: list[str]) -> None:
-    assert rank_spec.explain_exit(ProcessExit(code=0), True, lines, "r").detail.endswith(ROOT)
+    assert explain_exit("rank/serve/0", ProcessExit(code=0), True, lines).detail.endswith(ROOT)
 
 
 @pytest.mark.parametrize(
@@ -348,11 +357,11 @@ def test_the_cause_of_a_failed_engine_is_its_exception(lines: list[str]) -> None
     ],
 )
 def test_a_start_that_fails_because_of_the_host_has_its_own_reason(error: str, reason: Reason) -> None:
-    assert rank_spec.explain_exit(ProcessExit(code=1), False, [error], "r").reason is reason
+    assert explain_exit("rank/serve/0", ProcessExit(code=1), False, [error]).reason is reason
 
 
 def test_the_detail_is_bounded() -> None:
-    detail = rank_spec.explain_exit(ProcessExit(code=1), False, ["Error " * 1000], "r").detail
+    detail = explain_exit("rank/serve/0", ProcessExit(code=1), False, ["Error " * 1000]).detail
     assert detail.endswith("Error …")
     assert len(detail) <= MAX_TEXT_LENGTH
 
@@ -362,17 +371,20 @@ def test_the_detail_is_bounded() -> None:
 
 def test_a_router_exits_with_its_last_message() -> None:
     lines = ["--- yrnode: router instance x generation 1", "starting", "boom", ""]
-    assert router_spec.explain_exit(ProcessExit(code=1), True, lines) == Cause(
+    assert explain_exit("router", ProcessExit(code=1), True, lines) == Cause(
         R.EXITED, "exited with code 1", "boom", "router", exit_code=1
     )
-    assert router_spec.explain_exit(ProcessExit(signal=9), False, []) == Cause(
+    assert explain_exit("router", ProcessExit(signal=9), False, []) == Cause(
         R.START_FAILED, "did not start: killed by SIGKILL", "", "router", signal=9
     )
 
 
 def test_the_kind_of_a_component_selects_how_its_exit_is_explained(demo_host: Host) -> None:
     specs = by_name(demo_host)
-    causes = {name: node.explain_exit(spec, ProcessExit(code=2), False, [ARGPARSE]) for name, spec in specs.items()}
+    causes = {
+        name: node.explain_exit(UnexpectedExit(spec, ProcessExit(code=2), False, [ARGPARSE]))
+        for name, spec in specs.items()
+    }
     assert {name: cause.component for name, cause in causes.items()} == {name: name for name in specs}
     assert causes["rank/serve/0"].reason is R.CONFIGURATION
     assert causes["etcd"].reason is causes["worker"].reason is R.START_FAILED

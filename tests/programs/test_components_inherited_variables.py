@@ -8,11 +8,11 @@ from pathlib import Path
 import pytest
 
 from tests.programs.conftest import CALLER, HostOf, by_name
+from tests.support.exits import explain_exit
 from yrnode.host.inherited_variables import describe_inherited_variables
 from yrnode.model.cause import Reason
 from yrnode.model.errors import UsageError
 from yrnode.process.exit import ProcessExit
-from yrnode.programs.etcd import etcd_spec
 
 LINK = "tcp://10.0.0.2:8000"
 UNWANTED = {
@@ -92,7 +92,7 @@ def test_etcd_34_gets_the_variable_that_it_requires_on_aarch64(
     assert specs["etcd"].env.get("ETCD_UNSUPPORTED_ARCH") == expected
     assert "ETCD_UNSUPPORTED_ARCH" not in specs["worker"].env
     line = "etcd on unsupported platform without ETCD_UNSUPPORTED_ARCH=arm64 set"
-    assert etcd_spec.explain_exit(ProcessExit(code=1), False, [line]).reason is Reason.CONFIGURATION
+    assert explain_exit("etcd", ProcessExit(code=1), False, [line]).reason is Reason.CONFIGURATION
 
 
 @pytest.mark.parametrize(

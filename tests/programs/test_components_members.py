@@ -7,9 +7,9 @@ from pathlib import Path
 import pytest
 
 from tests.programs.conftest import BASE, THREE, HostOf, by_name, flags
+from tests.support.exits import explain_exit
 from yrnode.model.cause import Reason
 from yrnode.process.exit import ProcessExit
-from yrnode.programs.etcd import etcd_spec
 
 REMOVED = '{"level":"warn","msg":"server error","error":"the member has been permanently removed from the cluster"}'
 HINT = '{"level":"warn","msg":"data-dir used by this member must be removed"}'
@@ -69,7 +69,7 @@ def test_a_single_member_has_no_quorum_check(create_host: HostOf) -> None:
     ],
 )
 def test_a_member_that_its_cluster_has_removed(lines: list[str], reason: Reason, detail: str) -> None:
-    cause = etcd_spec.explain_exit(ProcessExit(code=0), True, lines)
+    cause = explain_exit("etcd", ProcessExit(code=0), True, lines)
     assert cause.reason is reason
     assert detail in cause.detail
     assert cause.is_failure
@@ -77,7 +77,9 @@ def test_a_member_that_its_cluster_has_removed(lines: list[str], reason: Reason,
 
 def test_the_advice_for_damaged_data_depends_on_the_number_of_members() -> None:
     lines = [FATAL % "walpb: crc mismatch"]
-    alone, member = (etcd_spec.explain_exit(ProcessExit(code=1), True, lines, Path("/data"), n) for n in (1, 3))
+    alone, member = (
+        explain_exit("etcd", ProcessExit(code=1), True, lines, data_dir=Path("/data"), replicas=n) for n in (1, 3)
+    )
     assert alone.reason is member.reason is Reason.DATA_CORRUPTED
     assert "the workers restart" in alone.message
     assert "nothing else restarts" in member.message

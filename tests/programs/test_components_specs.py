@@ -14,10 +14,11 @@ from yrnode.host.host import Host
 from yrnode.model.errors import UsageError
 from yrnode.model.lifecycle import Tier
 from yrnode.model.spec import RequiredPort
-from yrnode.programs import check_settings
+from yrnode.programs import health_checks
 from yrnode.programs import specs as node
 from yrnode.programs.datasystem import worker_spec
 from yrnode.programs.etcd import etcd_spec
+from yrnode.programs.registry import PROGRAMS
 
 BIN = Path(sys.executable).parent
 
@@ -326,8 +327,9 @@ def test_the_list_of_known_checks_is_complete(demo_host: Host, create_host: Host
     specs += [by_name(create_host(THREE))[name] for name in ("etcd", "worker")]
     # Only a rank with sleep mode has that check.
     assert {s.kind: tuple(c.name for c in s.checks) for s in specs} == {
-        kind: tuple(name for name in names if name != "sleep")
-        for kind, names in check_settings.CHECKS_BY_KIND.items()
+        kind: tuple(check.name for check in program.checks if check.name != "sleep")
+        for kind, program in PROGRAMS.items()
+        if kind != "service"
     }
 
 
@@ -364,7 +366,7 @@ def test_unknown_checks_are_rejected_on_every_node(create_host: HostOf) -> None:
         )
 
 
-ALL_CHECKS = [f"{kind}.{name}" for kind, names in check_settings.CHECKS_BY_KIND.items() for name in names]
+ALL_CHECKS = list(health_checks.list_checks())
 
 
 # programs

@@ -16,7 +16,10 @@ from yrnode.programs.vllm.spec.vllm_watchdog import KEPT_DUMPS, prepare_stack_du
 
 
 def create_spec(path: Path, version: str = "0.35.0") -> ComponentSpec:
-    argv, canary = (str(install_fake_vllm(path, version)),), CheckSpec("canary", "", 1, 1, params={"answer_s": 10})
+    argv, canary = (
+        (str(install_fake_vllm(path, version)),),
+        CheckSpec("canary", period_s=1, timeout_s=1, params={"answer_s": 10}),
+    )
     return ComponentSpec("r", "rank", Tier.ENGINE, argv, {}, path, path / "log", checks=(canary,), stack_dir=path)
 
 

@@ -18,7 +18,7 @@ from yrnode.model.spec import CheckSpec, ComponentSpec
 from yrnode.policy.revisions.changed_checks import get_limits, postpone_limits
 
 RANK = "rank/serve/0"
-CHECK = CheckSpec("check", "http", 2.0, 10.0)
+CHECK = CheckSpec("check", period_s=2.0, timeout_s=10.0)
 SHORT, OBSERVED = replace(CHECK, timeout_s=1.0), replace(CHECK, triggers_restart=False)
 FAST, SLOW, FAILED = replace(ok(""), duration_s=0.1), replace(ok(""), duration_s=2.0), fail("")
 

@@ -12,9 +12,9 @@ from yrnode.model.spec import CheckSpec, ComponentSpec
 GROUP, CACHE = "serve", "cache"
 COUPLED = "decode"
 """A second serving group, which restarts with the first one. Only some clusters have it."""
-GATE = CheckSpec("gate", "x", 1.0, 1.0, gate=True, runs_when_ready=False)
-ACTS = CheckSpec("acts", "x", 1.0, 1.0, failure_threshold=1)
-ENGINE = CheckSpec("engine", "x", 1.0, 1.0, failure_threshold=1, needs_corroboration=True, host_only=True)
+GATE = CheckSpec("gate", period_s=1.0, timeout_s=1.0, gate=True, runs_when_ready=False)
+ACTS = CheckSpec("acts", period_s=1.0, timeout_s=1.0, failure_threshold=1)
+ENGINE = CheckSpec("engine", period_s=1.0, timeout_s=1.0, failure_threshold=1, is_signal=True, host_only=True)
 """Sees a frozen process within its period, but restarts nothing by itself."""
 START_TIMEOUT_S = {"worker": 60.0, "rank": 120.0}
 

@@ -78,13 +78,15 @@ async def test_health_checks_stop_reading_and_fail() -> None:
     async with run_endless_server() as peer, open_session() as http:
         params = {"url": peer.url, "model": "m", "key": "", "group": "g", "load": False, "stall_timeout_s": 60.0}
         for kind in (HttpCheck, CompletionCheck):
-            found = await kind(CheckSpec("c", "c", 1.0, 5.0, params=params), create_context(http)).probe(TARGET)
+            found = await kind(
+                CheckSpec("c", period_s=1.0, timeout_s=5.0, params=params), create_context(http)
+            ).probe(TARGET)
             assert found.status is CheckStatus.FAIL
             assert "the answer is longer than 1 MiB" in found.detail
             assert peer.sent < MAX_ANSWER_BYTES + BUFFERED_BYTES
-        found = await EngineProgressCheck(CheckSpec("c", "c", 1.0, 5.0, params=params), create_context(http)).probe(
-            TARGET
-        )
+        found = await EngineProgressCheck(
+            CheckSpec("c", period_s=1.0, timeout_s=5.0, params=params), create_context(http)
+        ).probe(TARGET)
         assert (found.status, "longer than 16 MiB" in found.detail) == (CheckStatus.UNKNOWN, True)
         assert await count_unfinished_requests(http, peer.url, 5.0) is None
         with pytest.raises(RouterError, match="the answer is longer than 1 MiB"):

@@ -8,6 +8,7 @@ import pytest
 from aiohttp import web
 from aiohttp.test_utils import TestServer
 
+from tests.support.exits import explain_exit
 from yrnode.model.cause import Reason
 from yrnode.process.exit import ProcessExit
 from yrnode.programs.etcd import etcd_spec
@@ -45,7 +46,7 @@ def test_the_code_of_an_error_in_a_stream(key):
 def test_a_member_with_an_unknown_peer_address_is_no_member():
     error = "error validating peerURLs {}: PeerURLs: no match found for existing member (1a, [http://a:1])"
     line = json.dumps({"level": "fatal", "msg": "discovery failed", "error": error})
-    assert etcd_spec.explain_exit(ProcessExit(code=1), False, [line]).reason is Reason.ETCD_MEMBERSHIP
+    assert explain_exit("etcd", ProcessExit(code=1), False, [line]).reason is Reason.ETCD_MEMBERSHIP
 
 
 def test_etcd_contains_every_text_of_a_membership_error(etcd_binary):

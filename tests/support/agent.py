@@ -51,7 +51,7 @@ from yrnode.store.operations import Put, absent
 from yrnode.telemetry.events import EventLog
 
 GROUP = "serve"
-GATE = CheckSpec("gate", "x", 1.0, 1.0, gate=True, runs_when_ready=False)
+GATE = CheckSpec("gate", period_s=1.0, timeout_s=1.0, gate=True, runs_when_ready=False)
 
 
 async def until(what: str, condition: Callable[[], bool], seconds: float = 60.0) -> None:

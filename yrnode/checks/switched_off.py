@@ -7,10 +7,10 @@ from yrnode.model.check_result import CheckResult, ok
 
 
 class SwitchedOffCheck(Check):
-    """params: `reason`. It passes, so that a start completes and an earlier failure ends.
+    """It passes, so that a start completes and an earlier failure ends.
 
     measurements: `refused`, because a hang must be found without test requests, as with a server that rejects them.
     """
 
     async def probe(self, target: CheckTarget) -> CheckResult:
-        return ok(f"not tested: {self.params['reason']}", refused=1)
+        return ok(f"not tested: {self.spec.off_reason}", refused=1)

@@ -12,10 +12,10 @@ if TYPE_CHECKING:
     from typing_extensions import Unpack
 
 CheckName = Literal[
-    "answers", "cache", "canary", "completion", "engine", "generate", "health", "kv", "liveness", "peers", "process",
-    "processes", "progress", "quorum", "read", "ring", "sleep",
+    "answers", "cache", "canary", "completion", "engine", "generate", "health", "kv", "liveness", "peers",
+    "processes", "progress", "quorum", "ring", "sleep",
 ]  # fmt: skip
-"""Names of the checks that decisions refer to. `yrnode/components` defines the checks."""
+"""The checks that a decision reads by name, so that mypy finds a misspelled one. No other check is listed here."""
 
 
 class CheckStatus(str, Enum):

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field, replace
+from dataclasses import KW_ONLY, dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
@@ -19,9 +19,6 @@ NIC_PLACEHOLDER = "<nic>"
 """Replaced in an environment by the node's network interface. If no interface has the node's address, the variable is
 left out."""
 
-SWITCHED_OFF = "switched-off"
-"""The kind of a check that must send no test request."""
-
 
 @dataclass(frozen=True)
 class CheckLimits:
@@ -36,30 +33,41 @@ class CheckLimits:
 
 @dataclass(frozen=True)
 class CheckSpec:
-    """One check of a component. Thresholds are consecutive results.
-
-    `gate`: must pass before the component is ready; runs every `gate_period_s` until then. `triggers_restart`: False
-    only reports. `needs_corroboration`: triggers a restart only together with another check.
-    `host_only`: reads only from this host, so a timeout means a busy host, and the result is unknown. `depends_on`:
-    checks of the component that must pass before this one runs. `params`: for the check of this `kind`.
-    `postponed`: stricter limits of the current revision, which the check has not passed yet.
-    """
+    """The values of one check of a component. Its program has the check itself, under the same name."""
 
     name: str
-    kind: str
+    _: KW_ONLY
     period_s: float
     timeout_s: float
     failure_threshold: int = 3
+    """Consecutive failures after which it has failed."""
     success_threshold: int = 1
     gate: bool = False
+    """It must pass before the component is ready, and runs every `gate_period_s` until then."""
+    gate_period_s: float = 0.2
     runs_when_ready: bool = True
     triggers_restart: bool = True
-    needs_corroboration: bool = False
+    """False if it only reports."""
+    confirmed_by: tuple[str, ...] = ()
+    """Its failure is a hang only if one of these checks fails too."""
+    hang_measurement: str | None = None
+    """With `confirmed_by`: a failure without this measurement is not the component's fault."""
+    is_signal: bool = False
+    """It restarts nothing alone: it confirms another check, or a decision reads it by its `CheckName`."""
     host_only: bool = False
+    """It reads only from this host, so a timeout means a busy host, and the result is unknown."""
     depends_on: tuple[str, ...] = ()
-    gate_period_s: float = 0.2
+    """Checks of the component that must pass before this one runs."""
+    off_reason: str | None = None
+    """Why it must send no test request. It then passes without a test."""
     params: Mapping[str, Any] = field(default_factory=dict)
     postponed: CheckLimits | None = None
+    """Stricter limits of the current revision, which the check has not passed yet."""
+
+    @property
+    def needs_corroboration(self) -> bool:
+        """Whether it triggers a restart only together with another check."""
+        return self.is_signal or bool(self.confirmed_by)
 
 
 @dataclass(frozen=True)

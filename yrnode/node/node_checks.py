@@ -12,7 +12,7 @@ from yrnode.node.state import NodeState
 from yrnode.policy.components import health
 from yrnode.telemetry.events import EventLog
 
-_THRESHOLDS = CheckSpec("node", "node", 0.0, 0.0, failure_threshold=1)
+_THRESHOLDS = CheckSpec("node", period_s=0.0, timeout_s=0.0, failure_threshold=1)
 
 
 def record_node_check(node_state: NodeState, events: EventLog, name: str, result: CheckResult) -> None:

@@ -186,7 +186,7 @@ def list_cache_stats(history: CacheHistory, snapshot: Snapshot, window_s: float)
     ranks = {
         component.name: component
         for component in snapshot.components.values()
-        if any(check.kind == "engine-progress" for check in component.spec.checks)
+        if any(check.name == "progress" for check in component.spec.checks)
     }
     heads = {component.spec.group: component for component in ranks.values()}
     for name in history.ranks:

@@ -19,7 +19,7 @@ from yrnode.model.engine_recovery import EnginePoll, EngineState, EngineStatus
 from yrnode.model.group import GroupRecord
 from yrnode.model.routing import Backend
 from yrnode.model.snapshot import GroupView, Snapshot
-from yrnode.model.spec import SWITCHED_OFF, CheckSpec
+from yrnode.model.spec import CheckSpec
 from yrnode.node import background
 from yrnode.node.coordination.group_coordinator import find_unused_port
 from yrnode.node.coordination.prefill_servers import list_ready_prefill_servers
@@ -153,8 +153,8 @@ class EngineMonitor:
     async def _test_rank(self, rank: str, *, is_repeated: bool) -> CheckResult:
         """A server that rejects the request answers at once, so a repetition waits."""
         await asyncio.sleep(TEST_PERIOD_S if is_repeated else 0)
-        if self._canary.kind == SWITCHED_OFF:
-            return NotTested(self._canary.params["reason"]).result
+        if self._canary.off_reason is not None:
+            return NotTested(self._canary.off_reason).result
         prefill_servers = list_ready_prefill_servers(self._node_state, self._get_cluster(), self._name)
         return await self._clients[rank].send_test_request(prefill_servers)
 

@@ -30,8 +30,8 @@ from yrnode.model.rendered import RenderedRevision, RestartSettings
 from yrnode.model.revision import Revision, name_revision
 from yrnode.model.versions import SECOND_VERSION, is_before
 from yrnode.policy.group.coupling import resolve_coupled_groups
-from yrnode.programs.check_settings import reject_unknown_checks
 from yrnode.programs.datasystem.worker_spec import WORKER_COMPONENT
+from yrnode.programs.health_checks import reject_unknown_checks
 from yrnode.programs.specs import build_specs
 from yrnode.programs.vllm.spec.block_format import compute_block_format
 

@@ -53,6 +53,7 @@ from yrnode.process.instance_record import InstanceRecord
 from yrnode.process.launch import HandOver, InstanceOwner, LaunchError, create_instance_id, launch_instance
 from yrnode.process.process_table import ProcessInfo
 from yrnode.programs.base.exit_causes import create_exit_cause
+from yrnode.programs.base.program import UnexpectedExit
 from yrnode.programs.specs import explain_exit
 from yrnode.programs.vllm.logs.engine_errors import find_fatal_exception, find_last_exception, read_failure_output
 from yrnode.programs.vllm.spec.lockstep import works_in_lockstep
@@ -228,13 +229,12 @@ class ComponentRunner:
         view = self.view
         if instance is None or view.exit_cause is not None:
             return
-        was_ready = view.ready_at is not None
         pid = instance.record.main.pid if instance.record.main else None
+        ended = UnexpectedExit(view.spec, process_exit, was_ready=view.ready_at is not None, lines=[], pid=pid)
 
         def read_cause() -> Cause:
             read = read_failure_output if view.spec.group else read_instance_output
-            lines = read(view.spec.log_file, instance.id)
-            return explain_exit(view.spec, process_exit, was_ready, lines, pid)
+            return explain_exit(replace(ended, lines=read(view.spec.log_file, instance.id)))
 
         async def explain() -> None:
             try:
@@ -243,7 +243,7 @@ class ComponentRunner:
             finally:
                 self.explaining_exit = None
 
-        self._record_exit(create_exit_cause(process_exit, was_ready, "", self.name), exited_at)
+        self._record_exit(create_exit_cause(ended), exited_at)
         if not mounts.list_outages(view, self._node_state.create_snapshot(exited_at)):
             reading = threads.POOL.submit(read_cause)
             self.explaining_exit = background.start_once(f"{self.name} exit", explain())

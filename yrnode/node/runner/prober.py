@@ -17,7 +17,7 @@ from yrnode.model.spec import CheckSpec
 from yrnode.node import background
 from yrnode.node.scheduling import compute_delay, wait_turn
 from yrnode.process.instance import Instance
-from yrnode.programs import check_classes
+from yrnode.programs import health_checks
 
 if sys.version_info >= (3, 11):
     from asyncio import timeout
@@ -64,7 +64,7 @@ class Prober:
             self._running[check.name] = check, background.start_task(name, partial(self._run, check), may_end=True)
 
     async def _run(self, spec: CheckSpec) -> None:
-        check = check_classes.create_check(spec, self._context)
+        check = health_checks.create_check(self._instance.spec.kind, spec, self._context)
         guard = CpuStarvationGuard(check)
         try:
             while not self._closed:

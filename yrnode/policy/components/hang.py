@@ -7,25 +7,27 @@ may be on a full disk, a slow answer may come from a busy server, and a stopped 
 from __future__ import annotations
 
 from yrnode.model.cause import Cause, Reason
-from yrnode.model.check_result import CheckName
+from yrnode.model.check_result import CheckHistory, CheckStatus
 from yrnode.model.snapshot import ComponentView
-
-CORROBORATING_CHECKS: dict[str, tuple[tuple[CheckName, CheckName], ...]] = {
-    "etcd": (("process", "read"),),
-    "worker": (("liveness", "process"), ("liveness", "kv")),
-    "rank": (("process", "health"),),
-    "router": (("process", "health"),),
-}
-"""By kind of component: a check that has reached its failure threshold, and another that fails now."""
+from yrnode.model.spec import CheckSpec
 
 
 def find_hang(component: ComponentView) -> Cause | None:
-    """Return why the running instance hangs, if it does."""
-    for first, second in CORROBORATING_CHECKS.get(component.spec.kind, ()):
-        both_fail = component.has_failed(first) and component.fails_now(second)
-        # If the liveness file cannot be written, the worker is not to blame.
-        is_to_blame = first != "liveness" or "stale_s" in component.get_result(first).measurements
-        if both_fail and is_to_blame and component.may_restart_for(first, second):
-            detail = f"{component.get_result(first).detail}; {component.get_result(second).detail}"
-            return Cause(Reason.HUNG, f"hangs: checks {first} and {second} fail together", detail, component.name)
+    """Return why the running instance hangs, if it does: a check has reached its threshold, and one that confirms it
+    fails now."""
+    for first in component.spec.checks:
+        if not first.confirmed_by or not _shows_hang(first, component.checks[first.name]):
+            continue
+        for second in component.spec.checks:
+            result = component.checks[second.name].last_result
+            if second.name in first.confirmed_by and second.triggers_restart and result.status is CheckStatus.FAIL:
+                message = f"hangs: checks {first.name} and {second.name} fail together"
+                detail = f"{component.checks[first.name].last_result.detail}; {result.detail}"
+                return Cause(Reason.HUNG, message, detail, component.name)
     return None
+
+
+def _shows_hang(check: CheckSpec, history: CheckHistory) -> bool:
+    result = history.last_result
+    is_to_blame = check.hang_measurement is None or check.hang_measurement in result.measurements
+    return check.triggers_restart and history.failing and result.status is CheckStatus.FAIL and is_to_blame

@@ -12,14 +12,14 @@ from yrnode.model.cause import Cause, Reason
 from yrnode.model.check_result import CheckName
 from yrnode.model.lifecycle import IN_SERVICE
 from yrnode.model.snapshot import ComponentView, GroupView, Snapshot
-from yrnode.model.spec import SWITCHED_OFF, CheckSpec
+from yrnode.model.spec import CheckSpec
 from yrnode.policy.components.restart import FAILURE_RESET_S
 
 ANSWERS_CHECK: CheckName = "answers"
 
 
 def _get_check(rank: ComponentView) -> CheckSpec | None:
-    return next((c for c in rank.spec.checks if c.name == ANSWERS_CHECK and c.kind != SWITCHED_OFF), None)
+    return next((c for c in rank.spec.checks if c.name == ANSWERS_CHECK and c.off_reason is None), None)
 
 
 def find_wrong_answers(rank: ComponentView) -> Cause | None:

@@ -12,7 +12,7 @@ from dataclasses import replace
 
 from yrnode.model.check_result import CheckResult, CheckStatus
 from yrnode.model.snapshot import ComponentView
-from yrnode.model.spec import SWITCHED_OFF, CheckLimits, CheckSpec, ComponentSpec
+from yrnode.model.spec import CheckLimits, CheckSpec, ComponentSpec
 from yrnode.policy.ranks.stall_limit import STALL_PERIODS
 
 TIMEOUT_SHARE = 0.5
@@ -38,7 +38,7 @@ def postpone_limits(
     checks = tuple(
         _loosen_check(check, previous[check.name])
         if check.name in previous
-        and check.kind != SWITCHED_OFF
+        and check.off_reason is None
         and not _has_passed(check, previous[check.name], results.get(check.name))
         else check
         for check in spec.checks

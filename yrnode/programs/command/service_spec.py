@@ -11,6 +11,7 @@ from yrnode.host.host import Host
 from yrnode.model.layout import SERVICE, name_service
 from yrnode.model.lifecycle import Tier
 from yrnode.model.spec import CheckSpec, ComponentSpec, RequiredPort
+from yrnode.programs.base.process_check import build_process_check
 
 
 def list_node_services(host: Host) -> dict[str, Service]:
@@ -44,16 +45,18 @@ def _build_spec(host: Host, key: str, service: Service) -> ComponentSpec:
         starts_without=(Tier.ETCD, Tier.CACHE),
         needed_by=service.needed_by,
         start_timeout_s=service.start_timeout,
-        checks=(_build_check(url),) if url else (),
+        checks=_build_checks(url),
         required_ports=(RequiredPort(address, service.port, f"services.{key}.check"),) if service.port else (),
         url=url,
         account=account,
     )
 
 
-def _build_check(url: str) -> CheckSpec:
-    kind = "tcp" if url.startswith("tcp:") else "http"
-    return CheckSpec("health", kind, period_s=2.0, timeout_s=5.0, gate=True, params={"url": url})
+def _build_checks(url: str) -> tuple[CheckSpec, ...]:
+    if not url:
+        return (build_process_check(),)
+    health = CheckSpec("health", period_s=2.0, timeout_s=5.0, gate=True, params={"url": url})
+    return build_process_check(confirmed_by=("health",)), health
 
 
 def _fill_address(host: Host, text: str) -> str:

@@ -16,7 +16,7 @@ def check_datasystem_client(context: PreflightContext) -> list[Finding]:
     worker = next((spec for spec in context.specs if spec.kind == "worker"), None)
     if worker is None:
         return []
-    client = next(check.params for check in worker.checks if check.kind == "worker-kv")
+    client = next(check.params for check in worker.checks if check.name == "kv")
     python = client["python"]
     try:
         error = run_probe(

@@ -3,20 +3,50 @@
 from __future__ import annotations
 
 from yrnode.host.host import Host
-from yrnode.model.cause import Cause
 from yrnode.model.spec import ComponentSpec
-from yrnode.programs.base.program import Program, UnexpectedExit
-from yrnode.programs.datasystem import worker_spec
+from yrnode.programs.base.process_check import PROCESS
+from yrnode.programs.base.program import CheckDescription, Program
+from yrnode.programs.datasystem import worker_logs, worker_spec
+from yrnode.programs.datasystem.worker_kv import WorkerKvCheck
+from yrnode.programs.datasystem.worker_liveness import WorkerLivenessCheck
+from yrnode.programs.datasystem.worker_peers import WorkerPeersCheck
+from yrnode.programs.datasystem.worker_ring import WorkerRegistrationCheck, WorkerRingCheck
+from yrnode.programs.datasystem.worker_sockets import WorkerSocketsCheck
 
 
 def _build_specs(host: Host) -> list[ComponentSpec]:
     return [worker_spec.build_spec(host)] if host.cluster.datasystem.enabled else []
 
 
-def _explain_exit(ended: UnexpectedExit) -> Cause:
-    return worker_spec.explain_exit(
-        ended.status, ended.was_ready, ended.lines, ended.spec.working_dir / "datasystem/logs", ended.pid
-    )
-
-
-PROGRAM = Program(kind="worker", build_specs=_build_specs, explain_exit=_explain_exit)
+CHECKS = (
+    PROCESS,
+    CheckDescription(
+        name="liveness", create=WorkerLivenessCheck, passes_if="its liveness file is not older than the timeout"
+    ),
+    CheckDescription(
+        name="registration", create=WorkerRegistrationCheck, passes_if="its key in etcd has the state `ready`"
+    ),
+    CheckDescription(
+        name="ring", create=WorkerRingCheck, passes_if="it is in the ring. If it is not, all workers restart"
+    ),
+    CheckDescription(name="kv", create=WorkerKvCheck, passes_if="a key is written and read with the SDK"),
+    CheckDescription(
+        name="sockets",
+        create=WorkerSocketsCheck,
+        passes_if="the files of its sockets exist, through which new clients get shared memory",
+    ),
+    CheckDescription(
+        name="peers",
+        create=WorkerPeersCheck,
+        passes_if="with several nodes: the keys of the other workers work. If not, it names the node",
+    ),
+)
+PROGRAM = Program(
+    kind="worker",
+    build_specs=_build_specs,
+    explain_exit=worker_spec.explain_exit,
+    checks=CHECKS,
+    list_log_dirs=lambda spec: [worker_logs.get_log_dir(spec)],
+    list_newest_logs=worker_logs.list_newest_logs,
+    list_client_logs=worker_logs.list_client_logs,
+)

@@ -9,7 +9,8 @@ from __future__ import annotations
 import os
 import re
 import shlex
-from functools import partial
+from collections.abc import Iterator
+from dataclasses import replace
 from pathlib import Path
 
 from yrnode.config.arguments import format_arguments
@@ -23,9 +24,10 @@ from yrnode.model.layout import CACHE_GROUP
 from yrnode.model.lifecycle import Tier
 from yrnode.model.memory import MemoryRequirement
 from yrnode.model.spec import CheckSpec, ComponentSpec, RequiredPort
-from yrnode.process.exit import ProcessExit
-from yrnode.process.instance_output import read_end
 from yrnode.programs.base.exit_causes import create_exit_cause, list_messages
+from yrnode.programs.base.process_check import build_process_check
+from yrnode.programs.base.program import UnexpectedExit
+from yrnode.programs.datasystem.worker_logs import find_log_line
 
 WORKER_COMPONENT = "worker"
 MAX_SOCKET_DIR_BYTES = 80
@@ -34,7 +36,6 @@ _CONFIGURATION_ERRORS = re.compile(
     "unknown command line flag|illegal value|is missing a value|Missing required|must be greater than|"
     r"Invalid address|Start failed: \[Errno 2\]"
 )
-_LOG_TAIL_BYTES = 64 * 1024
 
 
 def build_spec(host: Host) -> ComponentSpec:
@@ -83,7 +84,7 @@ def build_spec(host: Host) -> ComponentSpec:
         uses_launcher=True,
         start_timeout_s=settings.start_timeout + 10.0,
         stop_grace_s=20.0,
-        checks=_build_checks(host, find_sdk_python(argv), env, liveness_file),
+        checks=tuple(_build_checks(host, find_sdk_python(argv), env, liveness_file)),
         required_ports=(RequiredPort(host.address, settings.port, "datasystem.port"),),
         created_dirs=(socket_dir,),
         stale_paths=(directory / "datasystem/probe", socket_dir, liveness_file),
@@ -93,7 +94,7 @@ def build_spec(host: Host) -> ComponentSpec:
     )
 
 
-def _build_checks(host: Host, python: str, env: dict[str, str], liveness_file: Path) -> tuple[CheckSpec, ...]:
+def _build_checks(host: Host, python: str, env: dict[str, str], liveness_file: Path) -> Iterator[CheckSpec]:
     settings = host.cluster.datasystem
     logs = host.directories.log_dir
     address = get_worker_address(host.cluster, host.node)
@@ -104,31 +105,49 @@ def _build_checks(host: Host, python: str, env: dict[str, str], liveness_file: P
         "env": {**env, "DATASYSTEM_CLIENT_LOG_DIR": str(logs / "datasystem-probe")},
         "log": str(logs / "datasystem-probe.log"),
     }
-    registry = partial(CheckSpec, period_s=2.0, timeout_s=2.0, failure_threshold=15, gate=True, params=ring)
-    file = {"path": str(liveness_file)}
-    nodes = {get_worker_address(host.cluster, node): node for node in host.cluster.nodes if node != host.node}
-    params = {**client, **ring, "nodes": nodes}
-    peers = CheckSpec(
-        "peers", "worker-peers", 5.0, 20.0, 2, triggers_restart=False, depends_on=("kv",), params=params
+    others = {get_worker_address(host.cluster, node): node for node in host.cluster.nodes if node != host.node}
+    yield build_process_check()
+    yield CheckSpec(
+        "liveness",
+        period_s=0.5,
+        # The age at which the file counts as stale.
+        timeout_s=3.0,
+        failure_threshold=1,
+        confirmed_by=("process", "kv"),
+        # If the file cannot be written, the worker is not to blame.
+        hang_measurement="stale_s",
+        depends_on=("kv",),
+        params={"path": str(liveness_file)},
     )
-    # Since datasystem 0.9 a key may belong to another node's worker, so more of them have to fail.
-    kv_failures = 10 if nodes else 3
-    return (
-        # Its timeout is the age at which the file counts as stale.
-        CheckSpec(
-            "liveness", "worker-liveness", 0.5, 3.0, 1, needs_corroboration=True, depends_on=("kv",), params=file
-        ),
-        # A worker that has not been registered as ready for 30 s is restarted alone. That does not help one that is
-        # missing in the ring: the ring check only observes, and the cache group decides.
-        registry("registration", "worker-registration"),
-        registry("ring", "worker-ring", triggers_restart=False),
+    # A worker that has not been registered as ready for 30 s is restarted alone. That does not help one that is
+    # missing in the ring: the ring check only observes, and the cache group decides.
+    registration = CheckSpec(
+        "registration", period_s=2.0, timeout_s=2.0, failure_threshold=15, gate=True, params=ring
+    )
+    yield registration
+    yield replace(registration, name="ring", triggers_restart=False)
+    yield CheckSpec(
+        "kv",
+        period_s=1.0,
         # On a host without a free core, a healthy worker has missed a timeout of 2 s three times in a row.
-        CheckSpec(
-            "kv", "worker-kv", 1.0, 5.0, kv_failures, gate=True, depends_on=("registration", "ring"), params=client
-        ),
-        CheckSpec("sockets", "worker-sockets", 2.0, 2.0, 2, host_only=True, depends_on=("kv",)),
-        *([peers] if nodes else []),
+        timeout_s=5.0,
+        # Since datasystem 0.9 a key may belong to another node's worker, so more of them have to fail.
+        failure_threshold=10 if others else 3,
+        gate=True,
+        depends_on=("registration", "ring"),
+        params=client,
     )
+    yield CheckSpec("sockets", period_s=2.0, timeout_s=2.0, failure_threshold=2, host_only=True, depends_on=("kv",))
+    if others:
+        yield CheckSpec(
+            "peers",
+            period_s=5.0,
+            timeout_s=20.0,
+            failure_threshold=2,
+            triggers_restart=False,
+            depends_on=("kv",),
+            params={**client, **ring, "nodes": others},
+        )
 
 
 def _list_client_users(host: Host) -> tuple[int, ...]:
@@ -178,43 +197,21 @@ def get_socket_dir(spec: ComponentSpec) -> Path:
     return spec.created_dirs[0]
 
 
-def explain_exit(process_exit: ProcessExit, ready: bool, lines: list[str], logs: Path, pid: int | None) -> Cause:
-    """The cause of an unexpected exit. `lines`: dscli's output. `logs`, `pid`: the worker's log directory and pid."""
-    if not ready:
-        messages = [line.removeprefix("output: ") for line in list_messages(lines)]
+def explain_exit(ended: UnexpectedExit) -> Cause:
+    """Its output is that of dscli."""
+    if not ended.was_ready:
+        messages = [line.removeprefix("output: ") for line in list_messages(ended.lines)]
         rejected = [line for line in messages if _CONFIGURATION_ERRORS.search(line)]
         # The worker's errors first, then dscli's first one: its last one says only that the start has failed.
         errors = [line for line in messages if " | E | " in line]
         errors += [line for line in messages if "FAILED" in line or "rror" in line]
         detail = next(iter((*rejected, *errors, *messages[-1:])), "").rpartition(" |  ")[2].strip()
         reason = Reason.CONFIGURATION if rejected else None
-        return create_exit_cause(process_exit, ready, detail, WORKER_COMPONENT, reason)
+        return create_exit_cause(ended, detail, reason)
     for text in ("need kill local worker", "ready for passive scaling down"):
-        if line := _find_log_line(logs, text, pid):
-            message = f"{process_exit}: it ended itself after the other workers had removed it from the ring"
+        if line := find_log_line(ended.spec, text, ended.pid):
+            message = f"{ended.status}: it ended itself after the other workers had removed it from the ring"
             return Cause(Reason.EXITED, message, line, WORKER_COMPONENT)
     # Without a free core, the worker loses its lease, considers itself failed and exits without a message.
-    stalled = _find_log_line(logs, "Worker was hanged about", pid) if process_exit.signal else ""
-    return create_exit_cause(process_exit, ready, stalled, WORKER_COMPONENT)
-
-
-def find_newest_log(logs: Path) -> Path | None:
-    """The worker's own log file. It writes nothing to stdout."""
-    try:
-        return max(logs.glob("*INFO.log"), key=lambda path: path.stat().st_mtime, default=None)
-    except OSError:
-        return None
-
-
-def _find_log_line(logs: Path, text: str, pid: int | None) -> str:
-    """The last line with this text that the process has written. All instances write to the same file.
-
-    Example: `TIME | I | FILE:LINE | POD | PID:TID | …`.
-    """
-    newest = find_newest_log(logs)
-    lines = read_end(newest, _LOG_TAIL_BYTES).decode("utf-8", "replace").splitlines() if newest is not None else []
-    for line in reversed(lines):
-        fields = line.split("|", 5)
-        if text in line and len(fields) > 5 and fields[4].partition(":")[0].strip() == str(pid):
-            return line.strip()
-    return ""
+    stalled = find_log_line(ended.spec, "Worker was hanged about", ended.pid) if ended.status.signal else ""
+    return create_exit_cause(ended, stalled)

@@ -7,8 +7,7 @@ import platform
 import re
 import signal
 from collections.abc import Iterator
-from functools import partial
-from pathlib import Path
+from dataclasses import replace
 
 from yrnode.config.layout import get_etcd_client_urls, get_etcd_listen_address, get_etcd_peer_urls
 from yrnode.host import environment, proxy_variables
@@ -18,8 +17,9 @@ from yrnode.model.cause import Cause, Reason
 from yrnode.model.layout import ETCD_COMPONENT
 from yrnode.model.lifecycle import Tier
 from yrnode.model.spec import CheckSpec, ComponentSpec, RequiredPort
-from yrnode.process.exit import ProcessExit
 from yrnode.programs.base.exit_causes import create_exit_cause
+from yrnode.programs.base.process_check import build_process_check
+from yrnode.programs.base.program import UnexpectedExit
 from yrnode.store.keys import ClusterKeys
 
 DEFAULT_USER = "yrnode-etcd"
@@ -112,38 +112,38 @@ def build_spec(host: Host) -> ComponentSpec:
 
 def _build_checks(host: Host, peer_urls: dict[str, str], client_url: str, quota: int) -> Iterator[CheckSpec]:
     key = {"key": ClusterKeys(host.cluster.cluster).check_key(host.node)}
-    gate = partial(CheckSpec, gate=True)
+    yield build_process_check(confirmed_by=("read",))
     # A failed read alone may be due to a slow disk, which a restart does not make faster.
-    read = partial(CheckSpec, "read", "etcd-read", 1.0, failure_threshold=10)
+    read = CheckSpec("read", period_s=1.0, timeout_s=1.0, failure_threshold=10, params=key)
     if others := {node: url for node, url in peer_urls.items() if node != host.node}:
         peers = {"peer": peer_urls[host.node], "others": others}
-        yield gate("quorum", "etcd-quorum", 1.0, 3.0, triggers_restart=False, params=peers)
+        yield CheckSpec("quorum", period_s=1.0, timeout_s=3.0, gate=True, triggers_restart=False, params=peers)
         # A member that does not answer for its quorum is asked again, for its own data.
-        yield read(2.0, params={**key, "url": client_url})
-    else:
-        yield read(1.0, params=key)
-    yield gate("write", "etcd-write", 10.0, 2.0, runs_when_ready=False, params=key, gate_period_s=0.1)
-    yield CheckSpec("alarms", "etcd-alarms", 5.0, 5.0, 1, triggers_restart=False, params={"quota": quota})
+        read = replace(read, timeout_s=2.0, params={**key, "url": client_url})
+    yield read
+    yield CheckSpec(
+        "write", period_s=10.0, timeout_s=2.0, gate=True, gate_period_s=0.1, runs_when_ready=False, params=key
+    )
+    yield CheckSpec(
+        "alarms", period_s=5.0, timeout_s=5.0, failure_threshold=1, triggers_restart=False, params={"quota": quota}
+    )
 
 
-def explain_exit(
-    process_exit: ProcessExit, ready: bool, lines: list[str], data_dir: Path | None = None, replicas: int = 1
-) -> Cause:
-    """The cause of an unexpected exit. `lines`: the end of this instance's output."""
-    if error := _find_membership_error(lines):
+def explain_exit(ended: UnexpectedExit) -> Cause:
+    if error := _find_membership_error(ended.lines):
         return Cause(Reason.ETCD_MEMBERSHIP, "is not a member of its etcd cluster", error, ETCD_COMPONENT)
     # The last error of a killed process does not explain its exit.
-    error = "" if process_exit.signal == signal.SIGKILL else _find_last_error(lines)
+    error = "" if ended.status.signal == signal.SIGKILL else _find_last_error(ended.lines)
     reason = None
     if _CONFIGURATION_ERRORS.search(error):
         reason = Reason.CONFIGURATION
     elif _DATA_ERRORS.search(error) and not _ACCESS_ERRORS.search(error):
         effect = "it then copies the data of the other members, and nothing else restarts"
-        if replicas == 1:
+        if ended.spec.replicas == 1:
             effect = "it then starts empty: the workers restart and lose their cached data, ranks keep running"
-        advice = f"restore a copy of {data_dir} or move it away, then run: yrnode restart etcd ({effect})"
+        advice = f"restore a copy of {ended.spec.data_dir} or move it away, then run: yrnode restart etcd ({effect})"
         return Cause(Reason.DATA_CORRUPTED, f"cannot read its damaged data; {advice}", error, ETCD_COMPONENT)
-    return create_exit_cause(process_exit, ready, error, ETCD_COMPONENT, reason)
+    return create_exit_cause(ended, error, reason)
 
 
 def _find_membership_error(lines: list[str]) -> str:

@@ -4,20 +4,35 @@ from __future__ import annotations
 
 from yrnode.config.layout import list_etcd_nodes
 from yrnode.host.host import Host
-from yrnode.model.cause import Cause
 from yrnode.model.spec import ComponentSpec
-from yrnode.programs.base.program import Program, UnexpectedExit
+from yrnode.programs.base.process_check import PROCESS
+from yrnode.programs.base.program import CheckDescription, Program
 from yrnode.programs.etcd import etcd_spec
+from yrnode.programs.etcd.member_checks import EtcdAlarmCheck, EtcdQuorumCheck, EtcdReadCheck, EtcdWriteCheck
 
 
 def _build_specs(host: Host) -> list[ComponentSpec]:
     return [etcd_spec.build_spec(host)] if host.node in list_etcd_nodes(host.cluster) else []
 
 
-def _explain_exit(ended: UnexpectedExit) -> Cause:
-    return etcd_spec.explain_exit(
-        ended.status, ended.was_ready, ended.lines, ended.spec.data_dir, ended.spec.replicas
-    )
-
-
-PROGRAM = Program(kind="etcd", build_specs=_build_specs, explain_exit=_explain_exit)
+CHECKS = (
+    PROCESS,
+    CheckDescription(
+        name="quorum", create=EtcdQuorumCheck, passes_if="with several members: enough of them are available"
+    ),
+    CheckDescription(
+        name="read",
+        create=EtcdReadCheck,
+        passes_if="a linearizable read succeeds. A member that only lacks its quorum does not count as failed",
+    ),
+    CheckDescription(name="write", create=EtcdWriteCheck, passes_if="a value is written and read back"),
+    CheckDescription(
+        name="alarms", create=EtcdAlarmCheck, passes_if="etcd has no alarm, and its database is not nearly full"
+    ),
+)
+PROGRAM = Program(
+    kind="etcd",
+    build_specs=_build_specs,
+    explain_exit=etcd_spec.explain_exit,
+    checks=CHECKS,
+)

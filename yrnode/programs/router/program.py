@@ -2,19 +2,35 @@
 
 from __future__ import annotations
 
+from yrnode.checks.http import HttpCheck
 from yrnode.host.host import Host
-from yrnode.model.cause import Cause
 from yrnode.model.spec import ComponentSpec
-from yrnode.programs.base.program import Program, UnexpectedExit
+from yrnode.programs.base.exit_causes import explain_by_last_message
+from yrnode.programs.base.process_check import PROCESS
+from yrnode.programs.base.program import CheckDescription, Program
 from yrnode.programs.router import router_spec
+from yrnode.programs.router.router_completion import PROBE_TIMEOUT_S, RouterCompletionCheck
+from yrnode.programs.vllm.checks.prompt_timing import schedule_prompts
 
 
 def _build_specs(host: Host) -> list[ComponentSpec]:
     return [router_spec.build_spec(host)] if host.cluster.router and host.cluster.router.node == host.node else []
 
 
-def _explain_exit(ended: UnexpectedExit) -> Cause:
-    return router_spec.explain_exit(ended.status, ended.was_ready, ended.lines)
-
-
-PROGRAM = Program(kind="router", build_specs=_build_specs, explain_exit=_explain_exit)
+CHECKS = (
+    PROCESS,
+    CheckDescription(name="health", create=HttpCheck, passes_if="its health URL responds"),
+    CheckDescription(
+        name="completion",
+        create=RouterCompletionCheck,
+        passes_if="a request through the router gets a valid answer. If not: [the ladder](#the-ladder)",
+        sends_requests=True,
+        configure=lambda check, _: schedule_prompts(check, PROBE_TIMEOUT_S),
+    ),
+)
+PROGRAM = Program(
+    kind="router",
+    build_specs=_build_specs,
+    explain_exit=explain_by_last_message,
+    checks=CHECKS,
+)

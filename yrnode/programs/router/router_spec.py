@@ -6,7 +6,6 @@ import re
 import site
 import sys
 from collections.abc import Iterable
-from dataclasses import replace
 from importlib.machinery import PathFinder
 from pathlib import Path
 from typing import Any
@@ -21,16 +20,13 @@ from yrnode.config.router import Router
 from yrnode.host import environment, proxy_variables
 from yrnode.host.account import build_login_variables, find_account_or_default
 from yrnode.host.host import Host
-from yrnode.model.cause import Cause
 from yrnode.model.errors import UsageError
 from yrnode.model.layout import ROUTER
 from yrnode.model.lifecycle import Tier
 from yrnode.model.routing import Role
 from yrnode.model.spec import CheckSpec, ComponentSpec, RequiredPort
-from yrnode.process.exit import ProcessExit
 from yrnode.process.paths import read_text
-from yrnode.programs.base.exit_causes import create_exit_cause, list_messages
-from yrnode.programs.check_settings import ROUTER_TEST_PERIOD_S, switch_off
+from yrnode.programs.base.process_check import build_process_check
 from yrnode.programs.router.ascend_proxy import AscendProxy, ReplicaAscendProxy
 from yrnode.programs.router.router_api import RouterClient
 from yrnode.programs.router.vllm_router import VllmRouter
@@ -108,12 +104,20 @@ def build_spec(host: Host) -> ComponentSpec:
 
 
 def _build_checks(host: Host, router: Router, url: str) -> tuple[CheckSpec, ...]:
-    health = CheckSpec("health", "http", 2.0, 5.0, gate=True, params={"url": url + get_router_health(router)})
-    target = get_completion_target(host, url)
-    completion = CheckSpec("completion", "completion", ROUTER_TEST_PERIOD_S, 4.0, 2, params=target)
-    completion = replace(completion, needs_corroboration=True, depends_on=("health",))
-    hazard = find_prompt_hazard(host.cluster)
-    return health, switch_off(completion, hazard) if hazard else completion
+    health = CheckSpec(
+        "health", period_s=2.0, timeout_s=5.0, gate=True, params={"url": url + get_router_health(router)}
+    )
+    completion = CheckSpec(
+        "completion",
+        period_s=rank_spec.ROUTER_TEST_PERIOD_S,
+        timeout_s=4.0,
+        failure_threshold=2,
+        is_signal=True,
+        depends_on=("health",),
+        off_reason=find_prompt_hazard(host.cluster) or None,
+        params=get_completion_target(host, url),
+    )
+    return build_process_check(confirmed_by=("health",)), health, completion
 
 
 def find_prompt_hazard(cluster: Cluster) -> str:
@@ -194,8 +198,3 @@ def get_completion_target(host: Host, url: str) -> dict[str, Any]:
     group = next(filter(None, groups), next(iter(cluster.groups)))
     model, key = rank_spec.get_request_settings(host, cluster.groups[group])
     return {"url": url, "model": model, "key": key, "is_encoder": rank_spec.is_encoder_group(cluster.groups[group])}
-
-
-def explain_exit(process_exit: ProcessExit, ready: bool, lines: list[str]) -> Cause:
-    """The cause of an unexpected exit."""
-    return create_exit_cause(process_exit, ready, (list_messages(lines) or [""])[-1], NAME)

@@ -2,19 +2,15 @@
 
 from __future__ import annotations
 
-from yrnode.host.host import Host
-from yrnode.model.cause import Cause
-from yrnode.model.spec import ComponentSpec
-from yrnode.programs.base.program import Program, UnexpectedExit
+from yrnode.programs.base.program import Program
+from yrnode.programs.datasystem.worker_logs import list_client_logs
+from yrnode.programs.vllm.checks.descriptions import CHECKS
 from yrnode.programs.vllm.spec import rank_spec
 
-
-def _build_specs(host: Host) -> list[ComponentSpec]:
-    return rank_spec.build_rank_specs(host)
-
-
-def _explain_exit(ended: UnexpectedExit) -> Cause:
-    return rank_spec.explain_exit(ended.status, ended.was_ready, ended.lines, ended.spec.name)
-
-
-PROGRAM = Program(kind="rank", build_specs=_build_specs, explain_exit=_explain_exit)
+PROGRAM = Program(
+    kind="rank",
+    build_specs=rank_spec.build_rank_specs,
+    explain_exit=rank_spec.explain_exit,
+    checks=CHECKS,
+    list_client_logs=list_client_logs,
+)

@@ -42,6 +42,10 @@ class PerEngineCheck(Check):
             await check.close()
 
 
+def create_for_each_engine(check_class: type[Check], spec: CheckSpec, context: CheckContext) -> Check:
+    return PerEngineCheck(spec, context, check_class) if spec.params.get("ranks") else check_class(spec, context)
+
+
 def select_worst_result(
     ranks: Sequence[int], results: Sequence[CheckResult], weights: Sequence[tuple[float, ...]]
 ) -> CheckResult:

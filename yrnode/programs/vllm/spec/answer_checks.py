@@ -4,14 +4,13 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Iterator, Mapping
-from functools import partial
+from dataclasses import replace
 from typing import Any
 
 from yrnode.config import layout
 from yrnode.config.cluster import Cluster
 from yrnode.config.kv_connectors import KV_TRANSFER_KEY
-from yrnode.model.spec import SWITCHED_OFF, CheckSpec, ComponentSpec
-from yrnode.programs.check_settings import switch_off
+from yrnode.model.spec import CheckSpec, ComponentSpec
 
 MIN_PERIOD_S = 30.0
 TIMEOUT_S = 30.0
@@ -43,15 +42,16 @@ def build_answer_checks(
         "command": hashlib.sha256(repr(spec.argv).encode()).hexdigest()[:12],
         "replicas": tuple(other for other in replicas if other != name and name in replicas),
     }
-    # In lockstep each probe delays all ranks, so a large group gets one a second.
-    report = partial(CheckSpec, period_s=max(MIN_PERIOD_S, size), timeout_s=TIMEOUT_S, failure_threshold=1)
-    report = partial(report, triggers_restart=False, depends_on=("canary",))
-    can_be_tested = canary.kind != SWITCHED_OFF and not params.get("is_encoder")
-    for check in (
-        report("answers", "answers", needs_corroboration=True, params=params | answers),
-        report("speed", "speed", params=params | speed),
-        report("template", "chat-template", params=params | {"ranks": ()}),
-    ):
-        yield (
-            check if can_be_tested else switch_off(check, canary.params.get("reason", "an encoder gives no answers"))
-        )
+    report = CheckSpec(
+        "answers",
+        # In lockstep each probe delays all ranks, so a large group gets one a second.
+        period_s=max(MIN_PERIOD_S, size),
+        timeout_s=TIMEOUT_S,
+        failure_threshold=1,
+        triggers_restart=False,
+        depends_on=("canary",),
+        off_reason=canary.off_reason or ("an encoder gives no answers" if params["is_encoder"] else None),
+    )
+    yield replace(report, is_signal=True, params=params | answers)
+    yield replace(report, name="speed", params=params | speed)
+    yield replace(report, name="template", params=params | {"ranks": ()})

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from functools import partial
@@ -9,7 +10,7 @@ from typing import Any
 
 from yrnode.config import layout
 from yrnode.config.arguments import format_arguments, merge_node_args, merge_node_env
-from yrnode.config.cluster import Cluster
+from yrnode.config.cluster import CheckSettings, Cluster
 from yrnode.config.fields import to_json
 from yrnode.config.first_defaults import FIRST_MODULE_PATH
 from yrnode.config.group import Group
@@ -25,9 +26,9 @@ from yrnode.model.versions import COMMAND_CHANGES, SECOND_VERSION
 from yrnode.model.weights import WeightSource
 from yrnode.policy.ranks.error_causes import classify_rank_error
 from yrnode.policy.ranks.kv_connectors import has_store, uses_external_cache
-from yrnode.process.exit import ProcessExit
 from yrnode.programs.base.exit_causes import create_exit_cause
-from yrnode.programs.check_settings import get_router_test_period_s, switch_off
+from yrnode.programs.base.process_check import build_process_check
+from yrnode.programs.base.program import UnexpectedExit
 from yrnode.programs.vllm.client.completion import LONG_PROMPT_WORDS, ModelServer, create_server
 from yrnode.programs.vllm.client.handshake import NO_HANDSHAKE
 from yrnode.programs.vllm.client.verification import RankTarget
@@ -51,6 +52,8 @@ DEFAULT_SEATS = 128
 # Between them, an idle group gets one canary a second.
 MIN_CANARY_PERIOD_S = 5.0
 MAX_CANARY_PERIOD_S = 30.0
+ROUTER_TEST_PERIOD_S = 8.0
+"""A rank must not take the test requests of the router's node for those of clients."""
 
 
 def build_rank_specs(host: Host) -> list[ComponentSpec]:
@@ -208,39 +211,60 @@ def _build_checks(
     load["kv_targets"] = decode_ranks.list_decode_groups(host.cluster, server.group)
     # Each request to a prefill rank has a single token, as the router's test has.
     if server.group in layout.list_router_groups(host.cluster) and not load["kv_targets"]:
-        load["router_period_s"] = get_router_test_period_s(host.cluster)
+        load["router_period_s"] = _get_router_test_period_s(host.cluster)
     load["seats"] = _get_seats(args, spec.env)
     load["abort_timeout_s"] = _get_number(spec.env, "VLLM_MOONCAKE_ABORT_REQUEST_TIMEOUT", 0) or ABORT_TIMEOUT_S
     # All ranks of a group wait for the slowest one, which may run on another node.
     size = layout.get_data_parallel_size(group)
     alone = size == 1 or set(layout.list_group_nodes(group)) == {host.node}
     # None of these signals is reliable alone. `policy.ranks.delivery` combines them.
-    signal = partial(CheckSpec, failure_threshold=1, needs_corroboration=True)
-    test = partial(CheckSpec, period_s=30.0, timeout_s=10.0, failure_threshold=2, gate=True, needs_corroboration=True)
+    signal = partial(CheckSpec, failure_threshold=1, is_signal=True)
+    test = partial(CheckSpec, period_s=30.0, timeout_s=10.0, failure_threshold=2, gate=True, is_signal=True)
     log = {"log_file": str(spec.log_file)}
-    yield signal("processes", "engine-processes", 0.5, 1.0, needs_corroboration=False, host_only=True, params=log)
+    yield build_process_check(confirmed_by=("health",))
+    yield CheckSpec("processes", period_s=0.5, timeout_s=1.0, failure_threshold=1, host_only=True, params=log)
     health = {"url": f"{url}/health"}
-    yield signal("health", "http", 5.0, 5.0, failure_threshold=3, gate=True, runs_when_ready=is_head, params=health)
-    yield signal("engine", "engine-cpu", 1.0, 1.0, host_only=True, params={"alone": alone, **by_rank})
+    yield signal(
+        "health", period_s=5.0, timeout_s=5.0, failure_threshold=3, gate=True, runs_when_ready=is_head, params=health
+    )
+    yield signal("engine", period_s=1.0, timeout_s=1.0, host_only=True, params={"alone": alone, **by_rank})
     if is_head:
-        yield signal("progress", "engine-progress", 2.0, 5.0, depends_on=("health",), params=load)
-        generate = signal("generate", "health-generate", 30.0, 25.0, failure_threshold=2, params={"url": url})
-        yield replace(generate, depends_on=("canary",))
+        yield signal("progress", period_s=2.0, timeout_s=5.0, depends_on=("health",), params=load)
+        yield signal(
+            "generate",
+            period_s=30.0,
+            timeout_s=25.0,
+            failure_threshold=2,
+            depends_on=("canary",),
+            params={"url": url},
+        )
     if "enable-sleep-mode" in args or spec.env.get("VLLM_SERVER_DEV_MODE", "0") != "0":
         sleep = {"url": url, "group": server.group, **by_rank}
-        yield CheckSpec("sleep", "sleep", 1.0, 5.0, triggers_restart=False, depends_on=("health",), params=sleep)
-    canary = test("canary", "decode-canary" if is_decode else "canary", depends_on=("health",), params=prompts)
-    canary = replace(canary, period_s=min(max(MIN_CANARY_PERIOD_S, size), MAX_CANARY_PERIOD_S))
+        yield CheckSpec(
+            "sleep", period_s=1.0, timeout_s=5.0, triggers_restart=False, depends_on=("health",), params=sleep
+        )
     can_be_tested = not is_decode or decode_ranks.find_handshake_group(host.cluster, server.group)
-    canary = canary if can_be_tested else switch_off(canary, NO_HANDSHAKE)
+    canary = test(
+        "canary",
+        period_s=min(max(MIN_CANARY_PERIOD_S, size), MAX_CANARY_PERIOD_S),
+        depends_on=("health",),
+        off_reason=None if can_be_tested else NO_HANDSHAKE,
+        params=prompts,
+    )
     yield canary
     if is_head and spec.uses_external_cache:
         # A canary is too short to retrieve anything from the external cache. Each word is at least one token.
         params = {**prompts, "words": max(LONG_PROMPT_WORDS, 3 * _get_number(args, "block-size", 0))}
-        cache = test("cache", "cache-retrieval", depends_on=("canary",), gate_period_s=0.1, params=params)
-        yield switch_off(cache, "a decode rank must not get a prompt") if is_decode else cache
+        off_reason = "a decode rank must not get a prompt" if is_decode else None
+        yield test("cache", gate_period_s=0.1, depends_on=("canary",), off_reason=off_reason, params=params)
     if is_head:
         yield from build_answer_checks(host.cluster, spec, args, canary, _get_number(args, "block-size", 0))
+
+
+def _get_router_test_period_s(cluster: Cluster) -> float:
+    """Infinite if the test is switched off."""
+    settings = cluster.checks.get("router.completion") or CheckSettings()
+    return math.inf if settings.mode == "off" else settings.period or ROUTER_TEST_PERIOD_S
 
 
 def _get_seats(args: Mapping[str, Any], env: Mapping[str, str]) -> int:
@@ -320,11 +344,10 @@ def _get_number(args: Mapping[str, Any], name: str, default: int) -> int:
         return default
 
 
-def explain_exit(process_exit: ProcessExit, ready: bool, lines: list[str], name: str) -> Cause:
-    """The cause of an unexpected exit."""
-    cause = create_exit_cause(process_exit, ready, find_root_cause(lines, process_exit), name)
-    if process_exit.code == 2 and not ready:
+def explain_exit(ended: UnexpectedExit) -> Cause:
+    cause = create_exit_cause(ended, find_root_cause(ended.lines, ended.status))
+    if ended.status.code == 2 and not ended.was_ready:
         return replace(cause, reason=Reason.CONFIGURATION, message="rejected its command line (exit code 2)")
-    if process_exit.code == 0 and ready:
+    if ended.status.code == 0 and ended.was_ready:
         cause = replace(cause, message="exited with code 0, as vLLM does after its engine has failed")
     return classify_rank_error(cause)

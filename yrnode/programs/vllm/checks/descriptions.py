@@ -1,0 +1,126 @@
+"""All checks of a rank. `spec/rank_spec.py` has their values."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from functools import partial
+
+from yrnode.checks.check_context import Check, CheckContext
+from yrnode.checks.http import HttpCheck
+from yrnode.config.cluster import CheckSettings
+from yrnode.model.spec import CheckSpec
+from yrnode.programs.base.process_check import PROCESS
+from yrnode.programs.base.program import CheckDescription
+from yrnode.programs.vllm.checks.answer_requests import STEP_TIMEOUT_FACTOR
+from yrnode.programs.vllm.checks.answers import AnswersCheck
+from yrnode.programs.vllm.checks.cache_retrieval import (
+    FIRST_PROMPT_TIMEOUT_S,
+    MAX_TIMEOUT_FACTOR,
+    CacheRetrievalCheck,
+)
+from yrnode.programs.vllm.checks.canary import FIRST_CANARY_TIMEOUT_S, CanaryCheck
+from yrnode.programs.vllm.checks.chat_template import ChatTemplateCheck
+from yrnode.programs.vllm.checks.decode_canary import DecodeCanaryCheck
+from yrnode.programs.vllm.checks.engine import EngineCheck
+from yrnode.programs.vllm.checks.engine_processes import EngineProcessesCheck
+from yrnode.programs.vllm.checks.engine_progress import EngineProgressCheck
+from yrnode.programs.vllm.checks.health_generate import HealthGenerateCheck
+from yrnode.programs.vllm.checks.per_engine import create_for_each_engine
+from yrnode.programs.vllm.checks.prompt_timing import schedule_prompts
+from yrnode.programs.vllm.checks.sleep import SleepCheck
+from yrnode.programs.vllm.checks.speed import HURRY_FACTOR, SpeedCheck
+from yrnode.programs.vllm.client import handshake
+
+
+def _create_canary(spec: CheckSpec, context: CheckContext) -> Check:
+    return create_for_each_engine(DecodeCanaryCheck if spec.params.get("is_decode") else CanaryCheck, spec, context)
+
+
+def _configure_canary(check: CheckSpec, _: CheckSettings) -> CheckSpec:
+    longest_s = max(check.timeout_s, FIRST_CANARY_TIMEOUT_S)
+    if check.params["is_decode"]:
+        longest_s = handshake.ATTEMPTS * (check.timeout_s + longest_s)
+    return schedule_prompts(check, longest_s)
+
+
+def _configure_cache(check: CheckSpec, _: CheckSettings) -> CheckSpec:
+    if check.off_reason is not None:
+        return check
+    # The first or a late long prompt, and a short one after it.
+    return schedule_prompts(check, FIRST_PROMPT_TIMEOUT_S + (MAX_TIMEOUT_FACTOR + 2) * check.timeout_s)
+
+
+def _configure_answers(check: CheckSpec, settings: CheckSettings) -> CheckSpec:
+    """It only reports, unless the cluster file says that it acts."""
+    acts = "mode" in settings.model_fields_set and settings.mode == "act"
+    return schedule_prompts(replace(check, triggers_restart=acts), STEP_TIMEOUT_FACTOR * check.timeout_s)
+
+
+def _configure_without_urgency(check: CheckSpec, _: CheckSettings) -> CheckSpec:
+    scheduled = schedule_prompts(check, STEP_TIMEOUT_FACTOR * check.timeout_s)
+    return replace(scheduled, period_s=check.period_s / HURRY_FACTOR)
+
+
+# A rank that must get no canary must get no other prompt either.
+_describe_prompts = partial(CheckDescription, sends_requests=True, off_with="canary")
+
+CHECKS = (
+    PROCESS,
+    CheckDescription(
+        name="processes", create=EngineProcessesCheck, passes_if="none of its engine processes has exited"
+    ),
+    CheckDescription(name="health", create=HttpCheck, passes_if="`/health` responds"),
+    CheckDescription(
+        name="engine", create=EngineCheck, passes_if="its engine processes are not stopped, and use CPU"
+    ),
+    CheckDescription(
+        name="progress",
+        create=EngineProgressCheck,
+        passes_if="while it has requests, the engine works, and those of clients are neither stuck nor failing",
+        has_stall_timeout=True,
+    ),
+    CheckDescription(
+        name="generate",
+        create=HealthGenerateCheck,
+        passes_if="`/health_generate` responds, or does not exist (before vLLM 0.35)",
+        sends_requests=True,
+    ),
+    CheckDescription(
+        name="sleep",
+        create=SleepCheck,
+        passes_if="always. With sleep mode or `VLLM_SERVER_DEV_MODE`, it finds out whether the rank is asleep",
+    ),
+    CheckDescription(
+        name="canary",
+        create=_create_canary,
+        passes_if="the smallest request of its [kind](test-requests.md#kinds-of-server) is answered, within 30 s the first time",
+        sends_requests=True,
+        # A frozen engine is still restarted if its requests do not move.
+        acts_when_off=True,
+        configure=_configure_canary,
+    ),
+    _describe_prompts(
+        name="cache",
+        create=partial(create_for_each_engine, CacheRetrievalCheck),
+        passes_if="with an external cache: a long prompt that another rank has stored is answered",
+        configure=_configure_cache,
+    ),
+    _describe_prompts(
+        name="answers",
+        create=partial(create_for_each_engine, AnswersCheck),
+        passes_if="[probes](answers.md) that the model has passed before get right answers",
+        configure=_configure_answers,
+    ),
+    _describe_prompts(
+        name="speed",
+        create=partial(create_for_each_engine, SpeedCheck),
+        passes_if="a test request is not [several times slower](answers.md#slow-answers) than usual",
+        configure=_configure_without_urgency,
+    ),
+    _describe_prompts(
+        name="template",
+        create=ChatTemplateCheck,
+        passes_if="after a rollout, a chat has the same tokens as with the good revision",
+        configure=_configure_without_urgency,
+    ),
+)
