@@ -296,7 +296,7 @@ def test_the_phase_that_a_node_publishes(ranks: list[Any], state: GroupState, ex
     if ranks[1].state is not S.STOPPED:
         found = decide(replace(group, record_read_at=100.0 - PROGRESS_DELAY_S), {}, *ranks)
         assert found is not None
-        assert (found.operation, found.phase_report) == (G.PUBLISH_PHASE, PhaseReport(4, expected))
+        assert (found.operation, found.report) == (G.PUBLISH_PHASE, PhaseReport(4, expected))
         # No node waits for these two, so they are published only if they last.
         assert (decide(group, {}, *ranks) is None) == (expected in (P.STOPPING, P.STARTING))
 
