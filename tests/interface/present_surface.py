@@ -21,6 +21,7 @@ from yrnode.deprecated import names, reload
 from yrnode.deprecated.commands import HIDDEN_COMMANDS, parse_arguments
 from yrnode.deprecated.json_keys import add_deprecated_keys, translate_request
 from yrnode.model.event import EventType
+from yrnode.programs.health_checks import list_checks
 
 PRESENT = SURFACES / f"{__version__}.txt"
 
@@ -94,6 +95,6 @@ def _is_state(path, item):
 
 def _describe_file():
     yield from describe_file_schema(Cluster.model_json_schema())
-    yield from (f"check {kind}.{name}" for kind, checks in CHECKS_BY_KIND.items() for name in checks)
+    yield from (f"check {key}" for key in list_checks())
     for section, key in names.FILE_KEYS:
         yield f"check {key}" if section == "checks" else f"file {section}.{key}"

@@ -93,7 +93,8 @@ CHECKS = (
     CheckDescription(
         name="canary",
         create=_create_canary,
-        passes_if="the smallest request of its [kind](test-requests.md#kinds-of-server) is answered, within 30 s the first time",
+        passes_if="the smallest request of its [kind](test-requests.md#kinds-of-server) is answered, "
+        "within 30 s the first time",
         sends_requests=True,
         # A frozen engine is still restarted if its requests do not move.
         acts_when_off=True,
