@@ -9,7 +9,7 @@ from pathlib import Path
 from tests.support.node_state import create_node_state
 from yrnode.api.status import build_status
 from yrnode.explain.incidents.fault_reports import MAX_REPORTS, MAX_TEXT_LENGTH
-from yrnode.explain.incidents.node_health import MAX_PUBLISHED_PROBLEMS, build_health
+from yrnode.explain.incidents.node_health import build_health
 from yrnode.explain.incidents.open_incidents import list_open_incidents
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.check_result import CheckHistory, ok
@@ -25,6 +25,7 @@ from yrnode.model.spec import CheckSpec, ComponentSpec
 from yrnode.node.state import NodeState
 from yrnode.policy.components import phase
 from yrnode.policy.plan import decide_actions, get_next_deadline
+from yrnode.policy.published_health import MAX_PUBLISHED_PROBLEMS
 from yrnode.policy.routing import backends
 from yrnode.store import cluster, codec
 from yrnode.store.keys import ClusterKeys

@@ -119,7 +119,9 @@ def test_a_dead_rank_under_a_pause_needs_action() -> None:
     assert get_status(s)["problems"][0]["advice"]["commands"] == ["yrnode resume serve"]
 
 
-@pytest.mark.parametrize(("check", "kind"), [("log_dir", R.DISK_FULL), ("logs", R.CHECK_WARNING)])
+@pytest.mark.parametrize(
+    ("check", "kind"), [("log_dir", R.DISK_FULL), ("logs", R.CHECK_WARNING), ("any other", R.CHECK_WARNING)]
+)
 def test_a_failing_check_of_the_host_is_a_problem(check: str, kind: Reason) -> None:
     assert [problem["kind"] for problem in get_status(cluster(node_checks={check: FAILING}))["problems"]] == [kind]
 

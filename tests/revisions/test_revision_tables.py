@@ -11,7 +11,6 @@ import pytest
 from tests.revisions.two_revisions import Edits, TwoRevisions, load
 from yrnode.config.diff import diff_clusters
 from yrnode.config.fixed_keys import list_fixed_changes, merge_current_keys
-from yrnode.explain.incidents.node_health import may_wait_for_next_write
 from yrnode.model.action import (
     PublishRequest,
     WriteRecords,
@@ -28,6 +27,7 @@ from yrnode.node.operator.operator_requests import apply_request
 from yrnode.node.operator.rollout import RolloutStep, request_rollout
 from yrnode.node.revisions.installation import add_group
 from yrnode.policy.plan import decide_actions
+from yrnode.policy.published_health import may_wait_for_next_write
 from yrnode.policy.revisions.effects import describe_effects
 from yrnode.policy.revisions.report import RolloutProgress, build_revision_report, list_target_statuses
 from yrnode.programs.known_secrets import find_secret_comment, find_secret_key

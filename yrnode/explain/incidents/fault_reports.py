@@ -11,13 +11,12 @@ from yrnode.model.incident import FaultReport
 from yrnode.model.known_errors import is_victim
 from yrnode.model.lifecycle import IN_SERVICE, RUNNING, ComponentState
 from yrnode.model.limits import DAY_S
-from yrnode.model.redaction import shorten_text
 from yrnode.model.snapshot import ComponentView, Connection, GroupView, NodeAbsence, Snapshot
 from yrnode.policy.cluster.cluster_sync import LEASE_TTL_S
+from yrnode.policy.published_health import prepare_cause
 from yrnode.policy.ranks.error_causes import classify_rank_error
 
 MAX_REPORTS = 4
-MAX_TEXT_LENGTH = 300
 UNKNOWN_TIME_S = DAY_S
 """The uncertainty of a fault that happened while yrnode did not run."""
 SIGKILL = 9
@@ -105,13 +104,6 @@ def add_logged_error(rank: ComponentView, text: str, snapshot: Snapshot) -> Faul
     cause = prepare_cause(replace(logged, is_symptom=is_victim(logged.error)), rank.name, snapshot)
     # The error may be much older than its first effect.
     return FaultReport(cause, fault.at if fault else snapshot.to_node_time(rank.since), UNKNOWN_TIME_S)
-
-
-def prepare_cause(cause: Cause, component: str, snapshot: Snapshot) -> Cause:
-    """Return a redacted cause of this node as other nodes need it: with its place, and short."""
-    message, detail = (shorten_text(text, MAX_TEXT_LENGTH) for text in (cause.message, cause.detail))
-    component = cause.component if cause.culprit else component
-    return replace(cause, message=message, detail=detail, component=component, node=snapshot.node_name)
 
 
 def create_absence_report(node: str, absence: NodeAbsence, snapshot: Snapshot) -> FaultReport:

@@ -5,7 +5,6 @@ from __future__ import annotations
 from dataclasses import replace
 
 from yrnode.explain.incidents import culprit
-from yrnode.explain.incidents.service import find_service_failure
 from yrnode.model.action import (
     WriteRecords,
 )
@@ -17,6 +16,7 @@ from yrnode.model.limits import DAY_S
 from yrnode.model.snapshot import GroupView, Snapshot
 from yrnode.policy.cluster.cluster_sync import LEASE_TTL_S
 from yrnode.policy.cluster.writes import write_records
+from yrnode.policy.routing import route
 
 ROUTING_TIMEOUT_S = 10.0
 """A group that has been ready for this long has recovered. If the router lacks it, that is another problem."""
@@ -91,7 +91,7 @@ def _has_recovered(group: GroupView, snapshot: Snapshot) -> bool:
     if group.ready_since is None:
         return False
     router = snapshot.cluster.nodes.get(snapshot.router_layout.node)
-    if router and group.name in snapshot.router_layout.groups and find_service_failure(router.health.problems):
+    if group.name in snapshot.router_layout.groups and route.has_failed(snapshot):
         return False
     is_routed = router is not None and group.name in (router.health.routed_groups or ())
     is_late = snapshot.now - group.ready_since >= ROUTING_TIMEOUT_S

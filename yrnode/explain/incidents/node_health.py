@@ -1,54 +1,33 @@
-"""Determine what this node publishes about itself: incidents of single components, problems, and routed groups."""
+"""Add to the health of this node what is only shown: incidents of single components, and problems of the host."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import replace
 
-from yrnode.explain.incidents.fault_reports import prepare_cause
 from yrnode.explain.incidents.low_resources import explain_low_resource, list_present_uses
-from yrnode.model.cause import HOST_PROBLEMS, Cause, Reason
-from yrnode.model.check_result import CheckName, CheckStatus
-from yrnode.model.incident import ComponentIncident, NodeHealth, NodeTime, Problem
-from yrnode.model.layout import ROUTER
-from yrnode.model.lifecycle import IN_SERVICE, RUNNING, ComponentState
-from yrnode.model.routing import RouterStatus
-from yrnode.model.snapshot import ComponentView, Snapshot
-from yrnode.policy.cluster import operator_requests
-from yrnode.policy.components import etcd_member
-from yrnode.policy.components.component import describe_start_blockers, find_health_problem, is_dependency
-from yrnode.policy.components.start_blockers import find_revision_blocker
-from yrnode.policy.ranks import wrong_answers
-from yrnode.policy.ranks.engine_recovery import find_engine_fault
-from yrnode.policy.ranks.excuses import is_explained_by_recovery
-from yrnode.policy.revisions.report import build_revision_report
-from yrnode.policy.routing import ladder
-from yrnode.policy.routing.route import find_route
+from yrnode.model.cause import Cause, Reason
+from yrnode.model.incident import ComponentIncident, NodeHealth, Problem
+from yrnode.model.lifecycle import ComponentState
+from yrnode.model.snapshot import Snapshot
+from yrnode.policy import published_health
+from yrnode.policy.published_health import create_problem, list_blocked_names, sort_problems
 
-MAX_PUBLISHED_PROBLEMS = 5
-BLOCKED_AFTER_S = 2.0
-"""A clean-up usually takes less than a second."""
-REVISION_BLOCKED_AFTER_S = 10.0
-REPEATED_FAILURES = 3
-FIRST_TEST_S = 10.0
-"""A new router counts as starting until its first test has a result, but for this long at most."""
-PERMANENT_REASONS = (Reason.CONFIGURATION, Reason.DATA_CORRUPTED)
-PEERS_CHECK: CheckName = "peers"
 LOGS_CHECK = "logs"
+_DIRECTORY_CHECKS = ("state_dir", "run_dir", "log_dir", "etcd.data_dir")
 _IDENTITY_CHECKS = ("address", "name")
 
 
-def build_health(snapshot: Snapshot) -> NodeHealth:
-    """The most serious problems are first."""
-    problems = [*_find_host_problems(snapshot)]
-    for component in snapshot.components.values():
-        problem = _find_component_problem(component, snapshot) or _find_wrong_answers(component, snapshot)
-        problems += [problem] if problem else _find_warnings(component, snapshot)
-    problems += [*_find_postponed_checks(snapshot), *_find_waiting_engines(snapshot), *_find_low_resources(snapshot)]
-    problems += _find_failed_service(snapshot)
-    problems.sort(key=lambda problem: (not problem.interrupts, not problem.blocks))
+def add_details(health: NodeHealth, snapshot: Snapshot) -> NodeHealth:
+    problems = [*_find_host_problems(snapshot), *health.problems]
+    problems += _find_postponed_checks(snapshot)
+    problems += _find_low_resources(snapshot)
     incidents = tuple(ComponentIncident(*item) for item in snapshot.component_incidents.items())
-    return NodeHealth(incidents, tuple(problems), _list_routed_groups(snapshot), build_revision_report(snapshot))
+    return replace(health, incidents=incidents, problems=sort_problems(problems))
+
+
+def build_health(snapshot: Snapshot) -> NodeHealth:
+    return add_details(published_health.build_health(snapshot), snapshot)
 
 
 def collect_health(snapshot: Snapshot) -> dict[str, NodeHealth]:
@@ -57,41 +36,11 @@ def collect_health(snapshot: Snapshot) -> dict[str, NodeHealth]:
     return {name: node.health for name, node in nodes.items()} | {snapshot.node_name: build_health(snapshot)}
 
 
-def get_outline(health: NodeHealth) -> object:
-    """Return all but the texts of the problems, which may change with every check."""
-    problems = [(p.cause.reason, p.cause.component, p.blocks, p.interrupts) for p in health.problems]
-    return health.incidents, health.routed_groups, health.revisions, problems
-
-
-def may_wait_for_next_write(published: NodeHealth, health: NodeHealth) -> bool:
-    """Whether the only change is a new revision without findings. The node reports that in a key that is not
-    watched: otherwise each node would read an update from every other one after an `apply`."""
-    old = published.revisions
-    new = health.revisions
-    if not old.current or (old.check != new.check and (old.check.has_findings or new.check.has_findings)):
-        return False
-    return replace(health, revisions=replace(new, current=old.current, check=old.check)) == published
-
-
-def explain_giving_up(cause: Cause) -> Cause:
-    """Return the cause of a failed component or group, with a kind whose advice is not to wait."""
-    return cause if cause.reason in PERMANENT_REASONS else replace(cause, reason=Reason.RESTART_LIMIT)
-
-
-def _create_problem(cause: Cause, component: str, since: float, snapshot: Snapshot, *blocks: str) -> Problem:
-    return Problem(prepare_cause(cause, component, snapshot), snapshot.to_node_time(since), blocks)
-
-
-def _list_targets(*components: ComponentView) -> list[str]:
-    names = (name for c in components for name in (c.restart_target, c.spec.cache_group) if name)
-    return list(dict.fromkeys(names))
-
-
 def _find_host_problems(snapshot: Snapshot) -> Iterator[Problem]:
     for name, history in snapshot.node_checks.items():
         if not history.failing:
             continue
-        reason = Reason.CHECK_WARNING if name == LOGS_CHECK else Reason.DISK_FULL
+        reason = Reason.DISK_FULL if name in _DIRECTORY_CHECKS else Reason.CHECK_WARNING
         blocked = tuple[str, ...]()
         since = history.failing_since
         if (outage := snapshot.mount_outages.get(name)) and outage.ended_at is None:
@@ -101,98 +50,17 @@ def _find_host_problems(snapshot: Snapshot) -> Iterator[Problem]:
         elif name in _IDENTITY_CHECKS:
             reason = Reason.NODE_CONFLICT
             blocked = tuple(snapshot.components)
-        targets = _list_targets(*(c for c in snapshot.components.values() if c.name in blocked))
-        yield _create_problem(Cause(reason, history.last_result.detail), "", since, snapshot, *targets)
+        targets = list_blocked_names(*(c for c in snapshot.components.values() if c.name in blocked))
+        yield create_problem(Cause(reason, history.last_result.detail), "", since, snapshot, *targets)
     for name, task in snapshot.failed_tasks.items():
         cause = Cause(Reason.INTERNAL_ERROR, f"task {name!r} of yrnode failed", task.error)
-        yield _create_problem(cause, "", task.at, snapshot)
+        yield create_problem(cause, "", task.at, snapshot)
 
 
 def _find_low_resources(snapshot: Snapshot) -> Iterator[Problem]:
     for use in list_present_uses(snapshot):
         if use.low_since is not None:
-            yield _create_problem(explain_low_resource(use), use.component, use.low_since, snapshot)
-
-
-def _find_component_problem(component: ComponentView, snapshot: Snapshot) -> Problem | None:
-    if blocker := _find_blocker(component, snapshot):
-        is_needed = not etcd_member.has_working_replicas(component, snapshot)
-        is_needed = is_needed and not snapshot.router_layout.can_start_without(component.spec.group)
-        higher = snapshot.list_higher_components(component.tier) if is_needed else ()
-        targets = _list_targets(component, *(other for other in higher if is_dependency(component, other)))
-        return _create_problem(blocker, component.name, component.since, snapshot, *targets)
-    is_unhealthy = component.state is ComponentState.UNHEALTHY
-    cause = (find_health_problem(component, snapshot) or component.cause) if is_unhealthy else None
-    if component.exit_cause and component.state in RUNNING:
-        cause = component.exit_cause if operator_requests.is_component_paused(component, snapshot) else cause
-    if cause is None:
-        return None
-    problem = _create_problem(cause, component.name, component.exited_at or component.since, snapshot)
-    return replace(problem, interrupts=component.spec.group or "")
-
-
-def _find_blocker(component: ComponentView, snapshot: Snapshot) -> Cause | None:
-    """Return why the component does not become ready by itself."""
-    state = component.state
-    cause = component.cause
-    if cause is not None and snapshot.now - component.since >= BLOCKED_AFTER_S:
-        is_cleaning = state is ComponentState.CLEANING and not component.cleanup_done
-        if is_cleaning and cause.reason in (*HOST_PROBLEMS, Reason.ETCD_MEMBERSHIP):
-            return cause
-        if state is ComponentState.STOPPING and cause.reason is Reason.LEFTOVERS:
-            return cause
-    is_waiting = state is ComponentState.STOPPED and snapshot.now - component.since >= REVISION_BLOCKED_AFTER_S
-    if is_waiting and (blocker := find_revision_blocker(component, snapshot)) in describe_start_blockers(
-        component, snapshot
-    ):
-        return Cause(Reason.REVISION_BLOCKED, f"waits for {blocker}")
-    if component.spec.group is not None or state in IN_SERVICE:
-        return None
-    if (request := component.stop_request) is not None and request.reason is Reason.OPERATOR:
-        return Cause(Reason.OPERATOR, "stopped by an operator", request.message)
-    if state is ComponentState.FAILED and cause is not None and cause.reason is not Reason.GROUP:
-        return explain_giving_up(cause)
-    if component.failure_count >= REPEATED_FAILURES and (last := component.last_failure) and component.last_fault:
-        message = (
-            f"{component.failure_count} consecutive failures; the last one: {last.cause.describe(component.name)}"
-        )
-        return Cause(Reason.REPEATED_FAILURES, message, last.cause.detail)
-    return None
-
-
-def _find_wrong_answers(rank: ComponentView, snapshot: Snapshot) -> Problem | None:
-    cause = wrong_answers.find_wrong_answers(rank) if rank.state is ComponentState.READY else None
-    if cause is None:
-        return None
-    problem = _create_problem(cause, rank.name, rank.checks[wrong_answers.ANSWERS_CHECK].failing_since, snapshot)
-    return replace(problem, interrupts=rank.restart_target) if wrong_answers.has_collapsed(rank) else problem
-
-
-def _find_warnings(component: ComponentView, snapshot: Snapshot) -> list[Problem]:
-    """Return the check that has failed for longest. Later ones usually follow from it."""
-    checks = component.checks.items() if component.state is ComponentState.READY else ()
-    failing = [
-        (h.failing_since, name) for name, h in checks if h.failing and h.last_result.status is CheckStatus.FAIL
-    ]
-    failing = [(since, name) for since, name in failing if not is_explained_by_recovery(name, component, snapshot)]
-    if not failing:
-        return []
-    since, name = min(failing)
-    if name == ladder.COMPLETION_CHECK and not ladder.is_refuted(snapshot):
-        return []
-    detail = component.checks[name].last_result.detail
-    cause = Cause(Reason.CHECK_WARNING, f"check {name} fails", detail, is_symptom=name == PEERS_CHECK)
-    return [_create_problem(cause, component.name, since, snapshot)]
-
-
-def _find_waiting_engines(snapshot: Snapshot) -> Iterator[Problem]:
-    """An engine that waits for an instruction passes its health check. Its recovery may be postponed."""
-    for group in snapshot.groups.values():
-        fault = None if group.record.recovery.is_active else find_engine_fault(group, snapshot)
-        is_postponed = not snapshot.cluster_synced or snapshot.write_rejection is not None
-        if fault is not None and (is_postponed or operator_requests.is_paused(group.name, snapshot)):
-            since = snapshot.engine_polls[group.name].changed_at
-            yield replace(_create_problem(fault, fault.component, since, snapshot), interrupts=group.name)
+            yield create_problem(explain_low_resource(use), use.component, use.low_since, snapshot)
 
 
 def _find_postponed_checks(snapshot: Snapshot) -> Iterator[Problem]:
@@ -206,45 +74,4 @@ def _find_postponed_checks(snapshot: Snapshot) -> Iterator[Problem]:
             kinds.add(component.spec.kind)
             since = max(component.since, applied_at)
             message = f"new settings of check {names} do not act: not passed yet, so the previous limits apply"
-            yield _create_problem(Cause(Reason.CHECK_POSTPONED, message), component.name, since, snapshot)
-
-
-def _find_failed_service(snapshot: Snapshot) -> Iterator[Problem]:
-    """It names no culprit. While a group is not ready, that explains the failure, unless it restarts as a remedy."""
-    state = snapshot.ladder
-    is_down = _is_service_down(snapshot)
-    if is_down or (state.steps and ROUTER in snapshot.components):
-        since = NodeTime(snapshot.node_name, state.failing_since)
-        groups = snapshot.router_layout.groups if is_down else ()
-        yield Problem(ladder.describe_failure(snapshot), since, (ROUTER, *groups))
-
-
-def _is_service_down(snapshot: Snapshot) -> bool:
-    """Whether the router has enough groups, but its test has not passed since it failed."""
-    return bool(snapshot.ladder.failing_since) and find_route(snapshot) is not None
-
-
-def _list_routed_groups(snapshot: Snapshot) -> tuple[str, ...] | None:
-    router = snapshot.components.get(ROUTER)
-    status = snapshot.router
-    if router is None:
-        return None
-    if router.state is not ComponentState.READY or router.exit_cause or _is_service_down(snapshot):
-        return ()
-    if _awaits_first_test(router, snapshot):
-        return ()
-    return None if status is None else _list_served_groups(status, snapshot)
-
-
-def _awaits_first_test(router: ComponentView, snapshot: Snapshot) -> bool:
-    """A fault right after the first SERVING gets a remedy only if the test has passed by then."""
-    history = router.checks.get(ladder.COMPLETION_CHECK)
-    if history is None or history.passed or history.consecutive_failures or snapshot.ladder.passed_with:
-        return False
-    return snapshot.now - (router.ready_at or 0.0) < FIRST_TEST_S
-
-
-def _list_served_groups(status: RouterStatus, snapshot: Snapshot) -> tuple[str, ...]:
-    served = {backend.backend.group for backend in status.backends.values() if backend.serving}
-    # The backends of a custom router are not known.
-    return tuple(group for group in snapshot.router_layout.groups if group in served or not status.backends)
+            yield create_problem(Cause(Reason.CHECK_POSTPONED, message), component.name, since, snapshot)

@@ -5,8 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
-from yrnode.explain.incidents import node_health
-from yrnode.explain.incidents.advice import ADVICE, CANNOT_START, ERROR_ADVICE
+from yrnode.explain.incidents.advice import ADVICE, CANNOT_START, ERROR_ADVICE, AdviceTemplate
 from yrnode.explain.incidents.repetition_advice import PATTERN_ADVICE
 from yrnode.explain.status.operation_progress import SLOW_START_FACTOR, OperationProgress
 from yrnode.model.cause import HOST_PROBLEMS, Cause, Reason
@@ -17,6 +16,7 @@ from yrnode.model.layout import ETCD_COMPONENT
 from yrnode.model.lifecycle import ComponentState
 from yrnode.model.repetition import Repetition
 from yrnode.model.snapshot import Snapshot
+from yrnode.policy import published_health
 from yrnode.policy.cluster.operator_requests import get_group_record
 
 SLOW_STOP_S = 90.0
@@ -111,16 +111,14 @@ def _choose_advice(usual: Advice, obstacle: Problem | None, for_repetition: Advi
 def advise_on_repetition(repetition: Repetition) -> Advice:
     cause = repetition.cause
     pattern = repetition.patterns[0].kind
-    values = {
-        "node": cause.node or "any node",
-        "component": cause.component or "COMPONENT",
-        "incident": repetition.incidents[-1],
-        "pattern": pattern.value,
-    }
-    template = PATTERN_ADVICE[pattern]
-    text = template.text.format(**values)
-    commands = tuple(c.format(**values) for c in template.commands)
-    return Advice(Reason.REPEATED_FAILURES, template.action_needed, text, commands, template.runbook, values)
+    values = {"incident": repetition.incidents[-1], "pattern": pattern.value}
+    return _fill_template(PATTERN_ADVICE[pattern], Reason.REPEATED_FAILURES, cause, values)
+
+
+def _fill_template(template: AdviceTemplate, kind: Reason, cause: Cause, values: dict[str, str]) -> Advice:
+    values = {"node": cause.node or "any node", "component": cause.component or "COMPONENT", **values}
+    commands = tuple(command.format(**values) for command in template.commands)
+    return Advice(kind, template.action_needed, template.text.format(**values), commands, template.runbook, values)
 
 
 def _mark_as_past(cause: Cause, is_first_start: bool) -> Cause:
@@ -128,7 +126,7 @@ def _mark_as_past(cause: Cause, is_first_start: bool) -> Cause:
     if cause.reason is Reason.NODE_LOST:
         return replace(cause, reason=Reason.RECOVERED)
     # A problem of the host that has also ended a later attempt probably lasts.
-    is_over = cause.reason in node_health.PERMANENT_REASONS or (cause.reason in HOST_PROBLEMS and is_first_start)
+    is_over = cause.reason in published_health.PERMANENT_REASONS or (cause.reason in HOST_PROBLEMS and is_first_start)
     is_over = is_over or cause.reason is Reason.MODEL_COLLAPSED
     return replace(cause, reason=Reason.START_FAILED) if is_over else cause
 
@@ -145,20 +143,17 @@ def advise_on_problem(problem: Problem, problems: Sequence[Problem], snapshot: S
 
 def create_advice(cause: Cause, snapshot: Snapshot, target: str) -> Advice:
     """`target`: the group or component that has to recover."""
-    # A value in etcd may have a kind that yrnode never writes there.
+    # Only for a value in etcd, such as a kind of a later version: a test requires advice for the known ones.
     kind = cause.reason if cause.reason in ADVICE else Reason.INTERNAL_ERROR
     is_single = cause.component and "/" not in cause.component
     values = {
-        "node": cause.node or "any node",
-        "component": cause.component or "COMPONENT",
         "target": cause.component if is_single else target,
         "etcd": ", ".join(snapshot.names.component_nodes.get(ETCD_COMPONENT, ())) or "the hosts",
     }
-    template = ADVICE[kind]
-    commands = tuple(command.format(**values) for command in template.commands)
+    advice = _fill_template(ADVICE[kind], kind, cause, values)
     if kind is Reason.ETCD_FULL and snapshot.shown_rejection is not None:
-        commands = snapshot.shown_rejection.advice
-    return Advice(kind, template.action_needed, template.text.format(**values), commands, template.runbook, values)
+        return replace(advice, commands=snapshot.shown_rejection.advice)
+    return advice
 
 
 def _find_blocking_problem(affected: Affected, problems: Sequence[Problem]) -> Problem | None:
@@ -172,10 +167,10 @@ def _find_obstacle(
     record = None if affected.node else get_group_record(affected.name, snapshot)
     since = (record and record.began_at) or summary.incident.began_at
     if record is not None and record.state is GroupState.FAILED:
-        return Problem(node_health.explain_giving_up(record.cause), since)
+        return Problem(published_health.explain_giving_up(record.cause), since)
     if problem := _find_blocking_problem(affected, problems):
         return problem
-    if record is not None and record.failures >= node_health.REPEATED_FAILURES:
+    if record is not None and record.failures >= published_health.REPEATED_FAILURES:
         message = f"{affected} has failed {record.failures} times without a stable period"
         first = summary.incident.culprits[0]
         return Problem(Cause(Reason.REPEATED_FAILURES, message, "", first.component, first.node), since)

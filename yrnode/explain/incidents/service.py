@@ -13,7 +13,8 @@ from yrnode.model.layout import ROUTER, RouterLayout
 from yrnode.model.snapshot import Connection, Snapshot
 from yrnode.policy.cluster import operator_requests
 from yrnode.policy.components import phase
-from yrnode.policy.routing.backends import find_fault
+from yrnode.policy.routing.backends import can_deliver
+from yrnode.policy.routing.route import find_service_failure
 
 ROUTER_START_S = 20.0
 """A router starts and receives its backends within this time."""
@@ -237,11 +238,6 @@ def evaluate_router(
     return ServicePart(Condition.UNHEALTHY, since) if is_late else ServicePart(Condition.STARTING)
 
 
-def find_service_failure(problems: Sequence[Problem]) -> Problem | None:
-    """Return the problem that the router's node has until a request through the router is answered again."""
-    return next((p for p in problems if p.cause.reason in (Reason.SERVICE_FAILED, Reason.NO_REMEDY)), None)
-
-
 def find_unrouted_replicas(
     router: ServicePart, health: NodeHealth | None, groups: Mapping[str, ServicePart], layout: RouterLayout
 ) -> dict[str, ServicePart]:
@@ -261,19 +257,14 @@ def has_unrouted_group(snapshot: Snapshot) -> bool:
     router = snapshot.cluster.nodes.get(layout.node)
     if router is None or not (unrouted := set(layout.groups) - set(router.health.routed_groups or ())):
         return False
-    ready = {name for name in layout.groups if _is_ready_for_requests(name, snapshot)}
+    delivering = [name for name in layout.groups if can_deliver(name, snapshot)]
+    ready = {n for n in delivering if not _find_requested_stop(n, _list_remaining_nodes(n, snapshot), snapshot)}
     return layout.can_serve_with(ready) and bool(ready & unrouted)
 
 
-def _is_ready_for_requests(group: str, snapshot: Snapshot) -> bool:
-    reports = snapshot.cluster.phase_reports(group)
-    nodes = snapshot.group_layouts[group].nodes
-    if record := operator_requests.get_group_record(group, snapshot):
-        if record.recovery.is_active:
-            return False
-        nodes = record.recovery.list_remaining_nodes(nodes)
-    is_ready = all(node in reports and reports[node].phase is Phase.READY for node in nodes)
-    return is_ready and _find_requested_stop(group, nodes, snapshot) is None and not find_fault(group, snapshot)
+def _list_remaining_nodes(group: str, snapshot: Snapshot) -> Sequence[str]:
+    record = operator_requests.get_group_record(group, snapshot)
+    return record.recovery.list_remaining_nodes(record.nodes) if record else ()
 
 
 def find_routing_problem(

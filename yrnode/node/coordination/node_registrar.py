@@ -18,7 +18,6 @@ from collections.abc import Callable, Mapping
 from dataclasses import replace
 from pathlib import Path
 
-from yrnode.explain.incidents import node_health
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.check_result import fail, ok
 from yrnode.model.cluster import NodeRegistration
@@ -28,6 +27,7 @@ from yrnode.model.remedy import LadderReport
 from yrnode.node import background
 from yrnode.node.node_checks import record_node_check
 from yrnode.node.state import NodeState
+from yrnode.policy import published_health
 from yrnode.policy.cluster.cluster_sync import LEASE_TTL_S
 from yrnode.process import process_table
 from yrnode.store import codec
@@ -103,15 +103,17 @@ class NodeRegistrar:
     def publish_health(self, health: NodeHealth, now: float) -> None:
         """Update the key if etcd has another health. Called on each reconcile, so a failed write is repeated."""
         state = self._node_state
-        health = replace(health, problems=health.problems[: node_health.MAX_PUBLISHED_PROBLEMS])
+        health = replace(health, problems=health.problems[: published_health.MAX_PUBLISHED_PROBLEMS])
         if (self._registration.health, self._registration.clock_changes) != (health, state.clock_changes):
             self._registration = replace(self._registration, health=health, clock_changes=state.clock_changes)
         stored = state.cluster.nodes.get(state.node_name)
         if stored is None or (stored.health, stored.clock_changes) == (health, state.clock_changes):
             return
-        if stored.clock_changes == state.clock_changes and node_health.may_wait_for_next_write(stored.health, health):
+        if stored.clock_changes == state.clock_changes and published_health.may_wait_for_next_write(
+            stored.health, health
+        ):
             return
-        is_minor = node_health.get_outline(stored.health) == node_health.get_outline(health)
+        is_minor = published_health.get_outline(stored.health) == published_health.get_outline(health)
         is_minor = is_minor and stored.clock_changes == state.clock_changes
         # A write that the watch has not delivered yet is not repeated at once, which would delay the watch further.
         is_minor = is_minor or self._written is self._registration

@@ -79,24 +79,23 @@ def _find_interruption(group: str, snapshot: Snapshot) -> str:
     """Return why the group leaves the router before any restart: it does not deliver, and another replica does."""
     replicas = snapshot.router_layout.replicas
     fault = find_fault(group, snapshot) if group in replicas else None
-    others = (name for name in replicas if _is_ready(name, snapshot) and not find_fault(name, snapshot))
-    return fault.describe() if fault and any(others) else ""
+    return fault.describe() if fault and any(can_deliver(name, snapshot) for name in replicas) else ""
 
 
 def find_fault(group: str, snapshot: Snapshot) -> Cause | None:
     return next((cause for cause in list_rank_faults(group, snapshot) if cause.reason in NOT_DELIVERING), None)
 
 
-def _is_ready(group: str, snapshot: Snapshot) -> bool:
+def can_deliver(group: str, snapshot: Snapshot) -> bool:
+    """Whether all ranks of the group are ready and deliver, and none is about to stop."""
     record = operator_requests.get_group_record(group, snapshot)
     reports = snapshot.cluster.phase_reports(group)
     if record is None or record.state is not GroupState.RUNNING or record.recovery.is_active:
         return False
     nodes = record.recovery.list_remaining_nodes(record.nodes)
-    is_leaving = _find_stop_reason(group, nodes, snapshot) or group in operator_requests.find_pending_restarts(
-        snapshot
-    )
-    return not is_leaving and not phase.describe_unready_nodes(nodes, reports, record.generation)
+    if _find_stop_reason(group, nodes, snapshot) or group in operator_requests.find_pending_restarts(snapshot):
+        return False
+    return not phase.describe_unready_nodes(nodes, reports, record.generation) and not find_fault(group, snapshot)
 
 
 def _evaluate_backend(backend: Backend, group: GroupReadiness, snapshot: Snapshot) -> DesiredBackend:

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
 
 from yrnode.model.cause import Reason
 from yrnode.model.group import GroupState, Phase
+from yrnode.model.incident import Problem
 from yrnode.model.layout import CACHE_GROUP, ROUTER
 from yrnode.model.lifecycle import ComponentState
 from yrnode.model.remedy import Remedy, ServiceRoute
@@ -30,11 +31,15 @@ def find_route(snapshot: Snapshot) -> ServiceRoute | None:
     return ServiceRoute(groups, answering, generation, not answered.isdisjoint(answering))
 
 
+def find_service_failure(problems: Iterable[Problem]) -> Problem | None:
+    """Return the problem that the router's node has until a request through the router is answered again."""
+    return next((p for p in problems if p.cause.reason in (Reason.SERVICE_FAILED, Reason.NO_REMEDY)), None)
+
+
 def has_failed(snapshot: Snapshot) -> bool:
     """Whether the router's node reports that requests through the router fail."""
     router = snapshot.cluster.nodes.get(snapshot.router_layout.node)
-    problems = router.health.problems if router else ()
-    return any(problem.cause.reason in (Reason.SERVICE_FAILED, Reason.NO_REMEDY) for problem in problems)
+    return router is not None and find_service_failure(router.health.problems) is not None
 
 
 def list_answering_groups(snapshot: Snapshot) -> tuple[str, ...]:
