@@ -10,10 +10,10 @@ from yrnode.model.check_result import CheckName, CheckStatus
 from yrnode.model.incident import NodeHealth, NodeTime, Problem
 from yrnode.model.layout import ROUTER
 from yrnode.model.lifecycle import IN_SERVICE, RUNNING, ComponentState
-from yrnode.model.redaction import shorten_text
 from yrnode.model.routing import RouterStatus
 from yrnode.model.snapshot import ComponentView, Snapshot
 from yrnode.policy.cluster import operator_requests
+from yrnode.policy.cluster.published_cause import prepare_cause
 from yrnode.policy.components import etcd_member
 from yrnode.policy.components.component import describe_start_blockers, find_health_problem, is_dependency
 from yrnode.policy.components.start_blockers import find_revision_blocker
@@ -33,7 +33,6 @@ FIRST_TEST_S = 10.0
 """A new router counts as starting until its first test has a result, but for this long at most."""
 PERMANENT_REASONS = (Reason.CONFIGURATION, Reason.DATA_CORRUPTED)
 PEERS_CHECK: CheckName = "peers"
-MAX_TEXT_LENGTH = 300
 
 
 def build_health(snapshot: Snapshot) -> NodeHealth:
@@ -70,13 +69,6 @@ def may_wait_for_next_write(published: NodeHealth, health: NodeHealth) -> bool:
 def explain_giving_up(cause: Cause) -> Cause:
     """Return the cause of a failed component or group, with a kind whose advice is not to wait."""
     return cause if cause.reason in PERMANENT_REASONS else replace(cause, reason=Reason.RESTART_LIMIT)
-
-
-def prepare_cause(cause: Cause, component: str, snapshot: Snapshot) -> Cause:
-    """Return a redacted cause of this node as other nodes need it: with its place, and short."""
-    message, detail = (shorten_text(text, MAX_TEXT_LENGTH) for text in (cause.message, cause.detail))
-    component = cause.component if cause.culprit else component
-    return replace(cause, message=message, detail=detail, component=component, node=snapshot.node_name)
 
 
 def create_problem(cause: Cause, component: str, since: float, snapshot: Snapshot, *blocks: str) -> Problem:

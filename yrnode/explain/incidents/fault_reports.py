@@ -13,7 +13,7 @@ from yrnode.model.lifecycle import IN_SERVICE, RUNNING, ComponentState
 from yrnode.model.limits import DAY_S
 from yrnode.model.snapshot import ComponentView, Connection, GroupView, NodeAbsence, Snapshot
 from yrnode.policy.cluster.cluster_sync import LEASE_TTL_S
-from yrnode.policy.published_health import prepare_cause
+from yrnode.policy.cluster.published_cause import prepare_cause
 from yrnode.policy.ranks.error_causes import classify_rank_error
 
 MAX_REPORTS = 4
