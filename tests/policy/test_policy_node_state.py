@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
+from dataclasses import FrozenInstanceError, replace
+
+import pytest
 
 from tests.policy.snapshots import spec
 from tests.support.node_state import create_node_state
@@ -13,6 +15,7 @@ from yrnode.model.action import (
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.lifecycle import ComponentOperation, ComponentState
 from yrnode.model.snapshot import ComponentView, Failure
+from yrnode.node.state import NodeState
 
 Op, S = ComponentOperation, ComponentState
 RESTART = Cause(Reason.OPERATOR, "restart etcd by root")
@@ -71,3 +74,15 @@ def test_the_last_failure_is_counted() -> None:
     node.apply_action(ComponentAction(Op.FAIL, "etcd", EXITED, failure_count=3), 1.0)
     assert node.components["etcd"].failure_count == 3
     assert perform(Op.FAIL, state=S.CLEANING, failure_count=2).failure_count == 2
+
+
+def test_a_snapshot_cannot_be_changed_and_does_not_follow_the_state() -> None:
+    state = NodeState({}, node_name="a", cluster_synced=True)
+    snapshot = state.create_snapshot(5.0, 0.5)
+    state.cluster_synced = False
+    assert (snapshot.now, snapshot.jitter, snapshot.node_name, snapshot.cluster_synced) == (5.0, 0.5, "a", True)
+    assert replace(snapshot, cluster_synced=False) == state.create_snapshot(5.0, 0.5)
+    for frozen in (snapshot, replace(snapshot)):
+        for name in ("now", "cluster_synced", "no_such_field"):
+            with pytest.raises(FrozenInstanceError):
+                setattr(frozen, name, 0)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass, field
+from dataclasses import FrozenInstanceError, dataclass, field, fields
 from enum import Enum
 from functools import cached_property
 from typing import Any
@@ -271,92 +271,154 @@ class TaskFailure:
     error: str
 
 
-@dataclass(frozen=True)
-class Snapshot:
-    """The state of this node and of the cluster. Times are monotonic seconds.
+@dataclass
+class NodeView:
+    """What a node knows about itself and the cluster. `NodeState` changes these fields, and `Snapshot` freezes them.
 
-    `jitter`: a random number in [0, 1) for delays.
-
-    `cluster_synced`: the cluster state is complete and up to date, and this node's lease is valid. `synced_at`: when
-    it was last complete. `records_restored`: after etcd has lost data, all nodes have had the time to restore newer
-    records (until `records_restored_at`). `operator_requests`: the latest that this node has saved. `pending_writes`:
-    targets of operator requests, or this node's fence, with a transaction in progress.
+    Values are replaced, never changed in place, so that both can share them. Each field is assigned by the one
+    class or module that the comment above it names. Times are monotonic seconds.
     """
 
-    now: float
-    jitter: float
+    # The methods of NodeState, and `node/revisions/`
     components: Mapping[str, ComponentView]
     groups: Mapping[str, GroupView] = field(default_factory=dict)
+
+    # EtcdMonitor
     etcd_available: bool = False
     etcd_status_since: float = 0.0
-    shutting_down: bool = False
-    node_name: str = ""
-    cluster_nodes: tuple[str, ...] = ()
-    cluster: ClusterState = field(default_factory=ClusterState)
-    cluster_synced: bool = False
-    synced_at: float = 0.0
-    records_restored: bool = True
-    records_restored_at: float = 0.0
-    protocol_version: int = PROTOCOL_VERSION
-    cluster_version: ClusterVersion = field(default_factory=ClusterVersion)
-    operator_requests: Mapping[str, OperatorRequest] = field(default_factory=dict)
-    pending_writes: frozenset[str] = frozenset()
-    absent_nodes: Mapping[str, NodeAbsence] = field(default_factory=dict)
-    settings: RestartSettings = field(default_factory=RestartSettings)
-    may_use_address: bool = True
-    """False after a start without running components, until no other machine is found with this node's address."""
-    holds_name: bool = True
-    """This daemon has registered the node in etcd, and no other one has done so since."""
-    network_failed_at: float | None = None
-    """When a node last did not answer that was not lost yet."""
     etcd_failure: Failure | None = None
     """The end of the last outage of etcd, or its last loss of data."""
-    node_checks: Mapping[str, CheckHistory] = field(default_factory=dict)
-    """Checks of the host, such as free disk space."""
-    mount_outages: Mapping[str, MountOutage] = field(default_factory=dict)
-    """The latest of each directory."""
-    weights: Mapping[str, WeightStatus] = field(default_factory=dict)
-    """By group. Only shown."""
     write_rejection: WriteRejection | None = None
     """Set while etcd answers, but rejects all writes because of an alarm."""
     rejected_write: WriteRejection | None = None
     """Set while etcd keeps rejecting a single write. Only shown, because only a retry can find its end."""
     writes_accepted_since: float = 0.0
     """The end of the last of these rejections."""
-    router: RouterStatus | None = None
-    """Only on the router's node."""
-    ladder: Ladder = field(default_factory=Ladder)
-    """The remedies for the service. Only on the router's node."""
-    standbys: Mapping[str, StandbyStatus] = field(default_factory=dict)
-    """By rank."""
-    drain: DrainStatus | None = None
-    """Set while this node finishes its requests before it stops."""
-    clock_offsets: Mapping[str, float] = field(default_factory=dict)
-    """By node: how many seconds its wall clock is ahead of this node's, if known."""
-    start_times: StartTimes = field(default_factory=StartTimes)
-    failed_tasks: Mapping[str, TaskFailure] = field(default_factory=dict)
-    """yrnode's own background tasks that have failed and not recovered yet."""
-    engine_polls: Mapping[str, EnginePoll] = field(default_factory=dict)
-    """By group, if vLLM runs with fault tolerance."""
+
+    # Constant
+    node_name: str = ""
+    protocol_version: int = PROTOCOL_VERSION
+
+    # `node/revisions/`
     revisions: RevisionView = field(default_factory=RevisionView)
-    names: KnownNames = field(default_factory=KnownNames)
+    cluster_nodes: tuple[str, ...] = ()
     group_layouts: Mapping[str, GroupLayout] = field(default_factory=dict)
     router_layout: RouterLayout = field(default_factory=RouterLayout)
+    names: KnownNames = field(default_factory=KnownNames)
+    settings: RestartSettings = field(default_factory=RestartSettings)
+
+    # ClusterSync
+    cluster: ClusterState = field(default_factory=ClusterState)
+    cluster_synced: bool = False
+    """The cluster state is complete and up to date, and this node's lease is valid."""
+    synced_at: float = 0.0
+    """When the cluster state was last complete."""
+    records_restored: bool = True
+    """After etcd has lost data, all nodes have had the time to restore newer records."""
+    records_restored_at: float = 0.0
+    pending_writes: frozenset[str] = frozenset()
+    """The names of the writes in progress, except those for groups."""
+    clock_offsets: Mapping[str, float] = field(default_factory=dict)
+    """By node: how many seconds its wall clock is ahead of this node's, if known."""
+
+    # ClusterSync, and `probe_absent_nodes`
+    absent_nodes: Mapping[str, NodeAbsence] = field(default_factory=dict)
+    network_failed_at: float | None = None
+    """When a node last did not answer that was not lost yet."""
     router_connection: Connection = Connection.UNKNOWN
     """Only probed while the router's node does not report."""
-    unrouted_since: float | None = None
-    """Since when the router has lacked a group that is ready."""
-    component_incidents: Mapping[str, Incident] = field(default_factory=dict)
-    """The open ones of this node, by component."""
-    repetitions: Mapping[str, Repetition] = field(default_factory=dict)
-    resources: tuple[ResourceUse, ...] = ()
-    """Both are only shown. Repetitions are by incident, oldest first."""
+
+    # NodeState.accept_request
+    operator_requests: Mapping[str, OperatorRequest] = field(default_factory=dict)
+    """The latest that this node has saved, by target."""
+    # NodeState.begin_shutdown
+    shutting_down: bool = False
+    # GroupCoordinator, and `restore_node`
+    cluster_version: ClusterVersion = field(default_factory=ClusterVersion)
+    # AddressMonitor
+    may_use_address: bool = True
+    """False after a start without running components, until no other machine is found with this node's address."""
+    # NodeRegistrar
+    holds_name: bool = True
+    """This daemon has registered the node in etcd, and no other one has done so since."""
+    # `record_node_check`
+    node_checks: Mapping[str, CheckHistory] = field(default_factory=dict)
+    """Checks of the host, such as free disk space."""
+    # DirectoryMonitor
+    mount_outages: Mapping[str, MountOutage] = field(default_factory=dict)
+    """The latest of each directory."""
+    # EngineMonitor
+    engine_polls: Mapping[str, EnginePoll] = field(default_factory=dict)
+    """By group, if vLLM runs with fault tolerance."""
+    # Routing
+    router: RouterStatus | None = None
+    """Only on the router's node."""
+    # Remedies, and `restore_node`
+    ladder: Ladder = field(default_factory=Ladder)
+    """The remedies for the service. Only on the router's node."""
+    # Draining
+    drain: DrainStatus | None = None
+    """Set while this node finishes its requests before it stops."""
+    # Standbys
+    standbys: Mapping[str, StandbyStatus] = field(default_factory=dict)
+    """By rank."""
+    # ClockMonitor
     wall_offset_s: float = 0.0
     """The wall clock minus the monotonic clock."""
+    # BackgroundTasks, and StepErrors
+    failed_tasks: Mapping[str, TaskFailure] = field(default_factory=dict)
+    """yrnode's own background tasks that have failed and not recovered yet."""
+    # Maintenance; its `ranks`: StartTracker
+    start_times: StartTimes = field(default_factory=StartTimes)
+    # ReadAhead
+    weights: Mapping[str, WeightStatus] = field(default_factory=dict)
+    """By group. Only shown."""
+    # ResourceMonitor
+    resources: tuple[ResourceUse, ...] = ()
+    """Only shown."""
+
+    # IncidentTracker
+    component_incidents: Mapping[str, Incident] = field(default_factory=dict)
+    """The open ones of this node, by component."""
     converted_times: Mapping[NodeTime, float] = field(default_factory=dict)
     """The beginnings of open incidents. They are converted once, so that setting a clock changes no duration."""
+    unrouted_since: float | None = None
+    """Since when the router has lacked a group that is ready."""
+    repetitions: Mapping[str, Repetition] = field(default_factory=dict)
+    """By incident, oldest first. Only shown."""
+
+    def create_snapshot(self, now: float, jitter: float = 0.0) -> Snapshot:
+        # Without the constructor, which checks every assignment: a reconcile takes several snapshots.
+        snapshot = object.__new__(Snapshot)
+        values = vars(self)
+        vars(snapshot).update({name: values[name] for name in _VIEW_FIELDS}, now=now, jitter=jitter)
+        return snapshot
+
+
+_VIEW_FIELDS = tuple(f.name for f in fields(NodeView))
+
+
+@dataclass
+class Moment:
+    """The clock and the randomness of a decision, which reads neither itself."""
+
+    now: float
+    jitter: float
+    """A random number in [0, 1) for delays."""
+
+
+@dataclass
+class Snapshot(NodeView, Moment):
+    """All that the node knows at one moment. It cannot be changed."""
+
     tracks_incidents: bool = True
     """False to repeat a decision that has failed, without the code that only explains."""
+
+    def __setattr__(self, name: str, value: object) -> None:
+        """A frozen dataclass cannot have a mutable base, so this accepts only the assignments of the constructor."""
+        if name in vars(self) or name not in self.__dataclass_fields__:
+            raise FrozenInstanceError(f"cannot assign to field {name!r}")
+        vars(self)[name] = value
 
     @property
     def shown_rejection(self) -> WriteRejection | None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Mapping
 from contextlib import nullcontext
-from dataclasses import dataclass, field, fields, replace
+from dataclasses import dataclass, field, replace
 
 from yrnode.explain.incidents import fault_reports
 from yrnode.model.action import (
@@ -16,41 +16,25 @@ from yrnode.model.action import (
     WriteRecords,
 )
 from yrnode.model.cause import MAX_DETAIL_LENGTH, Cause, Reason
-from yrnode.model.check_result import CheckHistory, CheckResult
+from yrnode.model.check_result import CheckResult
 from yrnode.model.cluster import (
-    PROTOCOL_VERSION,
     ClusterState,
-    KnownNames,
     OperatorRequest,
 )
-from yrnode.model.engine_recovery import EnginePoll
 from yrnode.model.group import GroupKind, GroupRecord
-from yrnode.model.incident import FaultReport, Incident, NodeTime
-from yrnode.model.layout import GroupLayout, RouterLayout
+from yrnode.model.incident import FaultReport
 from yrnode.model.lifecycle import ComponentOperation, ComponentState
 from yrnode.model.memory import MemoryStatus
 from yrnode.model.redaction import Redactor, shorten_text
-from yrnode.model.remedy import Ladder
-from yrnode.model.rendered import RestartSettings, RevisionView
-from yrnode.model.repetition import Repetition
-from yrnode.model.resources import ResourceUse
 from yrnode.model.revision import RolloutState
-from yrnode.model.routing import DrainStatus, RouterStatus
 from yrnode.model.snapshot import (
     ComponentView,
     Connection,
-    Failure,
     GroupView,
     MountOutage,
     NodeAbsence,
-    Snapshot,
-    StartTimes,
-    TaskFailure,
-    WriteRejection,
+    NodeView,
 )
-from yrnode.model.standby import StandbyStatus
-from yrnode.model.versions import ClusterVersion
-from yrnode.model.weights import WeightStatus
 from yrnode.node import transitions
 from yrnode.node.rejected_writes import RejectedWrites
 from yrnode.policy.cluster import operator_requests
@@ -58,28 +42,9 @@ from yrnode.policy.components import health, phase
 
 
 @dataclass
-class NodeState:
-    """The only mutable state that decisions are based on. Its values are replaced, never changed in place, so that
-    snapshots can share them.
+class NodeState(NodeView):
+    """The only mutable state that decisions are based on. The fields that are added here are not in a snapshot."""
 
-    Each field is assigned by one class, named below. `components` and `groups` are changed by methods, and by
-    `node/revisions/installation.py`.
-    """
-
-    components: dict[str, ComponentView]
-    groups: dict[str, GroupView] = field(default_factory=dict)
-
-    # `node/revisions/`. `names`: the valid targets of a request.
-    revisions: RevisionView = field(default_factory=RevisionView)
-    cluster_nodes: tuple[str, ...] = ()
-    group_layouts: Mapping[str, GroupLayout] = field(default_factory=dict)
-    router_layout: RouterLayout = field(default_factory=RouterLayout)
-    names: KnownNames = field(default_factory=KnownNames)
-    settings: RestartSettings = field(default_factory=RestartSettings)
-
-    # constant
-    node_name: str = ""
-    protocol_version: int = PROTOCOL_VERSION
     redact: Callable[[str], str] = field(default_factory=Redactor)
     """Hides secrets in text that comes from outside. Applied before the text is stored."""
     explain_failure: Callable[[Cause], Cause] = lambda cause: cause
@@ -89,72 +54,10 @@ class NodeState:
     rejected_writes: RejectedWrites = field(default_factory=RejectedWrites)
     wake: asyncio.Event = field(default_factory=asyncio.Event)
     """Set to request a reconcile, after a change that a decision may depend on."""
-
-    # EtcdMonitor
-    etcd_available: bool = False
-    etcd_status_since: float = 0.0
-    write_rejection: WriteRejection | None = None
-    rejected_write: WriteRejection | None = None
-    writes_accepted_since: float = 0.0
-    etcd_failure: Failure | None = None
-    # AddressMonitor
-    may_use_address: bool = True
-    # NodeRegistrar
-    holds_name: bool = True
-
-    # ClusterSync; what probes of absent nodes show: `record_probe`
-    cluster: ClusterState = field(default_factory=ClusterState)
-    cluster_synced: bool = False
-    synced_at: float = 0.0
-    records_restored: bool = True
-    records_restored_at: float = 0.0
-    pending_writes: frozenset[str] = frozenset()
-    clock_offsets: dict[str, float] = field(default_factory=dict)
-    absent_nodes: dict[str, NodeAbsence] = field(default_factory=dict)
-    network_failed_at: float | None = None
-    router_connection: Connection = Connection.UNKNOWN
-
-    # changed by `accept_request` and `begin_shutdown` only
-    operator_requests: dict[str, OperatorRequest] = field(default_factory=dict)
-    shutting_down: bool = False
-    # GroupCoordinator, and `restore_node`
-    cluster_version: ClusterVersion = field(default_factory=ClusterVersion)
-    # FaultInjector: why a drill keeps etcd stopped. Not saved, since the drill starts etcd again.
     drill_request: Cause | None = None
-
-    # DirectoryMonitor
-    mount_outages: Mapping[str, MountOutage] = field(default_factory=dict)
-    # `record_node_check`
-    node_checks: dict[str, CheckHistory] = field(default_factory=dict)
-    # Maintenance; its `ranks`: StartTracker
-    start_times: StartTimes = field(default_factory=StartTimes)
-    # EngineMonitor
-    engine_polls: Mapping[str, EnginePoll] = field(default_factory=dict)
-    # Routing
-    router: RouterStatus | None = None
-    # Remedies, and `restore_node`
-    ladder: Ladder = field(default_factory=Ladder)
-    # Standbys
-    standbys: Mapping[str, StandbyStatus] = field(default_factory=dict)
-    # ReadAhead
-    weights: Mapping[str, WeightStatus] = field(default_factory=dict)
-    # Draining
-    drain: DrainStatus | None = None
-    # IncidentTracker
-    component_incidents: Mapping[str, Incident] = field(default_factory=dict)
-    converted_times: Mapping[NodeTime, float] = field(default_factory=dict)
-    unrouted_since: float | None = None
-    repetitions: Mapping[str, Repetition] = field(default_factory=dict)
-    # ResourceMonitor
-    resources: tuple[ResourceUse, ...] = ()
-    # ClockMonitor
-    wall_offset_s: float = 0.0
+    """Why a drill keeps etcd stopped. Not saved, since the drill starts etcd again."""
     clock_changes: int = 0
-    # BackgroundTasks
-    failed_tasks: Mapping[str, TaskFailure] = field(default_factory=dict)
-
-    def create_snapshot(self, now: float, jitter: float = 0.0) -> Snapshot:
-        return Snapshot(now, jitter, **{name: getattr(self, name) for name in _SNAPSHOT_FIELDS})
+    """How often the wall clock was set."""
 
     # redaction
 
@@ -401,4 +304,3 @@ class NodeState:
 
 
 SHUTDOWN_CAUSE = Cause(Reason.SHUTDOWN, "yrnode is shutting down")
-_SNAPSHOT_FIELDS = {f.name for f in fields(Snapshot)} & {f.name for f in fields(NodeState)}
