@@ -22,7 +22,7 @@ from yrnode.config.yaml import parse_yaml
 from yrnode.deprecated import names as deprecated
 from yrnode.explain.incidents.service import ServiceState
 from yrnode.explain.status import restart_timing
-from yrnode.explain.status.cache_stats import CacheHistory, CacheUse
+from yrnode.explain.status.cache_stats import CacheUse
 from yrnode.model.cause import COUNTED_REASONS, Reason
 from yrnode.model.event import EventType
 from yrnode.model.group import GroupState
@@ -145,10 +145,10 @@ def read_enum(enum: type[Enum]) -> Iterator[tuple[str, str, str]]:
 
 def format_metrics() -> str:
     """All metrics of `GET /metrics`. The client library has no public way to read the labels of an unused metric."""
-    snapshot, gauges = Snapshot(0.0, 0.0, {}), Gauges("")
+    snapshot = Snapshot(0.0, 0.0, {})
     registry = Metrics("", "", lambda: snapshot)._registry
     metrics = [(collector.describe()[0], collector._labelnames) for collector in registry._collector_to_names]  # type: ignore[attr-defined]
-    families: list[Any] = [*gauges.list_families(), gauges.set_cache(CacheHistory(), snapshot)]
+    families: list[Any] = list(Gauges("").list_families())
     metrics += [(family, family._labelnames) for family in families]
     rows = []
     for metric, labels in sorted(metrics, key=lambda item: str(item[0].name)):

@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from dataclasses import asdict
+from typing import TYPE_CHECKING, cast
 
 from yrnode.explain.status.cache_stats import CacheCounts, CacheHistory, list_cache_stats, sum_counts
 from yrnode.model.identity import DaemonIdentity
 from yrnode.model.snapshot import Snapshot
 
 if TYPE_CHECKING:
-    from yrnode.interface.cache import CacheJson, HitRatesJson, TokenCountsJson
+    from yrnode.interface.cache import CacheJson, HitRatesJson, TokensJson
 
 SERIES_STEP_S = 10.0
 
@@ -63,16 +64,7 @@ def format_hit_rates(window: CacheCounts, total: CacheCounts) -> HitRatesJson:
         "ext_total": total.external_hit_rate,
         "eff_win": window.effective_hit_rate,
         "eff_total": total.effective_hit_rate,
-        "tokens": {"window": _build_counts(window), "total": _build_counts(total)},
-    }
-
-
-def _build_counts(counts: CacheCounts) -> TokenCountsJson:
-    return {
-        "local_queries": counts.local_queries,
-        "local_hits": counts.local_hits,
-        "external_queries": counts.external_queries,
-        "external_hits": counts.external_hits,
+        "tokens": cast("TokensJson", {"window": asdict(window), "total": asdict(total)}),
     }
 
 

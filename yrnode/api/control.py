@@ -5,19 +5,18 @@ from __future__ import annotations
 import asyncio
 import json
 import os
-from dataclasses import astuple, dataclass
-from typing import TYPE_CHECKING, Annotated, Any, TypeVar, get_type_hints
+from dataclasses import astuple
+from typing import TYPE_CHECKING, Any, TypeVar, get_type_hints
 
 from aiohttp import web
-from annotated_types import MinLen
 
 from yrnode.api.config_status import build_config_status
 from yrnode.api.request_limits import Handler, create_error_response
+from yrnode.api.request_types import CONTROL_VERBS, DRILLS, TIMED_REQUESTS, ControlRequest
 from yrnode.api.routes import NODE, READ_METHODS, REJECTION_LOG, create_app, get_full_name
 from yrnode.api.socket_peer import get_socket_peer
 from yrnode.deprecated import reload
 from yrnode.deprecated.json_keys import add_deprecated_keys, translate_body, translate_request
-from yrnode.interface.doc import Doc
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.event import EventType
 from yrnode.node.daemon.node_service import LocalNodeService
@@ -29,9 +28,6 @@ from yrnode.store import codec
 if TYPE_CHECKING:
     from yrnode.interface.control import DirectoriesJson, ImpactJson, LocationJson, RecordedJson
 
-CONTROL_VERBS = ("start", "stop", "restart", "pause", "resume", "fence")
-DRILLS = ("kill", "freeze", "hang", "spin", "etcd-down", "etcd-empty", "daemon-kill")
-"""Faults that `drill` can inject. `spin` needs the fake vLLM. `daemon-kill` only emits the event."""
 REVISION_REQUESTS = ("apply", "rollout", "revisions", "config")
 REQUESTS = (*CONTROL_VERBS, "drain", *REVISION_REQUESTS, "cleaned", *(f"drill-{drill}" for drill in DRILLS))
 BODY_TIMEOUT_S = 5.0
@@ -41,27 +37,6 @@ MAX_APPLY_BYTES = 2 * 1024**2
 T = TypeVar("T")
 
 
-@dataclass(frozen=True)
-class ControlRequest:
-    target: Annotated[str, MinLen(1), Doc("what the command of this name takes; for `drain`, this node")]
-    reason: Annotated[str, Doc("why, for the events")] = ""
-    dry_run: Annotated[bool, Doc("only return what it affects")] = False
-
-
-@dataclass(frozen=True)
-class DrainRequest(ControlRequest):
-    timeout_s: Annotated[float, Doc("how long ranks may finish their requests")] = 300.0
-
-
-@dataclass(frozen=True)
-class DrainedRestartRequest(ControlRequest):
-    timeout_s: Annotated[float, Doc("how long ranks may finish their requests; 0 restarts at once")] = 60.0
-
-
-TIMED_REQUESTS: dict[str, type[DrainRequest | DrainedRestartRequest]] = {
-    "drain": DrainRequest,
-    "restart": DrainedRestartRequest,
-}
 _FIELDS = get_type_hints(ControlRequest)
 
 

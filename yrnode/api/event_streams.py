@@ -47,7 +47,8 @@ class SharedMessage:
         self._name = name
         self._period_s = period_s
         self._build = build
-        self._built_at = self._changed_at = float("-inf")
+        self._built_at = float("-inf")
+        self._changed_at = float("-inf")
         self._content: Any = None
         self._number = 0
         self._data = b""

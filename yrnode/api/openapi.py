@@ -11,8 +11,8 @@ from typing import Annotated, Any
 from annotated_types import Ge, Le
 
 from yrnode import __version__
-from yrnode.api.control import CONTROL_VERBS, DRILLS, TIMED_REQUESTS, ControlRequest, DrainRequest
-from yrnode.api.routes import MAX_DIGITS, MAX_EVENT_WAIT_S
+from yrnode.api import request_types
+from yrnode.api.request_types import CONTROL_VERBS, DRILLS, TIMED_REQUESTS, ControlRequest, DrainRequest
 from yrnode.explain.status.cache_stats import DEFAULT_WINDOW_S, MAX_WINDOW_S, MIN_WINDOW_S
 from yrnode.interface import control, outputs, revisions, status
 from yrnode.interface.cache import CacheJson, CacheSeriesJson
@@ -41,23 +41,25 @@ _ONLY_FOR_POST = (403, 408, 413)
 
 @dataclass(frozen=True)
 class Route:
-    """`answer`: the type of the JSON. `messages`: by name, those of its server-sent events. `is_probe`: it returns
-    the answer with 503 too."""
+    """What the document says about one route."""
 
     summary: str
     answer: Any = None
+    """The type of the JSON."""
     query: Mapping[str, Any] = field(default_factory=dict)
     required: tuple[str, ...] = ()
     body: Any = None
     text_type: str = ""
     messages: Mapping[str, Any] = field(default_factory=dict)
+    """The types of its server-sent events, by name."""
     is_probe: bool = False
+    """It returns the answer with status 503 too."""
 
 
-_Number = Annotated[int, Ge(0), Le(10**MAX_DIGITS - 1)]
+_Number = Annotated[int, Ge(0), Le(10**request_types.MAX_DIGITS - 1)]
 _Window = Annotated[int, Ge(int(MIN_WINDOW_S)), Le(int(MAX_WINDOW_S))]
 _Since = Annotated[_Number, Doc("only events with a higher `seq`")]
-_WAIT = Doc(f"if there is none, wait so many seconds for one, at most {MAX_EVENT_WAIT_S:g}")
+_WAIT = Doc(f"if there is none, wait so many seconds for one, at most {request_types.MAX_EVENT_WAIT_S:g}")
 _WINDOW = Doc(f"seconds, from {MIN_WINDOW_S:g} to {MAX_WINDOW_S:g} (default: {DEFAULT_WINDOW_S:g})")
 
 READ_ROUTES = {

@@ -56,7 +56,8 @@ class RequestLimits:
     def __init__(self) -> None:
         self.busy_connections: set[object] = set()
         self._lock = asyncio.Lock()
-        self._waiting = self._pending = 0
+        self._waiting = 0
+        self._pending = 0
 
     async def run_in_turn(self, build: Callable[[], T]) -> T:
         """Return the result of `build`. HTTP 429 if too many requests wait, or this one for too long."""

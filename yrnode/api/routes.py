@@ -15,6 +15,7 @@ from yrnode.api.hostnames import HostNames
 from yrnode.api.incidents import list_incidents
 from yrnode.api.rejected_requests import RejectionLog
 from yrnode.api.request_limits import Handler, create_error_response
+from yrnode.api.request_types import MAX_DIGITS, MAX_EVENT_WAIT_S
 from yrnode.api.starts import build_rank_starts
 from yrnode.api.status import build_status, list_unready_reasons
 from yrnode.api.timestamps import WallClock
@@ -24,7 +25,6 @@ from yrnode.explain.incidents.overview import build_overview, list_unserved_reas
 from yrnode.explain.status.cache_stats import DEFAULT_WINDOW_S, MAX_WINDOW_S, MIN_WINDOW_S
 from yrnode.model.errors import RequestRejected, UsageError
 from yrnode.node.daemon.node_service import LocalNodeService
-from yrnode.telemetry.exposition import CONTENT_TYPE
 from yrnode.threads import Lane
 
 if TYPE_CHECKING:
@@ -36,12 +36,14 @@ if TYPE_CHECKING:
 log = logging.getLogger("yrnode.api")
 T = TypeVar("T")
 
-MAX_EVENT_WAIT_S = 60.0
-"""Upper bound of `/events?wait=`."""
-MAX_DIGITS = 18
-"""Of a number in a request."""
 LOG_LISTING_TIMEOUT_S = 3.0
 DOCUMENT_TIMEOUT_S = 10.0
+MAX_BODY_BYTES = 64 * 1024
+STATUS_PERIOD_S = 0.25
+CACHE_PERIOD_S = 5.0
+"""How often these two messages of `/stream` are built at most."""
+METRICS_CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
+"""prometheus-client's own constant depends on its version."""
 READ_METHODS = ("GET", "HEAD")
 MONITORED = ("/livez", "/readyz", "/metrics")
 """Monitoring may reach these through a proxy or a DNS alias, so they accept every `Host` header."""
@@ -64,7 +66,9 @@ def create_read_app(node: LocalNodeService) -> web.Application:
 
 def create_app(node: LocalNodeService, authorization: Middleware) -> web.Application:
     """The read-only routes. `authorization` rejects requests that may not be made here."""
-    app = web.Application(client_max_size=64 * 1024, middlewares=[_limit_request, _convert_errors, authorization])
+    app = web.Application(
+        client_max_size=MAX_BODY_BYTES, middlewares=[_limit_request, _convert_errors, authorization]
+    )
     app[NODE] = node
     app[REJECTION_LOG] = RejectionLog(node.events)
     app[LIMITS] = request_limits.RequestLimits()
@@ -73,8 +77,8 @@ def create_app(node: LocalNodeService, authorization: Middleware) -> web.Applica
     app[_DOCUMENT_BUILDER] = asyncio.Lock(), Lane()
     web_page.load_assets()
     app[_SHARED_MESSAGES] = [
-        event_streams.SharedMessage("status", 0.25, lambda: get_current_status(node)),
-        event_streams.SharedMessage("cache", 5.0, lambda: _get_cache_series(node)),
+        event_streams.SharedMessage("status", STATUS_PERIOD_S, lambda: get_current_status(node)),
+        event_streams.SharedMessage("cache", CACHE_PERIOD_S, lambda: _get_cache_series(node)),
     ]
     app.on_shutdown.append(event_streams.close_streams)
     app.on_cleanup.append(_close_rejection_log)
@@ -193,9 +197,8 @@ def _get_incidents(request: web.Request) -> web.Response:
         return web.json_response(incidents)
     for incident in incidents:
         if incident["name"] == name:
-            return web.json_response(
-                {**incident, "timeline": [event.to_dict() for event in build_timeline(name, events)]}
-            )
+            timeline = [event.to_dict() for event in build_timeline(name, events)]
+            return web.json_response({**incident, "timeline": timeline})
     raise UsageError(f"no incident {ascii(name)[:80]} on this node; yrnode incidents lists them")
 
 
@@ -211,7 +214,7 @@ def _get_cache(request: web.Request) -> web.Response:
 
 
 def _get_metrics(request: web.Request) -> web.Response:
-    return web.Response(body=request.app[NODE].metrics.render(), headers={"Content-Type": CONTENT_TYPE})
+    return web.Response(body=request.app[NODE].metrics.render(), headers={"Content-Type": METRICS_CONTENT_TYPE})
 
 
 def _get_page(request: web.Request) -> web.Response:
@@ -277,11 +280,12 @@ async def _get_events(request: web.Request) -> web.StreamResponse:
     wait_s = _parse_number(request, "wait")
     if wait_s and since == events.last_seq:
         await event_streams.wait_for_event(request, events, since, min(wait_s, MAX_EVENT_WAIT_S))
-    return await request.app[LIMITS].run_in_turn(
-        lambda: web.json_response(
-            add_deprecated_keys("events", [e.to_dict() for e in events.list_events_after(since)])
-        )
-    )
+
+    def build_response() -> web.Response:
+        found = [event.to_dict() for event in events.list_events_after(since)]
+        return web.json_response(add_deprecated_keys("events", found))
+
+    return await request.app[LIMITS].run_in_turn(build_response)
 
 
 async def _get_stream(request: web.Request) -> web.StreamResponse:

@@ -57,12 +57,7 @@ class ApiServer:
     soon as it is free."""
 
     def __init__(
-        self,
-        node: LocalNodeService,
-        host: str,
-        port: int,
-        path: Path,
-        location: DirectoriesJson | None = None,
+        self, node: LocalNodeService, host: str, port: int, path: Path, location: DirectoriesJson | None = None
     ) -> None:
         self._node = node
         self._host = host
@@ -96,9 +91,7 @@ class ApiServer:
 
     async def close(self) -> None:
         """Stop listening, end open streams within about a second, and remove the socket."""
-        for task in self._tasks:
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
+        await background.cancel_tasks(*self._tasks)
         for server in self._servers.values():
             server.close()
         for runner in self._runners:

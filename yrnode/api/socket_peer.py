@@ -27,9 +27,10 @@ _NO_LOGIN = 2**32 - 1
 
 @dataclass(frozen=True)
 class SocketPeer:
-    """The process that has connected. `pid` is 0 if it is in another PID namespace."""
+    """The process that has connected."""
 
     pid: int
+    """0 if it is in another PID namespace."""
     uid: int
 
     def __str__(self) -> str:

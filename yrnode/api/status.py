@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from dataclasses import asdict
+from typing import TYPE_CHECKING, cast
 
 from yrnode.api.config_status import build_config_status
 from yrnode.api.incidents import build_cluster_status
@@ -18,7 +19,6 @@ from yrnode.model.identity import DaemonIdentity
 from yrnode.model.lifecycle import ComponentState
 from yrnode.model.routing import BackendStatus, DrainStatus, RouterStatus
 from yrnode.model.snapshot import ComponentView, GroupView, Snapshot, WriteRejection
-from yrnode.model.weights import WeightStatus
 from yrnode.policy.cluster.operator_requests import find_pending_restarts
 from yrnode.policy.components import component as component_policy
 from yrnode.policy.group import prerequisites
@@ -34,6 +34,7 @@ if TYPE_CHECKING:
         PeerJson,
         ProgressJson,
         RouterJson,
+        StandbyJson,
         StatusJson,
         WeightsJson,
         WriteRejectionJson,
@@ -146,13 +147,7 @@ def _build_component(component: ComponentView, snapshot: Snapshot, clock: WallCl
         "reason": describe_component_cause(component, snapshot),
         "checks": {check.name: _build_check(component.checks[check.name], clock) for check in component.spec.checks},
         "group": component.spec.group,
-        "standby": None
-        if standby is None
-        else {
-            "state": standby.state.value,
-            "pid": standby.pid,
-            "memory_bytes": standby.memory_bytes,
-        },
+        "standby": cast("StandbyJson", {**asdict(standby), "state": standby.state.value}) if standby else None,
         "should_run": component_policy.should_run(component, snapshot),
         "waiting_for": component_policy.describe_start_blockers(component, snapshot),
         "start_duration_s": None if duration_s is None else round(duration_s, 3),
@@ -189,6 +184,7 @@ def _build_group(group: GroupView, overview: Overview, snapshot: Snapshot) -> Gr
     record = group.record
     phases = list_phases(group.name, snapshot, overview.problems)
     cause = overview.groups[group.name].detail
+    weights = snapshot.weights.get(group.name)
     return {
         "generation": record.generation,
         "state": record.state.value,
@@ -196,7 +192,7 @@ def _build_group(group: GroupView, overview: Overview, snapshot: Snapshot) -> Gr
         "cause": f"incident {record.incident.name}" if record.incident else cause,
         "waiting_for": _list_awaited(group, phases, snapshot),
         "members": list(group.members),
-        "weights": _build_weights(snapshot.weights[group.name]) if group.name in snapshot.weights else None,
+        "weights": cast("WeightsJson", asdict(weights)) if weights else None,
         "lost_ranks": list(record.recovery.lost_ranks),
         "should_run": group.should_run,
         "failures": record.failures,
@@ -206,27 +202,11 @@ def _build_group(group: GroupView, overview: Overview, snapshot: Snapshot) -> Gr
     }
 
 
-def _build_weights(weights: WeightStatus) -> WeightsJson:
-    return {
-        "size_bytes": weights.size_bytes,
-        "resident_bytes": weights.resident_bytes,
-        "limit_bytes": weights.limit_bytes,
-        "is_reading": weights.is_reading,
-        "error": weights.error,
-    }
-
-
 def _build_progress(progress: operation_progress.OperationProgress | None) -> ProgressJson | None:
     if progress is None:
         return None
-    return {
-        "operation": progress.operation,
-        "elapsed_s": round(progress.elapsed_s, 1),
-        "typical_s": progress.typical_s,
-        "activity": progress.activity,
-        "percent": progress.percent,
-        "is_slow": progress.is_slow,
-    }
+    values = {**asdict(progress), "elapsed_s": round(progress.elapsed_s, 1), "is_slow": progress.is_slow}
+    return cast("ProgressJson", values)
 
 
 def _list_awaited(group: GroupView, phases: dict[str, str], snapshot: Snapshot) -> list[str]:

@@ -22,7 +22,7 @@ from yrnode.telemetry.log import JOURNAL_FIELDS
 
 log = logging.getLogger("yrnode.events")
 
-_SIZE = 4 * 1024**2
+_MAX_FILE_BYTES = 4 * 1024**2
 MAY_NEED_ACTION = frozenset({EventType.ACTION_FAILED, EventType.TASK_FAILED, EventType.API_PORT_IN_USE})
 """Events that are logged as warnings although no component has failed."""
 IDLE_PERIOD_S = 0.5
@@ -38,7 +38,7 @@ class EventLog:
     def __init__(
         self,
         path: Path | None,
-        max_bytes: int = _SIZE,
+        max_bytes: int = _MAX_FILE_BYTES,
         keep: int = 2000,
         redact: Callable[[str], str] | None = None,
     ) -> None:
@@ -124,9 +124,8 @@ class EventLog:
                     # After 0 means all events that there are, so none is skipped.
                     if skipped > 0 and last_sent > 0:
                         message = f"{skipped} events, because this subscriber was too slow"
-                        reason = Reason.START.value
-                        type = EventType.EVENTS_SKIPPED
-                        yield Event(event.seq - 1, event.at, "yrnode", type, reason, message)
+                        skipping = EventType.EVENTS_SKIPPED
+                        yield Event(event.seq - 1, event.at, "yrnode", skipping, Reason.START.value, message)
                     last_sent = event.seq
                     yield event
                 if last_sent == self.last_seq:

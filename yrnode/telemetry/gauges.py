@@ -7,12 +7,12 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import os
 from collections import Counter
 from collections.abc import Iterable, Mapping
 from enum import Enum
 from pathlib import Path
 
+import psutil
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 
 from yrnode.explain.incidents import outlook
@@ -103,8 +103,18 @@ GAUGES = {
 }
 """By name: the labels besides `node`, and the help text."""
 
+COUNTERS = {
+    "cache_tokens": (
+        "component tier cache result",
+        "Number of tokens that were queried in the cache, and found there.",
+    ),
+    "engine_recoveries": (
+        "group",
+        "Number of recoveries inside the engines that the group has begun since its last restart.",
+    ),
+}
+"""The same for the counters that are read from a snapshot too."""
 STATUS_VALUES = {CheckStatus.OK: 1, CheckStatus.FAIL: 0, CheckStatus.UNKNOWN: -1}
-PAGE_BYTES = os.sysconf("SC_PAGE_SIZE")
 
 
 class Gauges:
@@ -113,8 +123,9 @@ class Gauges:
     def __init__(self, node: str) -> None:
         self._node = node
         self._families = {
-            name: GaugeMetricFamily(f"yrnode_{name}", text, labels=("node", *labels.split()))
-            for name, (labels, text) in GAUGES.items()
+            name: family(f"yrnode_{name}", text, labels=("node", *labels.split()))
+            for family, table in ((GaugeMetricFamily, GAUGES), (CounterMetricFamily, COUNTERS))
+            for name, (labels, text) in table.items()
         }
 
     def list_families(self) -> Iterable[Metric]:
@@ -146,6 +157,7 @@ class Gauges:
             self.set("standby_resident_bytes", standby.memory_bytes, rank, standby.state.value)
         for group in snapshot.groups.values():
             self.set("group_generation", group.record.generation, group.name)
+            self.set("engine_recoveries", group.record.recovery.count, group.name)
             self.set("group_lost_ranks", len(group.record.recovery.lost_ranks), group.name)
             self._set_one_of("group_state", GroupState, group.record.state, group.name)
         for name, weights in snapshot.weights.items():
@@ -218,11 +230,8 @@ class Gauges:
             for name, is_awaited in find_awaited_nodes(group, snapshot).items():
                 self.set("group_waiting_for_peer", is_awaited, group.name, name)
 
-    def set_cache(self, cache_history: CacheHistory, snapshot: Snapshot) -> Metric:
-        """Set the hit ratios, and return the counters. A rank whose counters have not been read has no series."""
-        labels = ("node", "component", "tier", "cache", "result")
-        text = "Number of tokens that were queried in the cache, and found there."
-        tokens = CounterMetricFamily("yrnode_cache_tokens", text, labels=labels)
+    def set_cache(self, cache_history: CacheHistory, snapshot: Snapshot) -> None:
+        """A rank whose counters have not been read has no series."""
         for stats in list_cache_stats(cache_history, snapshot, DEFAULT_WINDOW_S):
             rank = (stats.rank, Tier.ENGINE.value)
             self._set_one_of("cache_use", CacheUse, stats.use, *rank)
@@ -232,20 +241,12 @@ class Gauges:
                         self.set("cache_hit_ratio", ratio, *rank, cache, window)
             for cache in ("local", "external"):
                 for result in ("queries", "hits"):
-                    tokens.add_metric([self._node, *rank, cache, result], getattr(stats.total, f"{cache}_{result}"))
-        return tokens
-
-    def count_engine_recoveries(self, snapshot: Snapshot) -> Metric:
-        text = "Number of recoveries inside the engines that the group has begun since its last restart."
-        recoveries = CounterMetricFamily("yrnode_engine_recoveries", text, labels=("node", "group"))
-        for group in snapshot.groups.values():
-            recoveries.add_metric([self._node, group.name], group.record.recovery.count)
-        return recoveries
+                    self.set("cache_tokens", getattr(stats.total, f"{cache}_{result}"), *rank, cache, result)
 
     def set_daemon(self, certificate_expiries: Mapping[Path, float]) -> None:
-        with open("/proc/self/statm") as f:
-            self.set("daemon_resident_bytes", int(f.read().split()[1]) * PAGE_BYTES)
-        self.set("daemon_open_files", len(os.listdir("/proc/self/fd")))
+        daemon = psutil.Process()
+        self.set("daemon_resident_bytes", daemon.memory_info().rss)
+        self.set("daemon_open_files", daemon.num_fds())
         with contextlib.suppress(RuntimeError):
             # Outside of an event loop there is no number of tasks.
             self.set("daemon_tasks", len(asyncio.all_tasks()))

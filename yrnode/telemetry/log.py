@@ -22,18 +22,17 @@ JOURNAL_FIELDS = "journal_fields"
 """The attribute of a log record with its additional fields for the journal."""
 MAX_LINE_BYTES = 4000
 """A pipe that is reported as writable accepts this many bytes (PIPE_BUF) without blocking."""
+STDERR_FD = 2
 WRITE_TIMEOUT_MS = 100
 MAX_PENDING_LINES = 2000
 _CONTROL_CHARACTERS = re.compile(r"[\x00-\x1f\x7f-\x9f\u2028\u2029]")
 _PRIORITIES = ((logging.CRITICAL, 2), (logging.ERROR, 3), (logging.WARNING, 4), (logging.INFO, 6))
 
 
-def configure_logging(
-    level: int = logging.INFO, fd: int = 2, journal_socket: str = SOCKET, redact: Callable[[str], str] | None = None
-) -> None:
-    """Send all log records to the journal if it reads `fd`, otherwise to `fd` with time and level."""
-    journal = Journal(journal_socket) if is_journal(fd) else None
-    logging.basicConfig(level=level, handlers=[_Handler(fd, journal, redact or Redactor())], force=True)
+def configure_logging(journal_socket: str = SOCKET, redact: Callable[[str], str] | None = None) -> None:
+    """Send all log records to the journal if it reads stderr, otherwise to stderr with time and level."""
+    journal = Journal(journal_socket) if is_journal(STDERR_FD) else None
+    logging.basicConfig(level=logging.INFO, handlers=[_Handler(STDERR_FD, journal, redact or Redactor())], force=True)
     # An error of the log itself must not cause more log records.
     logging.raiseExceptions = False
     logging.captureWarnings(True)

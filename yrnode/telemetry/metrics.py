@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from pathlib import Path
 
-from prometheus_client import CollectorRegistry, Counter, Histogram, disable_created_metrics
+from prometheus_client import CollectorRegistry, Counter, Histogram, disable_created_metrics, generate_latest
+from prometheus_client.core import Metric
+from prometheus_client.registry import Collector
 
 from yrnode.config.certificates import read_expiry
 from yrnode.deprecated.metrics import add_deprecated_metrics
@@ -17,7 +19,6 @@ from yrnode.model.cause import Reason
 from yrnode.model.layout import CACHE_GROUP
 from yrnode.model.lifecycle import Tier
 from yrnode.model.snapshot import Snapshot
-from yrnode.telemetry.exposition import Exposition
 from yrnode.telemetry.gauges import Gauges
 from yrnode.threads import Lane
 
@@ -27,7 +28,7 @@ RECOVERY_BUCKETS = (0.01, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 10, 30, 60, 120, 300,
 RECONCILE_BUCKETS = (0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.5, 1, 5)
 
 
-class Metrics:
+class Metrics(Collector):
     """The node reports restarts, leftovers, recoveries and reconciles. The checks fill `cache_history`."""
 
     def __init__(
@@ -42,7 +43,6 @@ class Metrics:
         self._read_certificates()
         self._create_snapshot = create_snapshot
         self.cache_history = CacheHistory()
-        self._exposition = Exposition()
         self._registry = registry = CollectorRegistry()
         component = ("node", "component", "tier")
         text = "Number of restarts of the component while it was running, by reason."
@@ -76,6 +76,9 @@ class Metrics:
 
     def render(self) -> bytes:
         """All metrics in the text format."""
+        return generate_latest(self)
+
+    def collect(self) -> Iterable[Metric]:
         snapshot = self._create_snapshot()
         gauges = Gauges(self._node)
         for view in snapshot.components.values():
@@ -88,9 +91,8 @@ class Metrics:
         if self._certificates:
             # For the next page: this one must not wait for a file.
             self._certificate_lane.submit(self._read_certificates)
-        counters = gauges.set_cache(self.cache_history, snapshot), gauges.count_engine_recoveries(snapshot)
-        families = [*self._registry.collect(), *gauges.list_families(), *counters]
-        return self._exposition.render(add_deprecated_metrics(families))
+        gauges.set_cache(self.cache_history, snapshot)
+        return add_deprecated_metrics([*self._registry.collect(), *gauges.list_families()])
 
     def _read_certificates(self) -> None:
         expiries = {}
