@@ -121,7 +121,7 @@ async def test_no_record_is_written_while_a_node_runs_another_protocol_version(a
     revision = await agent.store.put(agent.keys.operator_request("n9"), codec.encode(OperatorRequest(1)))
     await until(
         "a later request",
-        lambda: agent.state.cluster.etcd_revision >= revision and "n9" in agent.state.operator_requests,
+        lambda: agent.state.cluster.store_version >= revision and "n9" in agent.state.operator_requests,
     )
     assert (await agent.read_record()).generation == generation
     assert agent.ready

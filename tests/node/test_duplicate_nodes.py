@@ -132,7 +132,7 @@ async def test_a_deleted_key_is_written_again(etcd_url: str, tmp_path: Path) -> 
     agent = await start_holder(etcd_url, tmp_path)
     deleted = await agent.store.txn([], [Delete(agent.keys.node("n0"))])
     await until(
-        "the key", lambda: agent.state.cluster.etcd_revision > deleted.revision and agent.registrar.is_registered
+        "the key", lambda: agent.state.cluster.store_version > deleted.store_version and agent.registrar.is_registered
     )
     await agent.close()
 
@@ -153,5 +153,5 @@ async def test_writes_fail_that_were_decided_before_the_name_was_lost(etcd_url: 
             agent.cluster_sync.start_write(action)
             await until("the result", lambda: not agent.state.groups[GROUP].write_pending)
     await until("the loss of the name", lambda: not agent.state.holds_name)
-    assert (await agent.store.list(agent.keys.root)).revision == taken.revision
+    assert (await agent.store.list(agent.keys.root)).store_version == taken.store_version
     await agent.close()

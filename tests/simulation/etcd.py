@@ -23,7 +23,7 @@ class SimulatedEtcd:
     data_count: int = 1
 
     def _set(self, **fields: Any) -> None:
-        self.state = replace(self.state, etcd_revision=self.state.etcd_revision + 1, **fields)
+        self.state = replace(self.state, store_version=self.state.store_version + 1, **fields)
 
     def holds(self, condition: Condition) -> bool:
         state = self.state
@@ -46,7 +46,7 @@ class SimulatedEtcd:
         raise TypeError(condition)
 
     def write_records(self, records: Mapping[str, GroupRecord]) -> None:
-        written = {group: StoredRecord(record, self.state.etcd_revision + 1) for group, record in records.items()}
+        written = {group: StoredRecord(record, self.state.store_version + 1) for group, record in records.items()}
         self._set(records={**self.state.records, **written})
 
     def write_phase_report(self, group: str, node: str, report: PhaseReport) -> None:
@@ -66,7 +66,7 @@ class SimulatedEtcd:
         self._set(nodes=nodes, reports_by_group=reports)
 
     def write_request(self, target: str, request: OperatorRequest) -> None:
-        request = replace(request, mod_revision=self.state.etcd_revision + 1)
+        request = replace(request, mod_revision=self.state.store_version + 1)
         self._set(operator_requests={**self.state.operator_requests, target: request})
 
     def make_current(self, revision: Revision, seen: ClusterState) -> bool:
@@ -75,11 +75,11 @@ class SimulatedEtcd:
         if (stored and stored.mod_revision) != (known and known.mod_revision):
             return False
         self.texts[revision.id] = revision
-        self._set(current_revision=CurrentRevision(revision.id, mod_revision=self.state.etcd_revision + 1))
+        self._set(current_revision=CurrentRevision(revision.id, mod_revision=self.state.store_version + 1))
         return True
 
     def add_fence(self, node: str) -> None:
-        self._set(fences={**self.state.fences, node: Fence("operator", mod_revision=self.state.etcd_revision + 1)})
+        self._set(fences={**self.state.fences, node: Fence("operator", mod_revision=self.state.store_version + 1)})
 
     def remove_fence(self, node: str) -> None:
         self._set(fences={name: fence for name, fence in self.state.fences.items() if name != node})

@@ -139,7 +139,7 @@ class OpenWatch(Watch):
     def __init__(self, store: Store, prefix: str, since: Listing | None = None, *, idle_s: float) -> None:
         super().__init__(store, prefix, idle_s=idle_s)
         if since is not None:
-            self._revision, self._known = since.revision, {kv.key: kv for kv in since.items}
+            self._store_version, self._known = since.store_version, {kv.key: kv for kv in since.items}
 
     def start(self, start_task: StartTask = start_plain_task) -> None:
         if self._task is None and not self._closed:

@@ -20,7 +20,7 @@ from tests.store.conftest import (
 )
 from tests.support.etcd import Etcd
 from tests.support.proxy import proxy_to
-from yrnode.store.errors import LeaseExpired, RevisionCompacted, StoreRejected, StoreUnavailable
+from yrnode.store.errors import HistoryCompacted, LeaseExpired, StoreRejected, StoreUnavailable
 from yrnode.store.operations import (
     Compare,
     Delete,
@@ -59,8 +59,8 @@ async def test_put_get_list_delete(connect: StoreFactory, etcd: Etcd, prefix: st
     )
     listing = await store.list(prefix)
     assert [(kv.key, kv.value) for kv in listing.items] == [(prefix + "a", b"\x00\xff"), (prefix + "b", b"")]
-    assert listing.revision == second + 1
-    assert [kv.value for kv in (await store.list(prefix, revision=first)).items] == [b"1"]
+    assert listing.store_version == second + 1
+    assert [kv.value for kv in (await store.list(prefix, store_version=first)).items] == [b"1"]
     await delete(store, prefix + "a")
     assert [kv.key for kv in (await store.list(prefix)).items] == [prefix + "b"]
     await delete(store, prefix, prefix=True)
@@ -102,11 +102,11 @@ async def test_compacted_and_future_revisions_are_reported(connect: StoreFactory
     store = connect(etcd.url)
     old = await store.put(prefix, b"1")
     now = await store.put(prefix, b"2")
-    with pytest.raises(RevisionCompacted, match="future"):
-        await store.list(prefix, revision=now + 1000)
+    with pytest.raises(HistoryCompacted, match="future"):
+        await store.list(prefix, store_version=now + 1000)
     etcd.call("kv/compaction", {"revision": str(now)})
-    with pytest.raises(RevisionCompacted, match="compacted"):
-        await store.list(prefix, revision=old)
+    with pytest.raises(HistoryCompacted, match="compacted"):
+        await store.list(prefix, store_version=old)
 
 
 # Transactions
@@ -161,7 +161,7 @@ async def test_both_branches_of_a_transaction_return_their_results(
     done = await store.txn([absent(prefix + "new")], ops, [Get(prefix + "new")])
     assert done.succeeded
     assert [[kv.value for kv in got] for got in done.results] == [[b"x", b"y"], [], [], [b"z"]]
-    assert done.results[3][0].mod_revision == done.revision
+    assert done.results[3][0].mod_revision == done.store_version
     lost = await store.txn([absent(prefix + "new")], ops, [Get(prefix + "new"), Delete(prefix + "new")])
     assert not lost.succeeded
     assert [[kv.value for kv in got] for got in lost.results] == [[b"z"], []]
@@ -170,7 +170,7 @@ async def test_both_branches_of_a_transaction_return_their_results(
 
 async def test_a_put_is_detected_among_many_keys(connect: StoreFactory, etcd: Etcd, prefix: str) -> None:
     store = connect(etcd.url, timeout_s=10)
-    assert (await store.txn([not_put_since(await store.list(prefix))])).succeeded
+    assert (await store.txn([not_put_since(prefix, (await store.list(prefix)).store_version)])).succeeded
     for part in range(3):
         await store.txn([], [Put(f"{prefix}{part}-{number}", b"1") for number in range(100)])
     for change, is_put in (
@@ -180,7 +180,7 @@ async def test_a_put_is_detected_among_many_keys(connect: StoreFactory, etcd: Et
         (lambda: delete(store, prefix, prefix=True), False),
         (lambda: store.put(prefix + "1-1", b"1"), True),
     ):
-        comparison = not_put_since(await store.list(prefix))
+        comparison = not_put_since(prefix, (await store.list(prefix)).store_version)
         assert (await store.txn([comparison])).succeeded
         await change()
         assert (await store.txn([comparison])).succeeded is not is_put
@@ -311,7 +311,7 @@ async def test_a_watch_delivers_the_events_after_a_listing_in_order(
             (prefix + "a", None),
             (prefix + "end", b""),
         ]
-        revisions = [event.revision for event in events]
+        revisions = [event.store_version for event in events]
         assert revisions == sorted(set(revisions))
         assert watch.unbroken_since is not None
         assert watch.error is None
@@ -345,11 +345,11 @@ async def test_all_events_that_have_arrived_are_one_batch(connect: StoreFactory,
     store = connect(etcd.url)
     async with open_watch(store, prefix, await store.list(prefix)) as watch:
         last = [await store.put(f"{prefix}{i}", b"x") for i in range(20)][-1]
-        await wait_until(lambda: watch._revision == last)
+        await wait_until(lambda: watch._store_version == last)
         batch = await asyncio.wait_for(anext(watch), 30)
         assert [event.key for event in batch] == [f"{prefix}{i}" for i in range(20)]
         await store.put(prefix, b"more")
-        await wait_until(lambda: watch._revision > last)
+        await wait_until(lambda: watch._store_version > last)
         await watch.close()
         with pytest.raises(StopAsyncIteration):
             await anext(watch)
@@ -538,7 +538,7 @@ async def test_a_watch_detects_that_etcd_lost_its_data(
         shutil.rmtree(own_etcd.directory / "data")
         own_etcd.start()
         revision = await put_when_available(direct, prefix + "b", b"new")
-        while outgrown and revision <= listing.revision:
+        while outgrown and revision <= listing.store_version:
             revision = await direct.put("/other", b"")
         await proxy.open()
 
@@ -553,7 +553,7 @@ async def test_a_watch_detects_that_etcd_lost_its_data(
 
 async def test_status_of_a_healthy_member(connect: StoreFactory, etcd: Etcd) -> None:
     status = await connect(etcd.url).status()
-    assert status.revision >= 1
+    assert status.store_version >= 1
     assert status.db_size > 0
     assert status.alarms == ()
 
@@ -581,7 +581,7 @@ async def test_a_full_database_rejects_writes_until_the_alarm_is_disarmed(
     with pytest.raises(StoreRejected, match="database space exceeded"):
         await store.txn([], [Put(prefix + "n", b"2")])
     # Reads and renewals still work.
-    revision = (await store.list(prefix)).revision
+    revision = (await store.list(prefix)).store_version
     assert await store.lease_keepalive(lease) == ttl_s
     status = await store.status()
     member = int(own_etcd.call("maintenance/status", {})["header"]["member_id"])

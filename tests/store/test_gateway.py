@@ -26,7 +26,7 @@ from tests.support.etcd import Etcd, free_port, start_etcd
 from tests.support.proxy import proxy_to
 from yrnode.store import etcd3_client, http_transport, transport
 from yrnode.store.credentials import Credentials
-from yrnode.store.errors import LeaseExpired, RevisionCompacted, StoreError, StoreRejected, StoreUnavailable
+from yrnode.store.errors import HistoryCompacted, LeaseExpired, StoreError, StoreRejected, StoreUnavailable
 from yrnode.store.etcd import Store
 from yrnode.store.gateway import GatewayStore
 from yrnode.store.operations import Put, absent, mod_is
@@ -106,7 +106,7 @@ async def test_errors_that_are_not_a_rejection_by_etcd_are_temporary(answer: str
         (400, 3, "etcdserver: key is not provided", StoreRejected),
         (500, 15, "etcdserver: corrupt cluster", StoreRejected),
         (401, 16, "etcdserver: invalid auth token", StoreRejected),
-        (400, 11, "etcdserver: mvcc: required revision has been compacted", RevisionCompacted),
+        (400, 11, "etcdserver: mvcc: required revision has been compacted", HistoryCompacted),
         (404, 5, "etcdserver: requested lease not found", LeaseExpired),
     ],
 )

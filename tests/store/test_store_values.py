@@ -144,10 +144,10 @@ def test_the_difference_leads_to_the_present_keys(
             del state[event.key]
         else:
             assert state.get(event.key) != event.kv
-            assert event.revision == event.kv.mod_revision
+            assert event.store_version == event.kv.mod_revision
             state[event.key] = event.kv
     assert state == there
-    assert [event.revision for event in events] == sorted(event.revision for event in events)
+    assert [event.store_version for event in events] == sorted(event.store_version for event in events)
     assert len({event.key for event in events}) == len(events)
 
 

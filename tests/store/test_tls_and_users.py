@@ -44,7 +44,7 @@ async def use_all_calls(connect: StoreFactory, etcd: Etcd, credentials: Credenti
         revision = await store.put(prefix + "a", b"1")
         assert (await store.txn([mod_is(prefix + "a", revision)], [Put(prefix + "b", b"2")])).succeeded
         await read_events_until(watch, prefix + "b")
-        assert (await store.status()).revision > revision
+        assert (await store.status()).store_version > revision
         await delete(store, prefix, prefix=True)
         assert (await store.list(prefix)).items == ()
 

@@ -49,15 +49,15 @@ class SilentStore:
 
     def __init__(self) -> None:
         self.items: tuple[KeyValue, ...] = ()
-        self.revision = 1
+        self.store_version = 1
         self.streams = self.open = 0
         self.broken = False
         self.fault: Exception | None = None
 
-    async def list(self, prefix: str, *, revision: int = 0) -> Listing:
-        return Listing(prefix, self.revision, self.items)
+    async def list(self, prefix: str, *, store_version: int = 0) -> Listing:
+        return Listing(prefix, self.store_version, self.items)
 
-    async def stream(self, prefix: str, revision: int) -> SilentStream:
+    async def stream(self, prefix: str, store_version: int) -> SilentStream:
         if self.fault:
             fault, self.fault = self.fault, None
             raise fault
@@ -71,9 +71,9 @@ async def test_a_stream_without_events_is_replaced_if_reads_return_changes() -> 
     async with OpenWatch(cast(Store, store), "/", Listing("/", 1), idle_s=0.1) as watch:
         await wait_until(lambda: watch.unbroken_since)
         begun = watch.unbroken_since
-        store.items, store.revision = (kv("/a", 2),), 2
+        store.items, store.store_version = (kv("/a", 2),), 2
         events = await read_events_until(watch, "/a", 30)
-        assert [event.revision for event in events] == [2]
+        assert [event.store_version for event in events] == [2]
         await wait_until(lambda: watch.unbroken_since)
         assert watch.unbroken_since != begun
         assert store.streams == 2

@@ -19,7 +19,7 @@ from yrnode.store import codec
 from yrnode.store.errors import StoreRejected
 from yrnode.store.etcd import Store
 from yrnode.store.keys import ClusterKeys
-from yrnode.store.operations import Compare, Delete, KeyValue, Listing, Op, Put, absent
+from yrnode.store.operations import Delete, KeyValue, Listing, Op, Put, absent, not_put_since
 
 log = logging.getLogger("yrnode.migration")
 
@@ -70,7 +70,7 @@ async def _write_next_part(store: Store, keys: ClusterKeys, listing: Listing) ->
     if not operations:
         return False
     prefixes = (keys.groups, keys.operator_requests, *old_prefixes)
-    unchanged = [Compare(prefix, "MOD", "LESS", listing.revision + 1, prefix=True) for prefix in prefixes]
+    unchanged = [not_put_since(prefix, listing.store_version) for prefix in prefixes]
     result = await store.txn([absent(keys.etcd_data_id), *unchanged], operations)
     if result.succeeded and is_last:
         log.info("the cluster's keys in etcd were migrated to format 2")

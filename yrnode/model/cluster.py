@@ -98,7 +98,7 @@ class NodeRegistration:
 
 @dataclass(frozen=True)
 class StoredRecord:
-    """A group record in etcd, with the revision that wrote it."""
+    """A group record in etcd, with the store version that wrote it."""
 
     record: GroupRecord
     mod_revision: int
@@ -142,14 +142,14 @@ class KnownNames:
 
 @dataclass(frozen=True)
 class ClusterState:
-    """All shared keys as of `etcd_revision`.
+    """All shared keys as of `store_version`.
 
     `etcd_data_id`: identifies the data in etcd; another one means that etcd was emptied or replaced.
     `reports_by_group`: by group, then node. `invalid_values`: by key. `newer_values`: by key, why
     only a later version of yrnode can read it. Such a key is never overwritten, and does not count as lost.
     """
 
-    etcd_revision: int = 0
+    store_version: int = 0
     etcd_data_id: str = ""
     records: Mapping[str, StoredRecord] = field(default_factory=dict)
     reports_by_group: Mapping[str, Mapping[str, PhaseReport]] = field(default_factory=dict)
@@ -165,8 +165,8 @@ class ClusterState:
         """The phase reports of a group, by node."""
         return self.reports_by_group.get(group, {})
 
-    def with_record(self, group: str, record: GroupRecord, revision: int) -> ClusterState:
-        return replace(self, records={**self.records, group: StoredRecord(record, revision)})
+    def with_record(self, group: str, record: GroupRecord, mod_revision: int) -> ClusterState:
+        return replace(self, records={**self.records, group: StoredRecord(record, mod_revision)})
 
     def with_phase_report(self, group: str, node: str, report: PhaseReport) -> ClusterState:
         reports = {**self.phase_reports(group), node: report}

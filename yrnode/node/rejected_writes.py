@@ -9,7 +9,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 
 from yrnode.model.snapshot import WriteRejection
-from yrnode.store.errors import LeaseExpired, RevisionCompacted, StoreRejected
+from yrnode.store.errors import HistoryCompacted, LeaseExpired, StoreRejected
 
 log = logging.getLogger("yrnode.node")
 
@@ -39,8 +39,8 @@ class RejectedWrites:
         """Record the result of one attempt. `name`: what is written, such as "the record of serve"."""
         try:
             yield
-        except (LeaseExpired, RevisionCompacted):
-            # The next attempt uses another lease or revision.
+        except (LeaseExpired, HistoryCompacted):
+            # The next attempt uses another lease or store version.
             raise
         except StoreRejected as e:
             now = time.monotonic()

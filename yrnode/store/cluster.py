@@ -49,7 +49,7 @@ def apply_events(
 
     for event in events:
         # Lower than before if etcd was replaced.
-        changes["etcd_revision"] = event.revision
+        changes["store_version"] = event.store_version
         parts = keys.parse_key(event.key)
         value = None
         previous = changes.get("invalid_values", state.invalid_values).get(event.key)

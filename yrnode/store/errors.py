@@ -28,8 +28,8 @@ class StoreRejected(StoreError):
     """etcd rejected the request, for example because a permission or space is missing. Nothing was changed."""
 
 
-class RevisionCompacted(StoreRejected):
-    """The requested revision was compacted, or etcd has not reached it."""
+class HistoryCompacted(StoreRejected):
+    """The requested store version was compacted, or etcd has not reached it."""
 
 
 class LeaseExpired(StoreRejected):

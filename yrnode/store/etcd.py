@@ -10,13 +10,13 @@ from typing import ClassVar
 
 from yrnode.store import wire
 from yrnode.store.credentials import NO_CREDENTIALS, Credentials
-from yrnode.store.errors import LeaseExpired, RevisionCompacted, StoreUnavailable
+from yrnode.store.errors import HistoryCompacted, LeaseExpired, StoreUnavailable
 from yrnode.store.operations import Alarm, Compare, KeyEvent, KeyValue, Listing, Op, Status, TxnResult
 from yrnode.store.transport import EtcdTransport, WatchMessages, format_error, parse_response
 
 
 class Store:
-    """A client of etcd: keys with revisions, leases, transactions and watches. For use on one event loop.
+    """A client of etcd: keys with store versions, leases, transactions and watches. For use on one event loop.
 
     Reads are linearizable. Every call ends within its timeout and raises only StoreUnavailable or StoreRejected. A
     write whose response was lost is never repeated.
@@ -39,13 +39,13 @@ class Store:
         """Read a key. Return None if it does not exist. `keys_only` leaves out the value, which may be large."""
         return await self._transport.call(wire.get(key, keys_only=keys_only), idempotent=True)
 
-    async def list(self, prefix: str, *, revision: int = 0) -> Listing:
-        """Read all keys under a prefix, now or at an earlier revision (RevisionCompacted if etcd does not have
+    async def list(self, prefix: str, *, store_version: int = 0) -> Listing:
+        """Read all keys under a prefix, now or at an earlier store version (HistoryCompacted if etcd does not have
         it)."""
-        return await self._transport.call(wire.listing(prefix, revision), idempotent=True)
+        return await self._transport.call(wire.listing(prefix, store_version), idempotent=True)
 
     async def put(self, key: str, value: bytes, *, lease: int = 0) -> int:
-        """Put a key and return the revision. Raises LeaseExpired if the lease does not exist."""
+        """Put a key and return the store version. Raises LeaseExpired if the lease does not exist."""
         return await self._transport.call(wire.put(key, value, lease))
 
     async def txn(
@@ -81,9 +81,9 @@ class Store:
         """Read the alarms of all members, which needs a quorum."""
         return await self._transport.call(wire.alarms(), idempotent=True)
 
-    async def stream(self, prefix: str, revision: int) -> WatchStream:
-        """Open one watch connection for the events from this revision on. Use `Watch` to reconnect after errors."""
-        request = wire.watch(prefix, revision)
+    async def stream(self, prefix: str, store_version: int) -> WatchStream:
+        """Open one watch connection for the events from this store version on. `Watch` reconnects after errors."""
+        request = wire.watch(prefix, store_version)
         endpoint, messages = await self._transport.open_watch(request)
         stream = WatchStream(self._transport, endpoint, messages, prefix, request)
         try:
@@ -116,7 +116,7 @@ class WatchStream:
             raise StoreUnavailable(format_error(self.endpoint, "watch", "does not begin with 'created'"))
 
     async def next(self) -> tuple[KeyEvent, ...]:
-        """Wait for the events of the next revisions, never a part of one. Raises RevisionCompacted or another
+        """Wait for the events of the next store versions, never a part of one. Raises HistoryCompacted or another
         StoreError."""
         events: list[KeyEvent] = []
         # Messages that have already arrived become one batch: hundreds of nodes may publish at the same time.
@@ -135,7 +135,7 @@ class WatchStream:
         message = await self.messages.next()
         if "compact_revision" in message:
             text = f"compacted at {message['compact_revision']}"
-            raise RevisionCompacted(format_error(self.endpoint, "watch", text))
+            raise HistoryCompacted(format_error(self.endpoint, "watch", text))
         if message.get("canceled"):
             text = f"cancelled: {message.get('cancel_reason', 'no reason given')}"
             raise StoreUnavailable(format_error(self.endpoint, "watch", text))

@@ -1,4 +1,8 @@
-"""The keys, comparisons, operations and results of the etcd client (see `etcd.Store`)."""
+"""The keys, comparisons, operations and results of the etcd client (see `etcd.Store`).
+
+The store version is the counter that every write increases. etcd calls it revision, which in yrnode means one text of
+the cluster file. `mod_revision` and `create_revision` are the store versions of a key's last and first put.
+"""
 
 from __future__ import annotations
 
@@ -25,10 +29,10 @@ class KeyValue:
 
 @dataclass(frozen=True, slots=True)
 class Listing:
-    """All keys under a prefix at one revision, in key order."""
+    """All keys under a prefix at one store version, in key order."""
 
     prefix: str
-    revision: int
+    store_version: int
     items: tuple[KeyValue, ...] = ()
 
 
@@ -36,11 +40,11 @@ class Listing:
 class KeyEvent:
     """A key was put (`kv`) or deleted (`kv` is None).
 
-    `revision`: of the change. If a deletion was found by listing again, it is the revision of the listing.
+    `store_version`: of the change. If a deletion was found by listing again, it is the store version of the listing.
     """
 
     key: str
-    revision: int
+    store_version: int
     kv: KeyValue | None = None
 
 
@@ -60,9 +64,9 @@ def value_is(key: str, value: bytes) -> Compare:
     return Compare(key, "VALUE", "EQUAL", value)
 
 
-def mod_is(key: str, revision: int) -> Compare:
-    """The key was last put at this revision. 0: the key does not exist."""
-    return Compare(key, "MOD", "EQUAL", revision)
+def mod_is(key: str, mod_revision: int) -> Compare:
+    """The key was last put at this store version. 0: the key does not exist."""
+    return Compare(key, "MOD", "EQUAL", mod_revision)
 
 
 def absent(key: str) -> Compare:
@@ -70,12 +74,12 @@ def absent(key: str) -> Compare:
     return mod_is(key, 0)
 
 
-def not_put_since(listing: Listing) -> Compare:
-    """No key under the listing's prefix was put since the listing. Keys may have been deleted.
+def not_put_since(prefix: str, store_version: int) -> Compare:
+    """No key under the prefix was put after this store version. Keys may have been deleted.
 
     It is one comparison for any number of keys, because etcd accepts only 128 in a transaction.
     """
-    return Compare(listing.prefix, "MOD", "LESS", listing.revision + 1, prefix=True)
+    return Compare(prefix, "MOD", "LESS", store_version + 1, prefix=True)
 
 
 @dataclass(frozen=True, slots=True)
@@ -115,7 +119,7 @@ class TxnResult:
     """`succeeded`: every comparison held. `results`: one entry for each executed operation, empty except for Get."""
 
     succeeded: bool
-    revision: int
+    store_version: int
     results: tuple[tuple[KeyValue, ...], ...] = ()
 
 
@@ -135,7 +139,7 @@ class Status:
     quorum.
     """
 
-    revision: int
+    store_version: int
     db_size: int
     quota: int | None = None
     alarms: tuple[Alarm, ...] | None = None

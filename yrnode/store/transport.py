@@ -16,7 +16,7 @@ from typing import Any, Protocol, TypeVar
 from yrnode.store import wire
 from yrnode.store.backoff import run_with_timeout
 from yrnode.store.credentials import Credentials
-from yrnode.store.errors import LeaseExpired, RevisionCompacted, StoreClosed, StoreRejected, StoreUnavailable
+from yrnode.store.errors import HistoryCompacted, LeaseExpired, StoreClosed, StoreRejected, StoreUnavailable
 from yrnode.store.wire import Json, Request
 
 T = TypeVar("T")
@@ -191,7 +191,7 @@ def create_rejection(endpoint: str, path: str, code: int, text: str) -> StoreRej
     if "too many requests" in text:
         kind = StoreUnavailable
     elif code == _OUT_OF_RANGE and "revision" in text:
-        kind = RevisionCompacted
+        kind = HistoryCompacted
     elif code == _NOT_FOUND and "lease" in text:
         kind = LeaseExpired
     return kind(format_error(endpoint, path, text), code=code)

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
 from yrnode.store.backoff import Backoff
-from yrnode.store.errors import ResponseTooLong, RevisionCompacted, StoreClosed, StoreError, StoreUnavailable
+from yrnode.store.errors import HistoryCompacted, ResponseTooLong, StoreClosed, StoreError, StoreUnavailable
 from yrnode.store.etcd import Store, WatchStream
 from yrnode.store.operations import KeyEvent, KeyValue, Listing, StartTask
 from yrnode.store.wire import Fingerprint
@@ -24,14 +24,14 @@ _MAX_RETRY_DELAY_S = 1.0
 
 
 def diff_listing(known: Mapping[str, KeyValue], listing: Listing) -> tuple[KeyEvent, ...]:
-    """Return the events that lead from the known keys to the listing, in the order of revisions.
+    """Return the events that lead from the known keys to the listing, in the order of store versions.
 
-    Only the last put of each key is included. Deletions come last, because their revisions are unknown.
+    Only the last put of each key is included. Deletions come last, because their store versions are unknown.
     """
     present = {kv.key for kv in listing.items}
     changed = [kv for kv in listing.items if known.get(kv.key) != kv]
     puts = [KeyEvent(kv.key, kv.mod_revision, kv) for kv in sorted(changed, key=lambda kv: kv.mod_revision)]
-    return (*puts, *(KeyEvent(key, listing.revision) for key in sorted(known) if key not in present))
+    return (*puts, *(KeyEvent(key, listing.store_version) for key in sorted(known) if key not in present))
 
 
 def compute_fingerprint(known: Mapping[str, KeyValue]) -> Fingerprint:
@@ -44,8 +44,8 @@ class Watch:
     transaction.
 
     It begins with all existing keys, and ends only when it or the store is closed. After an outage it continues where
-    it stopped. If that is impossible, because the revision was compacted or etcd lost data, it lists the keys again
-    and delivers the difference as one batch, whose revisions may be lower than the previous ones.
+    it stopped. If that is impossible, because its history was compacted or etcd lost data, it lists the keys again
+    and delivers the difference as one batch, whose store versions may be lower than the previous ones.
 
     A silent connection may be quiet or broken: after `idle_s` without an event, the watch compares what it has
     received with a read. A broken connection is detected within `idle_s` and the timeout of the store together.
@@ -55,7 +55,7 @@ class Watch:
         self._store = store
         self._prefix = prefix
         self._idle_s = idle_s
-        self._revision = 0
+        self._store_version = 0
         self._known: dict[str, KeyValue] = {}
         self._backoff = Backoff(_MIN_RETRY_DELAY_S, _MAX_RETRY_DELAY_S)
         self._task: asyncio.Task[None] | None = None
@@ -112,7 +112,7 @@ class Watch:
         while True:
             try:
                 await self._catch_up()
-                stream = await self._store.stream(self._prefix, self._revision + 1)
+                stream = await self._store.stream(self._prefix, self._store_version + 1)
                 try:
                     self._record_sync()
                     await self._deliver(stream)
@@ -129,22 +129,22 @@ class Watch:
                     _log.exception("watch of %s failed; retrying", self._prefix)
                 if isinstance(error, ResponseTooLong):
                     # The events since then cannot be read, but the present keys can.
-                    self._revision = 0
+                    self._store_version = 0
             await asyncio.sleep(self._backoff.next_s())
 
     async def _catch_up(self) -> None:
-        """List the keys again, unless etcd still has the revision up to which they are known.
+        """List the keys again, unless etcd still has the store version up to which they are known.
 
-        An etcd that lost its data may have reached that revision again, so its keys at the revision are compared too.
+        An etcd that lost its data may have reached that version again, so the keys at that version are compared too.
         """
-        if self._revision:
-            with contextlib.suppress(RevisionCompacted):
-                past = await self._store.list(self._prefix, revision=self._revision)
+        if self._store_version:
+            with contextlib.suppress(HistoryCompacted):
+                past = await self._store.list(self._prefix, store_version=self._store_version)
                 if {kv.key: kv for kv in past.items} == self._known:
                     return
         listing = await self._store.list(self._prefix)
         self._add_events(diff_listing(self._known, listing))
-        self._revision = listing.revision
+        self._store_version = listing.store_version
 
     async def _deliver(self, stream: WatchStream) -> None:
         """Deliver events until the connection breaks, or does not deliver what a read of etcd returns."""
@@ -185,7 +185,7 @@ class Watch:
                 self._known.pop(event.key, None)
             else:
                 self._known[event.key] = event.kv
-            self._revision = event.revision
+            self._store_version = event.store_version
         if events:
             self._events += events
             self._has_events.set()

@@ -31,9 +31,9 @@ class Request(Generic[T_co]):
 
 @dataclass(frozen=True, slots=True)
 class Fingerprint:
-    """Two reads of a prefix with equal fingerprints have read the same keys at the same revisions.
+    """Two reads of a prefix with equal fingerprints have read the same keys at the same store versions.
 
-    A put increases `newest`, the highest mod revision. A deletion without a put decreases `count`.
+    A put increases `newest`, the highest `mod_revision`. A deletion without a put decreases `count`.
     """
 
     newest: int
@@ -45,13 +45,13 @@ def get(key: str, *, keys_only: bool = False) -> Request[KeyValue | None]:
     return Request("kv/range", body, lambda response: next(iter(_parse_key_values(response)), None))
 
 
-def listing(prefix: str, revision: int) -> Request[Listing]:
-    """`revision` 0: the present one."""
+def listing(prefix: str, store_version: int) -> Request[Listing]:
+    """`store_version` 0: the present one."""
 
     def parse(response: Json) -> Listing:
-        return Listing(prefix, revision or _parse_revision(response), _parse_key_values(response))
+        return Listing(prefix, store_version or _parse_store_version(response), _parse_key_values(response))
 
-    return Request("kv/range", {**_select_keys(prefix, prefix=True), "revision": str(revision)}, parse)
+    return Request("kv/range", {**_select_keys(prefix, prefix=True), "revision": str(store_version)}, parse)
 
 
 def fingerprint(prefix: str) -> Request[Fingerprint]:
@@ -59,14 +59,14 @@ def fingerprint(prefix: str) -> Request[Fingerprint]:
     newest = {"limit": "1", "sort_order": "DESCEND", "sort_target": "MOD", "keys_only": True}
 
     def parse(response: Json) -> Fingerprint:
-        revisions = (kv.mod_revision for kv in _parse_key_values(response))
-        return Fingerprint(max(revisions, default=0), int(response.get("count", 0)))
+        mod_revisions = (kv.mod_revision for kv in _parse_key_values(response))
+        return Fingerprint(max(mod_revisions, default=0), int(response.get("count", 0)))
 
     return Request("kv/range", {**_select_keys(prefix, prefix=True), **newest}, parse)
 
 
 def put(key: str, value: bytes, lease: int) -> Request[int]:
-    return Request("kv/put", _build_put(Put(key, value, lease)), _parse_revision)
+    return Request("kv/put", _build_put(Put(key, value, lease)), _parse_store_version)
 
 
 def txn(compares: Sequence[Compare], then: Sequence[Op], otherwise: Sequence[Op]) -> Request[TxnResult]:
@@ -78,7 +78,7 @@ def txn(compares: Sequence[Compare], then: Sequence[Op], otherwise: Sequence[Op]
 
     def parse(response: Json) -> TxnResult:
         results = tuple(_parse_key_values(part.get("response_range", {})) for part in response.get("responses", ()))
-        return TxnResult(bool(response.get("succeeded")), _parse_revision(response), results)
+        return TxnResult(bool(response.get("succeeded")), _parse_store_version(response), results)
 
     return Request("kv/txn", body, parse)
 
@@ -93,13 +93,13 @@ def keepalive(lease: int) -> Request[float]:
 
 
 def revoke(lease: int) -> Request[int]:
-    return Request("lease/revoke", {"ID": str(lease)}, _parse_revision)
+    return Request("lease/revoke", {"ID": str(lease)}, _parse_store_version)
 
 
 def status() -> Request[Status]:
     def parse(response: Json) -> Status:
         quota = int(response["dbSizeQuota"]) if "dbSizeQuota" in response else None
-        return Status(_parse_revision(response), int(response.get("dbSize", 0)), quota)
+        return Status(_parse_store_version(response), int(response.get("dbSize", 0)), quota)
 
     return Request("maintenance/status", {}, parse)
 
@@ -116,9 +116,9 @@ def log_in(user: str, password: str) -> Request[str]:
     return Request("auth/authenticate", body, lambda response: str(response["token"]))
 
 
-def watch(prefix: str, revision: int) -> Request[tuple[KeyEvent, ...]]:
-    """`parse` is for one message of the response. etcd sends all events of a revision in one message."""
-    body = {"create_request": {**_select_keys(prefix, prefix=True), "start_revision": str(revision)}}
+def watch(prefix: str, store_version: int) -> Request[tuple[KeyEvent, ...]]:
+    """`parse` is for one message of the response. etcd sends all events of a store version in one message."""
+    body = {"create_request": {**_select_keys(prefix, prefix=True), "start_revision": str(store_version)}}
     return Request("watch", body, lambda message: tuple(_parse_event(event) for event in message.get("events", ())))
 
 
@@ -191,5 +191,5 @@ def _parse_key_values(response: Json) -> tuple[KeyValue, ...]:
     return tuple(_parse_key_value(kv) for kv in response.get("kvs", ()))
 
 
-def _parse_revision(response: Json) -> int:
+def _parse_store_version(response: Json) -> int:
     return int(response["header"]["revision"])

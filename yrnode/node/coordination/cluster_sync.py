@@ -43,7 +43,6 @@ from yrnode.store.operations import (
     Delete,
     Get,
     KeyEvent,
-    Listing,
     Op,
     Put,
     absent,
@@ -79,7 +78,7 @@ class WriteConflict(Exception):
 class UnsyncedWrite:
     """A key that a transaction has written or read before the watch delivers it. `written_at`: monotonic seconds."""
 
-    revision: int
+    store_version: int
     written_at: float
     apply: Callable[[ClusterState], ClusterState]
 
@@ -154,8 +153,8 @@ class ClusterSync:
         ignored = self._node_state.cluster.invalid_values
         events = self._watch.list_known(ignored) if ignored and previous != self._names else []
         if events:
-            revision = self._node_state.cluster.etcd_revision
-            self._apply_events([KeyEvent(kv.key, revision, kv) for kv in events], time.monotonic(), is_new=False)
+            store_version = self._node_state.cluster.store_version
+            self._apply_events([KeyEvent(kv.key, store_version, kv) for kv in events], time.monotonic(), is_new=False)
         return bool(events)
 
     def update_sync_status(self, now: float) -> None:
@@ -204,7 +203,7 @@ class ClusterSync:
         self._unsynced = [
             write
             for write in self._unsynced
-            if write.revision > current.etcd_revision and now - write.written_at < UNSYNCED_TIMEOUT_S
+            if write.store_version > current.store_version and now - write.written_at < UNSYNCED_TIMEOUT_S
         ]
         for write in self._unsynced:
             current = write.apply(current)
@@ -293,7 +292,7 @@ class ClusterSync:
                 case KeyUnchanged(kind, name, mod_revision):
                     compares.append(_compare_key(self._get_key(kind, name), mod_revision, seen))
                 case NoLaterRequest(store_version):
-                    compares.append(not_put_since(Listing(keys.operator_requests, store_version)))
+                    compares.append(not_put_since(keys.operator_requests, store_version))
                 case SameData(etcd_data_id):
                     compares.append(value_is(keys.etcd_data_id, etcd_data_id.encode()))
                 case RingUnused(stopped_nodes):
@@ -312,11 +311,11 @@ class ClusterSync:
                 return self._keys.version
 
     async def _run_transaction(self, compares: list[Compare], operation: Op) -> int:
-        """Return the revision of the write."""
+        """Return the store version of the write."""
         result = await self._store.txn([*compares, self._registrar.compare_key()], [operation])
         if not result.succeeded:
             raise WriteConflict("a key has changed")
-        return result.revision
+        return result.store_version
 
     async def _write_phase(self, group: str, report: PhaseReport) -> None:
         lease = self._registrar.lease.id
@@ -324,8 +323,8 @@ class ClusterSync:
             raise WriteConflict("this node has no lease yet")
         node = self._node_state.node_name
         key = self._keys.phase_report(group, node)
-        revision = await self._run_transaction([], Put(key, codec.encode(report), lease))
-        self._apply_write(revision, lambda state: state.with_phase_report(group, node, report))
+        store_version = await self._run_transaction([], Put(key, codec.encode(report), lease))
+        self._apply_write(store_version, lambda state: state.with_phase_report(group, node, report))
 
     async def _write_records(self, action: WriteRecords, seen: ClusterState) -> None:
         key = self._keys.record(action.name)
@@ -341,7 +340,7 @@ class ClusterSync:
         result = await self._store.txn([*compares, self._registrar.compare_key()], operations, [Get(key)])
         if result.succeeded:
             for name, written in records.items():
-                self._apply_record(name, written, result.revision)
+                self._apply_record(name, written, result.store_version)
             return
         if result.results and result.results[0]:
             kv = result.results[0][0]
@@ -360,15 +359,15 @@ class ClusterSync:
         leased = {kv.key.removeprefix(self._datasystem_keys.workers) for kv in workers.items if kv.lease}
         if running := sorted(leased & may_run):
             raise WriteConflict(f"the worker {', '.join(running)} may still be running")
-        return not_put_since(workers)
+        return not_put_since(workers.prefix, workers.store_version)
 
-    def _apply_record(self, group: str, record: GroupRecord, revision: int) -> None:
+    def _apply_record(self, group: str, record: GroupRecord, store_version: int) -> None:
         known = self._node_state.cluster.records.get(group)
-        if known is None or known.mod_revision < revision:
-            self._apply_write(revision, lambda state: state.with_record(group, record, revision))
+        if known is None or known.mod_revision < store_version:
+            self._apply_write(store_version, lambda state: state.with_record(group, record, store_version))
 
-    def _apply_write(self, revision: int, apply: Callable[[ClusterState], ClusterState]) -> None:
-        self._unsynced.append(UnsyncedWrite(revision, time.monotonic(), apply))
+    def _apply_write(self, store_version: int, apply: Callable[[ClusterState], ClusterState]) -> None:
+        self._unsynced.append(UnsyncedWrite(store_version, time.monotonic(), apply))
         self._node_state.cluster = apply(self._node_state.cluster)
 
     async def fence_node(self, node: str, requested_by: str, reason: str) -> None:

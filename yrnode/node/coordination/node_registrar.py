@@ -147,7 +147,7 @@ class NodeRegistrar:
         stored = self._node_state.cluster.nodes.get(self._node_state.node_name)
         # Restarts depend on this part, so a failed write is repeated.
         is_outdated = stored is not None and stored.ladder != self._registration.ladder
-        # If the answer to a write was lost, the key exists, but its revision is not known.
+        # If the answer to a write was lost, the key exists, but its `create_revision` is not known.
         if self.lease.is_alive and (not self.is_registered or self._create_revision < 0 or is_outdated):
             await self._update_key()
 
@@ -187,7 +187,7 @@ class NodeRegistrar:
         if self._key_lease not in (0, lease):
             message = f"etcd did not renew it within {LEASE_TTL_S} s; the node is registered again"
             self._events.emit("yrnode", EventType.LEASE_EXPIRED, Cause(Reason.RECOVERED, message))
-        self._create_revision = kv.create_revision if kv else result.revision
+        self._create_revision = kv.create_revision if kv else result.store_version
         self._key_lease = lease
         self._taken_since = None
         state.holds_name = True

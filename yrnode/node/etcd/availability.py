@@ -56,7 +56,7 @@ class EtcdMonitor:
         self._node_state = node_state
         self._events = events
         self._data_id = ""
-        self._revision = 0
+        self._store_version = 0
         self._available_since = time.monotonic()
         self.outage_ended = asyncio.Event()
         """Set when etcd returns after an outage that was not harmless."""
@@ -85,10 +85,10 @@ class EtcdMonitor:
         listing = await self._store.list(self._key)
         kv = next((item for item in listing.items if item.key == self._key), None)
         data_id = _parse_id(kv)
-        previous_revision = self._revision
-        self._revision = listing.revision
-        if data_id == self._data_id and listing.revision < previous_revision:
-            detail = f"revision {listing.revision} after {previous_revision}"
+        previous_version = self._store_version
+        self._store_version = listing.store_version
+        if data_id == self._data_id and listing.store_version < previous_version:
+            detail = f"revision {listing.store_version} after {previous_version}"
             cause = Cause(Reason.ETCD_DATA_LOST, "was restored from an older copy", detail, "etcd")
             self._node_state.etcd_failure = Failure(time.monotonic(), cause)
             self._emit_change(EventType.ETCD_DATA_LOST, cause)

@@ -27,7 +27,7 @@ def write_records(
     conditions: list[Condition] = [require_record(name, cluster) for name in (group.name, *coupled_records)]
     if operation is not GroupOperation.RESTORE_RECORD:
         # An operator may have paused or stopped the group meanwhile.
-        conditions.append(NoLaterRequest(cluster.etcd_revision))
+        conditions.append(NoLaterRequest(cluster.store_version))
     if operation is GroupOperation.START:
         conditions += require_used_fences(group, cluster)
     deletes_ring = operation is GroupOperation.START and group.kind is GroupKind.CACHE

@@ -145,4 +145,4 @@ def build_alarm_commands(status: Status, etcdctl: str) -> tuple[str, ...]:
     """
     if not status.alarms or any(a.kind != "NOSPACE" for a in status.alarms):
         return ()
-    return f"{etcdctl} compact {status.revision}", f"{etcdctl} defrag", f"{etcdctl} alarm disarm"
+    return f"{etcdctl} compact {status.store_version}", f"{etcdctl} defrag", f"{etcdctl} alarm disarm"
