@@ -21,7 +21,7 @@ LEVELS = (
     {"programs"},
     {"preflight"},
     {"host", "checks", "process", "cleanup", "telemetry", "store"},
-    {"config", "threads"},
+    {"config", "threads", "timing"},
     {"interface"},
     {"explain"},
     {"policy"},

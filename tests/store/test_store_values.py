@@ -11,13 +11,13 @@ from hypothesis import strategies as st
 from tests.support.ring import encode_ring
 from yrnode.model.cluster import ClusterState, KnownNames
 from yrnode.model.group import Phase, PhaseReport
-from yrnode.store.backoff import Backoff
 from yrnode.store.cluster import apply_events
 from yrnode.store.codec import encode
 from yrnode.store.datasystem import DatasystemKeys, parse_ring, parse_topology
 from yrnode.store.keys import ClusterKeys, get_range_end
 from yrnode.store.operations import Delete, KeyEvent, KeyValue, Listing
 from yrnode.store.watch import diff_listing
+from yrnode.timing import Backoff
 
 # Written by two workers of openyuanrong-datasystem 0.8.1 at 127.0.0.1:2184 and 127.0.0.1:21840.
 RING = (
@@ -152,7 +152,7 @@ def test_the_difference_leads_to_the_present_keys(
 
 
 def test_the_backoff_grows_up_to_its_limit_with_random_delays() -> None:
-    backoff = Backoff(0.1, 1.0)
+    backoff = Backoff(0.1, 1.0, jitter=0.5)
     waits = [backoff.next_s() for _ in range(50)]
     assert 0.05 <= waits[0] <= 0.1
     assert all(0.5 <= wait <= 1.0 for wait in waits[4:])

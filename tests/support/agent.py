@@ -45,10 +45,10 @@ from yrnode.policy.plan import decide_actions
 from yrnode.store import codec
 from yrnode.store.datasystem import DatasystemKeys
 from yrnode.store.gateway import GatewayStore
-from yrnode.store.http_transport import run_with_timeout
 from yrnode.store.keys import ClusterKeys
 from yrnode.store.operations import Put, absent
 from yrnode.telemetry.events import EventLog
+from yrnode.timing import run_with_timeout
 
 GROUP = "serve"
 GATE = CheckSpec("gate", period_s=1.0, timeout_s=1.0, gate=True, runs_when_ready=False)

@@ -24,6 +24,7 @@ from yrnode.model.snapshot import TaskFailure
 from yrnode.node.scheduling import DAEMON_OFFSET_S, compute_delay
 from yrnode.node.state import NodeState
 from yrnode.telemetry.events import EventLog
+from yrnode.timing import compute_backoff
 
 log = logging.getLogger("yrnode.node")
 
@@ -93,7 +94,7 @@ class BackgroundTasks:
         text = self.describe_error(error)
         count = previous.count + 1 if previous is not None else 1
         self._set_failure(name, TaskFailure(count, now, text))
-        delay_s = min(MIN_DELAY_S * 2.0 ** min(count - 1, 10), MAX_DELAY_S)
+        delay_s = compute_backoff(MIN_DELAY_S, MAX_DELAY_S, count)
         may_restart = critical and previous is None and now - self._started_at >= MIN_UPTIME_S
         restarts = may_restart and self._restart_daemon()
         next_step = "restarting yrnode; components keep running" if restarts else f"retrying in {delay_s:g} s"

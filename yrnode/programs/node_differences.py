@@ -19,8 +19,8 @@ from yrnode.programs import node_facts
 from yrnode.store import codec
 from yrnode.store.connect import connect
 from yrnode.store.errors import StoreError
-from yrnode.store.http_transport import run_with_timeout
 from yrnode.store.keys import ClusterKeys
+from yrnode.timing import run_with_timeout
 
 NAME = "other nodes"
 CLOCKS = "clocks of other nodes"

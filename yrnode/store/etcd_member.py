@@ -20,8 +20,9 @@ from yrnode.store import wire
 from yrnode.store.credentials import NO_CREDENTIALS, Credentials, ReloadingContext
 from yrnode.store.errors import StoreError, StoreRejected
 from yrnode.store.http_responses import open_session, parse_json, read_at_most
-from yrnode.store.http_transport import HttpTransport, run_with_timeout
+from yrnode.store.http_transport import HttpTransport
 from yrnode.store.wire import Json, Request
+from yrnode.timing import run_with_timeout
 
 T = TypeVar("T")
 

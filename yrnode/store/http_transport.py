@@ -12,13 +12,10 @@ import aiohttp
 
 from yrnode.model.redaction import shorten_text
 from yrnode.store import wire
-from yrnode.store.backoff import run_with_timeout
 from yrnode.store.errors import ResponseTooLong, StoreUnavailable
 from yrnode.store.http_responses import open_session, parse_json, read_at_most
 from yrnode.store.transport import MAX_MESSAGE_BYTES, EtcdTransport, create_rejection, format_error, is_rejection
 from yrnode.store.wire import Json, Request
-
-__all__ = ["HttpTransport", "run_with_timeout"]
 
 T = TypeVar("T")
 

@@ -7,10 +7,10 @@ import logging
 import time
 from collections.abc import Awaitable, Callable
 
-from yrnode.store.backoff import Backoff
 from yrnode.store.errors import StoreError
 from yrnode.store.etcd import Store
 from yrnode.store.operations import StartTask
+from yrnode.timing import Backoff
 
 _log = logging.getLogger(__name__)
 _MIN_RETRY_DELAY_S = 0.05
@@ -68,7 +68,7 @@ class PersistentLease:
                 self.error = error
 
     async def _run(self) -> None:
-        backoff = Backoff(_MIN_RETRY_DELAY_S, self._ttl_s / 4)
+        backoff = Backoff(_MIN_RETRY_DELAY_S, self._ttl_s / 4, jitter=0.5)
         while True:
             try:
                 await self._renew()
@@ -104,7 +104,7 @@ class PersistentLease:
         self._grant = asyncio.ensure_future(self._put_keys(self.id))
 
     async def _put_keys(self, lease: int) -> None:
-        backoff = Backoff(_MIN_RETRY_DELAY_S, self._ttl_s / 4)
+        backoff = Backoff(_MIN_RETRY_DELAY_S, self._ttl_s / 4, jitter=0.5)
         while True:
             try:
                 await self._on_grant(lease)

@@ -14,10 +14,10 @@ from collections.abc import Awaitable, Sequence
 from typing import Any, Protocol, TypeVar
 
 from yrnode.store import wire
-from yrnode.store.backoff import run_with_timeout
 from yrnode.store.credentials import Credentials
 from yrnode.store.errors import HistoryCompacted, LeaseExpired, StoreClosed, StoreRejected, StoreUnavailable
 from yrnode.store.wire import Json, Request
+from yrnode.timing import run_with_timeout
 
 T = TypeVar("T")
 

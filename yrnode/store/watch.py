@@ -9,11 +9,11 @@ import time
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
-from yrnode.store.backoff import Backoff
 from yrnode.store.errors import HistoryCompacted, ResponseTooLong, StoreClosed, StoreError, StoreUnavailable
 from yrnode.store.etcd import Store, WatchStream
 from yrnode.store.operations import KeyEvent, KeyValue, Listing, StartTask
 from yrnode.store.wire import Fingerprint
+from yrnode.timing import Backoff
 
 _log = logging.getLogger(__name__)
 _MAX_EVENT_DELAY_S = 0.5
@@ -57,7 +57,7 @@ class Watch:
         self._idle_s = idle_s
         self._store_version = 0
         self._known: dict[str, KeyValue] = {}
-        self._backoff = Backoff(_MIN_RETRY_DELAY_S, _MAX_RETRY_DELAY_S)
+        self._backoff = Backoff(_MIN_RETRY_DELAY_S, _MAX_RETRY_DELAY_S, jitter=0.5)
         self._task: asyncio.Task[None] | None = None
         self._events: list[KeyEvent] = []
         self._has_events = asyncio.Event()

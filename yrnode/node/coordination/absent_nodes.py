@@ -13,7 +13,7 @@ from yrnode.config.layout import Server, get_server_address, get_server_socket, 
 from yrnode.model.check_result import CheckStatus
 from yrnode.model.snapshot import Connection
 from yrnode.node.state import NodeState
-from yrnode.store.http_transport import run_with_timeout
+from yrnode.timing import run_with_timeout
 
 PERIOD_S = 2.0
 TIMEOUT_S = 2.0

@@ -29,7 +29,7 @@ from yrnode.programs.vllm.client.completion import ModelServer, create_server
 from yrnode.programs.vllm.client.fault_tolerance import FaultToleranceClient, build_instruction
 from yrnode.programs.vllm.client.handshake import NotTested
 from yrnode.programs.vllm.spec.rank_spec import create_model_server
-from yrnode.store.backoff import run_with_timeout
+from yrnode.timing import wait_for_event
 
 HEALTHY_PERIOD_S = 0.5
 RECOVERY_PERIOD_S = 0.05
@@ -83,9 +83,7 @@ class EngineMonitor:
                 if is_orchestrator and group.record.order == self._poll.record_order:
                     self._send_test_request(group, snapshot)
                     await self._send_instruction(group, snapshot)
-                with contextlib.suppress(asyncio.TimeoutError):
-                    period_s = RECOVERY_PERIOD_S if is_orchestrator else HEALTHY_PERIOD_S
-                    await run_with_timeout(self._record_changed.wait(), period_s)
+                await wait_for_event(self._record_changed, RECOVERY_PERIOD_S if is_orchestrator else HEALTHY_PERIOD_S)
         finally:
             self._forget_step()
 

@@ -36,6 +36,7 @@ from yrnode.store.etcd import Store
 from yrnode.store.lease import PersistentLease
 from yrnode.store.operations import Compare, KeyValue, Put, mod_is
 from yrnode.telemetry.events import EventLog
+from yrnode.timing import Backoff
 
 log = logging.getLogger("yrnode.node")
 
@@ -135,12 +136,12 @@ class NodeRegistrar:
 
     async def _republish(self) -> None:
         """Publish the key periodically: the other nodes derive the offset of this node's clock from its arrival."""
-        period_s = MIN_REPUBLISH_PERIOD_S
+        periods = Backoff(MIN_REPUBLISH_PERIOD_S, MAX_REPUBLISH_PERIOD_S)
         while True:
-            await asyncio.sleep(max(period_s, REPUBLISH_PERIOD_PER_NODE_S * len(self._node_state.cluster_nodes)))
+            shortest_s = REPUBLISH_PERIOD_PER_NODE_S * len(self._node_state.cluster_nodes)
+            await asyncio.sleep(max(periods.next_s(), shortest_s))
             if len(self._node_state.cluster_nodes) > 1:
                 await self._update_key()
-            period_s = min(2 * period_s, MAX_REPUBLISH_PERIOD_S)
 
     async def _claim_name(self) -> None:
         """Write the key when another machine has released it, or when it was deleted or overwritten."""

@@ -42,6 +42,7 @@ from yrnode.store.errors import StoreError
 from yrnode.store.etcd_member import EtcdMemberClient, MembershipAnnouncer, PeerPortReply
 from yrnode.store.keys import ClusterKeys
 from yrnode.telemetry.events import EventLog
+from yrnode.timing import Backoff
 
 log = logging.getLogger("yrnode.node")
 
@@ -113,7 +114,7 @@ class EtcdMembership:
         cause = self._component.cause
         added_id = 0
         changes = 0
-        delay_s = MIN_DELAY_S
+        backoff = Backoff(MIN_DELAY_S, MAX_DELAY_S)
         was_removed = cause is not None and cause.reason is Reason.ETCD_MEMBERSHIP
         try:
             while self._component.state is ComponentState.CLEANING:
@@ -135,12 +136,11 @@ class EtcdMembership:
                 changes += 1
                 try:
                     added_id = await self._change_membership(view, step)
-                    delay_s = MIN_DELAY_S
+                    backoff.reset()
                 except (StoreError, OSError) as e:
                     message = f"{step.cause.message}; retrying"
                     self._report_waiting(replace(step.cause, message=message, detail=str(e)))
-                    await asyncio.sleep(delay_s)
-                    delay_s = min(2 * delay_s, MAX_DELAY_S)
+                    await asyncio.sleep(backoff.next_s())
         finally:
             await self._announcer.stop_announcing()
         return None

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import logging
 from collections.abc import Callable, Iterable
 
@@ -22,10 +21,10 @@ from yrnode.node.revisions.validation import RevisionValidator
 from yrnode.policy.revisions import current as policy
 from yrnode.programs.known_secrets import find_secret_comment, find_secret_key
 from yrnode.store import codec
-from yrnode.store.backoff import run_with_timeout
 from yrnode.store.errors import StoreError
 from yrnode.store.revisions import RevisionStore
 from yrnode.telemetry.events import EventLog
+from yrnode.timing import Backoff, wait_for_event
 
 log = logging.getLogger("yrnode.node")
 
@@ -85,16 +84,14 @@ class RevisionSync:
             self._wake.set()
 
     async def _run(self) -> None:
-        delay_s = MIN_RETRY_DELAY_S
+        backoff = Backoff(MIN_RETRY_DELAY_S, MAX_RETRY_DELAY_S)
         while True:
             self._wake.clear()
             if await self._synchronize():
-                delay_s = MIN_RETRY_DELAY_S
+                backoff.reset()
                 await self._wake.wait()
                 continue
-            with contextlib.suppress(asyncio.TimeoutError):
-                await run_with_timeout(self._wake.wait(), delay_s)
-            delay_s = min(2 * delay_s, MAX_RETRY_DELAY_S)
+            await wait_for_event(self._wake, backoff.next_s())
 
     async def _synchronize(self) -> bool:
         """Return False if something has to be tried again."""

@@ -21,9 +21,9 @@ from yrnode.node.revisions.library import RevisionLibrary
 from yrnode.policy.revisions.current import choose_current
 from yrnode.preflight.finding import PreflightContext
 from yrnode.programs.host_checks import find_revision_problem
-from yrnode.store.backoff import run_with_timeout
 from yrnode.telemetry.events import EventLog
 from yrnode.threads import Lane
+from yrnode.timing import run_with_timeout
 
 FILE_PERIOD_S = 5.0
 RETRY_DELAY_S = 5.0

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import time
 from dataclasses import dataclass, replace
 
@@ -19,8 +18,8 @@ from yrnode.node.state import NodeState
 from yrnode.policy.routing.backends import BackendChange, Operation, evaluate_backends, plan_changes
 from yrnode.programs.router.router_api import RouterClient, RouterError
 from yrnode.programs.router.router_spec import NAME as ROUTER
-from yrnode.store.http_transport import run_with_timeout
 from yrnode.telemetry.events import EventLog
+from yrnode.timing import compute_backoff, wait_for_event
 
 RECONCILE_PERIOD_S = 1.0
 CONFIRM_PERIOD_S = 0.2
@@ -37,7 +36,7 @@ class Retry:
     """When a change is requested again if the router does not list it by then (monotonic seconds)."""
 
     at: float = 0.0
-    delay_s: float = MIN_RETRY_DELAY_S / 2
+    attempts: int = 0
 
 
 class RouterReconciler:
@@ -80,8 +79,7 @@ class RouterReconciler:
         while True:
             delay_s = await self._reconcile()
             await asyncio.sleep(MIN_PERIOD_S)
-            with contextlib.suppress(asyncio.TimeoutError):
-                await run_with_timeout(self._wake.wait(), delay_s)
+            await wait_for_event(self._wake, delay_s)
             self._wake.clear()
 
     async def _reconcile(self) -> float:
@@ -173,8 +171,9 @@ class RouterReconciler:
     async def _request_change(self, client: RouterClient, change: BackendChange) -> str:
         """Add or remove one backend. Return the error, or an empty string if the router accepted the change."""
         backend = change.backend
-        delay_s = min(2 * self._get_retry(change).delay_s, MAX_RETRY_DELAY_S)
-        self._retries[backend.url, change.operation] = Retry(time.monotonic() + delay_s, delay_s)
+        attempts = self._get_retry(change).attempts + 1
+        delay_s = compute_backoff(MIN_RETRY_DELAY_S, MAX_RETRY_DELAY_S, attempts)
+        self._retries[backend.url, change.operation] = Retry(time.monotonic() + delay_s, attempts)
         try:
             if change.operation is Operation.ADD:
                 await client.add_backend(backend, ADD_TIMEOUT_S)

@@ -24,6 +24,7 @@ from yrnode.process.launch import InstanceOwner
 from yrnode.programs.etcd import etcd_data_dir
 from yrnode.programs.vllm.spec.compiled_files import prepare_compile_dir
 from yrnode.programs.vllm.spec.vllm_watchdog import prepare_stack_dumps
+from yrnode.timing import Backoff
 
 RETRY_DELAY_S = 1.0
 # Between two attempts to clean up, which read all processes of the host.
@@ -85,7 +86,7 @@ class StartPreparation:
         Return a configuration error at once: it does not disappear by itself.
         """
         cause = self._view.cause
-        delay_s = MIN_CLEANUP_DELAY_S
+        backoff = Backoff(MIN_CLEANUP_DELAY_S, max_delay_s, jitter=0.5)
         while self._view.state is ComponentState.CLEANING:
             try:
                 blocker = await find_blocker()
@@ -98,8 +99,7 @@ class StartPreparation:
             if blocker is None or is_permanent:
                 return blocker
             self._node_state.wake.set()
-            await asyncio.sleep(delay_s)
-            delay_s = min(1.5 * delay_s, max_delay_s)
+            await asyncio.sleep(backoff.next_s())
         return None
 
     async def _find_disk_problem(self) -> Cause | None:

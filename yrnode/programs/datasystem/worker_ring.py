@@ -14,8 +14,8 @@ from yrnode.checks.check_context import Check, CheckContext, CheckTarget
 from yrnode.model.check_result import CheckResult, CheckStatus, fail, ok, unknown
 from yrnode.store.datasystem import DatasystemKeys, RingMember, parse_ring, parse_topology, parse_worker_state
 from yrnode.store.errors import StoreError
-from yrnode.store.http_transport import run_with_timeout
 from yrnode.store.operations import KeyValue
+from yrnode.timing import run_with_timeout
 
 REREAD_S = 60.0
 """The ring is read again after this time even if its revision is the same: etcd may have been replaced."""

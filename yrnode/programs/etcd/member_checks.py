@@ -16,8 +16,8 @@ from yrnode.model.check_result import CheckResult, fail, ok, unknown
 from yrnode.policy.components.etcd_member import get_quorum_size
 from yrnode.store.errors import StoreError, StoreRejected
 from yrnode.store.etcd import Store
-from yrnode.store.http_transport import run_with_timeout
 from yrnode.store.operations import Alarm, Status
+from yrnode.timing import run_with_timeout
 
 MB = 1024 * 1024
 NEARLY_FULL_RATIO = 0.9

@@ -26,7 +26,7 @@ from yrnode.programs.vllm.client.engine_metrics import (
     parse_engine_metrics,
     read_metrics,
 )
-from yrnode.store.http_transport import run_with_timeout
+from yrnode.timing import run_with_timeout
 
 ANSWER_WAIT_S = 0.5
 """A probe waits for the answer for this long, and then looks at the ranks."""

@@ -25,7 +25,7 @@ from yrnode.programs.vllm.client.completion import (
     request_embedding,
 )
 from yrnode.programs.vllm.client.server_kinds import FORM_ERRORS
-from yrnode.store.http_transport import run_with_timeout
+from yrnode.timing import run_with_timeout
 
 STEP_TIMEOUT_FACTOR = 20
 """The requests of one run of a check may take so many times the timeout of a single one."""

@@ -18,7 +18,7 @@ from yrnode.policy.ranks import calibration
 from yrnode.policy.ranks.calibration import Calibration, Outcome
 from yrnode.programs.vllm.checks.answer_probes import CHAT, PROBES, create_recall_probe, select_sentences
 from yrnode.programs.vllm.checks.answer_requests import STEP_TIMEOUT_FACTOR, Answer, ProbingCheck
-from yrnode.store.http_transport import run_with_timeout
+from yrnode.timing import run_with_timeout
 
 # A prompt is sent twice: to the same rank, or first to another one of the group. That is a rank which this node
 # checks too, because any other would take the probe for the request of a client.

@@ -16,7 +16,7 @@ from yrnode.programs.vllm.client.engine_metrics import (
     parse_metrics_by_engine,
     read_metrics,
 )
-from yrnode.store.http_transport import run_with_timeout
+from yrnode.timing import run_with_timeout
 
 SERVERS_AT_ONCE = 16
 READ_TIMEOUT_S = 2.0

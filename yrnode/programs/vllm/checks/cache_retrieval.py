@@ -20,7 +20,7 @@ from yrnode.programs.vllm.checks.engine_activity import EngineActivity
 from yrnode.programs.vllm.checks.periodic_completion import PeriodicCompletionCheck
 from yrnode.programs.vllm.client.cache_counters import read_cache_counts
 from yrnode.programs.vllm.client.completion import LONG_PROMPT_WORDS, Prompt, create_long_prompts, create_short_prompt
-from yrnode.store.http_transport import run_with_timeout
+from yrnode.timing import run_with_timeout
 
 FIRST_PROMPT_TIMEOUT_S = 30.0
 """The first long prompt after a start may include a compilation."""

@@ -21,7 +21,7 @@ from yrnode.programs.vllm.checks.periodic_completion import PeriodicCompletionCh
 from yrnode.programs.vllm.client.completion import Prompt, create_short_prompt
 from yrnode.programs.vllm.client.engine_metrics import READ_ERRORS, parse_metrics_by_engine, read_metrics
 from yrnode.programs.vllm.logs.stack_dumps import describe_dumps
-from yrnode.store.http_transport import run_with_timeout
+from yrnode.timing import run_with_timeout
 
 FIRST_CANARY_TIMEOUT_S = 30.0
 """The first completion after a start may include a compilation."""

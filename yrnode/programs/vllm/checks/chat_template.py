@@ -15,7 +15,7 @@ from yrnode.checks.http import SKIP_TLS_VERIFICATION
 from yrnode.model.check_result import CheckResult, fail, ok, unknown
 from yrnode.programs.vllm.checks.answer_requests import ProbingCheck
 from yrnode.store.http_responses import parse_json, read_at_most
-from yrnode.store.http_transport import run_with_timeout
+from yrnode.timing import run_with_timeout
 
 _CHAT = (
     {"role": "user", "content": "How much is 12 + 30?"},

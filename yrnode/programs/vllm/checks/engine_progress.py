@@ -24,7 +24,7 @@ from yrnode.programs.vllm.client.engine_metrics import (
     read_load,
     read_metrics,
 )
-from yrnode.store.http_transport import run_with_timeout
+from yrnode.timing import run_with_timeout
 
 OVERTAKEN_PERIODS = 30
 CLIENT_ERRORS = 5

@@ -9,7 +9,7 @@ from yrnode.checks.http import describe_request_error, read_page
 from yrnode.model.check_result import CheckResult, ok, unknown
 from yrnode.programs.vllm.client.engine_metrics import READ_ERRORS
 from yrnode.store.http_responses import parse_json
-from yrnode.store.http_transport import run_with_timeout
+from yrnode.timing import run_with_timeout
 
 _STATES = {"is_sleeping": "asleep until POST /wake_up", "is_paused": "paused until POST /resume"}
 """By the name of the route and of its key."""

@@ -15,7 +15,7 @@ from yrnode.programs.vllm.checks.answer_probes import AnswerProbe
 from yrnode.programs.vllm.checks.answer_requests import STEP_TIMEOUT_FACTOR, ProbingCheck
 from yrnode.programs.vllm.client.completion import ModelServer, create_short_prompt
 from yrnode.programs.vllm.client.engine_metrics import READ_ERRORS, parse_metrics_by_engine, read_metrics
-from yrnode.store.http_transport import run_with_timeout
+from yrnode.timing import run_with_timeout
 
 TIMED_TOKENS = 8
 SLOW_TIMINGS = 10

@@ -14,7 +14,7 @@ import aiohttp
 from yrnode.checks.http import read_page
 from yrnode.programs.vllm.client.cache_counters import get_value, split_by_engine
 from yrnode.store.http_responses import parse_json
-from yrnode.store.http_transport import run_with_timeout
+from yrnode.timing import run_with_timeout
 
 READ_ERRORS = (aiohttp.ClientError, asyncio.TimeoutError, ValueError, KeyError, TypeError)
 _FINISHED = b"vllm:request_success_total{"

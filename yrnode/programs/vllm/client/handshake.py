@@ -23,7 +23,7 @@ from yrnode.model.check_result import CheckResult, CheckStatus, unknown
 from yrnode.policy.routing.ladder import TRANSFER_DETAIL
 from yrnode.programs.vllm.client import completion
 from yrnode.programs.vllm.client.completion import MIN_ONE_TOKEN, TRANSFER, ModelServer, Prompt
-from yrnode.store.backoff import run_with_timeout
+from yrnode.timing import run_with_timeout
 
 ATTEMPTS = 2
 """A decode rank answers with an error if its prefill rank has just died, so one error proves nothing."""

@@ -34,7 +34,7 @@ from yrnode.programs.vllm.client.completion import (
 from yrnode.programs.vllm.client.handshake import NO_HANDSHAKE, send_test_request
 from yrnode.programs.vllm.client.server_kinds import CHAT, COMPLETION, ENCODER
 from yrnode.store.http_responses import open_session
-from yrnode.store.http_transport import run_with_timeout
+from yrnode.timing import run_with_timeout
 
 if TYPE_CHECKING:
     from yrnode.interface.commands import VerificationJson, VerifiedRankJson, VerifiedRatesJson
