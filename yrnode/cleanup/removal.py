@@ -18,13 +18,13 @@ from yrnode.programs.etcd import etcd_data_dir
 GRACE_S = 20.0
 
 
-async def remove_leftover(leftover: Leftover, scope: InventoryScope) -> str:
+def remove_leftover(leftover: Leftover, scope: InventoryScope) -> str:
     """Empty if it was removed, otherwise why not."""
     paths = [Path(path) for path in leftover.paths]
     try:
         match leftover.kind:
             case inventory.PROCESSES:
-                return await _end_processes(leftover.mark, scope)
+                return _end_processes(leftover.mark, scope)
             case inventory.MEMORY:
                 segments = leftover.segments
                 started_ticks = leftover.started_ticks
@@ -45,7 +45,7 @@ async def remove_leftover(leftover: Leftover, scope: InventoryScope) -> str:
         return f"{e.filename}: {e.strerror}"
 
 
-async def _end_processes(mark: str, scope: InventoryScope) -> str:
+def _end_processes(mark: str, scope: InventoryScope) -> str:
     record = next((r for r in inventory.load_records(scope.owner).values() if r.mark == mark), None)
     if record is not None and record.component in scope.names:
         return "it is the present instance now"
@@ -54,5 +54,5 @@ async def _end_processes(mark: str, scope: InventoryScope) -> str:
         own = orphans.find_own_processes
         return list_instance_processes(record) if record is not None else own(mark, scope.owner.state_dir)
 
-    remaining = await termination.end_processes(await asyncio.to_thread(find), find, GRACE_S)
+    remaining = asyncio.run(termination.end_processes(find(), find, GRACE_S))
     return f"cannot be ended: {', '.join(map(str, remaining))}" if remaining else ""

@@ -49,19 +49,19 @@ def run(args: argparse.Namespace) -> int:
     # A new node needs its files before `apply`, and a renewal must not miss a node that the file lacks.
     etcd = written.etcd if written.etcd.tls else running.etcd
     cluster = written.model_copy(update={"nodes": running.nodes | written.nodes, "etcd": etcd})
-    target = _find_target_dir(cluster)
+    destination = _find_destination(cluster)
     ca_dir = file.parent / "ca"
     title = RENEWED if (ca_dir / CA_KEY).exists() else CREATED
-    issue_certificates(ca_dir, {f"{name}/{target.name}": node.address for name, node in cluster.nodes.items()})
+    issue_certificates(ca_dir, {f"{name}/{destination.name}": node.address for name, node in cluster.nodes.items()})
     valid_until = time.strftime("%Y-%m-%d", time.gmtime(read_expiry(ca_dir / CA)))
     commands = {
-        name: _build_copy_command(ca_dir / name / target.name, node.address, target)
+        name: _build_copy_command(ca_dir / name / destination.name, node.address, destination)
         for name, node in cluster.nodes.items()
     }
     lines = [f"{ca_dir}: certificates for {', '.join(cluster.nodes)}, valid until {valid_until}.", title]
     lines += ["Copy them to the nodes:", *(f"  {command}" for command in commands.values())]
     if cluster.etcd.tls is None:
-        lines += [f"Then write `tls: {target}` below `etcd:` in the cluster file of every node."]
+        lines += [f"Then write `tls: {destination}` below `etcd:` in the cluster file of every node."]
     if running.etcd.tls is None:
         lines.append(RESTART)
     result: CertificatesJson = {"directory": str(ca_dir), "valid_until": valid_until, "copy": commands}
@@ -69,7 +69,7 @@ def run(args: argparse.Namespace) -> int:
     return 0
 
 
-def _find_target_dir(cluster: Cluster) -> Path:
+def _find_destination(cluster: Cluster) -> Path:
     """The directory in which every node expects its files."""
     if cluster.etcd.external:
         raise UsageError("etcd.external: yrnode does not run this etcd; create its certificates where it is managed")
@@ -81,10 +81,10 @@ def _find_target_dir(cluster: Cluster) -> Path:
     return tls.directory
 
 
-def _build_copy_command(source: Path, address: str, target: Path) -> str:
-    mkdir = shlex.join(["mkdir", "-p", str(target.parent)])
+def _build_copy_command(source: Path, address: str, destination: Path) -> str:
+    mkdir = shlex.join(["mkdir", "-p", str(destination.parent)])
     if find_interface(address) is not None:
         # Existing files keep their owner, since etcd may run as another user.
-        return f"{mkdir} && {shlex.join(['cp', '-r', '--preserve=mode', str(source), f'{target.parent}/'])}"
-    copy = shlex.join(["scp", "-pr", str(source), f"root@{address}:{target.parent}/"])
+        return f"{mkdir} && {shlex.join(['cp', '-r', '--preserve=mode', str(source), f'{destination.parent}/'])}"
+    copy = shlex.join(["scp", "-pr", str(source), f"root@{address}:{destination.parent}/"])
     return f"{shlex.join(['ssh', f'root@{address}', mkdir])} && {copy}"

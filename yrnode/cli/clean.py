@@ -52,8 +52,8 @@ def run(args: argparse.Namespace) -> int:
         raise UsageError("clean --move-etcd-data: etcd can no longer use this data; pass --yes to confirm")
     running = find_running_config(args)
     location = running.location
-    state_dir = running.location.state_dir
-    owner = InstanceOwner(f"{location.cluster}/{location.node}", state_dir, location.run_dir)
+    state_dir = location.state_dir
+    owner = InstanceOwner(location.name, state_dir, location.run_dir)
     if not args.dry_run and (problem := describe_old_processes(owner)):
         raise UsageError(f"clean: {problem}")
     scope = InventoryScope(owner, tuple(running.build_specs()), is_node_locked(state_dir), running.is_complete)
@@ -100,7 +100,8 @@ def _remove_leftovers(items: list[Leftover], scope: InventoryScope, args: argpar
     summary = []
     try:
         for item in items:
-            error = errors[item] = asyncio.run(remove_leftover(item, scope)) or ""
+            error = remove_leftover(item, scope)
+            errors[item] = error
             if error:
                 print(f"{item.description}: not removed: {error}", file=sys.stderr)
                 summary.append(f"not removed {item.description}: {error}")

@@ -16,10 +16,13 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from yrnode.model.errors import CommandFailed, UsageError
 from yrnode.process.lock import LOCK_FILE, is_node_locked
+
+if TYPE_CHECKING:
+    from yrnode.config.cluster import Cluster
 
 _LOOPBACK = {"0.0.0.0": "127.0.0.1", "::": "::1"}  # noqa: S104  (to connect to a server that listens on all)
 
@@ -46,9 +49,10 @@ class MountTimeout(DaemonUnreachable):
 
 @dataclass(frozen=True)
 class DaemonLocation:
-    """`file`: the cluster file. `port`: 0 if the TCP address is not known."""
+    """Where a node's daemon answers, and where it keeps its files."""
 
     file: str
+    """The cluster file."""
     cluster: str
     node: str
     run_dir: Path
@@ -56,10 +60,15 @@ class DaemonLocation:
     log_dir: Path
     host: str = ""
     port: int = 0
+    """0 if the TCP address is not known."""
 
     @property
     def socket(self) -> Path:
         return self.run_dir / CONTROL_SOCKET
+
+    @property
+    def name(self) -> str:
+        return f"{self.cluster}/{self.node}"
 
 
 def locate_daemon(args: argparse.Namespace, *, must_run: bool = True, warn: bool = True) -> DaemonLocation:
@@ -67,7 +76,7 @@ def locate_daemon(args: argparse.Namespace, *, must_run: bool = True, warn: bool
 
     With `must_run`, a file with errors is accepted only if its daemon runs.
     """
-    from yrnode.config.layout import get_api_settings, get_node_directories
+    from yrnode.config.layout import get_api_settings
     from yrnode.config.load import load_cluster
     from yrnode.config.local_node import identify_node
     from yrnode.config.paths import find_file
@@ -91,9 +100,8 @@ def locate_daemon(args: argparse.Namespace, *, must_run: bool = True, warn: bool
         if location := _locate_without_file(file, args.node):
             return location
         raise
-    own = get_node_directories(cluster, node)
     api = get_api_settings(cluster, node)
-    location = DaemonLocation(file, cluster.cluster, node, own.run_dir, own.state_dir, own.log_dir)
+    location = _locate_node(file, cluster, node)
     # The file may have other names and directories than the revision that the daemon runs.
     running = call_with_timeout(lambda: _find_running_daemon(file, args.node, location.socket), _SEARCH_TIMEOUT_S)
     return replace(running or location, host=api.host, port=api.port)
@@ -107,22 +115,32 @@ def locate_quickly(args: argparse.Namespace) -> DaemonLocation | None:
     run_dir = None if args.node or os.environ.get("YRNODE_NODE") else find_run_dir(args.config, os.environ)
     if run_dir is None or (os.path.exists(file) and not (run_dir / CONTROL_SOCKET).exists()):
         return None
-    return DaemonLocation(file, "", "", run_dir, run_dir, run_dir)
+    return _locate_socket(file, run_dir)
 
 
 def _locate_without_file(file: str, node_name: str | None) -> DaemonLocation | None:
     """From the running daemon, or else from the revisions that the last one has saved."""
     if location := _find_running_daemon(file, node_name):
         return location
-    from yrnode.config.layout import get_node_directories
     from yrnode.node.revisions.startup import find_local_config
 
     try:
         local = find_local_config(file, node_name)
     except UsageError:
         return None
-    own = get_node_directories(local.cluster, local.renderer.node)
-    return DaemonLocation(file, local.cluster.cluster, local.renderer.node, own.run_dir, own.state_dir, own.log_dir)
+    return _locate_node(file, local.cluster, local.renderer.node)
+
+
+def _locate_node(file: str, cluster: "Cluster", node: str) -> DaemonLocation:
+    from yrnode.config.layout import get_node_directories
+
+    own = get_node_directories(cluster, node)
+    return DaemonLocation(file, cluster.cluster, node, own.run_dir, own.state_dir, own.log_dir)
+
+
+def _locate_socket(file: str, run_dir: Path) -> DaemonLocation:
+    """Enough to reach the control socket. The names and the other directories are not known."""
+    return DaemonLocation(file, cluster="", node="", run_dir=run_dir, state_dir=run_dir, log_dir=run_dir)
 
 
 def _find_running_daemon(file: str, node_name: str | None, expected: Path | None = None) -> DaemonLocation | None:
@@ -131,10 +149,7 @@ def _find_running_daemon(file: str, node_name: str | None, expected: Path | None
     found = []
     for path in [expected] if expected and os.path.exists(expected) else _list_control_sockets():
         with contextlib.suppress(OSError, CommandFailed, UsageError, KeyError):
-            client = DaemonClient(
-                DaemonLocation(file, "", "", path.parent, path.parent, path.parent), _SEARCH_TIMEOUT_S
-            )
-            answer = client.get_json("/location")
+            answer = DaemonClient(_locate_socket(file, path.parent), _SEARCH_TIMEOUT_S).get_json("/location")
             if os.path.realpath(answer["file"]) == os.path.realpath(file) and node_name in (None, answer["node"]):
                 directories = path.parent, Path(answer["state_dir"]), Path(answer["log_dir"])
                 found.append(DaemonLocation(file, answer["cluster"], answer["node"], *directories))
@@ -199,7 +214,6 @@ class DaemonClient:
     def __init__(self, location: DaemonLocation, timeout: float = 5.0) -> None:
         self._location = location
         self._timeout = timeout
-        self._node = f"{location.cluster}/{location.node}"
 
     def get(self, path: str) -> tuple[int, Any]:
         """Return the HTTP status and the JSON. Raises CommandFailed if this node's daemon does not answer."""
@@ -214,7 +228,7 @@ class DaemonClient:
         """Request a change, which is possible over the control socket only."""
         with self._open_control_socket() as connection:
             try:
-                node = {"Yrnode-Node": self._node} if self._location.port else {}
+                node = {"Yrnode-Node": self._location.name} if self._location.port else {}
                 connection.request("POST", path, json.dumps(body), {"Content-Type": "application/json", **node})
                 response = connection.getresponse()
                 return _check_status(response.status, _parse_json(response))
@@ -294,9 +308,9 @@ class DaemonClient:
         if node is None:
             address = f"{self._location.host}:{self._location.port}"
             raise DaemonUnreachable(f"another program than yrnode listens on {address}; see api.listen")
-        if self._location.port and node != self._node:
+        if self._location.port and node != self._location.name:
             advice = "check --config and --node"
-            raise DaemonUnreachable(f"yrnode of {self._node} does not run: {node} answers instead; {advice}")
+            raise DaemonUnreachable(f"yrnode of {self._location.name} does not run: {node} answers instead; {advice}")
 
     def _explain_outage(self) -> DaemonUnreachable:
         location = self._location

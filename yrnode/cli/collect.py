@@ -134,7 +134,7 @@ def _list_yrnode_sources(node: CollectedNode, location: DaemonLocation) -> dict[
         return json.dumps(render_node(node.cluster, location.node, node.specs)).encode()
 
     def find_leftovers() -> bytes:
-        owner = InstanceOwner(f"{location.cluster}/{location.node}", location.state_dir, location.run_dir)
+        owner = InstanceOwner(location.name, location.state_dir, location.run_dir)
         scope = inventory.InventoryScope(owner, tuple(node.specs), is_node_locked(location.state_dir))
         return json.dumps([item.to_dict() for item in inventory.find_leftovers(scope)]).encode()
 

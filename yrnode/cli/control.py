@@ -8,6 +8,7 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 from yrnode.cli.argument_types import add_time_option
+from yrnode.cli.changes import print_progress
 from yrnode.cli.client import DaemonClient, locate_daemon
 from yrnode.cli.table import print_result, sanitize_text
 from yrnode.model.errors import CommandFailed, UsageError
@@ -112,10 +113,9 @@ def format_impact(impact: dict[str, Any]) -> list[str]:
         notes.append("does not wait for unfinished requests")
     if impact.get("postponed"):
         notes.append("etcd is unavailable: until it is back, no group starts and other nodes do not get this request")
-    return [
-        *lines,
-        *(f"  {note}" for note in (*notes, *impact.get("revision_notes", ()), *impact.get("obstacles", ()))),
-    ]
+    notes += impact.get("revision_notes", ())
+    notes += impact.get("obstacles", ())
+    return [*lines, *(f"  {note}" for note in notes)]
 
 
 def format_components(impact: dict[str, Any]) -> str:
@@ -131,7 +131,9 @@ def format_components(impact: dict[str, Any]) -> str:
 
 def format_extent(impact: dict[str, Any]) -> list[str]:
     """How many ranks on which nodes are affected."""
-    nodes, groups, ranks = (impact.get(key) for key in ("nodes", "groups", "ranks"))
+    nodes = impact.get("nodes")
+    groups = impact.get("groups")
+    ranks = impact.get("ranks")
     if not nodes or not groups:
         return []
     count = f"{ranks} {'rank' if ranks == 1 else 'ranks'} of " if ranks else ""
@@ -156,14 +158,11 @@ def confirm_request(
 ) -> bool:
     """Print what the request affects and ask for confirmation. Return whether to send the request."""
     impact = client.post(path, {**body, "dry_run": True})
-    as_json = args.output == "json"
-    for line in format_impact(impact):
-        # With JSON, stdout has one object only.
-        print(sanitize_text(line), file=sys.stderr if as_json else sys.stdout, flush=True)
+    print_progress(args, *format_impact(impact))
     # A node without ranks can be stopped, but has nothing to drain.
     applies_anyway = args.verb == "drill" or (args.verb != "drain" and impact.get("applies_without_components"))
     if args.dry_run or not (impact["components"] or applies_anyway or impact.get("obstacles")):
-        if as_json:
+        if args.output == "json":
             print(json.dumps(impact))
         return False
     # --confirm-off of a fence is a confirmation already.

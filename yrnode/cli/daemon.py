@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 import asyncio
 import logging
+import math
 import os
 import signal
 from collections import defaultdict
@@ -44,6 +45,7 @@ from yrnode.process.launch import InstanceOwner
 from yrnode.process.lock import NodeLock
 from yrnode.process.paths import make_passable
 from yrnode.process.systemd_job import STOP_JOB, SystemdUnit, get_unit_job
+from yrnode.process.termination import KILL_TIMEOUT_S
 from yrnode.programs import host_checks as preflight
 from yrnode.programs import specs as components
 from yrnode.programs.known_secrets import KnownSecrets
@@ -56,12 +58,11 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("yrnode.run")
 
-KILL_TIMEOUT_S = 5.0
-"""How long the processes of a component may take to end after SIGKILL."""
 STOP_MARGIN_S = 30.0
 MOUNT_REPORT_PERIOD_S = 5.0
 MIN_NOTIFY_PERIOD_S = 0.02
 MAX_NOTIFY_PERIOD_S = 1.0
+NOTIFICATIONS_PER_WATCHDOG = 4
 
 
 def run_daemon(
@@ -91,9 +92,8 @@ def run_daemon(
             if get_unit_job(unit) == STOP_JOB:
                 log.info("restart was changed to stop; stopping all components")
                 local = replace(local, saved=library.saved, current=library.current.revision)
-                daemon = _Daemon(
-                    local.cluster, create_library(local, library.loaded, secrets), unit, restartable=False
-                )
+                library = create_library(local, library.loaded, secrets)
+                daemon = _Daemon(local.cluster, library, unit, restartable=False)
                 asyncio.run(daemon.run(early_signals, shut_down=True))
     return EXIT_DETACHED if daemon.failed or (below_init and daemon.supervisor.detached) else 0
 
@@ -144,17 +144,15 @@ def _check_start(local: LocalConfig, owner: InstanceOwner) -> tuple[dict[str, Lo
 
 @dataclass
 class _Daemon:
-    """The running node, its signal handlers, and what it reports to systemd.
-
-    `unit`: its systemd unit, if any. `restartable`: the daemon is started again when it ends. `failed`: it ends
-    because of an internal error.
-    """
+    """The running node, its signal handlers, and what it reports to systemd."""
 
     cluster: Cluster
     library: RevisionLibrary
     unit: SystemdUnit | None
     restartable: bool
+    """The daemon is started again when it ends."""
     failed: bool = False
+    """It ends because of an internal error."""
     supervisor: Supervisor = field(init=False)
     _sigterm_task: asyncio.Task[None] | None = None
     _stopping_since: float | None = None
@@ -231,7 +229,7 @@ class _Daemon:
         if "NOTIFY_SOCKET" not in os.environ:
             return
         notifier = SystemdNotifier()
-        period_s = min(MAX_NOTIFY_PERIOD_S, (get_watchdog_s() or 4.0) / 4)
+        period_s = min(MAX_NOTIFY_PERIOD_S, (get_watchdog_s() or math.inf) / NOTIFICATIONS_PER_WATCHDOG)
         while True:
             snapshot = self.supervisor.create_snapshot()
             try:
@@ -239,9 +237,8 @@ class _Daemon:
             except Exception as e:
                 # The watchdog must be notified in any case.
                 status = f"status unknown: {e!r}"
-            ready = notifier.send_changes(
-                self.supervisor.reconcile_count, status, self._get_remaining_stop_time(snapshot)
-            )
+            stop_timeout_s = self._get_remaining_stop_time(snapshot)
+            ready = notifier.send_changes(self.supervisor.reconcile_count, status, stop_timeout_s)
             await asyncio.sleep(period_s if ready else MIN_NOTIFY_PERIOD_S)
 
     def _get_remaining_stop_time(self, snapshot: Snapshot) -> float | None:

@@ -18,13 +18,12 @@ from yrnode.cli.status import format_text
 from yrnode.cli.table import format_table, print_result
 from yrnode.cli.verify import run_verification
 from yrnode.demo.stack import MAX_NODES, DemoStack
-from yrnode.model.errors import CommandFailed, UsageError
+from yrnode.model.errors import EXIT_INTERRUPTED, EXIT_USAGE, CommandFailed, UsageError
 from yrnode.process.python_command import build_yrnode_command
 from yrnode.programs.vllm.client.verification import VerificationReport
 
 if TYPE_CHECKING:
     from yrnode.interface.commands import DemoJson
-    from yrnode.interface.status import ComponentJson, ComponentSummaryJson
 
 READY_TIMEOUT_S = 120.0
 READY_TIMEOUT_PER_NODE_S = 20.0
@@ -57,7 +56,7 @@ def run(args: argparse.Namespace) -> int:
     if args.model and not Path(args.model).is_dir():
         raise UsageError(f"--model {args.model}: no such directory; give the directory of the model's weights")
 
-    def interrupt(number: int, frame: object) -> None:
+    def interrupt(*_: object) -> None:
         raise _Interrupted
 
     for number in _SIGNALS:
@@ -67,7 +66,7 @@ def run(args: argparse.Namespace) -> int:
     try:
         return _run_once(stack, args, timeout_s) if args.once else _run_until_interrupted(stack)
     except _Interrupted:
-        return 130
+        return EXIT_INTERRUPTED
     finally:
         _ignore_signals()
         stack.stop()
@@ -112,15 +111,8 @@ def _run_once(stack: DemoStack, args: argparse.Namespace, timeout_s: float) -> i
     return 0 if ready and report.passed and not leftovers else 1
 
 
-def _summarize_component(component: ComponentJson) -> ComponentSummaryJson:
-    return {
-        "tier": component["tier"],
-        "state": component["state"],
-        "start_duration_s": component["start_duration_s"],
-        "restarts": component["restarts"],
-        "generation": component["generation"],
-        "reason": component["reason"],
-    }
+def _summarize_component(component: dict[str, Any]) -> Any:
+    return {key: component[key] for key in ("tier", "state", "start_duration_s", "restarts", "generation", "reason")}
 
 
 def _format_result(result: DemoJson) -> list[str]:
@@ -158,7 +150,8 @@ def _wait_until_ready(stack: DemoStack, deadline: float) -> dict[str, dict[str, 
 def _check_daemons(stack: DemoStack) -> None:
     daemon = stack.find_exited_daemon()
     if daemon is not None:
-        raise (UsageError if daemon.exit_code == 2 else CommandFailed)(daemon.get_last_line())
+        error = UsageError if daemon.process.returncode == EXIT_USAGE else CommandFailed
+        raise error(daemon.get_last_line())
 
 
 def _run_until_interrupted(stack: DemoStack) -> int:

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import argparse
-import sys
 import time
 from typing import TYPE_CHECKING, Any
 
 from yrnode.cli.argument_types import add_time_option
+from yrnode.cli.changes import print_progress
 from yrnode.cli.client import DaemonClient, locate_daemon
 from yrnode.cli.control import add_request_options, confirm_request, format_extent, report_saved
 from yrnode.cli.table import print_result, sanitize_text
@@ -71,7 +71,6 @@ def _wait_until_stopped(
     client: DaemonClient, names: list[str], last_seq: int, args: argparse.Namespace
 ) -> dict[str, Any]:
     """Print the progress. Return the event that ended the drain, once the components have stopped."""
-    out = sys.stderr if args.output == "json" else sys.stdout
     deadline = time.monotonic() + args.timeout + _MAX_STOP_S
     last_progress = ""
     while time.monotonic() < deadline:
@@ -82,7 +81,7 @@ def _wait_until_stopped(
         drain = status.get("drain")
         components = status["components"]
         if drain and (progress := _format_progress(drain)) != last_progress:
-            print(sanitize_text(progress), file=out, flush=True)
+            print_progress(args, progress)
             last_progress = progress
         states = [components[name]["state"] for name in names if name in components]
         if event is not None and all(state in ("stopped", "failed") for state in states):

@@ -20,7 +20,7 @@ _STEPS = {
     "ready": "start",
     "routed": "route",
 }
-"""By phase of a recovery, in order: the step that ends with it."""
+"""By phase of an incident, in order: the step that ends with it."""
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:

@@ -19,7 +19,7 @@ from yrnode.config.fixed_keys import merge_current_keys
 from yrnode.config.layout import get_worker_address
 from yrnode.config.load import load_cluster_to_run
 from yrnode.host import environment, proxy_variables
-from yrnode.model.errors import CommandFailed, UsageError
+from yrnode.model.errors import EXIT_INTERRUPTED, CommandFailed, UsageError
 from yrnode.model.layout import CACHE_GROUP
 from yrnode.model.units import format_size, parse_size
 from yrnode.programs.datasystem.kv_benchmark import (
@@ -33,8 +33,6 @@ from yrnode.programs.datasystem.worker_spec import find_sdk_python
 
 if TYPE_CHECKING:
     from yrnode.interface.commands import KvCheckJson
-
-INTERRUPTED = 130
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -57,7 +55,7 @@ def run(args: argparse.Namespace) -> int:
     with tempfile.TemporaryDirectory(prefix="yrnode-kv-check-") as log_dir:
         result = asyncio.run(_run_benchmark(_create_benchmark(args, cluster, writer, reader, Path(log_dir))))
     if result is None:
-        return INTERRUPTED
+        return EXIT_INTERRUPTED
     sizes, not_deleted = result
     passed = all(size.passed for size in sizes)
     report: KvCheckJson = {
@@ -84,9 +82,8 @@ def _find_cache(args: argparse.Namespace) -> tuple[Cluster, str]:
     running.reject_writable_files()
     own = running.get_target_cluster(CACHE_GROUP)
     cluster = merge_current_keys(own, running.current)
-    return cluster.model_copy(
-        update={"nodes": {name: cluster.nodes[name] for name in own.nodes}}
-    ), running.location.node
+    nodes = {name: cluster.nodes[name] for name in own.nodes}
+    return cluster.model_copy(update={"nodes": nodes}), running.location.node
 
 
 def _validate_node(cluster: Cluster, option: str, name: str) -> str:

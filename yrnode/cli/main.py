@@ -12,7 +12,7 @@ from typing import NoReturn
 
 from yrnode import __version__
 from yrnode.deprecated.commands import HIDDEN_COMMANDS, parse_arguments
-from yrnode.model.errors import CommandFailed, UsageError
+from yrnode.model.errors import EXIT_INTERRUPTED, EXIT_USAGE, CommandFailed, UsageError
 
 COMMANDS = {
     "run": ("run", "run the yrnode daemon in the foreground"),
@@ -71,7 +71,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         sys.stdout.flush()
     except UsageError as e:
         more = f" (and {len(e.lines) - 1} more: yrnode check)" if len(e.lines) > 1 else ""
-        return _report_error(f"{e.lines[0] if e.lines else 'usage'}{more}", 2, argv)
+        return _report_error(f"{e.lines[0] if e.lines else 'usage'}{more}", EXIT_USAGE, argv)
     except CommandFailed as e:
         return _report_error(str(e), 1, argv)
     except BrokenPipeError:
@@ -82,7 +82,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         _discard_output()
         return _report_error(f"yrnode: {e.filename or 'output'}: {e.strerror or e}", 1, ())
     except KeyboardInterrupt:
-        return 130
+        return EXIT_INTERRUPTED
     return code
 
 

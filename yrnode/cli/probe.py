@@ -1,18 +1,10 @@
 """`yrnode probe live|ready`: an exit code for the health check of a container or another supervisor."""
 
-from __future__ import annotations
-
 import argparse
-import json
-from typing import TYPE_CHECKING
 
 from yrnode.cli.client import DaemonClient, DaemonTimeout, locate_daemon, locate_quickly
-from yrnode.cli.table import sanitize_text
+from yrnode.cli.table import print_result, sanitize_text
 from yrnode.model.errors import CommandFailed
-
-if TYPE_CHECKING:
-    from yrnode.interface.commands import LiveProbeJson
-    from yrnode.interface.status import ReadinessJson
 
 _TIMEOUT_S = 2.0
 
@@ -33,12 +25,8 @@ def run(args: argparse.Namespace) -> int:
         reasons = _check_live(client) if args.what == "live" else _check_ready(client)
     except CommandFailed as e:
         reasons = [str(e)]
-    if args.output == "json":
-        live: LiveProbeJson = {"live": not reasons, "reasons": reasons}
-        ready: ReadinessJson = {"ready": not reasons, "reasons": reasons}
-        print(json.dumps(live if args.what == "live" else ready))
-    else:
-        print(sanitize_text(f"not {args.what}: {'; '.join(reasons)}" if reasons else args.what))
+    line = f"not {args.what}: {'; '.join(reasons)}" if reasons else args.what
+    print_result(args, {args.what: not reasons, "reasons": reasons}, [sanitize_text(line)])
     return 1 if reasons else 0
 
 

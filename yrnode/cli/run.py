@@ -2,10 +2,11 @@
 
 import argparse
 import faulthandler
+import gc
+import os
 import signal
 import sys
 
-from yrnode.cli.fast_imports import speed_up_imports
 from yrnode.model.errors import UsageError
 from yrnode.model.units import parse_duration
 
@@ -40,10 +41,8 @@ def run(args: argparse.Namespace) -> int:
 
 def _run_daemon(args: argparse.Namespace, below_init: bool) -> int:
     from yrnode.init.contract import unblock_signals
-    from yrnode.process.malloc import limit_malloc_arenas
     from yrnode.process.systemd_job import find_own_unit
 
-    limit_malloc_arenas()
     unit = find_own_unit()
     early_signals: list[int] = []
     if unit is not None or below_init:
@@ -54,9 +53,13 @@ def _run_daemon(args: argparse.Namespace, below_init: bool) -> int:
     if below_init:
         # The others are unblocked when the event loop handles them.
         unblock_signals(signal.SIGTERM, signal.SIGCHLD)
+    # pydantic would load the plugins of all installed packages. Components do not inherit this variable.
+    os.environ["PYDANTIC_DISABLE_PLUGINS"] = "1"
     # Imported here because it takes long: the init process does not need it, and SIGTERM must be handled before.
-    with speed_up_imports():
-        from yrnode.cli.daemon import run_daemon
+    from yrnode.cli.daemon import run_daemon
+
+    # Otherwise each full garbage collection searches the imported modules, and blocks the event loop for 50 ms.
+    gc.freeze()
 
     return run_daemon(args, unit, below_init, early_signals)
 

@@ -56,7 +56,9 @@ def _format_times(start: Json) -> list[str]:
 
 
 def _describe_outcome(start: Json) -> str:
-    duration, phase, percent = format_seconds(start["duration_s"]), *map(start["position"].get, ("phase", "percent"))
+    duration = format_seconds(start["duration_s"])
+    phase = start["position"]["phase"]
+    percent = start["position"]["percent"]
     position = phase if percent is None else f"{phase} ({percent} %)"
     if start["outcome"] == "starting":
         return f"starting for {duration}, now in {position}"

@@ -9,9 +9,10 @@ from yrnode.cli.table import format_age, format_local_time, sanitize_text
 
 @dataclass(frozen=True)
 class Details:
-    """`values`: its part of the JSON status."""
+    """What `yrnode status NAME` prints."""
 
     values: Json
+    """Its part of the JSON status."""
     lines: list[str]
     is_ready: bool
 

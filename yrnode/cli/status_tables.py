@@ -41,15 +41,8 @@ def build_group_table(status: Json) -> StatusTable:
         awaited = status["groups"].get(name, {}).get("waiting_for", ())
         # Without a report from a node, it is not known whether the group waits for it.
         is_waiting = group["state"] not in ("ready", "unknown")
-        rows.append(
-            (
-                name,
-                group["state"],
-                group["generation"],
-                group["revision"],
-                shorten_names(awaited) if is_waiting else "",
-            )
-        )
+        waits_for = shorten_names(awaited) if is_waiting else ""
+        rows.append((name, group["state"], group["generation"], group["revision"], waits_for))
     return StatusTable(("group", "state", "generation", "revision", "waits for"), rows)
 
 

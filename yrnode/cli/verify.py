@@ -41,25 +41,25 @@ def run_verification(config: str | None, *nodes: str | None) -> VerificationRepo
     configs = [find_running_config(argparse.Namespace(config=config, node=node)) for node in nodes]
     cluster = configs[0].cluster
     specs = [spec for running in configs for spec in running.build_specs()]
-    targets = [_create_target(cluster, spec) for spec in specs if spec.kind == "rank"]
+    ranks = [_describe_rank(cluster, spec) for spec in specs if spec.kind == "rank"]
     url = get_router_url(cluster)
-    if not targets and not url:
+    if not ranks and not url:
         raise UsageError("verify: this node has no ranks; run it on a node with ranks")
     hazard = find_prompt_hazard(cluster)
-    router = _create_router_target(configs[0], url) if url and not hazard else None
-    report = asyncio.run(verification.verify_ranks(targets, router))
+    router = _create_router_server(configs[0], url) if url and not hazard else None
+    report = asyncio.run(verification.verify_ranks(ranks, router))
     redact = Redactor([*list_configured_secrets(configs[0].location), *list_spec_secrets(specs)])
-    ranks = (replace(r, health=redact(r.health), completion=redact(r.completion)) for r in report.ranks)
-    return replace(report, ranks=tuple(ranks), router=f"not tested: {hazard}" if hazard else redact(report.router))
+    redacted = (replace(r, health=redact(r.health), completion=redact(r.completion)) for r in report.ranks)
+    return replace(report, ranks=tuple(redacted), router=f"not tested: {hazard}" if hazard else redact(report.router))
 
 
-def _create_target(cluster: Cluster, spec: ComponentSpec) -> RankTarget:
-    target = create_rank_target(spec)
-    backends = list_prefill_backends(cluster, target.group)
-    return replace(target, prefill_servers=tuple(create_model_server(cluster, backend) for backend in backends))
+def _describe_rank(cluster: Cluster, spec: ComponentSpec) -> RankTarget:
+    rank = create_rank_target(spec)
+    backends = list_prefill_backends(cluster, rank.group)
+    return replace(rank, prefill_servers=tuple(create_model_server(cluster, backend) for backend in backends))
 
 
-def _create_router_target(running: RunningConfig, url: str) -> ModelServer:
+def _create_router_server(running: RunningConfig, url: str) -> ModelServer:
     """The API key may come from the environment in the revision of the group that answers."""
     cluster = running.cluster
     group = next(name for name in (*list_router_groups(cluster), ROUTER) if name in running.targets)

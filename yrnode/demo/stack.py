@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 import os
 import shutil
-import signal
 import subprocess
 import tempfile
 import time
@@ -29,66 +29,47 @@ MAX_NODES = 16
 """Each node has its own datasystem worker, which needs 220 MB and its shared memory."""
 STOP_S = 60.0
 ORPHAN_GRACE_S = 10.0
+_SERVICE_PORTS = 4
+"""Two of etcd, one of the worker, and one of the API."""
 _ALL_ADDRESSES = "0.0.0.0"  # noqa: S104  only to test ports
 _MODEL_PREFIXES = (
     "VLLM_", "HF_", "TRANSFORMERS_", "TORCH", "OMP_", "GLOO_", "TP_", "HCCL_", "ASCEND_", "DO_NOT_TRACK",
 )  # fmt: skip
 
 
-def find_shipped_file(name: str = DEMO_FILE) -> Path:
-    """Find an example cluster file: in the installed package, or in the source tree."""
-    installed = resources.files("yrnode") / "cluster_files" / name
+def _find_demo_file() -> Path:
+    """Find the cluster file: in the installed package, or in the source tree."""
+    installed = resources.files("yrnode") / "cluster_files" / DEMO_FILE
     if installed.is_file():
         return Path(str(installed))
-    return Path(__file__).resolve().parents[2] / "config" / name
+    return Path(__file__).resolve().parents[2] / "config" / DEMO_FILE
 
 
 class DemoDaemon:
-    """One `yrnode run` of the demo."""
+    """Starts one `yrnode run` of the demo."""
 
-    def __init__(self, config: Path, node: str, output: Path) -> None:
-        self.config = config
+    def __init__(self, config: Path, node: str) -> None:
         self.node = node
-        self.output = output
-        self._child: subprocess.Popen[bytes] | None = None
-
-    def start(self) -> None:
-        argv = build_yrnode_command("run", "--config", str(self.config), "--node", self.node)
+        self.output = config.with_name(f"{node}.log")
+        argv = build_yrnode_command("run", "--config", str(config), "--node", node)
         with open(self.output, "ab") as out:
             # In its own session, so that Ctrl-C reaches only the demo, which then stops the daemons in order
-            self._child = subprocess.Popen(
+            self.process = subprocess.Popen(
                 argv, stdin=subprocess.DEVNULL, stdout=out, stderr=out, start_new_session=True
             )
-
-    @property
-    def exit_code(self) -> int | None:
-        """The exit code, or None if it is running or was not started."""
-        return self._child.poll() if self._child else None
 
     def get_last_line(self) -> str:
         """Return the last line of its output, for an error message."""
         lines = self.output.read_text(errors="replace").strip().splitlines()
         return lines[-1] if lines else "yrnode printed nothing"
 
-    def request_stop(self) -> None:
-        if self._child is not None and self._child.poll() is None:
-            self._child.send_signal(signal.SIGTERM)
-
-    def kill(self) -> None:
-        """End the daemon as a crash does; its components keep running."""
-        if self._child is not None:
-            self._child.kill()
-            self._child.wait()
-
     def wait(self, seconds: float) -> None:
         """Wait until it has ended, and kill it after `seconds`."""
-        if self._child is None:
-            return
         try:
-            self._child.wait(seconds)
+            self.process.wait(seconds)
         except subprocess.TimeoutExpired:
-            self._child.kill()
-            self._child.wait()
+            self.process.kill()
+            self.process.wait()
 
 
 class DemoStack:
@@ -99,7 +80,7 @@ class DemoStack:
         flags = _parse_flags(extra)
         if model is not None and vllm is None:
             raise UsageError("vllm is not in PATH; activate its environment first, or leave --model out")
-        data = YAML().load(find_shipped_file())
+        data = YAML().load(_find_demo_file())
         _use_free_ports(data)
         self.dir = Path(tempfile.mkdtemp(prefix="yrnode-demo-"))
         self.config = self.dir / "cluster.yaml"
@@ -108,37 +89,35 @@ class DemoStack:
         elif nodes > 1:
             _use_nodes(data, nodes)
         YAML().dump(data, self.config)
-        names = [f"n{i}" for i in range(nodes)]
-        self.daemons = [DemoDaemon(self.config, name, self.dir / f"{name}.log") for name in names]
-        self._states = [self.dir / "state"] if nodes == 1 else [self.dir / name / "state" for name in names]
+        self._nodes = [f"n{i}" for i in range(nodes)]
+        self.daemons: list[DemoDaemon] = []
+        self._states = [self.dir / "state"] if nodes == 1 else [self.dir / name / "state" for name in self._nodes]
 
     def start(self) -> float:
         """Start the daemons. Return the monotonic time."""
-        for daemon in self.daemons:
-            daemon.start()
+        for node in self._nodes:
+            self.daemons.append(DemoDaemon(self.config, node))
         return time.monotonic()
 
     def find_exited_daemon(self) -> DemoDaemon | None:
         """Find a daemon that has exited unexpectedly."""
-        return next((d for d in self.daemons if d.exit_code is not None), None)
+        return next((d for d in self.daemons if d.process.poll() is not None), None)
 
     def stop(self) -> bool:
         """Stop all daemons and their components. Return False if a daemon did not stop in order.
 
         The first node runs etcd, so it stops last.
         """
-        first = self.daemons[0]
-        others = self.daemons[1:]
-        for part in (others, [first]):
+        for part in (self.daemons[1:], self.daemons[:1]):
             for daemon in part:
-                daemon.request_stop()
+                daemon.process.terminate()
             for daemon in part:
                 daemon.wait(STOP_S)
         # A crashed daemon leaves its components running, and no other one adopts them.
         for state in self._states:
             find = partial(orphans.find_own_processes, "", state)
             asyncio.run(termination.end_processes(find(), find, ORPHAN_GRACE_S))
-        return all(d.exit_code in (0, None) for d in self.daemons)
+        return all(d.process.returncode == 0 for d in self.daemons)
 
     def list_leftovers(self) -> list[str]:
         """List processes and sockets of the demo that exist after the stop."""
@@ -155,10 +134,12 @@ class DemoStack:
 def _use_free_ports(data: Any) -> None:
     """Replace the ports of the cluster file, so that the demo runs beside another one."""
     group = data["groups"]["serve"]
-    first = _find_free_ports(4 + group["ranks"]["n0"])
-    data["etcd"]["client_port"], data["etcd"]["peer_port"], data["datasystem"]["port"] = range(first, first + 3)
-    data["api"]["listen"] = f"127.0.0.1:{first + 3}"
-    group["port"] = first + 4
+    ports = itertools.count(_find_free_ports(_SERVICE_PORTS + group["ranks"]["n0"]))
+    data["etcd"]["client_port"] = next(ports)
+    data["etcd"]["peer_port"] = next(ports)
+    data["datasystem"]["port"] = next(ports)
+    data["api"]["listen"] = f"127.0.0.1:{next(ports)}"
+    group["port"] = next(ports)
 
 
 def _find_free_ports(count: int) -> int:

@@ -12,11 +12,11 @@ from typing import Any
 from aiohttp import web
 
 from yrnode.fake_vllm.frontend import Frontend, PendingRequest
-from yrnode.fake_vllm.handshake import describe_blocks, has_mooncake, is_fatal
 from yrnode.fake_vllm.options import HAS_SCALE_DOWN, VllmOptions
 from yrnode.fake_vllm.text_model import continue_text, split_tokens
-from yrnode.fake_vllm.transfers import Transfers
+from yrnode.fake_vllm.transfers import Transfers, has_mooncake, is_fatal
 
+DEFAULT_MAX_TOKENS = 16
 CRASH_MARK = "[fake:crash]"
 STUCK_MARK = "[fake:stuck]"
 """A request with this text in its prompt makes no progress."""
@@ -50,14 +50,14 @@ class Completions:
     async def complete_text(self, request: web.Request) -> web.StreamResponse:
         body = await read_body(self._options, request)
         prompt = body.get("prompt")
-        max_tokens = body.get("max_tokens")
+        max_tokens = DEFAULT_MAX_TOKENS if body.get("max_tokens") is None else body["max_tokens"]
         if isinstance(prompt, list) and len(prompt) == 1 and isinstance(prompt[0], str | list):
             prompt = prompt[0]
         if isinstance(prompt, str):
             prompt = tokenize(prompt)
         if not isinstance(prompt, list) or not prompt or not all(isinstance(token, int) for token in prompt):
             raise BadRequest("prompt must be a string or a list of token ids")
-        return await self._respond(request, body, prompt, 16 if max_tokens is None else max_tokens, is_chat=False)
+        return await self._respond(request, body, prompt, max_tokens, is_chat=False)
 
     async def complete_chat(self, request: web.Request) -> web.StreamResponse:
         body = await read_body(self._options, request)
@@ -121,7 +121,7 @@ class Completions:
             response = reply.build_response("".join(texts), reason, sum(map(bool, texts)))
             place = None
             if reason == "length" and message["keeps_blocks"]:
-                place = describe_blocks(self._options, self._transfers.address, request_id, len(tokens))
+                place = self._transfers.describe_blocks(request_id, len(tokens))
             return web.json_response({**response, "kv_transfer_params": place})
         finally:
             self._frontend.abort_request(request_id, pending)

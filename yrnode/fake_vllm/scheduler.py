@@ -216,7 +216,8 @@ class Scheduler:
             full = min(request.computed // self.options.block_size, len(request.hashes))
             new = request.hashes[request.full_blocks : full]
             self.pool.fill(new)
-            request.full_blocks, request.private_blocks = full, request.private_blocks - len(new)
+            request.full_blocks = full
+            request.private_blocks -= len(new)
             self.blocks_to_save += request.hashes[request.saved_blocks : full]
             request.saved_blocks = max(request.saved_blocks, full)
             if not request.stuck and request.computed == len(request.tokens) + request.generated:

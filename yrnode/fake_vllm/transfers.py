@@ -1,17 +1,20 @@
-"""The side channel of Mooncake's connector: a decode rank fetches blocks, and the prefill rank then frees them."""
+"""The side channel of Mooncake's connector: a decode rank fetches blocks, and the prefill rank then frees them.
+
+No blocks are moved.
+"""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
 import json
+import math
 import os
 from collections.abc import Mapping
 from typing import Any
 
 from yrnode.fake_vllm.faults import POLL_PERIOD_S, Faults
 from yrnode.fake_vllm.frontend import EngineConnection, Frontend
-from yrnode.fake_vllm.handshake import get_engine_id, has_mooncake
 from yrnode.fake_vllm.options import VllmOptions
 from yrnode.fake_vllm.process_titles import write_log_record
 
@@ -22,22 +25,33 @@ class Transfers:
     def __init__(self, options: VllmOptions, frontend: Frontend) -> None:
         self._options = options
         self._frontend = frontend
-        self.address = (os.environ.get("VLLM_HOST_IP", options.host), 0)
+        self._host = os.environ.get("VLLM_HOST_IP", options.host)
         self._known_engines: set[str] = set()
         self._tasks: set[asyncio.Task[None]] = set()
 
     async def listen(self) -> None:
         if has_mooncake(self._options):
-            self._server = await asyncio.start_server(self._give_blocks, *self.address)
-            self.address = (self.address[0], self._server.sockets[0].getsockname()[1])
+            self._server = await asyncio.start_server(self._give_blocks, self._host, port=0)
 
     async def _give_blocks(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         with contextlib.suppress(OSError, ValueError), contextlib.closing(writer):
             engine_id, request_id = json.loads(await reader.readline())
-            if engine_id == get_engine_id():
+            if engine_id == _get_engine_id():
                 for engine in self._frontend.engines:
                     engine.send({"op": "free", "id": request_id})
                 writer.write(b"done\n")
+
+    def describe_blocks(self, request_id: str, prompt_tokens: int) -> dict[str, Any]:
+        """`kv_transfer_params` of an answer: where a decode rank finds the blocks."""
+        return {
+            "do_remote_prefill": True,
+            "do_remote_decode": False,
+            "remote_block_ids": [list(range(math.ceil(prompt_tokens / self._options.block_size)))],
+            "remote_engine_id": _get_engine_id(),
+            "remote_request_id": request_id,
+            "remote_host": self._host,
+            "remote_port": self._server.sockets[0].getsockname()[1],
+        }
 
     def start_fetch(self, engine: EngineConnection, request_id: str, place: Mapping[str, Any]) -> None:
         """Fetch the blocks of a request, even if its client leaves, and send the result to the engine."""
@@ -69,3 +83,18 @@ async def _request_blocks(place: Mapping[str, Any]) -> bool:
             return await reader.readline() == b"done\n"
     except (OSError, KeyError):
         return False
+
+
+def _get_engine_id() -> str:
+    return f"fake-{os.getpid()}"
+
+
+def is_fatal(options: VllmOptions, transfer: Mapping[str, Any]) -> bool:
+    """Whether a request with these `kv_transfer_params` ends the engine."""
+    if transfer.get("do_remote_prefill") and has_mooncake(options):
+        return not transfer.get("remote_block_ids")
+    return options.fake_decode_only and (options.kv_transfer_config or {}).get("kv_role") == "kv_consumer"
+
+
+def has_mooncake(options: VllmOptions) -> bool:
+    return "MooncakeConnectorV1" in json.dumps(options.kv_transfer_config)

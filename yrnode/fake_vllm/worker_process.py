@@ -14,16 +14,19 @@ from yrnode.fake_vllm.options import VllmOptions
 from yrnode.fake_vllm.process_titles import set_prefix, set_title, write_line, write_log_record
 from yrnode.fake_vllm.watchdog import dump_stack_if_slow
 
+SHARDS = 4
+
 
 def simulate_prefill(duration_s: float) -> None:
+    """A function of its own, because stack dumps show its name."""
     use_cpu(duration_s)
 
 
-def simulate_loading(options: VllmOptions, shards: int = 4) -> None:
+def simulate_loading(options: VllmOptions) -> None:
     write_log_record("INFO", f"Starting to load model {options.model}...")
-    for done in range(shards + 1):
-        time.sleep(options.fake_load_time / shards if done else 0)
-        write_line(f"Loading safetensors checkpoint shards: {done / shards:4.0%} Completed | {done}/{shards}\n")
+    for done in range(SHARDS + 1):
+        time.sleep(options.fake_load_time / SHARDS if done else 0)
+        write_line(f"Loading safetensors checkpoint shards: {done / SHARDS:4.0%} Completed | {done}/{SHARDS}\n")
     write_log_record("INFO", f"Loading weights took {options.fake_load_time:.2f} seconds")
 
 

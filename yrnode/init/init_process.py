@@ -40,14 +40,16 @@ _SYSTEMD_VARIABLES = ("INVOCATION_ID", "SYSTEMD_EXEC_PID", "WATCHDOG_PID")
 
 @dataclass
 class _Daemon:
-    """`silent_s`: time since its last WATCHDOG=1. `timeout_s`: how long it may be silent, None if nothing is left to
-    do. `watchdog_signal`: sent because it was silent for too long."""
+    """The running daemon, as the watchdog sees it."""
 
     pid: int
     started_at: float
     timeout_s: float | None = START_TIMEOUT_S
+    """How long it may be silent. None if nothing is left to do."""
     silent_s: float = 0.0
+    """The time since its last WATCHDOG=1."""
     watchdog_signal: signal.Signals | None = None
+    """Sent because it was silent for too long."""
     stop_requested: bool = False
 
 
@@ -61,8 +63,10 @@ class InitProcess:
         self._poll_s = min(_MAX_POLL_S, watchdog_s / 4)
         self._daemon: _Daemon | None = None
         self._exit_code: int | None = None
-        self._start_at = self._checked_at = 0.0
-        self._served = self._stopping = False
+        self._start_at = 0.0
+        self._checked_at = 0.0
+        self._served = False
+        self._stopping = False
         self._failures = 0
 
     def run(self) -> int:

@@ -1,5 +1,8 @@
 """Errors that a user can correct. They are shown without a traceback."""
 
+EXIT_USAGE = 2
+EXIT_INTERRUPTED = 130
+
 
 class UsageError(Exception):
     """A mistake in a file, an option or a name. The command line prints it and exits with 2.

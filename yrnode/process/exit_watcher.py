@@ -35,8 +35,7 @@ class ExitWatcher:
 
     def _has_own_pid(self) -> bool:
         """False once another process has reaped it. The pid may then be that of a later process."""
-        now = process_table.read_process(self.process.pid)
-        return now is not None and now.start_ticks == self.process.start_ticks
+        return process_table.find_process(self.process.pid, self.process.start_ticks) is not None
 
     def _poll(self) -> None:
         # Scheduled first, so that an error does not end the polling.

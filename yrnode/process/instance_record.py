@@ -33,39 +33,38 @@ class ProcessId:
         return ProcessId(process.pid, process.start_ticks)
 
     def find_process(self) -> ProcessInfo | None:
-        """This very process, also as a zombie. None if it is gone, even if its pid was reused."""
-        process = process_table.read_process(self.pid)
-        return process if process is not None and process.start_ticks == self.start_ticks else None
+        return process_table.find_process(self.pid, self.start_ticks)
 
 
 @dataclass(frozen=True)
 class InstanceRecord(Extensible):
-    """One run of a component.
-
-    `mark`, `state_dir` and `token`: see `instance_token`. `started_ticks`: its start, in clock ticks since boot.
-    Only a former standby is older.
-    `launcher`: the process that yrnode started; `main`: the process whose end is the
-    component's end. `ready_at`: monotonic seconds, None before it was ready. `sessions`: leaders of further sessions
-    that its processes created. `previous_shared_memory`: paths in /dev/shm before the start. `shared_memory`: what
-    its processes mapped there. `log_file`: device and inode of the file that it writes to.
-    """
+    """One run of a component."""
 
     component: str
     instance: str
     generation: int
     mark: str
+    """For this, `state_dir` and `token`, see `instance_token`."""
     state_dir: str
     boot_id: str
     started_ticks: int
+    """Its start, in clock ticks since boot. Only a former standby is older."""
     launcher: ProcessId | None = None
+    """The process that yrnode started."""
     main: ProcessId | None = None
+    """The process whose end is the component's end."""
     ready_at: Annotated[float, Ge(0), Lt(END)] | None = None
+    """Monotonic seconds, None before it was ready."""
     previous_shared_memory: tuple[str, ...] = ()
+    """The paths in /dev/shm before the start."""
     group_generation: int = 0
     shared_memory: tuple[SharedMemorySegment, ...] = ()
+    """What its processes mapped there."""
     sessions: tuple[ProcessId, ...] = ()
+    """The leaders of further sessions that its processes created."""
     token: str = ""
     log_file: tuple[int, int] | None = None
+    """Device and inode of the file that it writes to."""
     digests: dict[str, str] = field(default_factory=dict)
     """For a standby: of the settings that it was started with."""
 

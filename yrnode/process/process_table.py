@@ -30,11 +30,7 @@ _SLOW_EXEC_RETRY_DELAYS_S = (0.01,) * 20
 
 @dataclass(frozen=True)
 class ProcessInfo:
-    """One process. A pid can be reused, but pid and `start_ticks` (clock ticks since boot) are unique on one boot.
-
-    `cpu_ticks`: CPU time of all threads, user and system. `uid`: its user, or root if the kernel protects the process
-    from its own user.
-    """
+    """One process. A pid can be reused, but pid and `start_ticks` are unique on one boot."""
 
     pid: int
     comm: str
@@ -43,8 +39,11 @@ class ProcessInfo:
     group_id: int
     session_id: int
     start_ticks: int
+    """Clock ticks since boot."""
     cpu_ticks: int = field(default=0, compare=False)
+    """CPU time of all threads, user and system."""
     uid: int = field(default=-1, compare=False)
+    """Its user, or root if the kernel protects the process from its own user."""
     has_terminal: bool = field(default=False, compare=False)
     is_kernel_thread: bool = field(default=False, compare=False)
 
@@ -77,13 +76,25 @@ def read_process(pid: int) -> ProcessInfo | None:
     # The name may contain blanks and brackets. It ends at the last bracket.
     head, _, rest = text.rpartition(")")
     fields = rest.split()
-    ppid, group_id, session_id, terminal = map(int, fields[1:5])
-    flags, user_ticks, system_ticks, start_ticks = (int(fields[i]) for i in (6, 11, 12, 19))
-    name = head.partition("(")[2]
-    state = fields[0]
-    is_kernel_thread = bool(flags & _PF_KTHREAD)
-    times = start_ticks, user_ticks + system_ticks
-    return ProcessInfo(pid, name, state, ppid, group_id, session_id, *times, uid, terminal != 0, is_kernel_thread)
+    return ProcessInfo(
+        pid=pid,
+        comm=head.partition("(")[2],
+        state=fields[0],
+        ppid=int(fields[1]),
+        group_id=int(fields[2]),
+        session_id=int(fields[3]),
+        has_terminal=int(fields[4]) != 0,
+        is_kernel_thread=bool(int(fields[6]) & _PF_KTHREAD),
+        cpu_ticks=int(fields[11]) + int(fields[12]),
+        start_ticks=int(fields[19]),
+        uid=uid,
+    )
+
+
+def find_process(pid: int, start_ticks: int) -> ProcessInfo | None:
+    """This very process, also as a zombie. None if it is gone, even if its pid was reused."""
+    process = read_process(pid)
+    return process if process is not None and process.start_ticks == start_ticks else None
 
 
 def list_processes() -> Iterator[ProcessInfo]:
@@ -100,8 +111,8 @@ def list_processes() -> Iterator[ProcessInfo]:
 
 def is_running(process: ProcessInfo) -> bool:
     """Whether this very process still runs: neither a zombie nor a later process with the same pid."""
-    now = read_process(process.pid)
-    return now is not None and now.start_ticks == process.start_ticks and not now.has_exited
+    now = find_process(process.pid, process.start_ticks)
+    return now is not None and not now.has_exited
 
 
 class InstanceMarks(NamedTuple):

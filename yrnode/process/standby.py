@@ -52,7 +52,8 @@ class Standby:
         self._owner = owner
         self._record_path = get_record_path(owner.run_dir, self._spec.name)
         self._socket_path = self._record_path.with_suffix(".sock")
-        self._has_searched = self._is_waiting = False
+        self._has_searched = False
+        self._is_waiting = False
 
     def adopt_process(self) -> None:
         """Continue with the process that an earlier yrnode or a failed launch has left running, if any."""

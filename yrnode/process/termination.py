@@ -42,9 +42,9 @@ async def terminate_processes(
     if not processes:
         return []
     leaders = {p.pid for p in processes if p.leads_session}
-    targets = [p for p in processes if p.pid in leaders or p.session_id not in leaders]
-    signal_processes(targets, signal.SIGTERM)
-    deadline = time.monotonic() + (0.0 if _are_stopped(targets) else grace_s)
+    receivers = [p for p in processes if p.pid in leaders or p.session_id not in leaders]
+    signal_processes(receivers, signal.SIGTERM)
+    deadline = time.monotonic() + (0.0 if _are_stopped(receivers) else grace_s)
     while True:
         pause_s = _REPEAT_PERIOD_S if repeat else grace_s
         remaining = await _wait_for_exit(find, min(deadline, time.monotonic() + pause_s), _are_stopped)

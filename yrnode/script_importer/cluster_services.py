@@ -1,6 +1,7 @@
 """Build the sections `etcd`, `datasystem` and `router` of the cluster file, each of which exists once."""
 
 from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
 
 from yrnode.config.yaml import KeyPath
 from yrnode.script_importer import partial_values
@@ -19,29 +20,23 @@ PEER_PORT = 2380
 ROUTER_PORT = 8000
 
 
+@dataclass
 class ServiceSections:
-    def __init__(
-        self,
-        contents: ScriptContents,
-        groups: Mapping[str, Sequence[ServeCommand]],
-        nodes: NodeDrafts,
-        notes: ImportNotes,
-        comments: dict[KeyPath, str],
-    ) -> None:
-        self._contents = contents
-        self._groups = groups
-        self._nodes = nodes
-        self._notes = notes
-        self._comments = comments
+    """Builds the three sections. That may add nodes, notes and comments."""
+
+    contents: ScriptContents
+    groups: Mapping[str, Sequence[ServeCommand]]
+    nodes: NodeDrafts
+    notes: ImportNotes
+    comments: dict[KeyPath, str]
 
     def build_datasystem(self) -> YamlTable:
         """Build the settings of the datasystem workers, which are the same on all nodes."""
-        workers = self._contents.workers
-        notes = self._notes
+        workers = self.contents.workers
         if not workers:
             reason = "no script runs dscli start; all workers get yrnode's default values"
-            notes.unresolved.add(ALL_SCRIPTS, "datasystem", reason)
-            servers = (server for group in self._groups.values() for server in group)
+            self.notes.unresolved.add(ALL_SCRIPTS, "datasystem", reason)
+            servers = (server for group in self.groups.values() for server in group)
             ports = (parse_host_port(server.env.get("DS_WORKER_ADDR", ""))[1] for server in servers)
             return _port_entry("port", next((port for port in ports if port is not None), None), WORKER_PORT)
         first = workers[0]
@@ -51,12 +46,12 @@ class ServiceSections:
             for key, value in {**worker.keys, "args": worker.args, "port": worker.port or port}.items():
                 if expected.get(key) != value:
                     reason = f"differs from {first.source}, whose value is used on all nodes"
-                    notes.not_read.add(worker.source, f"{key}: {value}", reason)
+                    self.notes.not_read.add(worker.source, f"{key}: {value}", reason)
             if is_address(worker.host):
-                self._nodes.get_or_add(worker.host, worker.source, notes)
+                self.nodes.get_or_add(worker.host, worker.source, self.notes)
         if port is None:
             reason = f"its port is not known, so {WORKER_PORT} is used; to change it, set datasystem.port"
-            notes.unresolved.add(first.source, f"--worker_address {first.host}", reason)
+            self.notes.unresolved.add(first.source, f"--worker_address {first.host}", reason)
         args = dict(first.args)
         if first.keys.get("huge_pages") and args.get("arena_per_tenant") == "1":
             # yrnode sets it itself with huge pages.
@@ -64,28 +59,27 @@ class ServiceSections:
         return {**_port_entry("port", port, WORKER_PORT), **first.keys, **({"args": args} if args else {})}
 
     def build_etcd(self) -> YamlTable:
-        workers = self._contents.workers
-        notes = self._notes
+        workers = self.contents.workers
         used = [host_port for worker in workers for host_port in worker.etcd]
         urls = dict.fromkeys(f"http://{host}:{port or CLIENT_PORT}" for host, port in used if is_address(host))
         members = self._select_etcd_members({host for host, _ in used if is_address(host)})
         if not members and urls:
             reason = "no script starts it, so yrnode does not manage it; if it should, import run_etcd.sh too"
-            notes.unresolved.add(workers[0].source, f"etcd at {', '.join(urls)}", reason)
+            self.notes.unresolved.add(workers[0].source, f"etcd at {', '.join(urls)}", reason)
             return {"external": list(urls)}
         first = members[0] if members else None
         source = first.source if first else ALL_SCRIPTS
         hosts = {host for member in members for host in (*member.members.values(), member.host)}
-        order = {node.address: position for position, node in enumerate(self._nodes)}
+        order = {node.address: position for position, node in enumerate(self.nodes)}
         names = [
-            self._nodes.get_or_add(address, source, notes).name
+            self.nodes.get_or_add(address, source, self.notes).name
             for address in sorted(filter(is_address, hosts), key=lambda host: (order.get(host, len(order)), host))
         ]
         if not names:
-            names = [self._nodes[0].name]
-            if len(self._nodes) > 1 or first is None:
+            names = [self.nodes[0].name]
+            if len(self.nodes) > 1 or first is None:
                 problem = "its address is not known" if first else "no script starts it"
-                notes.unresolved.add(source, "etcd", f"{problem}; yrnode runs it on {names[0]}, see etcd.nodes")
+                self.notes.unresolved.add(source, "etcd", f"{problem}; yrnode runs it on {names[0]}, see etcd.nodes")
         client_port = first.client_port if first else next((port for _, port in used if port is not None), None)
         section: YamlTable = {"nodes": names, **_port_entry("client_port", client_port, CLIENT_PORT)}
         if first is None:
@@ -93,13 +87,13 @@ class ServiceSections:
         section |= _port_entry("peer_port", first.peer_port, PEER_PORT)
         if first.data_dir and partial_values.is_known(first.data_dir):
             section["data_dir"] = first.data_dir
-            self._comments["etcd", "data_dir"] = "move its present content away before the first start of yrnode"
+            self.comments["etcd", "data_dir"] = "move its present content away before the first start of yrnode"
         return {**section, **({"args": first.args} if first.args else {})}
 
     def _select_etcd_members(self, used_hosts: set[str]) -> list[EtcdCommand]:
         """Return the members of the etcd that the workers use. Others get a note."""
         selected: list[EtcdCommand] = []
-        for member in self._contents.etcds:
+        for member in self.contents.etcds:
             is_single = len(member.members) < 2 and is_address(member.host)
             if is_single and used_hosts and member.host not in used_hosts:
                 reason = "no worker uses it; yrnode runs one etcd for the whole cluster"
@@ -108,21 +102,21 @@ class ServiceSections:
             else:
                 selected.append(member)
                 continue
-            self._notes.not_read.add(member.source, f"etcd on {member.host}", reason)
+            self.notes.not_read.add(member.source, f"etcd on {member.host}", reason)
         return selected
 
     def build_router(self) -> YamlTable:
-        if not self._contents.proxies:
+        if not self.contents.proxies:
             return {}
-        proxy, *others = self._contents.proxies
+        proxy, *others = self.contents.proxies
         for other in others:
-            self._notes.not_read.add(other.source, "another proxy", "the cluster file has one router")
+            self.notes.not_read.add(other.source, "another proxy", "the cluster file has one router")
         script = partial_values.format_unknown(proxy.script) or "load_balance_proxy_server_example.py"
         if not script.startswith("/"):
-            self._comments["router", "script"] = "relative to this file; or write an absolute path"
+            self.comments["router", "script"] = "relative to this file; or write an absolute path"
         if not proxy.script or not partial_values.is_known(proxy.script):
             reason = "the path of the proxy's script is not known; write it into the cluster file"
-            self._notes.unresolved.add(proxy.source, "router.script", reason)
+            self.notes.unresolved.add(proxy.source, "router.script", reason)
         self._compare_backends(proxy)
         args = {name: format_flag_value(value) for name, value in proxy.args.items()}
         if proxy.host and partial_values.is_known(proxy.host) and not is_address(proxy.host):
@@ -131,7 +125,7 @@ class ServiceSections:
             "node": self._find_router_node(proxy),
             **_port_entry("port", proxy.port, ROUTER_PORT),
             "script": script,
-            **{name: name for name in ("prefill", "decode") if name in self._groups},
+            **{name: name for name in ("prefill", "decode") if name in self.groups},
             "args": args,
             "env": {name: partial_values.format_unknown(value) for name, value in proxy.env.items()},
         }
@@ -139,11 +133,11 @@ class ServiceSections:
 
     def _find_router_node(self, proxy: ProxyCommand) -> str:
         if is_address(proxy.host):
-            return self._nodes.get_or_add(proxy.host, proxy.source, self._notes).name
-        name = self._nodes[0].name
-        if len(self._nodes) > 1:
+            return self.nodes.get_or_add(proxy.host, proxy.source, self.notes).name
+        name = self.nodes[0].name
+        if len(self.nodes) > 1:
             reason = f"not the address of a node, so the router runs on {name}; to change it, set router.node"
-            self._notes.unresolved.add(proxy.source, f"--host {proxy.host}", reason)
+            self.notes.unresolved.add(proxy.source, f"--host {proxy.host}", reason)
         return name
 
     def _compare_backends(self, proxy: ProxyCommand) -> None:
@@ -153,18 +147,18 @@ class ServiceSections:
             ("consumer", "--decoder-hosts", proxy.decode),
         ):
             started: list[HostPort] = [
-                (self._nodes.get_by_server(server).address, server.port)
-                for group in self._groups.values()
+                (self.nodes.get_by_server(server).address, server.port)
+                for group in self.groups.values()
                 for server in group
                 if server.role == role and not server.headless
             ]
             for position, (host, port) in enumerate(listed):
                 if is_address(host) and (host, port) not in started:
                     reason = "left out, because no script starts a server there"
-                    self._notes.unresolved.add(proxy.source, f"{flag}[{position}] {host}:{port}", reason)
+                    self.notes.unresolved.add(proxy.source, f"{flag}[{position}] {host}:{port}", reason)
             if len(listed) != len(started):
                 reason = f"lists {len(listed)} servers, but the scripts start {len(started)}, which yrnode uses"
-                self._notes.unresolved.add(proxy.source, flag, reason)
+                self.notes.unresolved.add(proxy.source, flag, reason)
 
 
 def _port_entry(key: str, port: int | None, default: int) -> YamlTable:

@@ -90,14 +90,14 @@ def parse_etcd_command(command: ShellCommand, words: list[str], notes: ImportNot
         if host and host != parse_host_port(client_url)[0]:
             notes.dropped.add(source, url, "etcd listens on the address of its node")
     return EtcdCommand(
-        source,
-        words[0],
-        parse_host_port(client_url or peer_url)[0],
-        client_port,
-        peer_port,
-        {name: parse_host_port(url)[0] for name, _, url in members if name and url},
-        data_dir,
-        {name: value if isinstance(value, str) else "true" for name, value in flags.items()},
+        source=source,
+        program=words[0],
+        host=parse_host_port(client_url or peer_url)[0],
+        client_port=client_port,
+        peer_port=peer_port,
+        members={name: parse_host_port(url)[0] for name, _, url in members if name and url},
+        data_dir=data_dir,
+        args={name: value if isinstance(value, str) else "true" for name, value in flags.items()},
     )
 
 
@@ -118,17 +118,18 @@ def parse_worker_command(command: ShellCommand, words: list[str], notes: ImportN
     for option in ("-w", "--worker_args"):
         if option in launcher_options:
             at = launcher_options.index(option)
-            launcher_options, worker_flags = launcher_options[:at], launcher_options[at + 1 :]
+            worker_flags = launcher_options[at + 1 :]
+            launcher_options = launcher_options[:at]
             break
     flags = ParsedFlags([_normalize_flag(word) for word in worker_flags])
     flags.report_unexpected(source, notes)
     host, port = parse_host_port(flags.pop_text("worker_address"))
     worker = WorkerCommand(
-        source,
-        next(word for word in words[:start] if os.path.basename(word) == "dscli"),
-        host,
-        port,
-        [parse_host_port(part) for part in flags.pop_text("etcd_address").split(",") if part],
+        source=source,
+        program=next(word for word in words[:start] if os.path.basename(word) == "dscli"),
+        host=host,
+        port=port,
+        etcd=[parse_host_port(part) for part in flags.pop_text("etcd_address").split(",") if part],
     )
     _read_launcher_options(worker, [*words[:start], *launcher_options], notes)
     for name, value in flags.items():

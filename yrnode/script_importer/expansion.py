@@ -167,10 +167,7 @@ class WordExpander:
             array = next(map(self.get_text, variable.list_children("variable_name")), "")
             if not rest and name in (f"{array}[@]", f"{array}[*]"):
                 return self._expand_array(array, quoted)
-        elif (name.isdecimal() or variable.type == "variable_name") and operator in (
-            "",
-            *[":-", "-", ":=", "=", ":+", "+"],
-        ):
+        elif (name.isdecimal() or variable.type == "variable_name") and operator in _OPERATORS:
             return self._expand_name(name, operator, rest[1:], quoted)
         return self._keep_unknown(node, "this expansion is not supported; write the value")
 

@@ -50,11 +50,14 @@ class NoteList(list[ImportNote]):
 
 @dataclass
 class ImportNotes:
-    """`dropped`: not needed with yrnode. `not_read`: not understood. `unresolved`: for the user to decide."""
+    """All notes of an import, by kind."""
 
     dropped: NoteList = field(default_factory=NoteList)
+    """Not needed with yrnode."""
     not_read: NoteList = field(default_factory=NoteList)
+    """Not understood."""
     unresolved: NoteList = field(default_factory=NoteList)
+    """For the user to decide."""
 
 
 def _shorten(text: str) -> str:

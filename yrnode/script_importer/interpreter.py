@@ -154,12 +154,12 @@ class _Interpreter:
 
     def _assign(self, node: SyntaxNode, exported: bool) -> None:
         """Run `NAME=value`, `NAME+=value` or `NAME=(…)`."""
-        target = node.find_child("name")
+        variable = node.find_child("name")
         value = node.find_child("value")
-        if target is None or target.type != "variable_name":
+        if variable is None or variable.type != "variable_name":
             self.report_unread(node, "single elements of an array are not set; write the whole array")
             return
-        name = self._text(target)
+        name = self._text(variable)
         script = self.script
         appends = any(child.type == "+=" for child in node.children)
         if value is not None and value.type == "array":

@@ -92,6 +92,16 @@ def parse_rank_launch(command: ShellCommand, words: list[str], notes: ImportNote
     remaining = max(0, size - first_rank)
     count = remaining if local_size is None else min(local_size, remaining)
     return RankLaunch(
-        source, size, tensor_parallel, count, first_rank, head_address, rpc_port, port,
-        command.env, command.unset, address, role,
-    )  # fmt: skip
+        source=source,
+        group_size=size,
+        tensor_parallel=tensor_parallel,
+        rank_count=count,
+        first_rank=first_rank,
+        head_address=head_address,
+        rpc_port=rpc_port,
+        port=port,
+        env=command.env,
+        unset=command.unset,
+        address=address,
+        role=role,
+    )

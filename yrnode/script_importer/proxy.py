@@ -34,15 +34,15 @@ def parse_proxy(command: ShellCommand, words: list[str], notes: ImportNotes) -> 
     for name in command.unset:
         notes.dropped.add(source, f"unset {name}", "yrnode passes no proxy settings to the router")
     return ProxyCommand(
-        source,
-        program if os.path.basename(program).startswith("python") else "",
-        next((word for word in flags.leading if word.endswith(".py")), ""),
-        flags.pop_text("host"),
-        flags.pop_number("port"),
-        _pop_servers(source, flags, "prefiller", notes),
-        _pop_servers(source, flags, "decoder", notes),
-        flags,
-        dict(command.env),
+        source=source,
+        program=program if os.path.basename(program).startswith("python") else "",
+        script=next((word for word in flags.leading if word.endswith(".py")), ""),
+        host=flags.pop_text("host"),
+        port=flags.pop_number("port"),
+        prefill=_pop_servers(source, flags, "prefiller", notes),
+        decode=_pop_servers(source, flags, "decoder", notes),
+        args=flags,
+        env=dict(command.env),
     )
 
 

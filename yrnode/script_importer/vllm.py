@@ -95,13 +95,13 @@ def parse_serve_command(
     )
     flags.report_unexpected(source, notes, leading=1)
     server = ServeCommand(
-        source,
-        words[0],
-        flags.pop_text("model") or next(iter(flags.leading), ""),
-        {name: partial_values.fill_parameters(value, parameters) for name, value in command.env.items()},
-        command.unset,
-        tuple(path for line, path in script.sourced if line < source),
-        script.lines,
+        source=source,
+        program=words[0],
+        model=flags.pop_text("model") or next(iter(flags.leading), ""),
+        env={name: partial_values.fill_parameters(value, parameters) for name, value in command.env.items()},
+        unset=command.unset,
+        sourced=tuple(path for line, path in script.sourced if line < source),
+        variable_lines=script.lines,
     )
     _read_parallel_flags(server, flags, notes)
     _move_api_key(server, flags, notes)
