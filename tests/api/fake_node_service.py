@@ -35,7 +35,8 @@ BEGAN = int(100 * (1000 - 2 * COLD_S))
 def spec(name: str, tier: Tier, group: str | None = None) -> ComponentSpec:
     checks = (CheckSpec("health", period_s=1.0, timeout_s=1.0, gate=True),)
     kind = name.split("/", maxsplit=1)[0]
-    return ComponentSpec(name, kind, tier, (), {}, Path("/"), Path("/"), group=group, checks=checks)
+    fields = {"group": group, "checks": checks, "keeps_state_in_etcd": tier is Tier.CACHE}
+    return ComponentSpec(name, kind, tier, (), {}, Path("/"), Path("/"), **fields)
 
 
 def view(name: str, tier: Tier, state: ComponentState = ComponentState.READY, **changes: Any) -> ComponentView:

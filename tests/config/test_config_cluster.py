@@ -94,6 +94,15 @@ groups:
     port: 6600
     model: ./models/GLM-W8A8
     kv_connector: {mooncake: {kv_port: 30100, engine_id: 1}}
+services:
+  master:
+    argv: [master, --port, 50051]
+    nodes: [p0]
+    env: {LEVEL: info}
+    user: nobody
+    check: tcp://<address>:50051
+    needed_by: [prefill]
+    start_timeout: 2m
 router:
   node: p0
   port: 8000
@@ -127,6 +136,7 @@ def full() -> Cluster:
 def test_the_example_with_all_keys_uses_every_key(full: Cluster) -> None:
     parts: list[BaseModel] = [full, full.nodes["d3"], full.bin, full.etcd, full.datasystem, full.datasystem.numa]
     parts += [full.groups["prefill"], full.groups["prefill"].nodes["p1"], full.checks["rank.canary"]]
+    parts += full.services.values()
     left = {
         f"{type(part).__name__}.{key}"
         for part in parts
@@ -211,6 +221,7 @@ def test_the_list_of_examples() -> None:
         "glm5-w4a8-a3-single.yaml",
         "glm5-w8a8-a2-pd-8node-rh2d.yaml",
         "glm5-w8a8-a2-pd-8node.yaml",
+        "local-demo-services.yaml",
         "local-demo.yaml",
         "production-etcd3.yaml",
     }

@@ -26,6 +26,7 @@ GOOD: dict[str, Any] = {
     "ranks": {"n0": 1},
     "model": "m",
     "node": "n0",
+    "argv": ["x"],
     "ca": "ca.pem",
     "user": "root",
     "password_file": "/p",
@@ -82,7 +83,8 @@ def document(path: KeyPath, value: Any) -> dict[str, Any]:
         schema = below(schema, name)
         at = at.setdefault(name, {})
         for needed in schema.get("required", ()):
-            at.setdefault(needed, json.loads(json.dumps(GOOD[needed])))
+            good = ["n0"] if needed == "nodes" else GOOD[needed]
+            at.setdefault(needed, json.loads(json.dumps(good)))
     at[path[-1]] = value
     return data
 

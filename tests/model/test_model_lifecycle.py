@@ -62,7 +62,8 @@ def test_an_operation_that_the_state_does_not_allow_is_an_error() -> None:
 
 
 def test_tiers_are_in_the_order_of_their_start() -> None:
-    assert sorted(Tier, key=lambda tier: tier.order) == [Tier.ETCD, Tier.CACHE, Tier.ENGINE, Tier.ROUTER]
+    expected = [Tier.ETCD, Tier.CACHE, Tier.SERVICE, Tier.ENGINE, Tier.ROUTER]
+    assert sorted(Tier, key=lambda tier: tier.order) == expected
 
 
 def test_the_diagram_has_every_transition() -> None:

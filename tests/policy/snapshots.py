@@ -39,9 +39,8 @@ def spec(name: str) -> ComponentSpec:
     group = "serve" if kind == "rank" else None
     dirs = Path("/state") / name, Path("/log") / name
     checks = (GATE, ACTS, OBSERVES)
-    return ComponentSpec(
-        name, kind, TIERS[name], ("true",), {}, *dirs, group=group, start_timeout_s=START_TIMEOUT_S, checks=checks
-    )
+    fields = {"start_timeout_s": START_TIMEOUT_S, "checks": checks, "keeps_state_in_etcd": kind == "worker"}
+    return ComponentSpec(name, kind, TIERS[name], ("true",), {}, *dirs, group=group, **fields)
 
 
 def view(name: str, state: ComponentState = ComponentState.READY, **fields: Any) -> ComponentView:

@@ -34,6 +34,7 @@ def view(tier: Tier, state: ComponentState, **fields: Any) -> ComponentView:
     )
     group = "cache" if tier is Tier.CACHE else None
     spec = ComponentSpec(name, name, tier, ("x",), {}, here, here, cache_group=group, checks=checks)
+    spec = replace(spec, keeps_state_in_etcd=tier is Tier.CACHE)
     histories = {"ring": CheckHistory(passed=True), "kv": CheckHistory(passed=True), **fields.pop("checks", {})}
     return ComponentView(spec, state, 0.0, checks=histories, **fields)
 

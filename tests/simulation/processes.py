@@ -25,8 +25,9 @@ def get_group(component: str) -> str:
 
 def create_spec(name: str, kind: str, tier: Tier, **groups: Any) -> ComponentSpec:
     here, timeout_s = Path("/"), START_TIMEOUT_S[kind]
+    fields = {"keeps_state_in_etcd": tier is Tier.CACHE, **groups}
     return ComponentSpec(
-        name, kind, tier, (), {}, here, here, start_timeout_s=timeout_s, checks=(GATE, ACTS, ENGINE), **groups
+        name, kind, tier, (), {}, here, here, start_timeout_s=timeout_s, checks=(GATE, ACTS, ENGINE), **fields
     )
 
 

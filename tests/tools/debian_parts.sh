@@ -1,6 +1,6 @@
 #!/bin/sh
 # Unpack programs that tests use into DIR/usr, without installing or starting anything: Debian's etcd 3.4, prometheus
-# with its promtool, rpm, shellcheck, bindfs.
+# with its promtool, rpm, shellcheck, bindfs, Redis.
 # usage: debian_parts.sh DIR      (does nothing where apt-get is missing: those tests then skip and say why)
 set -eu
 dir=$1
@@ -8,7 +8,8 @@ command -v apt-get >/dev/null && command -v dpkg >/dev/null || exit 0
 mkdir -p "$dir"
 cd "$dir"
 get() { apt-get -q download "$1" >/dev/null 2>&1; }
-for package in etcd-server prometheus shellcheck rpm rpm-common librpm9 librpmio9 librpmbuild9 librpmsign9 liblua5.3-0 libpopt0 bindfs libfuse2; do
+for package in etcd-server prometheus shellcheck rpm rpm-common librpm9 librpmio9 librpmbuild9 librpmsign9 liblua5.3-0 libpopt0 bindfs libfuse2 \
+    redis-server redis-tools libjemalloc2 liblzf1 libatomic1; do
     [ ! -e ".tried-$package" ] || continue
     touch ".tried-$package"
     get "$package" || { apt-get -q update >/dev/null 2>&1 || true; get "$package"; } || { echo "cannot download $package" >&2; continue; }

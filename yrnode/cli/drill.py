@@ -16,6 +16,7 @@ from yrnode.cli.client import DaemonClient, locate_daemon
 from yrnode.cli.table import print_result
 from yrnode.model.errors import CommandFailed, UsageError
 from yrnode.model.event import EventType
+from yrnode.model.layout import SERVICE
 from yrnode.process.pidfd import open_pidfd, send_signal
 
 if TYPE_CHECKING:
@@ -126,12 +127,19 @@ def _measure_recovery(
             status = client.get_json("/status")
             if status["ready"] and expected <= set(_list_restarted(before, status)):
                 later = (event for event in reversed(events) if event["seq"] > detected["seq"])
-                recovered = next((event for event in later if event["type"] == EventType.NODE_READY), None)
+                recovered = next((event for event in later if _shows_recovery(event, drill["target"])), None)
         time.sleep(_POLL_PERIOD_S)
     detected_ms, recovered_ms = (
         round((event["at"] - injected["at"]) * 1000, 1) if event else None for event in (detected, recovered)
     )
     return client.get_json("/status"), detected_ms, recovered_ms
+
+
+def _shows_recovery(event: dict[str, Any], target: str) -> bool:
+    if target.startswith(f"{SERVICE}/"):
+        # Its node may have been ready all the time.
+        return bool(event["type"] == EventType.READY and event["target"] == target)
+    return bool(event["type"] == EventType.NODE_READY)
 
 
 def _kill_daemon(

@@ -15,6 +15,7 @@ from yrnode.config.cluster import Cluster
 from yrnode.config.layout import get_node_directories
 from yrnode.config.load import load_cluster_to_run
 from yrnode.config.local_node import identify_node
+from yrnode.model.layout import name_service
 from yrnode.model.secrets import redact_argv, redact_env, redact_text
 from yrnode.model.spec import NIC_PLACEHOLDER, RPC_PORT_PLACEHOLDER, ComponentSpec
 from yrnode.process.process_table import InstanceMarks
@@ -65,11 +66,15 @@ def render_node(cluster: Cluster, node: str, specs: Sequence[ComponentSpec]) -> 
             "directory": str(spec.working_dir),
             "unset": list(spec.unset_env),
             "files": {str(path): redact_text(content) for path, content in spec.files.items()},
-            "after": [other.name for other in specs if other.tier.order < spec.tier.order],
+            "after": [other.name for other in specs if spec.starts_after(other)] + _list_services(cluster, spec),
         }
         for spec in specs
     ]
     return {"node": node, "components": components}
+
+
+def _list_services(cluster: Cluster, spec: ComponentSpec) -> list[str]:
+    return [name_service(key) for key, service in cluster.services.items() if spec.group in service.needed_by]
 
 
 def _render_additions(cluster: Cluster, node: str, spec: ComponentSpec) -> AdditionsJson:

@@ -27,7 +27,8 @@ def _validate_check(url: str) -> str:
     if not 1 <= int(match["port"]) <= 65535:
         raise ValueError(f"{match['port']} is out of range; write a port from 1 to 65535")
     try:
-        IPv4Address(match["host"].replace(ADDRESS_PLACEHOLDER, "127.0.0.1"))
+        if match["host"] != ADDRESS_PLACEHOLDER:
+            IPv4Address(match["host"])
     except ValueError:
         raise ValueError(f'"{match["host"]}" is no IPv4 address; write <address> or 127.0.0.1') from None
     return url

@@ -4,6 +4,7 @@ from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
 from ipaddress import IPv4Address
 from pathlib import Path
+from urllib.parse import urlsplit
 
 from yrnode.config import hccl, kv_connectors, layout, npu_copy, ports
 from yrnode.config.arguments import list_arg_tables, list_env_tables, merge_node_args, merge_node_env
@@ -11,6 +12,7 @@ from yrnode.config.cluster import Cluster
 from yrnode.config.datasystem import ETCD_TABLES
 from yrnode.config.error_messages import suggest_word
 from yrnode.config.group import FAULT_TOLERANCE_FLAGS, Group
+from yrnode.config.service import ADDRESS_PLACEHOLDER
 from yrnode.config.yaml import KeyPath, KeyProblem
 
 _MAX_SOCKET_PATH_BYTES = 107
@@ -338,6 +340,10 @@ def _check_services(cluster: Cluster) -> Iterator[KeyProblem]:
     for name, service in cluster.services.items():
         yield from _check_node_list(("services", name, "nodes"), service.nodes, cluster)
         yield from _check_names_exist(("services", name, "needed_by"), "group", service.needed_by, cluster.groups)
+        host = urlsplit(service.check or "").hostname
+        addresses = {cluster.nodes[node].address for node in service.nodes if node in cluster.nodes}
+        if host not in (None, ADDRESS_PLACEHOLDER) and not IPv4Address(host).is_loopback and addresses - {host}:
+            yield ("services", name, "check"), f"{host} is not the address of each of its nodes; write <address>"
 
 
 def _find_device_overlaps(cluster: Cluster) -> Iterator[KeyProblem]:

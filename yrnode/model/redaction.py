@@ -78,6 +78,9 @@ class Redactor:
 def find_secret_values(data: object, name: str = "") -> list[str]:
     """List the secrets in nested data: all values below the name of a secret, and passwords in URLs."""
     if isinstance(data, Mapping):
+        if name == "services":
+            # A service may be called `key-store`.
+            return find_secret_values(list(data.values()))
         # Below the name of a secret, the names of its parts do not matter.
         below = {key: name if _holds_secret(name) else f"{key}" for key in data}
         return [secret for key, value in data.items() for secret in find_secret_values(value, below[key])]

@@ -8,7 +8,7 @@ from collections.abc import Mapping, Sequence
 REDACTED = "***"
 SECRET_NAMES = (
     r"(?:(?:access|auth|bearer|client|id|refresh|session)?token|(?:api|access|private|secret|encryption)[-_ ]?key"  # noqa: S105
-    r"|secret|password|passwd|passphrase|pwd|credentials?|authorization|jwt|salt)"
+    r"|secret|password|passwd|passphrase|pwd|credentials?|authorization|jwt|salt|requirepass|masterauth)"
 )
 """Names of secrets in any text."""
 # A flag or variable that is called "key" holds one. In other text, most keys are not secret.

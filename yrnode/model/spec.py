@@ -131,8 +131,10 @@ class ComponentSpec:
     uses_external_cache: bool = False
     starts_without: tuple[Tier, ...] = ()
     """The lower tiers that it does not wait for."""
-    needed_by: tuple[str, ...] | None = None
-    """The groups that wait for it. None: all components of higher tiers do."""
+    keeps_state_in_etcd: bool = False
+    """It cannot start unless etcd accepts writes, and it is not to blame for a failure during an outage of etcd."""
+    may_leave_working_dir: bool = False
+    """Its process may change its directory, so that is no sign by which it can be adopted."""
     standby: bool = False
     start_timeout_s: float = 60.0
     stop_grace_s: float = 10.0
@@ -166,6 +168,14 @@ class ComponentSpec:
         """Return the specification with the command line and environment that this version of yrnode has."""
         earlier = next((command for command in self.earlier_commands if is_before(version, command.before)), None)
         return self if earlier is None else replace(self, argv=earlier.argv, env=earlier.env)
+
+    def starts_after(self, other: ComponentSpec) -> bool:
+        """Whether the tiers order the two. Services are outside of that order: `needed_by` says what waits."""
+        return other.tier.order < self.tier.order and Tier.SERVICE not in (self.tier, other.tier)
+
+    @property
+    def needs_etcd(self) -> bool:
+        return self.tier is not Tier.ETCD and Tier.ETCD not in self.starts_without
 
     @property
     def rollout_target(self) -> str:

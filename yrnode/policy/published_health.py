@@ -14,7 +14,7 @@ from yrnode.model.routing import RouterStatus
 from yrnode.model.snapshot import ComponentView, Snapshot
 from yrnode.policy.cluster import operator_requests
 from yrnode.policy.cluster.published_cause import prepare_cause
-from yrnode.policy.components import etcd_member
+from yrnode.policy.components import etcd_member, services
 from yrnode.policy.components.component import describe_start_blockers, find_health_problem, is_dependency
 from yrnode.policy.components.start_blockers import find_revision_blocker
 from yrnode.policy.ranks import wrong_answers
@@ -86,6 +86,7 @@ def _find_component_problem(component: ComponentView, snapshot: Snapshot) -> Pro
         is_needed = is_needed and not snapshot.router_layout.can_start_without(component.spec.group)
         higher = snapshot.list_higher_components(component.tier) if is_needed else ()
         targets = list_blocked_names(component, *(other for other in higher if is_dependency(component, other)))
+        targets += services.list_dependent_groups(component.name, snapshot)
         return create_problem(blocker, component.name, component.since, snapshot, *targets)
     is_unhealthy = component.state is ComponentState.UNHEALTHY
     cause = (find_health_problem(component, snapshot) or component.cause) if is_unhealthy else None

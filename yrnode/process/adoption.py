@@ -12,7 +12,7 @@ The new yrnode adopts the process if all of this is true:
 2. Process 4711 started at tick 90125. Otherwise it is another process with a reused pid.
 3. Its environment contains the mark, the state directory and the token (see `instance_token`). Some programs
    overwrite their environment with a title. Such a process has to lead its session, work in the component's directory
-   and write to the component's log.
+   (unless it is a service) and write to the component's log.
 
 Otherwise the process is foreign: neither it nor its session gets a signal, and the component counts as exited.
 """
@@ -79,10 +79,11 @@ def _find_own_process(process_id: ProcessId | None, instance: Instance) -> Proce
     if process is None or process.has_exited:
         return None
     marks = process_table.read_marks(process.pid)
+    is_in_working_dir = ownership.is_same_file(f"/proc/{process.pid}/cwd", instance.spec.working_dir)
     uses_component_files = (
         not marks.instance
         and process.leads_session
-        and ownership.is_same_file(f"/proc/{process.pid}/cwd", instance.spec.working_dir)
+        and (instance.spec.may_leave_working_dir or is_in_working_dir)
         and ownership.is_same_file(f"/proc/{process.pid}/fd/1", instance.spec.log_file)
     )
     if marks == instance.record.marks or uses_component_files:

@@ -41,8 +41,8 @@ def find_secret_key(data: Any, key: str = "") -> str:
     """Return the first key of a cluster file's data that has a secret value, or an empty string."""
     for name, value in data.items() if isinstance(data, dict) else ():
         path = f"{key}.{name}" if key else str(name)
-        # The names of groups and nodes are arbitrary, and the values below `tls` are file names.
-        if path in ("groups", "nodes", "etcd") or key in ("groups", "nodes"):
+        # The names of groups, nodes and services are arbitrary, and the values below `tls` are file names.
+        if path in ("groups", "nodes", "services", "etcd") or key in ("groups", "nodes", "services"):
             if found := find_secret_key(value, path):
                 return found
         elif path != "etcd.tls" and _has_secret(str(name), value):

@@ -98,7 +98,7 @@ def _find_place(summary: IncidentSummary) -> tuple[str, str]:
     cause = summary.incident.culprits[0]
     if incident.certainty not in (Certainty.CERTAIN, Certainty.PROBABLE) or len(incident.culprits) > 1:
         return "", ""
-    return cause.culprit if "/" in cause.component else "", cause.node
+    return cause.culprit if cause.component.startswith("rank/") else "", cause.node
 
 
 def _find_reported_npu(cause: Cause, began_at: float, reports: Sequence[Event]) -> str:

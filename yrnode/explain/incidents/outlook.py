@@ -145,7 +145,7 @@ def create_advice(cause: Cause, snapshot: Snapshot, target: str) -> Advice:
     """`target`: the group or component that has to recover."""
     # Only for a value in etcd, such as a kind of a later version: a test requires advice for the known ones.
     kind = cause.reason if cause.reason in ADVICE else Reason.INTERNAL_ERROR
-    is_single = cause.component and "/" not in cause.component
+    is_single = cause.component and not cause.component.startswith("rank/")
     values = {
         "target": cause.component if is_single else target,
         "etcd": ", ".join(snapshot.names.component_nodes.get(ETCD_COMPONENT, ())) or "the hosts",

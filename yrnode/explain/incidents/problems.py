@@ -8,11 +8,12 @@ from yrnode.explain.status.postponed_work import describe_postponed_work
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.group import GroupState
 from yrnode.model.incident import NodeHealth, NodeTime, Problem
-from yrnode.model.layout import ETCD_COMPONENT, ROUTER
+from yrnode.model.layout import ROUTER
 from yrnode.model.snapshot import Connection, Snapshot
 from yrnode.policy.cluster import protocol
 from yrnode.policy.cluster.cluster_sync import LEASE_TTL_S
 from yrnode.policy.cluster.operator_requests import ALL_TARGETS, get_group_record
+from yrnode.policy.components.services import list_awaited_services
 
 _ABSENCES = {
     Connection.ACCEPTED: (Reason.DAEMON_ABSENT, "yrnode does not report, but its ranks still accept connections"),
@@ -43,6 +44,13 @@ def _list_groups(node: str, snapshot: Snapshot) -> tuple[str, ...]:
     return tuple(name for name, record in records.items() if not record or node not in record.recovery.vacated_nodes)
 
 
+def _list_groups_with_service(node: str, snapshot: Snapshot) -> Iterator[str]:
+    """The groups that wait for a service on the node."""
+    for name in snapshot.group_layouts:
+        if any(node in nodes for nodes in list_awaited_services(name, snapshot).values()):
+            yield name
+
+
 def _find_lost_ranks(snapshot: Snapshot) -> Iterator[Problem]:
     for name in snapshot.group_layouts:
         record = get_group_record(name, snapshot)
@@ -63,6 +71,7 @@ def _find_absent_nodes(snapshot: Snapshot) -> Iterator[Problem]:
             reason = Reason.NODE_LOST
             message = f"declared powered off by {fence.requested_by}"
             groups = tuple(name for name in groups if snapshot.group_layouts[name].rank_count)
+        groups += tuple(name for name in _list_groups_with_service(node, snapshot) if name not in groups)
         since = absence.since - (LEASE_TTL_S if absence.connection is Connection.NO_ANSWER else 0.0)
         yield Problem(Cause(reason, message, node=node), snapshot.to_node_time(since), groups)
 
@@ -79,7 +88,8 @@ def _find_removed_nodes(snapshot: Snapshot) -> Iterator[Problem]:
 
 
 def _find_etcd_problems(snapshot: Snapshot) -> Iterator[Problem]:
-    blocks = tuple(name for name in (*snapshot.group_layouts, *snapshot.components, ROUTER) if name != ETCD_COMPONENT)
+    components = (name for name, component in snapshot.components.items() if component.spec.needs_etcd)
+    blocks = (*snapshot.group_layouts, *components, ROUTER)
     if rejection := snapshot.shown_rejection:
         cause = Cause(Reason.ETCD_FULL, "etcd rejects writes", rejection.message)
         yield Problem(cause, snapshot.to_node_time(rejection.since), blocks)

@@ -86,7 +86,7 @@ def _create_fault_pattern(compared: Sequence[Occurrence]) -> Pattern:
     kind = PatternKind.FAULT
     if last.signature.is_exhaustion:
         kind = PatternKind.EXHAUSTION
-    elif "/" in last.cause.component and all(o.signature.is_crash for o in compared[-MIN_COUNT:]):
+    elif last.cause.component.startswith("rank/") and all(o.signature.is_crash for o in compared[-MIN_COUNT:]):
         kind = PatternKind.EXCEPTION
     count = sum(o.signature.is_crash or kind is not PatternKind.EXCEPTION for o in compared)
     return Pattern(kind, last.signature.text, count)

@@ -5,9 +5,10 @@ from __future__ import annotations
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.group import GroupKind
 from yrnode.model.layout import ROUTER
-from yrnode.model.lifecycle import RUNNING, WITH_PROCESS, ComponentState
+from yrnode.model.lifecycle import RUNNING, WITH_PROCESS, ComponentState, Tier
 from yrnode.model.snapshot import ComponentView, Snapshot
 from yrnode.policy.components.component import get_loss, should_run
+from yrnode.policy.components.services import list_dependent_groups
 
 
 def list_unready_components(snapshot: Snapshot) -> list[ComponentView]:
@@ -17,7 +18,15 @@ def list_unready_components(snapshot: Snapshot) -> list[ComponentView]:
         for component in snapshot.components.values()
         if should_run(component, snapshot)
         and (component.state is not ComponentState.READY or component.exit_cause is not None)
+        and not _is_optional(component, snapshot)
     ]
+
+
+def _is_optional(component: ComponentView, snapshot: Snapshot) -> bool:
+    """A service that no group needs must not take a node that answers requests out of a load balancer."""
+    if component.tier is not Tier.SERVICE or list_dependent_groups(component.name, snapshot):
+        return False
+    return any(snapshot.list_higher_components(Tier.SERVICE))
 
 
 def should_serve(snapshot: Snapshot) -> bool:

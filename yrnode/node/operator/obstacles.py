@@ -8,6 +8,7 @@ from __future__ import annotations
 from yrnode.node.operator import targets
 from yrnode.node.state import NodeState
 from yrnode.policy.cluster.operator_requests import ALL_TARGETS
+from yrnode.policy.components.services import list_dependent_groups
 from yrnode.policy.ranks.lost_ranks import get_recovery
 
 
@@ -53,9 +54,11 @@ def _list_stopped_dependencies(node_state: NodeState, verb: str, target: str) ->
     if targets.is_node_target(node_state, target):
         needed.update(groups)
     starting = [c for c in components if c.name in singles or c.spec.group in groups]
-    last_tier = max((c.tier.order for c in starting), default=0)
+    lower = [c for c in components if any(other.spec.starts_after(c.spec) for other in starting)]
+    snapshot = node_state.create_snapshot(0.0)
+    lower += [c for c in components if set(groups) & set(list_dependent_groups(c.name, snapshot))]
     # Other members replace a stopped member of etcd, and a drill starts etcd again by itself.
-    lower = [c for c in components if c.tier.order < last_tier and c not in starting and c.spec.replicas == 1]
+    lower = [c for c in lower if c not in starting and c.spec.replicas == 1]
     needed.update(c.spec.group for c in lower if c.spec.group)
     return [
         *(

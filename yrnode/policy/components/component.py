@@ -14,7 +14,7 @@ from yrnode.model.lifecycle import RUNNING, WITH_PROCESS, ComponentOperation, Co
 from yrnode.model.revision import name_revision
 from yrnode.model.snapshot import ComponentView, GroupView, Snapshot
 from yrnode.policy.cluster import operator_requests
-from yrnode.policy.components import cache, etcd_member, mounts, remedy_steps, restart
+from yrnode.policy.components import cache, etcd_member, mounts, remedy_steps, restart, services
 from yrnode.policy.components.hang import find_hang
 from yrnode.policy.components.start_blockers import find_revision_blocker
 from yrnode.policy.ranks import delivery, wrong_answers
@@ -95,10 +95,7 @@ def get_member_cause(component: ComponentView, group: GroupView, snapshot: Snaps
 
 def is_dependency(lower: ComponentView, component: ComponentView) -> bool:
     """Whether the component waits for this one of a lower tier."""
-    needed_by = lower.spec.needed_by
-    if needed_by is not None:
-        return component.spec.group in needed_by
-    return lower.tier not in component.spec.starts_without
+    return component.spec.starts_after(lower.spec) and lower.tier not in component.spec.starts_without
 
 
 def find_unready_dependencies(component: ComponentView, snapshot: Snapshot) -> list[str]:
@@ -112,14 +109,14 @@ def find_unready_dependencies(component: ComponentView, snapshot: Snapshot) -> l
         and not snapshot.router_layout.can_start_without(other.spec.group)
         and not get_loss(other, snapshot)
     ]
+    unready += services.describe_unready_services(component.spec.group, snapshot)
     if not snapshot.may_use_address:
         unready.append("the check of this node's address")
-    elif component.tier is not Tier.ETCD and not snapshot.etcd_available:
+    elif component.spec.needs_etcd and not snapshot.etcd_available:
         unready.append("etcd (unavailable)")
-    elif component.tier is Tier.CACHE and snapshot.write_rejection is not None:
-        # A worker has to write its registration.
+    elif component.spec.keeps_state_in_etcd and snapshot.write_rejection is not None:
         unready.append("etcd (rejects writes)")
-    elif component.tier is not Tier.ETCD and not snapshot.holds_name:
+    elif component.spec.needs_etcd and not snapshot.holds_name:
         unready.append("the registration of this node's name")
     elif blocker := find_revision_blocker(component, snapshot):
         unready.append(blocker)
@@ -188,7 +185,7 @@ def _may_restart(component: ComponentView, cause: Cause, snapshot: Snapshot) -> 
     """Whether a restart can help. A worker cannot start without etcd, and a failing worker is better than none."""
     if cause.reason is Reason.MODEL_COLLAPSED:
         return not wrong_answers.was_restart_useless(component, snapshot)
-    if component.tier is not Tier.CACHE:
+    if not component.spec.keeps_state_in_etcd:
         return True
     if not snapshot.etcd_available or snapshot.write_rejection is not None:
         return False
@@ -331,7 +328,7 @@ def find_exemption(component: ComponentView, snapshot: Snapshot) -> str:
     """Return why a failure of the component does not count now, or an empty string."""
     if component.fault_injected:
         return "it was a drill"
-    if component.tier is not Tier.CACHE:
+    if not component.spec.keeps_state_in_etcd:
         return ""
     if not snapshot.etcd_available:
         return "etcd is unavailable"

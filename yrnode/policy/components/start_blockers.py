@@ -22,7 +22,7 @@ def find_revision_blocker(component: ComponentView, snapshot: Snapshot) -> str:
     group = snapshot.groups.get(target)
     if revision not in revisions.rendered or revisions.is_outdated(target):
         return f"{name} ({revisions.unavailable.get(revision, 'not loaded yet')})"
-    if (error := revisions.rendered[revision].error) and component.tier in (Tier.ENGINE, Tier.ROUTER):
+    if (error := revisions.rendered[revision].error) and component.tier in (Tier.SERVICE, Tier.ENGINE, Tier.ROUTER):
         return f"{name} ({error})"
     if group is None or group.kind is GroupKind.CACHE:
         return ""

@@ -10,8 +10,8 @@ from yrnode.host.account import build_login_variables, find_account
 from yrnode.host.host import Host
 from yrnode.model.layout import SERVICE, name_service
 from yrnode.model.lifecycle import Tier
-from yrnode.model.spec import CheckSpec, ComponentSpec, RequiredPort
-from yrnode.programs.base.process_check import build_process_check
+from yrnode.model.spec import ComponentSpec, RequiredPort
+from yrnode.programs.command.service_checks import build_checks
 
 
 def list_node_services(host: Host) -> dict[str, Service]:
@@ -43,20 +43,13 @@ def _build_spec(host: Host, key: str, service: Service) -> ComponentSpec:
         host.get_working_dir(name),
         host.get_log_file(name),
         starts_without=(Tier.ETCD, Tier.CACHE),
-        needed_by=service.needed_by,
+        may_leave_working_dir=True,
         start_timeout_s=service.start_timeout,
-        checks=_build_checks(url),
+        checks=build_checks(url),
         required_ports=(RequiredPort(address, service.port, f"services.{key}.check"),) if service.port else (),
         url=url,
         account=account,
     )
-
-
-def _build_checks(url: str) -> tuple[CheckSpec, ...]:
-    if not url:
-        return (build_process_check(),)
-    health = CheckSpec("health", period_s=2.0, timeout_s=5.0, gate=True, params={"url": url})
-    return build_process_check(confirmed_by=("health",)), health
 
 
 def _fill_address(host: Host, text: str) -> str:

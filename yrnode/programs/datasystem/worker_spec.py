@@ -82,6 +82,7 @@ def build_spec(host: Host) -> ComponentSpec:
         cache_group=CACHE_GROUP,
         restarts_groups=settings.on_worker_restart == "group",
         uses_launcher=True,
+        keeps_state_in_etcd=True,
         start_timeout_s=settings.start_timeout + 10.0,
         stop_grace_s=20.0,
         checks=tuple(_build_checks(host, find_sdk_python(argv), env, liveness_file)),

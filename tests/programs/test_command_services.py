@@ -1,0 +1,177 @@
+"""`services` in the cluster file: what is rejected, the components, their checks, and their secrets."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import re
+import socket
+import subprocess
+from types import SimpleNamespace
+
+import pytest
+
+from tests.programs.conftest import ROOT, by_name
+from tests.support.node import BIN
+from yrnode.checks.check_context import CheckTarget
+from yrnode.cli.render import render_node
+from yrnode.config.target_settings import compute_digests, select_target_settings
+from yrnode.model.check_result import CheckStatus
+from yrnode.model.spec import RequiredPort
+from yrnode.preflight.accounts import get_user_key
+from yrnode.programs.command import service_checks
+from yrnode.programs.known_secrets import create_redactor, find_secret_key
+
+HEAD = """\
+cluster: c
+nodes: {n0: {address: 127.0.0.1}, n1: {address: 127.0.0.2}}
+bin: {vllm: "true"}
+datasystem: false
+groups: {serve: {ranks: {n0: 1}, model: m}}
+env: {FOR_RANKS: 1}
+state_dir: ./state
+run_dir: ./run
+log_dir: ./log
+"""
+GOOD = {"argv": "[sleep, 600]", "nodes": "[n0]"}
+
+
+def write_service(name="kv", **keys):
+    values = ", ".join(f"{key}: {value}" for key, value in (GOOD | keys).items())
+    return f"{HEAD}services: {{{name}: {{{values}}}}}\n"
+
+
+@pytest.mark.parametrize(
+    ("keys", "expected"),
+    [
+        ({"argv": "[]"}, "services.kv.argv: it is no command"),
+        ({"argv": '""'}, "services.kv.argv: it is no command"),
+        ({"argv": "5"}, "services.kv.argv: it is no command"),
+        ({"argv": "{a: b}"}, "services.kv.argv: it is no command"),
+        ({"argv": "[sleep, [1]]"}, "services.kv.argv: it is no command"),
+        ({"argv": "[sleep, null]"}, "services.kv.argv: it is no command"),
+        ({"argv": '[sleep, "1\\0"]'}, "services.kv.argv[1]: it contains"),
+        ({"argv": "[no-such-program]"}, "services.kv.argv: there is no program no-such-program"),
+        ({"argv": "sleep 600"}, "services.kv.argv: there is no program sleep 600"),
+        ({"argv": "[./cluster.yaml]"}, "services.kv.argv: there is no program /"),
+        ({"nodes": "[]"}, "services.kv.nodes: it is empty"),
+        ({"nodes": "[n9]"}, "services.kv.nodes[0]: there is no node n9"),
+        ({"nodes": "[n0, n0]"}, "services.kv.nodes: n0 is named twice"),
+        ({"needed_by": "[serv]"}, "services.kv.needed_by[0]: there is no group serv; did you mean serve?"),
+        ({"check": "6379"}, "services.kv.check: 6379 is a number"),
+        ({"check": "tcp://<address>"}, "services.kv.check: it is no check"),
+        ({"check": "tcp://<address>:1/path"}, "services.kv.check: it is no check"),
+        ({"check": "udp://<address>:1"}, "services.kv.check: it is no check"),
+        ({"check": "tcp://<address>:65536"}, "services.kv.check: 65536 is out of range"),
+        ({"check": "http://localhost:80/"}, 'services.kv.check: "localhost" is no IPv4 address'),
+        ({"check": "tcp://192.0.2.1:80"}, "services.kv.check: 192.0.2.1 is not the address of each of its nodes"),
+        ({"check": "tcp://<address>:6600"}, "services.kv.check: port 6600 of n0 is used by group serve"),
+        ({"name": "a/b"}, 'services.a/b: "a/b" does not fit'),
+        ({"user": "no-such-user"}, "services.kv.user"),
+    ],
+)
+def test_a_bad_service_gets_one_line_and_starts_nothing(tmp_path, keys, expected):
+    file = tmp_path / "cluster.yaml"
+    file.write_text(write_service(**keys))
+    argv = [BIN / "yrnode", "run", "--config", file, "--node", "n0"]
+    done = subprocess.run(argv, capture_output=True, text=True, timeout=60, check=False)
+    assert done.returncode == 2
+    (line,) = done.stderr.splitlines()
+    assert expected in line
+    assert not list(tmp_path.glob("log/*.log"))
+
+
+def test_the_address_is_filled_in_on_each_node(create_host):
+    text = write_service(
+        argv="[sleep, --bind=<address>, 0600]",
+        nodes="[n0, n1]",
+        env='{URL: "kv://<address>"}',
+        check="http://<address>:7000/up",
+        start_timeout="5m",
+    )
+    spec = by_name(create_host(text, "n1"))["service/kv"]
+    assert spec.argv[1:] == ("--bind=127.0.0.2", "0600")
+    assert spec.env["URL"] == "kv://127.0.0.2"
+    assert "FOR_RANKS" not in spec.env
+    assert [check.params["url"] for check in spec.gates] == ["http://127.0.0.2:7000/up"]
+    assert spec.required_ports == (RequiredPort("127.0.0.2", 7000, "services.kv.check"),)
+    assert spec.start_timeout_s == 300
+    assert get_user_key(spec) == "services.kv.user"
+
+
+def test_a_service_runs_only_on_its_nodes_and_is_rendered_before_its_group(create_host):
+    text = write_service(nodes="[n1]", needed_by="[serve]")
+    after = {}
+    for node in ("n0", "n1"):
+        host = create_host(text, node)
+        rendered = render_node(host.cluster, node, list(by_name(host).values()))
+        after[node] = {component["name"]: component["after"] for component in rendered["components"]}
+    assert after == {"n0": {"etcd": [], "rank/serve/0": ["etcd", "service/kv"]}, "n1": {"service/kv": []}}
+
+
+def test_the_settings_of_checks_apply(create_host):
+    text = write_service() + "checks: {service.health: {period: 7s}}\n"
+    assert [check.period_s for check in by_name(create_host(text))["service/kv"].gates] == [7]
+
+
+def test_a_service_changes_no_other_digest(create_host):
+    clusters = [create_host(text).cluster for text in (HEAD, write_service(needed_by="[serve]"))]
+    without, with_service = (compute_digests(c, select_target_settings(c, tuple(c.nodes), 0)) for c in clusters)
+    assert without.items() <= with_service.items()
+
+
+def test_secrets_are_redacted_but_not_the_name_of_a_service(create_host):
+    text = write_service(
+        "key-store", argv="[redis-server, --requirepass, hunter2hunter2]", env="{TOKEN: abcd1234efgh}"
+    )
+    host = create_host(text)
+    specs = list(by_name(host).values())
+    shown = json.dumps(render_node(host.cluster, "n0", specs)) + create_redactor(host.cluster, "c.yaml", specs)(text)
+    assert "hunter2" not in shown
+    assert "abcd1234" not in shown
+    assert "[redis-server, --requirepass, ***]" in shown
+    assert find_secret_key(host.cluster.model_dump(mode="json")) == "services.key-store.argv"
+    harmless = create_host(write_service("key-store", argv="[redis-server]")).cluster
+    assert not find_secret_key(harmless.model_dump(mode="json"))
+
+
+def test_the_example_of_the_documentation_is_valid(create_host):
+    (example,) = re.findall(r"```yaml\n(.*?)```", (ROOT / "docs/services.md").read_text(), re.DOTALL)
+    assert {"service/redis", "service/exporter"} <= by_name(create_host(HEAD + example)).keys()
+
+
+def create_health_check(url, get_time=lambda: 0.0):
+    context = SimpleNamespace(loop_monitor=SimpleNamespace(get_time=get_time))
+    return service_checks.create_health_check(service_checks.build_checks(url)[1], context)
+
+
+def test_a_tcp_check_passes_once_the_port_listens():
+    target = CheckTarget("service/kv", "i1", 1)
+    with socket.socket() as server:
+        server.bind(("127.0.0.1", 0))
+        check = create_health_check(f"tcp://127.0.0.1:{server.getsockname()[1]}")
+        refused = asyncio.run(check.probe(target))
+        server.listen()
+        accepted = asyncio.run(check.probe(target))
+    assert refused.status is CheckStatus.FAIL
+    assert refused.detail.endswith("Connection refused")
+    assert accepted.status is CheckStatus.OK
+
+
+def test_without_a_check_each_instance_must_run_for_a_second():
+    clock = SimpleNamespace(now=0.0)
+    check = create_health_check("", lambda: clock.now)
+    for clock.now, instance, expected in (
+        (5.0, "i1", CheckStatus.UNKNOWN),
+        (5.9, "i1", CheckStatus.UNKNOWN),
+        (6.0, "i1", CheckStatus.OK),
+        (7.0, "i2", CheckStatus.UNKNOWN),
+    ):
+        assert asyncio.run(check.probe(CheckTarget("service/kv", instance, 1, is_ready=False))).status is expected
+
+
+@pytest.mark.parametrize(
+    ("url", "acts_alone"), [("", True), ("tcp://127.0.0.1:1", True), ("http://127.0.0.1:1", False)]
+)
+def test_a_frozen_process_needs_no_confirmation_unless_a_check_can_give_one(url, acts_alone):
+    assert service_checks.build_checks(url)[0].needs_corroboration is not acts_alone

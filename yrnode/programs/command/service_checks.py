@@ -1,0 +1,61 @@
+"""The checks of a service. Its `check` in the cluster file decides what `health` tests."""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import replace
+from urllib.parse import urlsplit
+
+from yrnode.checks.check_context import Check, CheckContext, CheckTarget
+from yrnode.checks.http import HttpCheck, classify_request_error, describe_request_error
+from yrnode.model.check_result import CheckResult, ok, unknown
+from yrnode.model.spec import CheckSpec
+from yrnode.programs.base.process_check import build_process_check
+
+MIN_UPTIME_S = 1.0
+FROZEN_PROBES = 10
+"""A process that no other check watches is restarted after this many failed probes of its state."""
+
+
+def build_checks(url: str) -> tuple[CheckSpec, ...]:
+    """`url`: empty for a service without `check`."""
+    health = CheckSpec("health", period_s=2.0, timeout_s=5.0, gate=True, params={"url": url})
+    if url.startswith("http"):
+        return build_process_check(confirmed_by=(health.name,)), health
+    # The kernel accepts connections for a frozen process, so `health` cannot confirm a hang.
+    return replace(build_process_check(), is_signal=False, failure_threshold=FROZEN_PROBES), health
+
+
+def create_health_check(spec: CheckSpec, context: CheckContext) -> Check:
+    url = spec.params["url"]
+    if not url:
+        return UptimeCheck(spec, context)
+    return TcpCheck(spec, context) if url.startswith("tcp:") else HttpCheck(spec, context)
+
+
+class TcpCheck(Check):
+    """Opens a connection and closes it. params: `url`."""
+
+    async def probe(self, target: CheckTarget) -> CheckResult:
+        url = urlsplit(self.params["url"])
+        try:
+            _, writer = await asyncio.open_connection(url.hostname, url.port)
+        except OSError as e:
+            return classify_request_error(e, f"{url.netloc}: {describe_request_error(e)}")
+        writer.close()
+        return ok(f"{url.netloc} accepts connections")
+
+
+class UptimeCheck(Check):
+    """Keeps a program that rejects its arguments and exits from counting as ready, for a group or a rollout."""
+
+    _instance = ""
+    _first_probe_at = 0.0
+
+    async def probe(self, target: CheckTarget) -> CheckResult:
+        if target.instance != self._instance:
+            self._instance = target.instance
+            self._first_probe_at = self.get_time()
+        if target.is_ready or self.get_time() - self._first_probe_at >= MIN_UPTIME_S:
+            return ok("the service has no check, and its process runs")
+        return unknown(f"has run for less than {MIN_UPTIME_S:g} s")
