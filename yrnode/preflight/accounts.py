@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from yrnode.host.account import list_missing_capabilities
+from yrnode.model.layout import SERVICE
 from yrnode.model.spec import Account, ComponentSpec
 from yrnode.preflight.finding import Finding, PreflightContext
 from yrnode.process.directories import is_private
@@ -71,6 +72,8 @@ def check_accounts(context: PreflightContext) -> list[Finding]:
 
 def get_user_key(spec: ComponentSpec) -> str:
     """The key of the cluster file that names the component's user."""
+    if spec.kind == SERVICE:
+        return f"services.{spec.name.partition('/')[2]}.user"
     return f"groups.{spec.group}.user" if spec.group else f"{spec.kind}.user"
 
 

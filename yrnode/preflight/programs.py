@@ -12,6 +12,7 @@ from yrnode.host.environment import find_program
 from yrnode.host.host import Host
 from yrnode.model.errors import UsageError
 from yrnode.preflight.finding import Finding, PreflightContext
+from yrnode.programs.command.service_spec import list_node_services
 from yrnode.programs.router.router_spec import find_program as find_router_program
 
 NAME = "programs"
@@ -34,13 +35,15 @@ def evaluate_programs(host: Host) -> list[Finding]:
         needed.append(("bin.vllm", programs.vllm, host.engine_env))
     if router is not None and router.node == host.node:
         needed.append((*find_router_program(host, router), host.engine_env))
+    needed += [(f"services.{key}.argv", s.argv, host.engine_env) for key, s in list_node_services(host).items()]
     found = []
     for key, argv, env in needed:
         try:
             resolve_program(argv, env.get("PATH"))
         except UsageError:
             where = "" if "/" in argv[0] else " in PATH"
-            advice = "install it, or correct its path under bin: in the cluster file"
+            place = "" if key.startswith("services.") else " under bin:"
+            advice = f"install it, or correct its path{place} in the cluster file"
             message = f"{key}: there is no program {argv[0]}{where}"
             found.append(Finding.start_blocker(NAME, message, "", advice))
     if router is not None and router.node == host.node and router.script is not None and not router.script.is_file():
@@ -59,6 +62,7 @@ def check_writable_programs(context: PreflightContext) -> list[Finding]:
     programs = {f"bin.{key}": argv for key, argv in host.cluster.bin if argv}
     if router is not None and router.kind == "ascend-proxy":
         programs.update([find_router_program(host, router)])
+    programs |= {f"services.{key}.argv": service.argv for key, service in list_node_services(host).items()}
     for key, argv in programs.items():
         path = find_program(argv, host.engine_env)[0]
         if os.path.isabs(path) and path in run_by_root and find_world_writable_files(Path(path)):
