@@ -11,11 +11,12 @@ import pytest_asyncio
 from aiohttp import web
 
 from tests.checks.cached_ranks import CachedRanks
-from yrnode.checks.check_context import CheckContext, CheckTarget
+from yrnode.checks.check_context import CheckContext, CheckSubject
 from yrnode.checks.loop_monitor import LoopMonitor
+from yrnode.programs.vllm.checks.rank_check import RankContext
 
-TARGET = CheckTarget("worker", "i1", None)
-RANK = CheckTarget("rank/serve/0", "i1", 1)
+SUBJECT = CheckSubject("worker", "i1", None)
+RANK = CheckSubject("rank/serve/0", "i1", 1)
 COMPLETION = {"choices": [{"text": "", "finish_reason": "length"}], "usage": {"completion_tokens": 1}}
 
 Serve = Callable[..., Awaitable[str]]
@@ -68,6 +69,12 @@ class Clock(LoopMonitor):
 
 
 def create_context(
-    http: Any = None, store: Any = None, etcd_available_s: float = 1000.0, clock: LoopMonitor | None = None
+    http: Any = None,
+    store: Any = None,
+    etcd_available_s: float = 1000.0,
+    clock: LoopMonitor | None = None,
+    **of_ranks: Any,
 ) -> CheckContext:
-    return CheckContext(http, store, lambda: etcd_available_s, clock or LoopMonitor())
+    """`of_ranks`: fields of `RankContext`."""
+    shared = {RankContext: RankContext(**of_ranks)}
+    return CheckContext(http, store, lambda: etcd_available_s, clock or LoopMonitor(), shared=shared)

@@ -5,14 +5,15 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Callable
 from dataclasses import replace
 from pathlib import Path
-from typing import Any, cast
+from typing import Any
 
 import aiohttp
 import pytest
 from aiohttp import web
 from aiohttp.test_utils import TestServer
 
-from yrnode.checks.check_context import Check, CheckContext, CheckTarget
+from tests.checks.conftest import create_context
+from yrnode.checks.check_context import Check, CheckSubject
 from yrnode.fake_vllm.text_model import continue_text
 from yrnode.model.check_result import CheckResult, CheckStatus
 from yrnode.model.spec import CheckSpec
@@ -21,10 +22,11 @@ from yrnode.programs.health_checks import create_check
 from yrnode.programs.vllm.checks.answer_probes import _PARAPHRASES, AnswerProbe
 from yrnode.programs.vllm.checks.answer_records import AnswerRecords, load_answers
 from yrnode.programs.vllm.checks.answer_requests import evaluate_answer
+from yrnode.programs.vllm.checks.rank_check import RankContext
 from yrnode.programs.vllm.checks.speed import SLOW_TIMINGS
 from yrnode.programs.vllm.client.completion import TRANSFER, ModelServer
 
-TARGET = CheckTarget("rank/serve/0", "i1", 1)
+SUBJECT = CheckSubject("rank/serve/0", "i1", 1)
 KINDS = ("words", "digits", "count", "facts", "chat", "cache")
 PLACE = dict.fromkeys(("do_remote_prefill", "remote_engine_id", "remote_host", "remote_port"), 1)
 
@@ -38,8 +40,9 @@ class Lab:
         self.requests: list[tuple[str, dict[str, Any]]] = []
         self.seconds, self.tokens, self.status = {"own": 0.2, "other": 0.2}, [1, 2, 3], 200
         self.now, self.is_on_trial, self.url, self._prompts = 1.0, False, "", set[str]()
-        self.context = replace(
-            CheckContext(http, cast(Any, None), lambda: 0.0, answer_records=AnswerRecords(file)),
+        self.context = create_context(
+            http,
+            answer_records=AnswerRecords(file),
             is_on_trial=lambda _: self.is_on_trial,
             list_servers=lambda _: [ModelServer(f"{self.url}/other", "m", "")],
             list_prefill_servers=lambda _: [ModelServer(f"{self.url}/other", "m", "")],
@@ -79,11 +82,13 @@ class Lab:
     async def run(self, check: Check, periods: int = 1) -> CheckResult:
         for _ in range(periods):
             self.now += 30
-            result = await check.probe(TARGET)
+            result = await check.probe(SUBJECT)
         return result
 
     def calibrate(self, *more: str) -> None:
-        self.context.answer_records.save_calibrations("/m", dict.fromkeys(KINDS + more, Calibration(REQUIRED_RIGHT)))
+        self.context.get_shared(RankContext).answer_records.save_calibrations(
+            "/m", dict.fromkeys(KINDS + more, Calibration(REQUIRED_RIGHT))
+        )
 
 
 @pytest.fixture
@@ -103,7 +108,7 @@ async def test_the_calibration_is_saved_and_then_one_probe_is_sent_in_a_period(l
     await lab.run(check, len(KINDS))
     assert len(lab.requests) == len(KINDS) + 1
     assert not any("logprobs" in key for _, body in lab.requests for key in body)
-    lab.context.answer_records._lane.flush()
+    lab.context.get_shared(RankContext).answer_records._lane.flush()
     assert AnswerRecords(tmp_path / "answers.json").get_calibration("/m", "chat").has_passed
 
 
@@ -131,7 +136,7 @@ async def test_a_fault_is_found_within_a_round_and_its_end_too(
 
 async def test_wrong_blocks_of_another_rank(lab: Lab) -> None:
     lab.calibrate("shared-cache")
-    await lab.create(url=f"{lab.url}/other").probe(replace(TARGET, component="rank/serve/1"))
+    await lab.create(url=f"{lab.url}/other").probe(replace(SUBJECT, component="rank/serve/1"))
     lab.spoil = lambda name, prompt, _: (
         name == "own" and ("other", prompt) in {(n, b.get("prompt")) for n, b in lab.requests}
     )
@@ -196,7 +201,7 @@ async def test_embeddings_that_lose_their_meaning(lab: Lab) -> None:
 
 
 async def test_an_incomplete_group_gets_no_probe(lab: Lab) -> None:
-    lab.context = replace(lab.context, is_group_ready=lambda _: False)
+    lab.context.get_shared(RankContext).is_group_ready = lambda _: False
     await lab.run(lab.create())
     await lab.run(lab.create("speed"))
     assert lab.requests == []

@@ -11,12 +11,13 @@ from aiohttp import web
 from prometheus_client import CollectorRegistry
 
 from tests.checks.conftest import Clock, Serve, create_context
-from yrnode.checks.check_context import CheckTarget
+from yrnode.checks.check_context import CheckSubject
 from yrnode.explain.status.cache_stats import CacheCounts
 from yrnode.fake_vllm.metrics_page import EngineMetrics, MetricsPage
 from yrnode.model.check_result import CheckStatus
 from yrnode.model.spec import CheckSpec
 from yrnode.programs.vllm.checks.engine_progress import EngineProgressCheck
+from yrnode.programs.vllm.checks.rank_check import RankContext
 from yrnode.programs.vllm.client import cache_counters
 from yrnode.programs.vllm.client.cache_counters import parse_cache_counters
 
@@ -105,10 +106,10 @@ class ProgressCheck:
 
     async def probe(self, after_s: float = 2.0, instance: str = "i1") -> CheckStatus:
         self.clock.now += after_s
-        return (await self.check.probe(CheckTarget("rank/serve/0", instance, 1))).status
+        return (await self.check.probe(CheckSubject("rank/serve/0", instance, 1))).status
 
     def get_counts(self, rank: str = "rank/serve/0") -> CacheCounts:
-        latest = self.context.cache_history.ranks[rank].latest
+        latest = self.context.get_shared(RankContext).cache_history.ranks[rank].latest
         assert latest is not None
         return latest.counts
 
@@ -138,7 +139,7 @@ async def test_an_idle_rank_without_metrics_is_still_good(http: aiohttp.ClientSe
     check = ProgressCheck(http, server)
     server.broken = True
     assert await check.probe() is CheckStatus.OK
-    assert not check.context.cache_history.ranks
+    assert not check.context.get_shared(RankContext).cache_history.ranks
 
 
 @pytest.mark.parametrize("load", [0, 1])
@@ -159,7 +160,7 @@ async def test_outdated_gauges_do_not_make_an_idle_rank_busy(http: aiohttp.Clien
     server.engines = [create_engine(0, running=1, local_queries=5), create_engine(1, local_queries=7)]
     for _ in range(3):
         assert await check.probe(11.0) is CheckStatus.OK
-    assert not check.check.get_activity(CheckTarget("rank/serve/0", "i1", 1, 0)).client_requests
+    assert not check.check.get_engine_activity(CheckSubject("rank/serve/0", "i1", 1), 0).client_requests
     assert [check.get_counts(f"rank/serve/{n}").local_queries for n in (0, 1)] == [5, 7]
 
 
@@ -168,7 +169,7 @@ async def test_a_new_instance_has_a_new_history(http: aiohttp.ClientSession, ser
     server.engines = [A]
     await check.probe()
     await check.probe(11.0)
-    history = check.context.cache_history.ranks["rank/serve/0"]
+    history = check.context.get_shared(RankContext).cache_history.ranks["rank/serve/0"]
     assert history.count_window(60.0, check.clock.now) is not None
     await check.probe(11.0, "i2")
     assert history.count_window(60.0, check.clock.now) is None

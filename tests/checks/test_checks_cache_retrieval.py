@@ -10,11 +10,12 @@ import pytest
 
 from tests.checks.cached_ranks import PROMPT_WORDS, CachedRanks
 from tests.checks.conftest import Clock, create_context
-from yrnode.checks.check_context import CheckContext, CheckTarget
+from yrnode.checks.check_context import CheckContext, CheckSubject
 from yrnode.model.check_result import CheckResult, CheckStatus
 from yrnode.model.spec import CheckSpec
 from yrnode.programs.vllm.checks.cache_retrieval import MAX_PERIOD_FACTOR, CacheRetrievalCheck
 from yrnode.programs.vllm.checks.engine_activity import EngineActivity
+from yrnode.programs.vllm.checks.rank_check import RankContext
 
 OK, FAIL, UNKNOWN = CheckStatus.OK, CheckStatus.FAIL, CheckStatus.UNKNOWN
 PERIOD_S, TIMEOUT_S = 30.0, 0.15
@@ -30,7 +31,7 @@ class Checks:
         params = {"url": f"{self.ranks.url}/{name}", "model": "m", "key": "", "group": "serve", "words": PROMPT_WORDS}
         params |= {"idle_s": PERIOD_S, "answer_s": TIMEOUT_S}
         check = CacheRetrievalCheck(CheckSpec("cache", period_s=1.0, timeout_s=60.0, params=params), self.context)
-        return RankCheck(self, CheckTarget(name, instance, 1), check)
+        return RankCheck(self, CheckSubject(name, instance, 1), check)
 
     async def start(self, name: str, instance: str = "i1") -> RankCheck:
         """The check of a rank after its first probe, which must pass."""
@@ -42,16 +43,18 @@ class Checks:
 @dataclass
 class RankCheck:
     checks: Checks
-    target: CheckTarget
+    subject: CheckSubject
     check: CacheRetrievalCheck
 
     @property
     def activity(self) -> EngineActivity:
-        return self.checks.context.activities.get_activity(self.target.component, self.target.instance)
+        return self.checks.context.get_shared(RankContext).activities.get_activity(
+            self.subject.component, self.subject.instance
+        )
 
     async def probe(self, after_s: float = PERIOD_S) -> CheckResult:
         self.checks.clock.now += after_s
-        return await self.check.probe(self.target)
+        return await self.check.probe(self.subject)
 
 
 @pytest.fixture
@@ -75,7 +78,7 @@ async def test_each_rank_gets_prompts_that_another_has_stored(checks: Checks) ->
         assert [r.status for r in results] == [OK, OK]
         assert checks.ranks.hits["b"] >= n // 2 * PROMPT_WORDS
     assert checks.ranks.hits["a"] >= 2 * PROMPT_WORDS, "both ranks, not always the same one"
-    assert len(checks.context.activities.cached_prompts["serve"]) == 2
+    assert len(checks.context.get_shared(RankContext).activities.cached_prompts["serve"]) == 2
 
 
 async def test_a_new_instance_stores_a_prompt_before_it_gets_an_old_one(checks: Checks) -> None:
@@ -107,7 +110,7 @@ async def test_a_rank_that_may_hang_gets_no_long_prompt(checks: Checks, values: 
 
 async def test_a_rank_gets_no_long_prompt_while_another_gets_a_canary(checks: Checks) -> None:
     a = await checks.start("a")
-    async with checks.context.activities.canary_locks["serve"]:
+    async with checks.context.get_shared(RankContext).activities.canary_locks["serve"]:
         assert (await a.probe()).status is OK
     assert len(checks.ranks.requests) == 2
 

@@ -20,6 +20,7 @@ from yrnode.model.spec import CheckSpec
 from yrnode.programs.health_checks import create_check
 from yrnode.programs.vllm.checks.engine_activity import EngineActivity
 from yrnode.programs.vllm.checks.engine_progress import EngineProgressCheck
+from yrnode.programs.vllm.checks.rank_check import RankContext
 
 OK, FAIL, UNKNOWN = CheckStatus.OK, CheckStatus.FAIL, CheckStatus.UNKNOWN
 
@@ -38,7 +39,7 @@ class Checks:
     def __init__(self, http: aiohttp.ClientSession, url: str, **params: Any) -> None:
         self.clock = Clock()
         self.group_urls = [url]
-        self.context = replace(create_context(http, clock=self.clock), list_group_urls=lambda _: self.group_urls)
+        self.context = create_context(http, clock=self.clock, list_group_urls=lambda _: self.group_urls)
         params |= {"url": url, "model": "m", "key": "", "group": "serve", "idle_s": 30.0, "answer_s": 0.2}
         params |= {"load": True, "stall_timeout_s": 180.0, "seats": 2}
         self.canary_spec = CheckSpec("canary", period_s=1.0, timeout_s=35.0, failure_threshold=2, params=params)
@@ -49,7 +50,7 @@ class Checks:
 
     @property
     def activity(self) -> EngineActivity:
-        return self.context.activities.get_activity(RANK.component, RANK.instance)
+        return self.context.get_shared(RankContext).activities.get_activity(RANK.component, RANK.instance)
 
     async def probe_progress(self, after_s: float = 2.0) -> CheckResult:
         self.clock.now += after_s
@@ -128,7 +129,7 @@ async def test_an_idle_rank_gets_a_canary_periodically(rank: Rank) -> None:
 
 
 async def test_one_idle_rank_of_a_group_gets_a_canary_at_a_time(rank: Rank) -> None:
-    async with rank.checks.context.activities.canary_locks["serve"]:
+    async with rank.checks.context.get_shared(RankContext).activities.canary_locks["serve"]:
         assert (await rank.checks.probe_canary(60.0)).status is OK
         assert rank.completions == 1
     await rank.checks.probe_canary()
@@ -138,7 +139,7 @@ async def test_one_idle_rank_of_a_group_gets_a_canary_at_a_time(rank: Rank) -> N
 async def test_an_idle_rank_gets_no_canary_while_another_rank_is_not_ready(rank: Rank) -> None:
     """After the death of one vLLM rank, the next request kills the others."""
     checks = rank.checks
-    checks.context = replace(checks.context, describe_other_unready_nodes=lambda _: "n1 is not ready")
+    checks.context.get_shared(RankContext).describe_other_unready_nodes = lambda _: "n1 is not ready"
     checks.canary = create_check("rank", checks.canary_spec, checks.context)
     await checks.probe_canary()
     found = await checks.probe_canary(60.0)

@@ -14,7 +14,7 @@ from types import SimpleNamespace
 import pytest
 
 from yrnode.checks import cpu_starvation
-from yrnode.checks.check_context import Check, CheckTarget
+from yrnode.checks.check_context import Check, CheckSubject
 from yrnode.checks.cpu_starvation import MAX_EXCUSED_S, MAX_WAIT_RATIO, CpuStarvationGuard, read_cpu_wait_times
 from yrnode.model.check_result import CheckResult, CheckStatus
 
@@ -36,7 +36,7 @@ class Host(Check):
         self.wait_times = {"1": 7 * SECOND, "2": 0}
         self.guard = CpuStarvationGuard(self)
 
-    async def probe(self, target: CheckTarget) -> CheckResult:
+    async def probe(self, subject: CheckSubject) -> CheckResult:
         raise NotImplementedError
 
     async def adjust(

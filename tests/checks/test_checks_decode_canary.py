@@ -15,9 +15,10 @@ from tests.support.etcd import free_port
 from yrnode.model.check_result import CheckStatus
 from yrnode.model.spec import CheckSpec
 from yrnode.programs.health_checks import create_check
+from yrnode.programs.vllm.checks.rank_check import RankContext
 from yrnode.programs.vllm.client import completion, verification
 from yrnode.programs.vllm.client.completion import ModelServer
-from yrnode.programs.vllm.client.verification import RankTarget
+from yrnode.programs.vllm.client.verification import RankToVerify
 
 OK, FAIL, UNKNOWN = CheckStatus.OK, CheckStatus.FAIL, CheckStatus.UNKNOWN
 PLACE = {
@@ -59,8 +60,8 @@ class Pair:
     def __init__(self, http, prefill: list[Server], decode: Server) -> None:
         self.prefill, self.decode, self.clock = prefill, decode, Clock()
         self.ready = [ModelServer(server.url, "prefill-model", "") for server in prefill]
-        self.context = replace(create_context(http, clock=self.clock), list_prefill_servers=lambda _: self.ready)
-        self.activity = self.context.activities.get_activity(RANK.component, RANK.instance)
+        self.context = create_context(http, clock=self.clock, list_prefill_servers=lambda _: self.ready)
+        self.activity = self.context.get_shared(RankContext).activities.get_activity(RANK.component, RANK.instance)
         self.params = {"url": decode.url, "model": "m", "key": "k", "group": "d", "is_decode": True}
         self.params |= {"idle_s": 30.0, "answer_s": ANSWER_S}
         self.check = create_check(
@@ -71,8 +72,8 @@ class Pair:
         self.clock.now += after_s
         return await self.check.probe(RANK)
 
-    def create_target(self) -> RankTarget:
-        return RankTarget("rank/d/0", "d", completion.create_server(self.params), True, 100, tuple(self.ready))
+    def create_target(self) -> RankToVerify:
+        return RankToVerify("rank/d/0", "d", completion.create_server(self.params), True, 100, tuple(self.ready))
 
 
 @pytest_asyncio.fixture

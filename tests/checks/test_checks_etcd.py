@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 import pytest_asyncio
 
-from tests.checks.conftest import TARGET, create_context
+from tests.checks.conftest import SUBJECT, create_context
 from tests.checks.fake_store import FakeStore
 from tests.process.process_lab import until
 from tests.support.etcd import Etcd, start_etcd
@@ -53,11 +53,11 @@ def create_spec(**params: object) -> CheckSpec:
 
 
 async def read(store: object) -> CheckResult:
-    return await EtcdReadCheck(create_spec(key=KEY), create_context(store=store)).probe(TARGET)
+    return await EtcdReadCheck(create_spec(key=KEY), create_context(store=store)).probe(SUBJECT)
 
 
 async def write(store: object) -> CheckResult:
-    return await EtcdWriteCheck(create_spec(key=KEY), create_context(store=store)).probe(TARGET)
+    return await EtcdWriteCheck(create_spec(key=KEY), create_context(store=store)).probe(SUBJECT)
 
 
 async def test_a_running_etcd_passes_and_every_write_is_new(store: GatewayStore) -> None:
@@ -138,12 +138,12 @@ async def test_only_the_alarm_check_fails_if_the_database_is_full(tmp_path: Path
         store = GatewayStore([etcd.url], timeout_s=2.0)
         check = EtcdAlarmCheck(create_spec(quota=16 * MB), create_context(store=store))
         try:
-            empty = await check.probe(TARGET)
+            empty = await check.probe(SUBJECT)
             assert (empty.status, " 0.0 of 16 MB" in empty.detail) == (OK, True)
             with contextlib.suppress(StoreRejected):
                 for i in range(300):
                     await store.put(f"/fill/{i}", b"x" * 500_000)
-            full = await check.probe(TARGET)
+            full = await check.probe(SUBJECT)
             assert full.status is FAIL
             assert "alarm NOSPACE on member" in full.detail
             assert "of 16 MB" in full.detail
@@ -163,7 +163,7 @@ async def test_an_alarm_or_a_nearly_full_database_fails(
         async def status(self) -> Status:
             return Status(1, size_mb * MB, alarms=alarms)
 
-    result = await EtcdAlarmCheck(create_spec(quota=16 * MB), create_context(store=StatusStore())).probe(TARGET)
+    result = await EtcdAlarmCheck(create_spec(quota=16 * MB), create_context(store=StatusStore())).probe(SUBJECT)
     assert result.status.value == expected
     assert ("alarm CORRUPT on member ff" in result.detail) == bool(alarms)
 
@@ -173,7 +173,7 @@ async def test_an_unavailable_status_is_unknown() -> None:
         async def status(self) -> Status:
             raise StoreUnavailable("no answer")
 
-    result = await EtcdAlarmCheck(create_spec(quota=1), create_context(store=UnavailableStore())).probe(TARGET)
+    result = await EtcdAlarmCheck(create_spec(quota=1), create_context(store=UnavailableStore())).probe(SUBJECT)
     assert result.status is UNKNOWN
 
 

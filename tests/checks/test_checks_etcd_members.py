@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 import pytest_asyncio
 
-from tests.checks.conftest import TARGET, create_context
+from tests.checks.conftest import SUBJECT, create_context
 from tests.support.etcd import ETCD_35, Etcd, free_ports, start_etcds
 from yrnode.checks.check_context import CheckContext
 from yrnode.model.check_result import CheckResult, CheckStatus
@@ -67,13 +67,13 @@ async def check_quorum(trio: list[Etcd], context: CheckContext) -> CheckResult:
     own_url, *others = map(get_peer_url, trio)
     params = {"peer": own_url, "others": {f"n{i}": url for i, url in enumerate(others, 1)}}
     return await EtcdQuorumCheck(CheckSpec("quorum", period_s=1.0, timeout_s=3.0, params=params), context).probe(
-        TARGET
+        SUBJECT
     )
 
 
 async def read(trio: list[Etcd], context: CheckContext) -> CheckResult:
     spec = CheckSpec("read", period_s=1.0, timeout_s=2.0, params={"key": KEY, "url": trio[0].url})
-    return await EtcdReadCheck(spec, context).probe(TARGET)
+    return await EtcdReadCheck(spec, context).probe(SUBJECT)
 
 
 async def test_a_lost_quorum_is_not_a_failure_of_the_member(trio: list[Etcd], context: CheckContext) -> None:
@@ -105,7 +105,7 @@ async def test_a_lost_quorum_is_not_a_failure_of_the_member(trio: list[Etcd], co
         alone = await wait_for_result(lambda: check_quorum(trio, context), lambda r: r.status is CheckStatus.FAIL)
         assert alone.measurements == {"waits": 1.0}
         write = CheckSpec("write", period_s=1.0, timeout_s=2.0, params={"key": "/yrnode/c/probe/n0"})
-        assert (await EtcdWriteCheck(write, context).probe(TARGET)).status is CheckStatus.FAIL
+        assert (await EtcdWriteCheck(write, context).probe(SUBJECT)).status is CheckStatus.FAIL
     finally:
         trio[2].thaw()
         trio[1].start(wait=False)

@@ -20,7 +20,7 @@ from yrnode.programs.vllm.client.completion import ModelServer, evaluate_complet
 from yrnode.programs.vllm.client.verification import (
     NOT_CONFIGURED,
     RankReport,
-    RankTarget,
+    RankToVerify,
     VerificationReport,
     verify_ranks,
 )
@@ -34,7 +34,7 @@ def short_timeouts(monkeypatch: pytest.MonkeyPatch) -> None:
 
 async def verify(ranks: CachedRanks, *names: str, external: bool = True) -> VerificationReport:
     servers = {name: ModelServer(f"{ranks.url}/{name}", "m", "") for name in names}
-    targets = [RankTarget(name, "serve", server, external, PROMPT_WORDS) for name, server in servers.items()]
+    targets = [RankToVerify(name, "serve", server, external, PROMPT_WORDS) for name, server in servers.items()]
     return await verify_ranks(targets)
 
 

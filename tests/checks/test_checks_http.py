@@ -12,24 +12,28 @@ import aiohttp
 import pytest
 from aiohttp import web
 
-from tests.checks.conftest import COMPLETION, TARGET, Serve, create_context
+from tests.checks.conftest import COMPLETION, SUBJECT, Serve, create_context
 from tests.support.etcd import free_port
 from yrnode.checks.http import HttpCheck, classify_request_error, describe_request_error
 from yrnode.model.check_result import CheckResult, CheckStatus
 from yrnode.model.spec import CheckSpec
 from yrnode.programs.health_checks import create_check, list_checks
-from yrnode.programs.vllm.client.completion import CompletionCheck, evaluate_completion
+from yrnode.programs.vllm.client.completion import (
+    MIN_ONE_TOKEN,
+    ModelServer,
+    create_short_prompt,
+    evaluate_completion,
+    probe_server,
+)
 
 
 async def get(http: aiohttp.ClientSession, url: str) -> CheckResult:
     check = HttpCheck(CheckSpec("health", period_s=1.0, timeout_s=1.0, params={"url": url}), create_context(http))
-    return await check.probe(TARGET)
+    return await check.probe(SUBJECT)
 
 
 async def complete(http: aiohttp.ClientSession, url: str, key: str = "") -> CheckResult:
-    params = {"url": url, "model": "demo", "key": key}
-    check = CompletionCheck(CheckSpec("canary", period_s=1.0, timeout_s=1.0, params=params), create_context(http))
-    return await check.probe(TARGET)
+    return await probe_server(http, ModelServer(url, "demo", key), create_short_prompt(**MIN_ONE_TOKEN))
 
 
 @pytest.mark.parametrize(

@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 import pytest_asyncio
 
-from tests.checks.conftest import TARGET, create_context
+from tests.checks.conftest import SUBJECT, create_context
 from tests.checks.fake_sdk_python import FakeSdkPython
 from tests.process.process_lab import gone
 from yrnode.model.check_result import CheckResult, CheckStatus
@@ -55,7 +55,7 @@ async def create(python: FakeSdkPython) -> AsyncIterator[Create]:
 
 
 async def probe(check: WorkerKvCheck, timeout_s: float = 20.0) -> CheckResult:
-    return await asyncio.wait_for(check.probe(TARGET), timeout_s)
+    return await asyncio.wait_for(check.probe(SUBJECT), timeout_s)
 
 
 async def test_one_helper_serves_all_probes(create: Create, python: FakeSdkPython) -> None:
@@ -142,7 +142,7 @@ async def test_a_probe_that_is_cancelled_at_once_leaves_no_process(create: Creat
 
 async def test_a_missing_interpreter_is_unknown(tmp_path: Path) -> None:
     check = create_check(str(tmp_path / "none"), tmp_path)
-    result = await check.probe(TARGET)
+    result = await check.probe(SUBJECT)
     assert (result.status, f"{tmp_path}/none: No such file" in result.detail) == (UNKNOWN, True)
     await check.close()
 

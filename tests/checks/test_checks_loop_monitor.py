@@ -8,10 +8,10 @@ from unittest.mock import Mock
 
 import pytest
 
-from tests.checks.conftest import TARGET, create_context
+from tests.checks.conftest import SUBJECT, create_context
 from tests.process.process_lab import until
 from yrnode.checks import loop_monitor
-from yrnode.checks.check_context import Check, CheckTarget
+from yrnode.checks.check_context import Check, CheckSubject
 from yrnode.checks.loop_monitor import RECOVERY_PERIOD_S, TICK_S, LoopMonitor
 from yrnode.model.check_result import CheckResult, CheckStatus, fail
 from yrnode.model.spec import CheckSpec
@@ -38,7 +38,7 @@ async def test_the_clock_excludes_stalls(monkeypatch: pytest.MonkeyPatch) -> Non
 
 
 class FailingCheck(Check):
-    async def probe(self, target: CheckTarget) -> CheckResult:
+    async def probe(self, subject: CheckSubject) -> CheckResult:
         await asyncio.sleep(0)
         return fail("no answer within 1 s")
 
@@ -46,8 +46,8 @@ class FailingCheck(Check):
 async def test_a_failure_during_a_stall_is_unknown(monkeypatch: pytest.MonkeyPatch) -> None:
     context = create_context()
     check = FailingCheck(CheckSpec("failing", period_s=1.0, timeout_s=1.0), context)
-    assert (await check.run(TARGET)).status is CheckStatus.FAIL
+    assert (await check.run(SUBJECT)).status is CheckStatus.FAIL
     advance_clock(40.0, monkeypatch)
-    result = await check.run(TARGET)
+    result = await check.run(SUBJECT)
     assert result.status is CheckStatus.UNKNOWN
     assert "no answer within 1 s" in result.detail

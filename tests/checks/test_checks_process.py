@@ -14,7 +14,7 @@ import pytest
 
 from tests.checks.conftest import RANK, Clock, create_context
 from tests.process.process_lab import state_of, until
-from yrnode.checks.check_context import CheckTarget
+from yrnode.checks.check_context import CheckSubject
 from yrnode.checks.process import ProcessCheck
 from yrnode.model.check_result import CheckResult, CheckStatus
 from yrnode.model.redaction import Redactor
@@ -23,6 +23,7 @@ from yrnode.process import process_table
 from yrnode.process.process_table import ProcessInfo
 from yrnode.programs.vllm.checks.engine import EngineCheck
 from yrnode.programs.vllm.checks.engine_processes import EngineProcessesCheck
+from yrnode.programs.vllm.checks.rank_check import RankContext
 
 OK, FAIL, UNKNOWN = CheckStatus.OK, CheckStatus.FAIL, CheckStatus.UNKNOWN
 
@@ -36,7 +37,7 @@ def child() -> Iterator[subprocess.Popen[bytes]]:
 
 async def probe_process(pid: int | None) -> CheckResult:
     check = ProcessCheck(CheckSpec("process", period_s=1.0, timeout_s=1.0), create_context())
-    return await check.probe(CheckTarget("etcd", "i1", pid))
+    return await check.probe(CheckSubject("etcd", "i1", pid))
 
 
 async def test_a_process_must_exist_and_not_be_stopped() -> None:
@@ -81,7 +82,7 @@ def test_a_process_is_blocked_while_it_is_stopped_or_waits_for_the_kernel_withou
 async def test_an_engine_fails_only_if_its_process_stays_stopped(child: subprocess.Popen[bytes]) -> None:
     clock = Clock()
     context = create_context(clock=clock)
-    activity = context.activities.get_activity(RANK.component, RANK.instance)
+    activity = context.get_shared(RankContext).activities.get_activity(RANK.component, RANK.instance)
     check = EngineCheck(CheckSpec("engine", period_s=1.0, timeout_s=1.0, params={"alone": True}), context)
     assert (await check.probe(RANK)).status is UNKNOWN
     process = process_table.read_process(child.pid)
@@ -138,7 +139,7 @@ async def test_a_rank_fails_when_one_of_its_engine_processes_has_exited(tmp_path
     server = subprocess.Popen(argv, stdout=subprocess.PIPE, start_new_session=True)
     spec = CheckSpec("processes", period_s=1.0, timeout_s=60.0, params={"log_file": str(log)})
     check = EngineProcessesCheck(spec, replace(create_context(), redact=Redactor([secret])))
-    target = CheckTarget("rank/serve/0", "i1", server.pid)
+    subject = CheckSubject("rank/serve/0", "i1", server.pid)
 
     def has_titles(*pids: int) -> bool:
         # After a fork, a process has its parent's name until it sets its own.
@@ -150,16 +151,16 @@ async def test_a_rank_fails_when_one_of_its_engine_processes_has_exited(tmp_path
         core, worker, tracker = map(int, server.stdout.readline().split())
         try:
             await until(lambda: has_titles(core, worker))
-            result = await check.probe(target)
+            result = await check.probe(subject)
             assert (result.status, str(core) in result.detail, str(tracker) in result.detail) == (OK, True, False)
             os.kill(tracker, signal.SIGKILL)
-            assert (await check.probe(target)).status is OK
+            assert (await check.probe(subject)).status is OK
             os.kill(worker, signal.SIGSTOP)
             await until(lambda: state_of(worker) == "T")
-            assert (await check.probe(target)).status is UNKNOWN
+            assert (await check.probe(subject)).status is UNKNOWN
             os.kill(core, signal.SIGKILL)
             await until(lambda: state_of(core) in ("", "Z"))
-            result = await check.probe(target)
+            result = await check.probe(subject)
             assert (result.status, f"VLLM::EngineCor (pid {core})" in result.detail) == (FAIL, True)
             assert "x *** y" in result.detail
         finally:
@@ -168,4 +169,4 @@ async def test_a_rank_fails_when_one_of_its_engine_processes_has_exited(tmp_path
 
 async def test_a_rank_without_titled_processes_has_an_unknown_result() -> None:
     check = EngineProcessesCheck(CheckSpec("processes", period_s=1.0, timeout_s=1.0), create_context())
-    assert (await check.probe(CheckTarget("rank/serve/0", "i1", os.getpid()))).status is UNKNOWN
+    assert (await check.probe(CheckSubject("rank/serve/0", "i1", os.getpid()))).status is UNKNOWN

@@ -16,6 +16,7 @@ from yrnode.model.remedy import ServiceRoute
 from yrnode.model.spec import CheckSpec
 from yrnode.programs.health_checks import create_check
 from yrnode.programs.router import router_completion
+from yrnode.programs.router.router_completion import RouterContext
 from yrnode.programs.vllm.client.completion import ModelServer
 
 pytestmark = pytest.mark.asyncio
@@ -63,12 +64,13 @@ class Service:
         self.router, self.prefill, self.decode, self.clock = router, prefill, decode, Clock()
         self.route: ServiceRoute | None = ServiceRoute(("pre", "dec"), ("dec",), 2)
         servers = {"pre": ModelServer(prefill.url, "m", ""), "dec": ModelServer(decode.url, "m", "", is_decode=True)}
-        context = replace(
-            create_context(http, clock=self.clock),
-            get_route=lambda: self.route,
+        context = create_context(
+            http,
+            clock=self.clock,
             list_servers=lambda group: [servers[group]],
             list_prefill_servers=lambda _: [servers["pre"]],
         )
+        context.shared[RouterContext] = RouterContext(lambda: self.route)
         params = {"url": router.url, "model": "m", "key": "", "idle_s": 10.0, "answer_s": 5.0}
         self.check = create_check(
             "router",

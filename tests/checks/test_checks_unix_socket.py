@@ -12,11 +12,12 @@ import pytest
 from aiohttp import web
 
 from tests.checks.conftest import RANK, create_context
-from yrnode.checks.http import HttpCheck, ServerConnector
+from yrnode.checks.http import HttpCheck
 from yrnode.config import layout
 from yrnode.config.load import load_cluster
 from yrnode.model.check_result import CheckResult, CheckStatus
 from yrnode.model.spec import CheckSpec
+from yrnode.programs.vllm.client.connector import ServerConnector
 from yrnode.store.http_responses import open_session
 
 

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.checks.conftest import TARGET, Clock, create_context
+from tests.checks.conftest import SUBJECT, Clock, create_context
 from tests.process.process_lab import until
 from yrnode.model.check_result import CheckStatus
 from yrnode.model.spec import CheckSpec
@@ -48,29 +48,29 @@ async def test_a_file_that_changes_is_good_whatever_its_text_and_time(
     for _ in range(5):
         write(path, "liveness check failed\n\n")
         clock.now += 2.9
-        assert (await check.probe(TARGET)).status is OK
+        assert (await check.probe(SUBJECT)).status is OK
     assert path.stat().st_mtime < 1
 
 
 async def test_a_file_that_does_not_change_is_stale(check: WorkerLivenessCheck, path: Path, clock: Clock) -> None:
     write(path)
-    assert (await check.probe(TARGET)).status is OK
+    assert (await check.probe(SUBJECT)).status is OK
     clock.now += 2.9
-    assert (await check.probe(TARGET)).status is OK
+    assert (await check.probe(SUBJECT)).status is OK
     clock.now += 0.2
-    stale = await check.probe(TARGET)
+    stale = await check.probe(SUBJECT)
     assert stale.status is FAIL
     assert stale.measurements["stale_s"] == pytest.approx(3.1)
     assert "3.1 s" in stale.detail
     write(path)
-    assert (await check.probe(TARGET)).status is OK
+    assert (await check.probe(SUBJECT)).status is OK
 
 
 async def test_a_missing_file_fails_after_the_timeout(check: WorkerLivenessCheck, clock: Clock) -> None:
     clock.now += 60.0
-    assert (await check.probe(TARGET)).status is OK, "the time begins with the first probe"
+    assert (await check.probe(SUBJECT)).status is OK, "the time begins with the first probe"
     clock.now += 3.0
-    missing = await check.probe(TARGET)
+    missing = await check.probe(SUBJECT)
     assert (missing.status, "is missing for 3.0 s" in missing.detail) == (FAIL, True)
 
 
@@ -93,7 +93,7 @@ async def test_a_file_may_be_empty_for_a_moment(
     thread.start()
     try:
         await until(path.exists)
-        results = {(await check.probe(TARGET)).status for _ in range(2000)}
+        results = {(await check.probe(SUBJECT)).status for _ in range(2000)}
     finally:
         stop.set()
         thread.join()
@@ -103,7 +103,7 @@ async def test_a_file_may_be_empty_for_a_moment(
 async def test_a_file_that_stays_empty_fails(check: WorkerLivenessCheck, path: Path, clock: Clock) -> None:
     for _ in range(3):
         write(path, "")
-        result = await check.probe(TARGET)
+        result = await check.probe(SUBJECT)
         clock.now += 1.6
     assert (result.status, result.measurements) == (FAIL, {})
     assert "3.2 s" in result.detail
@@ -124,9 +124,9 @@ async def test_a_stale_file_on_a_full_or_read_only_disk_is_no_sign_of_a_hang(
     disk = os.statvfs_result((4096, 4096, 100, free, free, 100, 9, 9, flags, 255))
     monkeypatch.setattr(worker_liveness.os, "statvfs", lambda _: disk)
     write(path)
-    await check.probe(TARGET)
+    await check.probe(SUBJECT)
     clock.now += 60.0
-    result = await check.probe(TARGET)
+    result = await check.probe(SUBJECT)
     assert (result.status, result.measurements) == (FAIL, {})
     assert reason in result.detail
     assert str(path.parent) in result.detail

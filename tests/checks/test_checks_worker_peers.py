@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.checks.conftest import TARGET, create_context
+from tests.checks.conftest import SUBJECT, create_context
 from tests.checks.fake_sdk_python import FakeSdkPython
 from tests.checks.fake_store import KeyStore
 from tests.support.ring import ACTIVE, FAILED, encode_ring, encode_topology
@@ -35,6 +35,6 @@ async def test_peers(
     client = {"python": python, "address": "own:1", "env": {}, "log": str(tmp_path / "log")}
     spec = CheckSpec("x", period_s=1, timeout_s=60, params={**client, "cluster_name": "", "nodes": NODES})
     check = WorkerPeersCheck(spec, create_context(store=KeyStore(ring, ("/datasystem/cluster/a:1", b"1;ready"))))
-    result = await check.probe(TARGET)
+    result = await check.probe(SUBJECT)
     await check.close()
     assert (result.status, [node for node in NODES.values() if node in result.detail]) == (status, named)

@@ -7,7 +7,7 @@ from dataclasses import replace
 
 import pytest
 
-from tests.checks.conftest import TARGET, Clock, create_context
+from tests.checks.conftest import SUBJECT, Clock, create_context
 from tests.checks.fake_store import FakeStore, KeyStore
 from tests.support.ring import ACTIVE, FAILED, encode_ring, encode_topology
 from yrnode.model.check_result import CheckResult
@@ -25,11 +25,11 @@ THRESHOLD_S = 3.0
 
 async def check_registration(store: FakeStore, available_s: float = THRESHOLD_S) -> CheckResult:
     context = create_context(store=store, etcd_available_s=available_s)
-    return await WorkerRegistrationCheck(SPEC, context).probe(TARGET)
+    return await WorkerRegistrationCheck(SPEC, context).probe(SUBJECT)
 
 
 async def check_ring(store: FakeStore, available_s: float = THRESHOLD_S) -> CheckResult:
-    return await WorkerRingCheck(SPEC, create_context(store=store, etcd_available_s=available_s)).probe(TARGET)
+    return await WorkerRingCheck(SPEC, create_context(store=store, etcd_available_s=available_s)).probe(SUBJECT)
 
 
 @pytest.mark.parametrize(
@@ -88,7 +88,7 @@ async def test_the_ring_is_read_only_after_a_change_and_once_a_minute() -> None:
     check = WorkerRingCheck(SPEC, context)
 
     async def probe(count: int) -> list[str]:
-        return [(await check.probe(TARGET)).status.value for _ in range(count)]
+        return [(await check.probe(SUBJECT)).status.value for _ in range(count)]
 
     assert (await probe(3), store.value_reads) == (["ok"] * 3, 1)
     store.value, store.revision = encode_ring("10.0.0.2:1848"), 2
@@ -115,21 +115,21 @@ async def test_a_request_to_etcd_ends_before_the_probe_times_out(create_check: t
     check = create_check(
         CheckSpec("x", period_s=0.1, timeout_s=0.2, params=PARAMS), create_context(store=SilentStore())
     )
-    assert (await asyncio.wait_for(check.probe(TARGET), 0.2)).status.value == "unknown"
+    assert (await asyncio.wait_for(check.probe(SUBJECT), 0.2)).status.value == "unknown"
 
 
 @pytest.mark.parametrize(("cluster_name", "prefix"), [("", ""), ("ds2", "/ds2")])
 async def test_the_keys_begin_with_the_name_of_the_datasystem(cluster_name: str, prefix: str) -> None:
     store = FakeStore(b"")
     spec = replace(SPEC, params={"address": ADDRESS, "cluster_name": cluster_name})
-    await WorkerRegistrationCheck(spec, create_context(store=store)).probe(TARGET)
+    await WorkerRegistrationCheck(spec, create_context(store=store)).probe(SUBJECT)
     assert store.last_key == f"{prefix}/datasystem/cluster/10.0.0.1:1848"
     rings = {
         f"{prefix}/datasystem/ring/": encode_ring(ADDRESS),
         f"/datasystem{prefix}/topology/": encode_topology({ADDRESS: ACTIVE}),
     }
     for ring in rings.items():
-        assert (await WorkerRingCheck(spec, create_context(store=KeyStore(ring))).probe(TARGET)).status == "ok"
+        assert (await WorkerRingCheck(spec, create_context(store=KeyStore(ring))).probe(SUBJECT)).status == "ok"
 
 
 @pytest.mark.parametrize(("state", "expected"), list(enumerate(["fail", "fail", "ok", "ok", "ok", "fail", "fail"])))

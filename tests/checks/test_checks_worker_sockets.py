@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from tests.checks.conftest import create_context
-from yrnode.checks.check_context import CheckTarget
+from yrnode.checks.check_context import CheckSubject
 from yrnode.model.spec import CheckSpec
 from yrnode.programs.datasystem.worker_sockets import WorkerSocketsCheck, list_listening_sockets
 
@@ -22,13 +22,13 @@ async def test_a_removed_socket_is_found_also_by_a_later_daemon(
         server.bind("a b")
         server.listen()
         with subprocess.Popen(["cat"], stdin=subprocess.PIPE, pass_fds=[server.fileno()]) as worker:
-            target = CheckTarget("worker", "i1", worker.pid)
-            assert (await first.probe(target)).status == "ok"
+            subject = CheckSubject("worker", "i1", worker.pid)
+            assert (await first.probe(subject)).status == "ok"
             os.unlink("a b")
             for check in (first, later):
-                result = await check.probe(target)
+                result = await check.probe(subject)
                 assert (result.status, "/a b" in result.detail) == ("fail", True)
-    assert (await first.probe(target)).status == "unknown"
+    assert (await first.probe(subject)).status == "unknown"
 
 
 @pytest.mark.parametrize("family", [socket.AF_UNIX, socket.AF_INET])

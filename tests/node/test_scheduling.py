@@ -11,7 +11,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from yrnode.checks.check_context import CheckTarget
+from yrnode.checks.check_context import CheckSubject
 from yrnode.model.check_result import CheckHistory, CheckResult, ok
 from yrnode.model.lifecycle import Tier
 from yrnode.model.spec import CheckSpec, ComponentSpec
@@ -90,7 +90,7 @@ async def test_the_checks_of_a_component_begin_in_different_iterations_of_the_lo
     class FakeCheck:
         helper_pid = None
 
-        async def run(self, target: CheckTarget) -> CheckResult:
+        async def run(self, subject: CheckSubject) -> CheckResult:
             began.append(step)
             return ok("fine")
 

@@ -13,7 +13,7 @@ import pytest
 
 from tests.programs.conftest import ROOT, by_name
 from tests.support.node import BIN
-from yrnode.checks.check_context import CheckTarget
+from yrnode.checks.check_context import CheckSubject
 from yrnode.cli.render import render_node
 from yrnode.config.target_settings import compute_digests, select_target_settings
 from yrnode.model.check_result import CheckStatus
@@ -146,13 +146,13 @@ def create_health_check(url, get_time=lambda: 0.0):
 
 
 def test_a_tcp_check_passes_once_the_port_listens():
-    target = CheckTarget("service/kv", "i1", 1)
+    subject = CheckSubject("service/kv", "i1", 1)
     with socket.socket() as server:
         server.bind(("127.0.0.1", 0))
         check = create_health_check(f"tcp://127.0.0.1:{server.getsockname()[1]}")
-        refused = asyncio.run(check.probe(target))
+        refused = asyncio.run(check.probe(subject))
         server.listen()
-        accepted = asyncio.run(check.probe(target))
+        accepted = asyncio.run(check.probe(subject))
     assert refused.status is CheckStatus.FAIL
     assert refused.detail.endswith("Connection refused")
     assert accepted.status is CheckStatus.OK
@@ -167,7 +167,7 @@ def test_without_a_check_each_instance_must_run_for_a_second():
         (6.0, "i1", CheckStatus.OK),
         (7.0, "i2", CheckStatus.UNKNOWN),
     ):
-        assert asyncio.run(check.probe(CheckTarget("service/kv", instance, 1, is_ready=False))).status is expected
+        assert asyncio.run(check.probe(CheckSubject("service/kv", instance, 1, is_ready=False))).status is expected
 
 
 @pytest.mark.parametrize(

@@ -138,7 +138,7 @@ def test_a_single_rank_has_no_data_parallel_flags_and_no_external_cache(create_h
     assert not [f for f in flags(spec.argv) if f.startswith("data-parallel") or f == "kv-transfer-config"]
     assert not {"DS_WORKER_ADDR", "YR_CONFIG_PATH"} & spec.env.keys()
     assert spec.files == {}
-    target = rank_spec.create_rank_target(spec)
+    target = rank_spec.create_rank_to_verify(spec)
     assert (target.name, target.group, target.uses_external_cache) == ("rank/serve/0", "serve", False)
     assert (target.server.model, target.server.key) == ("/models/m", "")
 
@@ -169,7 +169,7 @@ def test_the_role_decides_whether_a_rank_reads_the_external_cache(
 ) -> None:
     more = f"kv_connector: {{ascend_store: {{{extra}}}}}, role: {role}"
     spec = by_name(create_host(BASE.replace("model: /models/m", f"model: /models/m, {more}")))["rank/serve/0"]
-    assert rank_spec.create_rank_target(spec).uses_external_cache is expected
+    assert rank_spec.create_rank_to_verify(spec).uses_external_cache is expected
 
 
 @pytest.mark.parametrize(
@@ -197,7 +197,7 @@ def test_the_checks_use_the_address_model_and_key_of_the_rank(
     assert spec.url == url
     assert params["health"] == {"url": f"{url}/health"}
     assert {k: params["canary"][k] for k in ("url", "model", "key")} == {"url": url, "model": model, "key": key}
-    server = rank_spec.create_rank_target(spec).server
+    server = rank_spec.create_rank_to_verify(spec).server
     assert (server.url, server.model, server.key) == (url, model, key)
 
 

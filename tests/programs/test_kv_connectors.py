@@ -111,7 +111,7 @@ def test_only_ranks_that_read_the_external_cache_have_the_cache_check(
     text = PD.format(p=prefill, d=decode)
     specs = [by_name(create_host(text))["rank/p/0"], by_name(create_host(text, "n1"))["rank/d/0"]]
     assert [any(c.name == "cache" for c in spec.checks) for spec in specs] == asked
-    assert [rank_spec.create_rank_target(spec).uses_external_cache for spec in specs] == asked
+    assert [rank_spec.create_rank_to_verify(spec).uses_external_cache for spec in specs] == asked
     # Ranks without the store connector get no variables of the datasystem.
     expected = ["ascend_store" in connectors for connectors in (prefill, decode)]
     assert ["DS_WORKER_ADDR" in spec.env for spec in specs] == expected

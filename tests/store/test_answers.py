@@ -8,6 +8,7 @@ import gzip
 import subprocess
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from functools import partial
 from pathlib import Path
 
 import aiohttp
@@ -15,7 +16,7 @@ import pytest
 from aiohttp import web
 from aiohttp.test_utils import TestServer
 
-from tests.checks.conftest import TARGET, create_context
+from tests.checks.conftest import SUBJECT, create_context
 from yrnode.checks.http import HttpCheck
 from yrnode.cli.client import DaemonClient, DaemonLocation, DaemonUnreachable
 from yrnode.model.check_result import CheckStatus
@@ -24,7 +25,7 @@ from yrnode.preflight import command
 from yrnode.process.command_output import read_command_output
 from yrnode.programs.router.router_api import RouterError, request_router
 from yrnode.programs.vllm.checks.engine_progress import EngineProgressCheck
-from yrnode.programs.vllm.client.completion import CompletionCheck
+from yrnode.programs.vllm.client.completion import Prompt, create_server, probe_server
 from yrnode.programs.vllm.client.engine_metrics import count_unfinished_requests
 from yrnode.store.errors import StoreUnavailable
 from yrnode.store.etcd_member import EtcdMemberClient
@@ -77,16 +78,18 @@ BUFFERED_BYTES = 16 * 1024**2
 async def test_health_checks_stop_reading_and_fail() -> None:
     async with run_endless_server() as peer, open_session() as http:
         params = {"url": peer.url, "model": "m", "key": "", "group": "g", "load": False, "stall_timeout_s": 60.0}
-        for kind in (HttpCheck, CompletionCheck):
-            found = await kind(
-                CheckSpec("c", period_s=1.0, timeout_s=5.0, params=params), create_context(http)
-            ).probe(TARGET)
+        health = HttpCheck(CheckSpec("c", period_s=1.0, timeout_s=5.0, params=params), create_context(http))
+        for probe in (
+            partial(health.probe, SUBJECT),
+            partial(probe_server, http, create_server(params), Prompt("x")),
+        ):
+            found = await probe()
             assert found.status is CheckStatus.FAIL
             assert "the answer is longer than 1 MiB" in found.detail
             assert peer.sent < MAX_ANSWER_BYTES + BUFFERED_BYTES
         found = await EngineProgressCheck(
             CheckSpec("c", period_s=1.0, timeout_s=5.0, params=params), create_context(http)
-        ).probe(TARGET)
+        ).probe(SUBJECT)
         assert (found.status, "longer than 16 MiB" in found.detail) == (CheckStatus.UNKNOWN, True)
         assert await count_unfinished_requests(http, peer.url, 5.0) is None
         with pytest.raises(RouterError, match="the answer is longer than 1 MiB"):

@@ -1,4 +1,4 @@
-"""Connections to servers, GET requests, which must return 200, and the classification of failed requests."""
+"""Requests to components, the check that a URL returns 200, and the classification of failed requests."""
 
 from __future__ import annotations
 
@@ -7,69 +7,48 @@ import errno
 import os
 import ssl
 from typing import Any
-from urllib.parse import unquote, unquote_to_bytes
+from urllib.parse import unquote
 
 import aiohttp
-from aiohttp.client_proto import ResponseHandler
 
-from yrnode.checks.check_context import Check, CheckTarget
+from yrnode.checks.check_context import Check, CheckSubject
 from yrnode.model.check_result import CheckResult, fail, ok, unknown
 from yrnode.model.redaction import shorten_text
-from yrnode.store.http_responses import MAX_PAGE_BYTES, read_at_most
+from yrnode.store.http_responses import MAX_ANSWER_BYTES, parse_json, read_at_most
 
-SKIP_TLS_VERIFICATION = False
-"""Value for aiohttp's `ssl`. The servers are this node's own processes, with certificates for other host names."""
 _LOCAL_ERRORS = frozenset(
     {errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM, errno.EADDRNOTAVAIL, errno.EPERM, errno.EACCES}
 )
 
 
-class ServerConnector(aiohttp.TCPConnector):
-    """Connects to the TCP port or the Unix socket that a URL names (`get_server_url`), anew for each request."""
-
-    allowed_protocol_schema_set = aiohttp.TCPConnector.allowed_protocol_schema_set | {"http+unix", "https+unix"}
-
-    def __init__(self) -> None:
-        super().__init__(limit=0, force_close=True)
-
-    async def _create_connection(
-        self, req: aiohttp.ClientRequest, traces: list[Any], timeout: aiohttp.ClientTimeout
-    ) -> ResponseHandler:
-        if not req.url.scheme.endswith("+unix"):
-            return await super()._create_connection(req, traces, timeout)
-        path = os.fsdecode(unquote_to_bytes(req.url.raw_host or ""))
-        tls = None
-        if req.url.scheme == "https+unix":
-            tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-            tls.check_hostname = False
-            tls.verify_mode = ssl.CERT_NONE
-        try:
-            _, protocol = await asyncio.get_running_loop().create_unix_connection(
-                self._factory, path, ssl=tls, server_hostname="" if tls else None
-            )
-        except OSError as e:
-            raise aiohttp.ClientConnectorError(req.connection_key, e) from e
-        return protocol
-
-
 class HttpCheck(Check):
     """params: `url`."""
 
-    async def probe(self, target: CheckTarget) -> CheckResult:
+    async def probe(self, subject: CheckSubject) -> CheckResult:
         url = self.params["url"]
         shown = unquote(url)
         try:
-            async with self.context.http.get(url, allow_redirects=False, ssl=SKIP_TLS_VERIFICATION) as response:
-                await read_at_most(response)
+            status, _ = await send_request(self.context.http, "GET", url, allow_redirects=False)
         except aiohttp.ClientError as e:
             return classify_request_error(e, f"{shown}: {describe_request_error(e)}")
-        return ok(f"{shown}: HTTP 200") if response.status == 200 else fail(f"{shown}: HTTP {response.status}")
+        return ok(f"{shown}: HTTP 200") if status == 200 else fail(f"{shown}: HTTP {status}")
 
 
-async def read_page(http: aiohttp.ClientSession, url: str) -> bytes | None:
-    """The body of a response with status 200, otherwise None."""
-    async with http.get(url, ssl=SKIP_TLS_VERIFICATION) as response:
-        return await read_at_most(response, MAX_PAGE_BYTES) if response.status == 200 else None
+async def send_request(
+    http: aiohttp.ClientSession, method: str, url: str, limit: int = MAX_ANSWER_BYTES, **options: Any
+) -> tuple[int, bytes]:
+    """Return the status and the body, which may have `limit` bytes. Raises aiohttp.ClientError."""
+    # The servers are this cluster's own processes, with certificates for other host names.
+    async with http.request(method, url, ssl=False, **options) as response:
+        return response.status, await read_at_most(response, limit)
+
+
+def decode_body(body: bytes) -> Any:
+    """Its JSON, or else its text."""
+    try:
+        return parse_json(body)
+    except ValueError:
+        return body.decode("utf-8", "replace")
 
 
 def classify_request_error(error: BaseException, detail: str) -> CheckResult:

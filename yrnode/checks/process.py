@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from yrnode.checks.check_context import Check, CheckContext, CheckTarget
+from yrnode.checks.check_context import Check, CheckContext, CheckSubject
 from yrnode.model.check_result import CheckResult, fail, ok, unknown
 from yrnode.model.spec import CheckSpec
 from yrnode.process import process_table
@@ -31,12 +31,12 @@ class ProcessStateCheck(Check):
 
 
 class ProcessCheck(ProcessStateCheck):
-    async def probe(self, target: CheckTarget) -> CheckResult:
-        if target.pid is None:
+    async def probe(self, subject: CheckSubject) -> CheckResult:
+        if subject.pid is None:
             return unknown("main process not known yet")
-        process = process_table.read_process(target.pid)
+        process = process_table.read_process(subject.pid)
         if process is None:
-            return fail(f"pid {target.pid} has exited")
+            return fail(f"pid {subject.pid} has exited")
         blocked_s = self.get_blocked_s(process)
         if process.state == "D" and blocked_s >= BLOCKED_LIMIT_S:
             return fail(f"{process} blocked in the kernel for {blocked_s:.0f} s")

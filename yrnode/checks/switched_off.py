@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from yrnode.checks.check_context import Check, CheckTarget
+from yrnode.checks.check_context import Check, CheckSubject
 from yrnode.model.check_result import CheckResult, ok
 
 
@@ -12,5 +12,5 @@ class SwitchedOffCheck(Check):
     measurements: `refused`, because a hang must be found without test requests, as with a server that rejects them.
     """
 
-    async def probe(self, target: CheckTarget) -> CheckResult:
+    async def probe(self, subject: CheckSubject) -> CheckResult:
         return ok(f"not tested: {self.spec.off_reason}", refused=1)

@@ -17,12 +17,12 @@ from yrnode.model.redaction import Redactor
 from yrnode.model.spec import ComponentSpec
 from yrnode.programs import specs as components
 from yrnode.programs.known_secrets import list_spec_secrets
-from yrnode.programs.router.router_spec import find_prompt_hazard, get_completion_target
+from yrnode.programs.router.router_spec import find_prompt_hazard, get_completion_params
 from yrnode.programs.vllm.client import verification
 from yrnode.programs.vllm.client.completion import ModelServer
-from yrnode.programs.vllm.client.verification import NOT_CONFIGURED, RankTarget, VerificationReport
+from yrnode.programs.vllm.client.verification import NOT_CONFIGURED, RankToVerify, VerificationReport
 from yrnode.programs.vllm.spec.decode_ranks import list_prefill_backends
-from yrnode.programs.vllm.spec.rank_spec import create_model_server, create_rank_target
+from yrnode.programs.vllm.spec.rank_spec import create_model_server, create_rank_to_verify
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -53,8 +53,8 @@ def run_verification(config: str | None, *nodes: str | None) -> VerificationRepo
     return replace(report, ranks=tuple(redacted), router=f"not tested: {hazard}" if hazard else redact(report.router))
 
 
-def _describe_rank(cluster: Cluster, spec: ComponentSpec) -> RankTarget:
-    rank = create_rank_target(spec)
+def _describe_rank(cluster: Cluster, spec: ComponentSpec) -> RankToVerify:
+    rank = create_rank_to_verify(spec)
     backends = list_prefill_backends(cluster, rank.group)
     return replace(rank, prefill_servers=tuple(create_model_server(cluster, backend) for backend in backends))
 
@@ -68,7 +68,7 @@ def _create_router_server(running: RunningConfig, url: str) -> ModelServer:
         update={"env": own.env, "env_from": own.env_from, "nodes": cluster.nodes | own.nodes}
     )
     node = running.location.node if running.location.node in cluster.nodes else next(iter(cluster.nodes))
-    return ModelServer(**get_completion_target(components.create_host(cluster, node, os.environ), url))
+    return ModelServer(**get_completion_params(components.create_host(cluster, node, os.environ), url))
 
 
 def format_text(report: VerificationReport) -> list[str]:

@@ -8,16 +8,16 @@ import time
 import uuid
 from collections.abc import Callable
 from contextlib import AsyncExitStack
-from dataclasses import replace
 from functools import partial
+from pathlib import Path
 
 from yrnode import threads
 from yrnode.checks.address import needs_address_check
 from yrnode.checks.check_context import CheckContext
-from yrnode.checks.http import ServerConnector
 from yrnode.config import layout
 from yrnode.config.certificates import list_certificate_files
 from yrnode.config.cluster import Cluster
+from yrnode.explain.status.cache_stats import CacheHistory
 from yrnode.migration.etcd import migrate_etcd
 from yrnode.model.cluster import NodeRegistration
 from yrnode.model.identity import DaemonIdentity
@@ -71,8 +71,10 @@ from yrnode.process import subreaper
 from yrnode.process.control_group import ControlGroup
 from yrnode.process.launch import InstanceOwner
 from yrnode.process.reaper import Reaper
+from yrnode.programs.router.router_completion import RouterContext
 from yrnode.programs.vllm.checks.answer_records import ANSWERS_FILE, AnswerRecords
-from yrnode.programs.vllm.client.completion import ModelServer
+from yrnode.programs.vllm.checks.rank_check import RankContext
+from yrnode.programs.vllm.client.connector import ServerConnector
 from yrnode.store.connect import connect
 from yrnode.store.datasystem import DatasystemKeys
 from yrnode.store.http_responses import open_session
@@ -171,30 +173,11 @@ def build_node(
     routing = Routing(RouterAccess(library, http), groups)
     stack.push_async_callback(routing.close)
 
-    def describe_unready_nodes(group: str) -> str:
-        cluster_state = node_state.cluster
-        is_synced = node_state.cluster_synced
-        return phase.describe_other_unready_nodes(node_state.groups[group], cluster_state, is_synced, node)
-
-    def list_prefill_servers(group: str) -> list[ModelServer]:
-        return list_ready_prefill_servers(node_state, get_cluster(), group)
-
-    def list_group_urls(group: str) -> list[str]:
-        return [backend.url for backend in layout.list_group_backends(get_cluster(), group)]
-
-    context = CheckContext(http, store, etcd_monitor.get_available_s, cache_history=metrics.cache_history)
-    context = replace(context, describe_other_unready_nodes=describe_unready_nodes, redact=redact)
-    context = replace(context, get_longest_stall_s=lambda group: node_state.groups[group].record.longest_stall_s)
-    context = replace(context, list_group_urls=list_group_urls, list_prefill_servers=list_prefill_servers)
-    context = replace(
-        context,
-        list_servers=lambda group: list_ready_servers(node_state, get_cluster(), group),
-        is_group_ready=lambda group: node_state.groups[group].ready_since is not None,
-        is_on_trial=lambda group: node_state.groups[group].record.rollout.may_return,
-        has_sleeping_rank=lambda group: has_sleeping_rank(group, node_state.create_snapshot(time.monotonic())),
-        answer_records=AnswerRecords(directories.state_dir / ANSWERS_FILE),
-        get_route=lambda: find_route(node_state.create_snapshot(time.monotonic())),
-    )
+    shared = {
+        RankContext: _create_rank_context(node_state, get_cluster, directories.state_dir, metrics.cache_history),
+        RouterContext: RouterContext(lambda: find_route(node_state.create_snapshot(time.monotonic()))),
+    }
+    context = CheckContext(http, store, etcd_monitor.get_available_s, redact=redact, shared=shared)
     owner = InstanceOwner(f"{cluster.cluster}/{node}", directories.state_dir, directories.run_dir)
     turns = asyncio.Lock()
     devices = DeviceMonitor()
@@ -257,6 +240,27 @@ def build_node(
     )
     identity = DaemonIdentity(node, cluster.cluster, version, time.time())
     return LocalNodeService(identity, events, metrics, supervisor, fault_injector)
+
+
+def _create_rank_context(
+    state: NodeState, get_cluster: Callable[[], Cluster], state_dir: Path, cache_history: CacheHistory
+) -> RankContext:
+    def describe_unready_nodes(group: str) -> str:
+        view = state.groups[group]
+        return phase.describe_other_unready_nodes(view, state.cluster, state.cluster_synced, state.node_name)
+
+    return RankContext(
+        answer_records=AnswerRecords(state_dir / ANSWERS_FILE),
+        cache_history=cache_history,
+        describe_other_unready_nodes=describe_unready_nodes,
+        get_longest_stall_s=lambda group: state.groups[group].record.longest_stall_s,
+        list_group_urls=lambda group: [backend.url for backend in layout.list_group_backends(get_cluster(), group)],
+        list_prefill_servers=lambda group: list_ready_prefill_servers(state, get_cluster(), group),
+        list_servers=lambda group: list_ready_servers(state, get_cluster(), group),
+        is_group_ready=lambda group: state.groups[group].ready_since is not None,
+        is_on_trial=lambda group: state.groups[group].record.rollout.may_return,
+        has_sleeping_rank=lambda group: has_sleeping_rank(group, state.create_snapshot(time.monotonic())),
+    )
 
 
 def _list_worker_addresses(library: RevisionLibrary) -> dict[str, str]:

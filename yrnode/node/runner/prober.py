@@ -10,7 +10,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import replace
 from functools import partial
 
-from yrnode.checks.check_context import Check, CheckContext, CheckTarget
+from yrnode.checks.check_context import Check, CheckContext, CheckSubject
 from yrnode.checks.cpu_starvation import CpuStarvationGuard
 from yrnode.model.check_result import CheckHistory, CheckResult, fail, unknown
 from yrnode.model.spec import CheckSpec
@@ -92,11 +92,11 @@ class Prober:
     async def _probe(self, check: Check, spec: CheckSpec) -> CheckResult:
         histories = self._get_histories()
         is_ready = all(histories[other.name].passed for other in self._checks if other.gate)
-        target = CheckTarget(self._instance.spec.name, self._instance.id, self._instance.pid, is_ready=is_ready)
+        subject = CheckSubject(self._instance.spec.name, self._instance.id, self._instance.pid, is_ready=is_ready)
         started_at = time.monotonic()
         try:
             async with timeout(spec.timeout_s):
-                result = await check.run(target)
+                result = await check.run(subject)
         except asyncio.TimeoutError:
             late_s = time.monotonic() - started_at - spec.timeout_s
             if late_s > STALL_THRESHOLD_S:

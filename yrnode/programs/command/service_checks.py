@@ -6,7 +6,7 @@ import asyncio
 from dataclasses import replace
 from urllib.parse import urlsplit
 
-from yrnode.checks.check_context import Check, CheckContext, CheckTarget
+from yrnode.checks.check_context import Check, CheckContext, CheckSubject
 from yrnode.checks.http import HttpCheck, classify_request_error, describe_request_error
 from yrnode.model.check_result import CheckResult, ok, unknown
 from yrnode.model.spec import CheckSpec
@@ -36,7 +36,7 @@ def create_health_check(spec: CheckSpec, context: CheckContext) -> Check:
 class TcpCheck(Check):
     """Opens a connection and closes it. params: `url`."""
 
-    async def probe(self, target: CheckTarget) -> CheckResult:
+    async def probe(self, subject: CheckSubject) -> CheckResult:
         url = urlsplit(self.params["url"])
         try:
             _, writer = await asyncio.open_connection(url.hostname, url.port)
@@ -52,10 +52,10 @@ class UptimeCheck(Check):
     _instance = ""
     _first_probe_at = 0.0
 
-    async def probe(self, target: CheckTarget) -> CheckResult:
-        if target.instance != self._instance:
-            self._instance = target.instance
+    async def probe(self, subject: CheckSubject) -> CheckResult:
+        if subject.instance != self._instance:
+            self._instance = subject.instance
             self._first_probe_at = self.get_time()
-        if target.is_ready or self.get_time() - self._first_probe_at >= MIN_UPTIME_S:
+        if subject.is_ready or self.get_time() - self._first_probe_at >= MIN_UPTIME_S:
             return ok("the service has no check, and its process runs")
         return unknown(f"has run for less than {MIN_UPTIME_S:g} s")

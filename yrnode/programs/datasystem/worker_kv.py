@@ -17,7 +17,7 @@ from concurrent.futures import Future
 from pathlib import Path
 from typing import IO, Any, cast
 
-from yrnode.checks.check_context import Check, CheckTarget
+from yrnode.checks.check_context import Check, CheckSubject
 from yrnode.model.check_result import CheckResult, CheckStatus, fail, ok, unknown
 from yrnode.process.python_command import build_isolated_command
 from yrnode.process.spawn import spawn_process
@@ -39,7 +39,7 @@ class SdkCheck(Check):
     _helper: KvHelper | None = None
     _starting: Future[KvHelper] | None = None
 
-    async def probe(self, target: CheckTarget) -> CheckResult:
+    async def probe(self, subject: CheckSubject) -> CheckResult:
         python = self.params["python"]
         log = Path(self.params["log"])
         if self._helper is None or not self._helper.usable:

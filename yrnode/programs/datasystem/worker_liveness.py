@@ -11,7 +11,7 @@ import time
 from dataclasses import replace
 from pathlib import Path
 
-from yrnode.checks.check_context import Check, CheckContext, CheckTarget
+from yrnode.checks.check_context import Check, CheckContext, CheckSubject
 from yrnode.model.check_result import CheckResult, fail, ok, unknown
 from yrnode.model.spec import CheckSpec
 
@@ -32,7 +32,7 @@ class WorkerLivenessCheck(Check):
         self._version: tuple[int, int] | None = None
         self._changed_at = self._filled_at = self.get_time()
 
-    async def probe(self, target: CheckTarget) -> CheckResult:
+    async def probe(self, subject: CheckSubject) -> CheckResult:
         try:
             status, has_text = await self.lane.run(self._read_file)
             version = status.st_ino, status.st_mtime_ns

@@ -10,7 +10,7 @@ import asyncio
 from abc import abstractmethod
 from dataclasses import replace
 
-from yrnode.checks.check_context import Check, CheckContext, CheckTarget
+from yrnode.checks.check_context import Check, CheckContext, CheckSubject
 from yrnode.model.check_result import CheckResult, CheckStatus, fail, ok, unknown
 from yrnode.store.datasystem import DatasystemKeys, RingMember, parse_ring, parse_topology, parse_worker_state
 from yrnode.store.errors import StoreError
@@ -24,7 +24,7 @@ REREAD_S = 60.0
 class _RegistrationCheck(Check):
     """params: `address`, `cluster_name`."""
 
-    async def probe(self, target: CheckTarget) -> CheckResult:
+    async def probe(self, subject: CheckSubject) -> CheckResult:
         keys = DatasystemKeys(self.params["cluster_name"])
         address = self.params["address"]
         try:

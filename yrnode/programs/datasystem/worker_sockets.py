@@ -12,7 +12,7 @@ from collections import Counter
 from collections.abc import Sequence
 from pathlib import Path
 
-from yrnode.checks.check_context import Check, CheckTarget
+from yrnode.checks.check_context import Check, CheckSubject
 from yrnode.model.check_result import CheckResult, fail, ok, unknown
 
 _LISTENING = b"00010000"
@@ -21,9 +21,9 @@ _LISTENING = b"00010000"
 class WorkerSocketsCheck(Check):
     _sockets: Sequence[Path] = ()
 
-    async def probe(self, target: CheckTarget) -> CheckResult:
+    async def probe(self, subject: CheckSubject) -> CheckResult:
         try:
-            missing = await self.lane.run(self._find_missing, target.pid or 0)
+            missing = await self.lane.run(self._find_missing, subject.pid or 0)
         except OSError as e:
             return unknown(f"{e.filename}: {e.strerror}")
         if missing is not None:

@@ -10,7 +10,7 @@ import time
 from collections import defaultdict
 from collections.abc import Sequence
 
-from yrnode.checks.check_context import Check, CheckTarget
+from yrnode.checks.check_context import Check, CheckSubject
 from yrnode.checks.http import classify_request_error
 from yrnode.model.check_result import CheckResult, fail, ok, unknown
 from yrnode.policy.components.etcd_member import get_quorum_size
@@ -37,7 +37,7 @@ class EtcdReadCheck(_EtcdCheck):
     A member that responds without a quorum or a leader has not failed: its restart would not bring the others back.
     """
 
-    async def probe(self, target: CheckTarget) -> CheckResult:
+    async def probe(self, subject: CheckSubject) -> CheckResult:
         url = self.params.get("url")
         # With other members, half of the time is left for the second request.
         timeout_s = self.spec.timeout_s / (2 if url else 1)
@@ -58,7 +58,7 @@ class EtcdReadCheck(_EtcdCheck):
 class EtcdQuorumCheck(Check):
     """Whether enough members are available. params: `peer`, this member's peer URL; `others`, peer URLs by node."""
 
-    async def probe(self, target: CheckTarget) -> CheckResult:
+    async def probe(self, subject: CheckSubject) -> CheckResult:
         client = self.context.member_client
         own_url = self.params["peer"]
         others = self.params["others"]
@@ -90,9 +90,9 @@ class EtcdQuorumCheck(Check):
 class EtcdWriteCheck(_EtcdCheck):
     """params: `key`, which only this check writes."""
 
-    async def probe(self, target: CheckTarget) -> CheckResult:
+    async def probe(self, subject: CheckSubject) -> CheckResult:
         key = self.params["key"]
-        value = f"{target.instance} {time.time_ns()}".encode()
+        value = f"{subject.instance} {time.time_ns()}".encode()
         rejection = ""
         try:
             try:
@@ -118,7 +118,7 @@ class EtcdAlarmCheck(_EtcdCheck):
     A restart does not help: an alarm remains until an operator disarms it.
     """
 
-    async def probe(self, target: CheckTarget) -> CheckResult:
+    async def probe(self, subject: CheckSubject) -> CheckResult:
         try:
             status = await self._member.status()
         except StoreError as e:

@@ -7,10 +7,9 @@ from typing import Any, Protocol
 
 import aiohttp
 
-from yrnode.checks.http import describe_request_error
+from yrnode.checks.http import decode_body, describe_request_error, send_request
 from yrnode.model.redaction import shorten_text
 from yrnode.model.routing import Backend
-from yrnode.store.http_responses import parse_json, read_at_most
 
 
 class RouterError(Exception):
@@ -38,17 +37,13 @@ async def request_router(http: aiohttp.ClientSession, method: str, url: str, tim
     """The JSON, or else the text, of a response with status 200. RouterError for everything else."""
     timeout = aiohttp.ClientTimeout(total=timeout_s)
     try:
-        async with http.request(method, url, allow_redirects=False, timeout=timeout, **options) as response:
-            body = await read_at_most(response)
+        status, body = await send_request(http, method, url, allow_redirects=False, timeout=timeout, **options)
     except asyncio.TimeoutError:
         raise RouterError(f"{url}: no answer within {timeout_s:g} s") from None
     except aiohttp.ClientError as e:
         refused = isinstance(getattr(e, "os_error", None), ConnectionRefusedError)
         raise (RouterUnreachable if refused else RouterError)(f"{url}: {describe_request_error(e)}") from None
-    text = body.decode("utf-8", "replace")
-    if response.status != 200:
-        raise RouterError(f"{url}: HTTP {response.status} {shorten_text(' '.join(text.split()), 160)}".rstrip())
-    try:
-        return parse_json(body)
-    except ValueError:
-        return text
+    if status != 200:
+        text = " ".join(body.decode("utf-8", "replace").split())
+        raise RouterError(f"{url}: HTTP {status} {shorten_text(text, 160)}".rstrip())
+    return decode_body(body)

@@ -7,24 +7,24 @@ may be in a queue, and the rank's own checks decide whether that moves.
 from __future__ import annotations
 
 import asyncio
-from dataclasses import replace
+from collections.abc import Callable
+from dataclasses import dataclass, replace
 
 import aiohttp
 
-from yrnode.checks.check_context import Check, CheckContext, CheckTarget
+from yrnode.checks.check_context import Check, CheckContext, CheckSubject
 from yrnode.checks.http import classify_request_error, describe_request_error
 from yrnode.model.check_result import CheckResult, CheckStatus, fail, ok, unknown
 from yrnode.model.remedy import ServiceRoute
 from yrnode.model.spec import CheckSpec
 from yrnode.policy.routing.ladder import CLIENT_WINDOW_S
+from yrnode.programs.vllm.checks.rank_check import RankContext
 from yrnode.programs.vllm.client import completion, handshake
 from yrnode.programs.vllm.client.completion import MIN_ONE_TOKEN, ModelServer
 from yrnode.programs.vllm.client.engine_metrics import (
     READ_ERRORS,
-    EngineReading,
     count_unfinished_requests,
-    parse_engine_metrics,
-    read_metrics,
+    read_engines,
 )
 from yrnode.timing import run_with_timeout
 
@@ -44,6 +44,12 @@ FAILING_PERIODS = 3
 """Between two tests that fail with prefill and decode. Each may hold a block of prefill for minutes."""
 
 
+@dataclass(frozen=True)
+class RouterContext:
+    get_route: Callable[[], ServiceRoute | None] = lambda: None
+    """What a request through this node's router can reach."""
+
+
 class RouterCompletionCheck(Check):
     """params: `url`, `model`, `key`, `idle_s` (interval), `answer_s` (timeout).
 
@@ -52,6 +58,7 @@ class RouterCompletionCheck(Check):
 
     def __init__(self, spec: CheckSpec, context: CheckContext) -> None:
         super().__init__(spec, context)
+        self._ranks = context.get_shared(RankContext)
         self._router = completion.create_server(self.params)
         self._route: ServiceRoute | None = None
         self._request: asyncio.Task[CheckResult] | None = None
@@ -73,8 +80,8 @@ class RouterCompletionCheck(Check):
     async def close(self) -> None:
         self._withdraw_request()
 
-    async def probe(self, target: CheckTarget) -> CheckResult:
-        route = self.context.get_route()
+    async def probe(self, subject: CheckSubject) -> CheckResult:
+        route = self.context.get_shared(RouterContext).get_route()
         if route != self._route:
             self._route = route
             self._reset()
@@ -99,7 +106,9 @@ class RouterCompletionCheck(Check):
         if self._request is None:
             if self.get_time() < self._due_at:
                 return False
-            self._request = asyncio.create_task(self._send_request())
+            prompt = completion.create_short_prompt(**MIN_ONE_TOKEN)
+            sending = completion.probe_server(self.context.http, self._router, prompt, by_router=True)
+            self._request = asyncio.create_task(sending)
             self._sent_at = self._sampled_at = self.get_time()
             self._silent_s = 0.0
         await asyncio.wait([self._request], timeout=ANSWER_WAIT_S)
@@ -112,14 +121,6 @@ class RouterCompletionCheck(Check):
         if result is not None:
             self._save_result(result, route)
         return result is not None
-
-    async def _send_request(self) -> CheckResult:
-        prompt = completion.create_short_prompt(**MIN_ONE_TOKEN)
-        try:
-            result = await completion.request_token(self.context.http, self._router, prompt, by_router=True)
-        except aiohttp.ClientError as e:
-            return classify_request_error(e, f"completion: {describe_request_error(e)}")
-        return replace(result, waited_s=self.get_time() - self._sent_at)
 
     async def _evaluate_answer(self, result: CheckResult, route: ServiceRoute) -> CheckResult | None:
         """A router or a rank with a full queue answers with an error. None while that is not decided."""
@@ -193,7 +194,7 @@ class RouterCompletionCheck(Check):
     async def _find_busy_rank(self, route: ServiceRoute) -> ModelServer | None:
         """The first one that has a request, or may have one. Those that give the answers come first."""
         for group in dict.fromkeys((*route.answering, *route.groups)):
-            for server in self.context.list_servers(group):
+            for server in self._ranks.list_servers(group):
                 if await count_unfinished_requests(self.context.http, server.url, READ_TIMEOUT_S) != 0:
                     return server
         return None
@@ -203,18 +204,14 @@ class RouterCompletionCheck(Check):
         if server is None:
             return False
         try:
-            before = await self._read_engines(server)
+            [before] = await read_engines(self.context.http, server.url, (), READ_TIMEOUT_S)
             await asyncio.sleep(WORK_WINDOW_S)
-            after = await self._read_engines(server)
+            [after] = await read_engines(self.context.http, server.url, (), READ_TIMEOUT_S)
         except READ_ERRORS:
             return False
         has_queue = all(reading.waiting > reading.deferred for reading in (before, after))
         generates = after.tokens - before.tokens > after.successes - before.successes
         return generates or (has_queue and after.has_computed_since(before))
-
-    async def _read_engines(self, server: ModelServer) -> EngineReading:
-        page = await run_with_timeout(read_metrics(self.context.http, server.url), READ_TIMEOUT_S)
-        return parse_engine_metrics(page)
 
     async def _test_ranks(self, route: ServiceRoute) -> CheckResult:
         """Send a request past the router to one rank of each group that answers. Decode gets it through prefill."""
@@ -233,12 +230,11 @@ class RouterCompletionCheck(Check):
         return unknown(f"without the router, {found}")
 
     async def _test_group(self, group: str) -> CheckResult:
-        servers = self.context.list_servers(group)
-        prefill = self.context.list_prefill_servers(group)
+        servers = self._ranks.list_servers(group)
+        prefill = self._ranks.list_prefill_servers(group)
         if not servers:
             return unknown("not tested: no rank is ready")
-        # A key from a script of `env_from` is known only on the rank's node, and is probably the same on all.
-        server = replace(servers[0], key=servers[0].key or self._router.key)
+        server = servers[0].with_default_key(self._router)
         request = handshake.send_test_request(self.context.http, server, prefill, DIRECT_TIMEOUT_S)
         try:
             return await run_with_timeout(request, PROBE_TIMEOUT_S - DIRECT_TIMEOUT_S)

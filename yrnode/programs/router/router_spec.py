@@ -115,7 +115,7 @@ def _build_checks(host: Host, router: Router, url: str) -> tuple[CheckSpec, ...]
         is_signal=True,
         depends_on=("health",),
         off_reason=find_prompt_hazard(host.cluster) or None,
-        params=get_completion_target(host, url),
+        params=get_completion_params(host, url),
     )
     return build_process_check(confirmed_by=("health",)), health, completion
 
@@ -190,7 +190,7 @@ def create_client(cluster: Cluster, http: aiohttp.ClientSession) -> RouterClient
     return VllmRouter(http, url, models)
 
 
-def get_completion_target(host: Host, url: str) -> dict[str, Any]:
+def get_completion_params(host: Host, url: str) -> dict[str, Any]:
     """The parameters of a completion through the router, as the ranks behind it expect them."""
     cluster = host.cluster
     router = host.cluster.router

@@ -7,7 +7,7 @@ import asyncio
 import logging
 from collections import defaultdict
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from pydantic import BaseModel, ValidationError
 
@@ -15,10 +15,6 @@ from yrnode.policy.ranks.calibration import Calibration
 from yrnode.policy.ranks.speed import SpeedHistory
 from yrnode.process import json_file
 from yrnode.threads import Lane
-
-if TYPE_CHECKING:
-    from yrnode.checks.check_context import CheckTarget
-    from yrnode.programs.vllm.checks.answer_requests import ProbingCheck
 
 log = logging.getLogger("yrnode.checks")
 
@@ -53,8 +49,6 @@ class AnswerRecords:
         """By model: when a rank of this node may continue the calibration."""
         self.slots: defaultdict[str, asyncio.Semaphore] = defaultdict(lambda: asyncio.Semaphore(PARALLEL_PROBES))
         """By group: limits the probes of all its ranks on this node."""
-        self.senders: defaultdict[str, dict[ProbingCheck, CheckTarget]] = defaultdict(dict)
-        """By group: the running check `answers` of each engine."""
         self.speeds: dict[str, tuple[str, SpeedHistory]] = {}
         """By engine: its command, and how fast it was with that."""
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import math
 import secrets
 from collections.abc import Sequence
 from contextlib import nullcontext
@@ -12,13 +11,12 @@ from typing import Any
 
 import aiohttp
 
-from yrnode.checks.check_context import CheckTarget
-from yrnode.model.check_result import CheckResult, unknown
+from yrnode.checks.check_context import CheckSubject
 from yrnode.policy.ranks.calibration import Outcome
 from yrnode.programs.vllm.checks.answer_probes import AnswerProbe, is_paraphrase_closer
+from yrnode.programs.vllm.checks.rank_check import PromptCheck
 from yrnode.programs.vllm.client import handshake
 from yrnode.programs.vllm.client.completion import (
-    CompletionCheck,
     ModelServer,
     Prompt,
     request_completion,
@@ -45,54 +43,44 @@ class Answer:
     is_late: bool = False
 
 
-class ProbingCheck(CompletionCheck):
-    """params: those of `CompletionCheck`, `group`, `idle_s` (period), `answer_s` (timeout), `is_prefill`."""
+class ProbingCheck(PromptCheck):
+    """params: those of `PromptCheck`, `is_prefill`."""
 
-    _last = unknown("no request sent yet")
-    _sent_at = -math.inf
-
-    def is_due(self, period_s: float) -> bool:
-        return self.get_time() - self._sent_at >= period_s
-
-    def save_result(self, result: CheckResult) -> CheckResult:
-        self._last, self._sent_at = result, self.get_time()
-        return result
-
-    def may_send(self, target: CheckTarget) -> bool:
+    def may_send(self, subject: CheckSubject) -> bool:
         """Not while the group is incomplete: after the death of one vLLM rank, the next request kills the others."""
         name = self.params["group"]
-        is_ready = self.context.is_group_ready(name) and not self.context.describe_other_unready_nodes(name)
-        return is_ready and self.get_activity(target).may_be_probed
+        is_ready = self.shared.is_group_ready(name) and not self.shared.describe_other_unready_nodes(name)
+        return is_ready and self.get_activity(subject).may_be_probed
 
     async def send_probe(
-        self, target: CheckTarget, probe: AnswerProbe, other: ModelServer | None = None, **fields: Any
+        self, subject: CheckSubject, probe: AnswerProbe, other: ModelServer | None = None, **fields: Any
     ) -> Answer:
         """`other`: gets the probe instead of this rank. `fields`: more keys of the request."""
-        server = replace(other, key=other.key or self.server.key) if other else self.server
+        server = other.with_default_key(self.server) if other else self.server
         # A prefill rank may be unable to generate a second token.
         probe = replace(probe, max_tokens=1) if self.params["is_prefill"] else probe
         prompt = Prompt(probe.prompt, {**_SAMPLING, **(_NO_THINKING if probe.is_chat else {}), **fields})
-        async with self.context.answer_records.slots[self.params["group"]]:
-            if not self.may_send(target):
+        async with self.shared.answer_records.slots[self.params["group"]]:
+            if not self.may_send(subject):
                 return Answer(Outcome.UNANSWERED)
             try:
                 prompt = await self._prefill_prompt(prompt, probe.is_chat) if server.is_decode else prompt
             except handshake.NotTested:
                 return Answer(Outcome.UNANSWERED)
-            activity = self.get_activity(target)
+            activity = self.get_activity(subject)
             with nullcontext() if other else activity.count_test(probe.max_tokens):
                 answer = await self._request_answer(server, prompt, probe)
         if other is None and answer.outcome in (Outcome.RIGHT, Outcome.WRONG):
             activity.record_answer(self.get_time())
         return answer
 
-    async def send_sentences(self, target: CheckTarget, sentences: Sequence[str]) -> Answer:
+    async def send_sentences(self, subject: CheckSubject, sentences: Sequence[str]) -> Answer:
         """The probe of a model for embeddings. `sentences`: of `select_sentences`."""
         bodies = []
-        async with self.context.answer_records.slots[self.params["group"]]:
+        async with self.shared.answer_records.slots[self.params["group"]]:
             for sentence in sentences:
                 try:
-                    with self.get_activity(target).count_test():
+                    with self.get_activity(subject).count_test():
                         request = request_embedding(self.context.http, self.server, sentence)
                         status, body = await run_with_timeout(request, self.params["answer_s"])
                 except (aiohttp.ClientError, asyncio.TimeoutError):
@@ -109,11 +97,10 @@ class ProbingCheck(CompletionCheck):
 
     async def _prefill_prompt(self, prompt: Prompt, is_chat: bool) -> Prompt:
         """Each probe has a prefill rank by chance, so that one damaged rank of several does not break a kind."""
-        servers = self.context.list_prefill_servers(self.params["group"])
+        servers = self.shared.list_prefill_servers(self.params["group"])
         if not servers:
             raise handshake.NotTested("no prefill rank is ready")
-        server = secrets.choice(servers)
-        server = replace(server, key=server.key or self.server.key)
+        server = secrets.choice(servers).with_default_key(self.server)
         return await handshake.prefill_prompt(
             self.context.http, server, self.params["answer_s"], prompt, chat=is_chat
         )

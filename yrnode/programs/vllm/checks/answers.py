@@ -11,7 +11,7 @@ import contextlib
 from collections.abc import Mapping, Sequence
 from random import Random
 
-from yrnode.checks.check_context import CheckContext, CheckTarget
+from yrnode.checks.check_context import CheckContext, CheckSubject
 from yrnode.model.check_result import CheckResult, fail, ok, unknown
 from yrnode.model.spec import CheckSpec
 from yrnode.policy.ranks import calibration
@@ -36,6 +36,10 @@ STORE_DELAY_S = 1.0
 """A rank writes to the external cache in the background."""
 
 
+class _Senders(dict[str, dict[ProbingCheck, CheckSubject]]):
+    """By group: the running check of each engine on this node."""
+
+
 class AnswersCheck(ProbingCheck):
     """params: those of `ProbingCheck`, `weights` (under which the calibration is saved), `block_size`, `nodes` (how
     many calibrate the group), `shares_cache`.
@@ -45,7 +49,8 @@ class AnswersCheck(ProbingCheck):
 
     def __init__(self, spec: CheckSpec, context: CheckContext) -> None:
         super().__init__(spec, context)
-        self._records = context.answer_records
+        self._records = self.shared.answer_records
+        self._senders = context.get_shared(_Senders).setdefault(self.params["group"], {})
         self._model = self.params["weights"]
         self._random = Random()  # noqa: S311  protects no secret
         self._kinds = [kind for kind in PROBES if kind != CHAT or not self.params["is_prefill"]]
@@ -58,17 +63,19 @@ class AnswersCheck(ProbingCheck):
         self._is_answering = True
 
     async def close(self) -> None:
-        self._records.senders[self.params["group"]].pop(self, None)
+        self._senders.pop(self, None)
 
-    async def probe(self, target: CheckTarget) -> CheckResult:
-        self._records.senders[self.params["group"]][self] = target
-        if self.may_send(target) and (kinds := self._select_kinds()):
+    async def probe(self, subject: CheckSubject) -> CheckResult:
+        self._senders[self] = subject
+        if self.may_send(subject) and (kinds := self._select_kinds()):
             with contextlib.suppress(asyncio.TimeoutError):
-                await run_with_timeout(self._test_kinds(target, kinds), STEP_TIMEOUT_FACTOR * self.params["answer_s"])
+                await run_with_timeout(
+                    self._test_kinds(subject, kinds), STEP_TIMEOUT_FACTOR * self.params["answer_s"]
+                )
             is_done = self._is_answering or self._broken
             self._first_rounds_left = 0 if is_done else max(0, self._first_rounds_left - 1)
             self.save_result(unknown("a probe got no answer") if self._first_rounds_left else self._build_result())
-            if not self.context.is_on_trial(self.params["group"]):
+            if not self.shared.is_on_trial(self.params["group"]):
                 self._records.save_good(self.params["group"], model=self._model)
         return self._last
 
@@ -79,7 +86,7 @@ class AnswersCheck(ProbingCheck):
         """Until a new revision is the good one, it must also pass the kinds of the previous model."""
         group = self.params["group"]
         get = self._records.get_calibration
-        good = self._records.get_good(group).model if self.context.is_on_trial(group) else self._model
+        good = self._records.get_good(group).model if self.shared.is_on_trial(group) else self._model
         return {kind: max(get(self._model, kind).weight, get(good, kind).weight) for kind in self._kinds}
 
     def _list_calibrated(self) -> list[str]:
@@ -109,27 +116,27 @@ class AnswersCheck(ProbingCheck):
         self._records.save_calibrations(self._model, failed)
         return self._kinds
 
-    async def _test_kinds(self, target: CheckTarget, kinds: Sequence[str]) -> None:
-        outcomes = dict(zip(kinds, await self._send_probes(target, kinds), strict=True))
+    async def _test_kinds(self, subject: CheckSubject, kinds: Sequence[str]) -> None:
+        outcomes = dict(zip(kinds, await self._send_probes(subject, kinds), strict=True))
         is_rejected = self._first_rounds_left and set(outcomes.values()) == {Outcome.UNFIT}
         if is_rejected and MEANING not in kinds and not self.server.is_decode:
             self._kinds = [MEANING]
-            return await self._test_kinds(target, self._begin_instance())
+            return await self._test_kinds(subject, self._begin_instance())
         self._is_answering = Outcome.UNANSWERED not in outcomes.values()
         weights = {kind: weight for kind, weight in self._get_weights().items() if weight or kind in self._broken}
         if any(outcomes.get(kind) is (Outcome.RIGHT if kind in self._broken else Outcome.WRONG) for kind in weights):
-            await self._confirm_kinds(target, weights)
+            await self._confirm_kinds(subject, weights)
         if not self._broken:
             self._continue_calibration(outcomes)
 
-    async def _confirm_kinds(self, target: CheckTarget, weights: Mapping[str, int]) -> None:
+    async def _confirm_kinds(self, subject: CheckSubject, weights: Mapping[str, int]) -> None:
         """Send two probes of each kind, and the others only where they can change its state."""
         outcomes: dict[str, list[Outcome]] = {kind: [] for kind in weights}
         first = calibration.ALLOWED_MISSES + 1
         for count in (first, calibration.CONFIRMATION_PROBES - first):
             unsettled = [kind for kind in weights if not calibration.is_settled(outcomes[kind], kind in self._broken)]
             batch = [kind for kind in unsettled for _ in range(count)]
-            for kind, outcome in zip(batch, await self._send_probes(target, batch), strict=True):
+            for kind, outcome in zip(batch, await self._send_probes(subject, batch), strict=True):
                 outcomes[kind].append(outcome)
         self._broken = calibration.find_broken_kinds(outcomes, weights, self._broken)
 
@@ -144,29 +151,29 @@ class AnswersCheck(ProbingCheck):
             pause_s = 0.0 if is_early else min(ROUND_PAUSE_S, self.params["idle_s"]) * self.params["nodes"]
             self._records.next_round_at[self._model] = self.get_time() + pause_s
 
-    async def _send_probes(self, target: CheckTarget, kinds: Sequence[str]) -> list[Outcome]:
-        answers = await asyncio.gather(*(self.send_kind(target, kind) for kind in kinds))
+    async def _send_probes(self, subject: CheckSubject, kinds: Sequence[str]) -> list[Outcome]:
+        answers = await asyncio.gather(*(self.send_kind(subject, kind) for kind in kinds))
         self._wrong_texts |= {k: a.text for k, a in zip(kinds, answers, strict=True) if a.outcome is Outcome.WRONG}
         return [answer.outcome for answer in answers]
 
-    async def send_kind(self, target: CheckTarget, kind: str) -> Answer:
+    async def send_kind(self, subject: CheckSubject, kind: str) -> Answer:
         """Send a new probe. One for the cache is wrong only if the same prompt was answered rightly before."""
         if kind in PROBES:
-            return await self.send_probe(target, PROBES[kind](self._random))
+            return await self.send_probe(subject, PROBES[kind](self._random))
         if kind == MEANING:
-            return await self.send_sentences(target, select_sentences(self._random))
-        senders = self._records.senders[self.params["group"]] if kind == SHARED_CACHE else {}
+            return await self.send_sentences(subject, select_sentences(self._random))
+        senders = self._senders if kind == SHARED_CACHE else {}
         others = [(check, its) for check, its in senders.items() if check is not self]
         # Prompts that wait for a lost cache keep their blocks.
-        if self.get_activity(target).lost_retrievals or (kind == SHARED_CACHE and not others):
+        if self.get_activity(subject).lost_retrievals or (kind == SHARED_CACHE and not others):
             return Answer(Outcome.UNANSWERED)
         probe = create_recall_probe(self._random, self.params["block_size"])
-        sender, first_target = self._random.choice(others) if others else (self, target)
-        first = await sender.send_probe(first_target, probe)
+        sender, first_subject = self._random.choice(others) if others else (self, subject)
+        first = await sender.send_probe(first_subject, probe)
         if first.outcome is not Outcome.RIGHT:
             return Answer(Outcome.UNFIT) if first.outcome is Outcome.WRONG else first
         await asyncio.sleep(min(STORE_DELAY_S, self.params["idle_s"]) if others else 0)
-        return await self.send_probe(target, probe)
+        return await self.send_probe(subject, probe)
 
     def _build_result(self) -> CheckResult:
         if self._broken:

@@ -10,13 +10,12 @@ from typing import Any
 from yrnode.checks.check_context import CheckContext
 from yrnode.policy.ranks.stall_limit import FULL_CACHE
 from yrnode.programs.vllm.checks.engine_activity import EngineActivity
+from yrnode.programs.vllm.checks.rank_check import RankContext
 from yrnode.programs.vllm.client.engine_metrics import (
     READ_ERRORS,
     EngineReading,
-    parse_metrics_by_engine,
-    read_metrics,
+    read_engines,
 )
-from yrnode.timing import run_with_timeout
 
 SERVERS_AT_ONCE = 16
 READ_TIMEOUT_S = 2.0
@@ -44,7 +43,7 @@ class FullRanks:
         """Whether a full rank has computed since the previous call. Until one is known, the servers take turns."""
         urls = list(self._full)[:1]
         if not urls:
-            servers = self._context.list_group_urls(self._params["group"])
+            servers = self._context.get_shared(RankContext).list_group_urls(self._params["group"])
             self._turn = self._turn if self._turn < len(servers) else 0
             urls = list(servers[self._turn : self._turn + SERVERS_AT_ONCE])
             self._turn += SERVERS_AT_ONCE
@@ -57,7 +56,6 @@ class FullRanks:
 
     async def _read(self, url: str) -> list[EngineReading]:
         try:
-            page = await run_with_timeout(read_metrics(self._context.http, url), READ_TIMEOUT_S)
-            return parse_metrics_by_engine(page, self._params.get("ranks", ()))
+            return await read_engines(self._context.http, url, self._params.get("ranks", ()), READ_TIMEOUT_S)
         except READ_ERRORS:
             return []

@@ -13,7 +13,7 @@ import time
 from collections.abc import Collection
 from dataclasses import replace
 
-from yrnode.checks.check_context import CheckContext, CheckTarget
+from yrnode.checks.check_context import CheckContext, CheckSubject
 from yrnode.model.check_result import CheckResult, CheckStatus, fail, ok, unknown
 from yrnode.model.spec import CheckSpec
 from yrnode.programs.vllm.checks.engine_activity import EngineActivity
@@ -31,7 +31,7 @@ MAX_TIMEOUT_FACTOR = 8
 
 
 class CacheRetrievalCheck(PeriodicCompletionCheck):
-    """params: those of `CompletionCheck`, `group`, `idle_s` (period), `answer_s` (timeout), `words` (prompt length).
+    """params: those of `PromptCheck`, `words` (prompt length).
 
     measurements: `lost`, the number of consecutive long prompts without an answer while short ones were answered.
     A prompt that the cache no longer holds is not a failure.
@@ -45,44 +45,44 @@ class CacheRetrievalCheck(PeriodicCompletionCheck):
         super().__init__(spec, context)
         self._words: int = self.params.get("words", LONG_PROMPT_WORDS)
 
-    async def probe(self, target: CheckTarget) -> CheckResult:
+    async def probe(self, subject: CheckSubject) -> CheckResult:
         if self.server.generates:
-            result = await super().probe(target)
+            result = await super().probe(subject)
             # Only the first answer shows the kind of the server.
             if self.server.generates:
                 return result
         return ok("not tested: this server generates no text")
 
-    async def probe_starting(self, target: CheckTarget, activity: EngineActivity) -> CheckResult:
-        result = await self._store_prompt(target, activity, FIRST_PROMPT_TIMEOUT_S)
-        return await self._retrieve_prompt(target, activity) if result.status is CheckStatus.OK else result
+    async def probe_starting(self, subject: CheckSubject, activity: EngineActivity) -> CheckResult:
+        result = await self._store_prompt(subject, activity, FIRST_PROMPT_TIMEOUT_S)
+        return await self._retrieve_prompt(subject, activity) if result.status is CheckStatus.OK else result
 
-    async def probe_running(self, target: CheckTarget, activity: EngineActivity) -> CheckResult:
+    async def probe_running(self, subject: CheckSubject, activity: EngineActivity) -> CheckResult:
         elapsed_s = self.get_time() - self._sent_at
         group = self.params["group"]
-        lock = self.context.activities.canary_locks[group]
+        lock = self.shared.activities.canary_locks[group]
         period_s = self.params["idle_s"] * min(MAX_PERIOD_FACTOR, 2 ** max(0, activity.lost_retrievals - 1))
         # The canary check detects engines that do not answer short prompts either.
         if elapsed_s < period_s or not activity.may_be_probed or lock.locked():
             return self.repeat_result(f", {elapsed_s:.0f} s ago")
         if activity.lost_retrievals:
             # A newly stored prompt would not test the link. Without the lock, because this may take long.
-            return await self._retrieve_prompt(target, activity)
-        if unready := self.context.describe_other_unready_nodes(group):
+            return await self._retrieve_prompt(subject, activity)
+        if unready := self.shared.describe_other_unready_nodes(group):
             return self.repeat_result(f"; next prompt postponed: {unready}")
         async with lock:
             if self._retrieves_next and self._find_new_prompt() is not None:
-                return await self._retrieve_prompt(target, activity)
-            return await self._store_prompt(target, activity, self.params["answer_s"])
+                return await self._retrieve_prompt(subject, activity)
+            return await self._store_prompt(subject, activity, self.params["answer_s"])
 
     def _get_prompts(self) -> dict[str, str]:
-        return self.context.activities.cached_prompts[self.params["group"]]
+        return self.shared.activities.cached_prompts[self.params["group"]]
 
     def _find_new_prompt(self) -> str | None:
         """The newest prompt that this instance has not received: of another rank, or of its own previous instance."""
         return next((p for p in reversed(self._get_prompts().values()) if p not in self._sent_prompts), None)
 
-    async def _store_prompt(self, target: CheckTarget, activity: EngineActivity, timeout_s: float) -> CheckResult:
+    async def _store_prompt(self, subject: CheckSubject, activity: EngineActivity, timeout_s: float) -> CheckResult:
         for prompt in create_long_prompts(self._words):
             result = await self._send(activity, prompt, max(timeout_s, self.params["answer_s"]))
             if not result.measurements.get("refused"):
@@ -91,12 +91,12 @@ class CacheRetrievalCheck(PeriodicCompletionCheck):
         self._retrieves_next = True
         if result.status is CheckStatus.OK:
             prompts = self._get_prompts()
-            prompts.pop(target.activity_key, None)
-            prompts[target.activity_key] = prompt
+            prompts.pop(self.get_engine_name(subject), None)
+            prompts[self.get_engine_name(subject)] = prompt
         return result
 
-    async def _retrieve_prompt(self, target: CheckTarget, activity: EngineActivity) -> CheckResult:
-        prompt = self._find_new_prompt() or self._get_prompts()[target.activity_key]
+    async def _retrieve_prompt(self, subject: CheckSubject, activity: EngineActivity) -> CheckResult:
+        prompt = self._find_new_prompt() or self._get_prompts()[self.get_engine_name(subject)]
         self._retrieves_next = False
         factor = min(MAX_TIMEOUT_FACTOR, 2**activity.lost_retrievals)
         return await self._send(activity, prompt, self.params["answer_s"] * factor)
@@ -143,6 +143,5 @@ class CacheRetrievalCheck(PeriodicCompletionCheck):
 
     async def _read_hits(self) -> int | None:
         """The engine's count of tokens found in the external cache, None if it does not count them."""
-        ranks = (self.params["rank"],) if "rank" in self.params else ()
-        counts = await read_cache_counts(self.context.http, self.params["url"], ranks)
+        counts = await read_cache_counts(self.context.http, self.server.url, self.server.ranks)
         return int(counts.external_hits) if counts and counts.external_queries else None

@@ -13,13 +13,16 @@ from collections import deque
 from dataclasses import replace
 from pathlib import Path
 
-from yrnode.checks.check_context import CheckContext, CheckTarget
+from yrnode.checks.check_context import CheckContext, CheckSubject
 from yrnode.model.check_result import CheckResult, CheckStatus, Measurements, fail, ok, unknown
 from yrnode.model.spec import CheckSpec
 from yrnode.programs.vllm.checks.engine_activity import EngineActivity
 from yrnode.programs.vllm.checks.periodic_completion import PeriodicCompletionCheck
 from yrnode.programs.vllm.client.completion import Prompt, create_short_prompt
-from yrnode.programs.vllm.client.engine_metrics import READ_ERRORS, parse_metrics_by_engine, read_metrics
+from yrnode.programs.vllm.client.engine_metrics import (
+    READ_ERRORS,
+    read_engines,
+)
 from yrnode.programs.vllm.logs.stack_dumps import describe_dumps
 from yrnode.timing import run_with_timeout
 
@@ -41,8 +44,7 @@ LATE_ANSWER_S = 720.0
 
 
 class CanaryCheck(PeriodicCompletionCheck):
-    """params: those of `CompletionCheck`, `group`, `idle_s` (interval for idle ranks), `answer_s` (timeout),
-    `stack_dir` (may be empty).
+    """params: those of `PromptCheck`, `stack_dir` (may be empty).
 
     measurements: `missed`, the number of consecutive timeouts. `refused`: the server rejects canaries. `errors_s`
     and `clients_succeed`: once the errors in a row have reached the threshold of the check.
@@ -57,9 +59,9 @@ class CanaryCheck(PeriodicCompletionCheck):
         self._late: deque[asyncio.Task[CheckResult]] = deque()
         self._errors_at: list[float] = []
 
-    async def probe(self, target: CheckTarget) -> CheckResult:
-        result = await super().probe(target)
-        activity = self.get_activity(target)
+    async def probe(self, subject: CheckSubject) -> CheckResult:
+        result = await super().probe(subject)
+        activity = self.get_activity(subject)
         activity.canary_fails = result.status is CheckStatus.FAIL
         if not activity.canary_fails or len(self._errors_at) < self.spec.failure_threshold:
             return result
@@ -79,46 +81,47 @@ class CanaryCheck(PeriodicCompletionCheck):
         """Whether the success of a client outweighs the last failure. The server counts an invalid body as one."""
         return not (self._was_answered and "invalid_body" in self._last.measurements)
 
-    async def probe_starting(self, target: CheckTarget, activity: EngineActivity) -> CheckResult:
+    async def probe_starting(self, subject: CheckSubject, activity: EngineActivity) -> CheckResult:
         if not self.params.get("idle", True):
             # A headless server has no check of its progress, which would show that its engines work for clients.
+            server = self.server
             with contextlib.suppress(*READ_ERRORS):
-                page = await run_with_timeout(read_metrics(self.context.http, self.server.url), READ_HEAD_TIMEOUT_S)
-                activity.record_reading(parse_metrics_by_engine(page, [self.params["rank"]])[0], self.get_time())
-        return await self._test_engine(target, activity)
+                [reading] = await read_engines(self.context.http, server.url, server.ranks, READ_HEAD_TIMEOUT_S)
+                activity.record_reading(reading, self.get_time())
+        return await self._test_engine(subject, activity)
 
-    async def probe_running(self, target: CheckTarget, activity: EngineActivity) -> CheckResult:
+    async def probe_running(self, subject: CheckSubject, activity: EngineActivity) -> CheckResult:
         now = self.get_time()
         suspicious_s = activity.stall_threshold_s / 2
         elapsed_s = now - self._sent_at
         if activity.process_stopped or activity.missed_canaries == 1:
-            return await self._test_engine(target, activity)
+            return await self._test_engine(subject, activity)
         if self._last.status is CheckStatus.FAIL:
             is_missed = "missed" in self._last.measurements
             has_success = self._is_refutable and activity.client_success_at > self._sent_at
             if has_success or (is_missed and not activity.missed_canaries):
                 return self.save_result(ok("no canary needed: other requests are answered"))
             is_due = elapsed_s >= self.params["answer_s"] * (1 if is_missed else RETRY_FACTOR)
-            return await self._test_engine(target, activity) if is_due else self._last
+            return await self._test_engine(subject, activity) if is_due else self._last
         if elapsed_s >= suspicious_s and (activity.client_errors or activity.get_stalled_s(now) >= suspicious_s):
-            return await self._test_engine(target, activity)
+            return await self._test_engine(subject, activity)
         if elapsed_s >= self.params["idle_s"]:
             has_queue = activity.reading is not None and activity.reading.waiting > 0
             if now - activity.worked_for_clients_at < suspicious_s and (has_queue or elapsed_s < BUSY_PERIOD_S):
                 return ok(f"no canary needed: {activity.client_requests} in flight, making progress")
             group = self.params["group"]
-            if unready := self.context.describe_other_unready_nodes(group):
+            if unready := self.shared.describe_other_unready_nodes(group):
                 return self.repeat_result(f"; next canary postponed: {unready}")
-            lock = self.context.activities.canary_locks[group]
+            lock = self.shared.activities.canary_locks[group]
             if not lock.locked():
                 async with lock:
-                    return await self._test_engine(target, activity)
+                    return await self._test_engine(subject, activity)
         return self.repeat_result(f", {elapsed_s:.0f} s ago")
 
-    async def _test_engine(self, target: CheckTarget, activity: EngineActivity) -> CheckResult:
-        return self.save_result(await self._send_prompt(target, activity, create_short_prompt()))
+    async def _test_engine(self, subject: CheckSubject, activity: EngineActivity) -> CheckResult:
+        return self.save_result(await self._send_prompt(subject, activity, create_short_prompt()))
 
-    async def _send_prompt(self, target: CheckTarget, activity: EngineActivity, prompt: Prompt) -> CheckResult:
+    async def _send_prompt(self, subject: CheckSubject, activity: EngineActivity, prompt: Prompt) -> CheckResult:
         timeout_s: float = self.params["answer_s"]
         if activity.process_stopped:
             timeout_s *= STOPPED_TIMEOUT_FACTOR
@@ -142,7 +145,7 @@ class CanaryCheck(PeriodicCompletionCheck):
             return unknown(detail, passes_gate=True)
         activity.missed_canaries += 1
         result = fail(f"canary: no token within {timeout_s:g} s", missed=activity.missed_canaries)
-        stacks = await self._describe_stacks(target)
+        stacks = await self._describe_stacks(subject)
         return replace(result, detail=f"{result.detail}; {stacks}") if stacks else result
 
     async def _await_answer(self, activity: EngineActivity, prompt: Prompt, timeout_s: float) -> CheckResult | None:
@@ -166,14 +169,14 @@ class CanaryCheck(PeriodicCompletionCheck):
         for request in self._late:
             request.cancel()
 
-    async def _describe_stacks(self, target: CheckTarget) -> str:
+    async def _describe_stacks(self, subject: CheckSubject) -> str:
         """Where the engine is, by its stack dumps. A mount that does not answer blocks one thread at most."""
         directory = self.params.get("stack_dir")
         if not directory or (self._reading_dumps is not None and not self._reading_dumps.done()):
             return ""
-        pids = {process.pid for process in self.get_activity(replace(target, engine=None)).engine_processes}
+        pids = {process.pid for process in self.get_engine_activity(subject, None).engine_processes}
         # The stall began before the canary. Older dumps are of stalls that have ended.
-        since = self._unanswered_since - self.get_activity(target).stall_threshold_s
+        since = self._unanswered_since - self.get_activity(subject).stall_threshold_s
         self._reading_dumps = asyncio.create_task(asyncio.to_thread(describe_dumps, Path(directory), pids, since))
         done, _ = await asyncio.wait([self._reading_dumps], timeout=READ_DUMPS_TIMEOUT_S)
         return self._reading_dumps.result() if done else ""

@@ -10,11 +10,11 @@ import hashlib
 
 import aiohttp
 
-from yrnode.checks.check_context import CheckTarget
-from yrnode.checks.http import SKIP_TLS_VERIFICATION
+from yrnode.checks.check_context import CheckSubject
+from yrnode.checks.http import send_request
 from yrnode.model.check_result import CheckResult, fail, ok, unknown
-from yrnode.programs.vllm.checks.answer_requests import ProbingCheck
-from yrnode.store.http_responses import parse_json, read_at_most
+from yrnode.programs.vllm.checks.rank_check import PromptCheck
+from yrnode.store.http_responses import parse_json
 from yrnode.timing import run_with_timeout
 
 _CHAT = (
@@ -24,17 +24,17 @@ _CHAT = (
 )
 
 
-class ChatTemplateCheck(ProbingCheck):
-    """params: those of `ProbingCheck`."""
+class ChatTemplateCheck(PromptCheck):
+    """params: those of `PromptCheck`."""
 
-    async def probe(self, target: CheckTarget) -> CheckResult:
+    async def probe(self, subject: CheckSubject) -> CheckResult:
         is_due = self.is_due(self.params["idle_s"])
         return self.save_result(await self._compare_tokens()) if is_due else self._last
 
     async def _compare_tokens(self) -> CheckResult:
         group = self.params["group"]
-        records = self.context.answer_records
-        was_on_trial = self.context.is_on_trial(group)
+        records = self.shared.answer_records
+        was_on_trial = self.shared.is_on_trial(group)
         try:
             tokens = await run_with_timeout(self._tokenize_chat(), self.params["answer_s"])
         except (aiohttp.ClientError, asyncio.TimeoutError):
@@ -52,10 +52,7 @@ class ChatTemplateCheck(ProbingCheck):
         server = self.server
         url = f"{server.url}/tokenize?probe=yrnode"
         request = {"model": server.model, "messages": _CHAT}
-        async with self.context.http.post(
-            url, json=request, headers=server.headers, ssl=SKIP_TLS_VERIFICATION
-        ) as reply:
-            body = await read_at_most(reply)
+        _, body = await send_request(self.context.http, "POST", url, json=request, headers=server.headers)
         try:
             return list(parse_json(body)["tokens"])
         except (ValueError, LookupError, TypeError):

@@ -5,7 +5,7 @@ from __future__ import annotations
 import secrets
 from functools import partial
 
-from yrnode.checks.check_context import CheckContext, CheckTarget
+from yrnode.checks.check_context import CheckContext, CheckSubject
 from yrnode.model.check_result import CheckResult, CheckStatus, fail
 from yrnode.model.spec import CheckSpec
 from yrnode.programs.vllm.checks.canary import CanaryCheck
@@ -26,21 +26,21 @@ class DecodeCanaryCheck(CanaryCheck):
         self._retry_at = 0.0
         self._retry_delay_s = 0.0
 
-    async def _test_engine(self, target: CheckTarget, activity: EngineActivity) -> CheckResult:
+    async def _test_engine(self, subject: CheckSubject, activity: EngineActivity) -> CheckResult:
         if self.get_time() < self._retry_at:
             return self._last
         try:
-            result = await self._send_handshake(target, activity)
+            result = await self._send_handshake(subject, activity)
         except NotTested as e:
             result = self._evaluate_untested(e, activity)
         self._schedule_retry(result)
         return self.save_result(result)
 
-    async def _send_handshake(self, target: CheckTarget, activity: EngineActivity) -> CheckResult:
-        servers = self.context.list_prefill_servers(self.params["group"])
+    async def _send_handshake(self, subject: CheckSubject, activity: EngineActivity) -> CheckResult:
+        servers = self.shared.list_prefill_servers(self.params["group"])
         self._turn += 1
         first = self._turn % len(servers) if servers else 0
-        send = partial(self._send_prompt, target, activity)
+        send = partial(self._send_prompt, subject, activity)
         in_turn = [*servers[first:], *servers[:first]]
         return await send_through_prefill(self.context.http, self.server, in_turn, send, self.params["answer_s"])
 

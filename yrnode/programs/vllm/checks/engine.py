@@ -6,11 +6,12 @@ import math
 from collections import deque
 from dataclasses import replace
 
-from yrnode.checks.check_context import CheckContext, CheckTarget
+from yrnode.checks.check_context import CheckContext, CheckSubject
 from yrnode.checks.process import ProcessStateCheck
 from yrnode.model.check_result import CheckResult, Measurements, fail, ok, unknown
 from yrnode.model.spec import CheckSpec
 from yrnode.process import process_table
+from yrnode.programs.vllm.checks.rank_check import RankCheck
 
 STOPPED_PERIOD_LIMIT = 3
 BLOCKED_PERIOD_LIMIT = 10
@@ -23,7 +24,7 @@ BUSY_HOLD_PERIODS = 10
 API_SERVER_TITLE = "VLLM::API"
 
 
-class EngineCheck(ProcessStateCheck):
+class EngineCheck(ProcessStateCheck, RankCheck):
     """params: `alone`, whether all ranks of the group are on this node. `ranks`: as for `progress`.
 
     measurements: `no_cpu`, 1 if the engine processes together have used no CPU time for ten periods. This is not a
@@ -39,17 +40,17 @@ class EngineCheck(ProcessStateCheck):
         super().__init__(spec, context)
         self._server_ticks: deque[int] = deque(maxlen=BUSY_PERIODS + 1)
 
-    async def probe(self, target: CheckTarget) -> CheckResult:
-        activity = self.get_activity(target)
+    async def probe(self, subject: CheckSubject) -> CheckResult:
+        activity = self.get_activity(subject)
         now = self.get_time()
         known = activity.engine_processes
         engines = [p for k in known if (p := process_table.read_process(k.pid)) and p.start_ticks == k.start_ticks]
-        main = [process] if target.pid and (process := process_table.read_process(target.pid)) else []
-        if self._is_server_busy([*main, *(p for p in engines if p.comm.startswith(API_SERVER_TITLE))], target):
+        main = [process] if subject.pid and (process := process_table.read_process(subject.pid)) else []
+        if self._is_server_busy([*main, *(p for p in engines if p.comm.startswith(API_SERVER_TITLE))], subject):
             self._busy_at = now
         is_busy = now - self._busy_at < BUSY_HOLD_PERIODS * self.spec.period_s
         # Once it is ready, a stopped API server fails `process` and `health`.
-        engines += () if target.is_ready else main
+        engines += () if subject.is_ready else main
         activity.process_stopped = any(p.state == "T" for p in engines)
         blocked = [(p, s) for p in engines if (s := self.get_blocked_s(p)) >= self._get_limit_s(p)]
         if not engines:
@@ -63,12 +64,12 @@ class EngineCheck(ProcessStateCheck):
             measurements["stopped_s"] = max(stopped)
         return replace(result, measurements=measurements)
 
-    def _is_server_busy(self, servers: list[process_table.ProcessInfo], target: CheckTarget) -> bool:
+    def _is_server_busy(self, servers: list[process_table.ProcessInfo], subject: CheckSubject) -> bool:
         """One that answers nothing is busy if it uses any CPU time, because the host may have little of it."""
         self._server_ticks.append(sum(process.cpu_ticks for process in servers))
         used_s = (self._server_ticks[-1] - self._server_ticks[0]) / process_table.TICKS_PER_S
         engines = self.params.get("ranks") or (None,)
-        if self.get_activity(replace(target, engine=engines[0])).is_silent:
+        if self.get_engine_activity(subject, engines[0]).is_silent:
             return used_s > 0
         return used_s >= BUSY_SHARE * BUSY_PERIODS * self.spec.period_s
 

@@ -11,13 +11,14 @@ import os
 from collections.abc import Iterable
 from pathlib import Path
 
-from yrnode.checks.check_context import Check, CheckContext, CheckTarget
+from yrnode.checks.check_context import CheckContext, CheckSubject
 from yrnode.model.cause import MAX_DETAIL_LENGTH
 from yrnode.model.check_result import CheckResult, fail, ok, unknown
 from yrnode.model.redaction import shorten_text
 from yrnode.model.spec import CheckSpec
 from yrnode.process import process_table
 from yrnode.process.process_table import ProcessInfo
+from yrnode.programs.vllm.checks.rank_check import RankCheck
 from yrnode.programs.vllm.logs.engine_errors import find_fatal_exception, read_failure_output
 
 TITLE = "VLLM::"
@@ -25,7 +26,7 @@ WORKER_TITLE = "VLLM::Worker"
 ROLE_LENGTH = len("VLLM::Eng")
 
 
-class EngineProcessesCheck(Check):
+class EngineProcessesCheck(RankCheck):
     """params: `log_file`, in which an engine that has exited may have left its exception."""
 
     _reading_log: asyncio.Task[str] | None = None
@@ -37,39 +38,39 @@ class EngineProcessesCheck(Check):
         self._ended_in_start: set[int] = set()
         self._foreign_pids: set[int] = set()
 
-    async def probe(self, target: CheckTarget) -> CheckResult:
+    async def probe(self, subject: CheckSubject) -> CheckResult:
         if not self._is_complete:
-            await self._discover(target)
+            await self._discover(subject)
         if not self._expected:
             return unknown(f"no process of the rank has a title that begins with {TITLE}")
         current = {known: process_table.read_process(known.pid) for known in self._expected.values()}
         exited = [k for k, p in current.items() if p is None or p.start_ticks != k.start_ticks or p.has_exited]
         if exited:
-            self._ended_in_start = set() if target.is_ready else {process.pid for process in exited}
-            exception = await self._read_exception(target)
+            self._ended_in_start = set() if subject.is_ready else {process.pid for process in exited}
+            exception = await self._read_exception(subject)
             return fail(f"{exception and f'{exception}; '}exited: {_describe(exited)}")
         stopped = [p for p in current.values() if p is not None and p.state in "tT"]
         return unknown(f"stopped: {_describe(stopped)}") if stopped else ok(f"running: {_describe(current)}")
 
-    async def _read_exception(self, target: CheckTarget) -> str:
+    async def _read_exception(self, subject: CheckSubject) -> str:
         """Empty if the log's mount does not answer in time."""
         if self._reading_log is None:
             path = Path(self.params["log_file"])
-            reading = asyncio.to_thread(lambda: find_fatal_exception(read_failure_output(path, target.instance)))
+            reading = asyncio.to_thread(lambda: find_fatal_exception(read_failure_output(path, subject.instance)))
             self._reading_log = asyncio.create_task(reading)
             await asyncio.wait([self._reading_log], timeout=self.spec.timeout_s / 2)
         exception = self._reading_log.result() if self._reading_log.done() else ""
         return shorten_text(self.context.redact(exception), MAX_DETAIL_LENGTH)
 
-    async def _discover(self, target: CheckTarget) -> None:
-        session = await asyncio.to_thread(self._list_session, target.pid)
+    async def _discover(self, subject: CheckSubject) -> None:
+        session = await asyncio.to_thread(self._list_session, subject.pid)
         self._expected |= {p.pid: p for p in session.values() if _is_engine_process(p, session.get(p.ppid))}
-        if target.is_ready:
+        if subject.is_ready:
             # The rank has answered without them.
             self._expected = {pid: p for pid, p in self._expected.items() if pid not in self._ended_in_start}
             self._is_complete = True
             self._reading_log = None
-        self.get_activity(target).engine_processes = list(self._expected.values())
+        self.get_activity(subject).engine_processes = list(self._expected.values())
 
     def _list_session(self, session_id: int | None) -> dict[int, ProcessInfo]:
         """No process can join a session later, so each foreign one is read only once."""

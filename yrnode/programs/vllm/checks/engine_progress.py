@@ -7,7 +7,7 @@ import contextlib
 import math
 from dataclasses import replace
 
-from yrnode.checks.check_context import Check, CheckContext, CheckTarget
+from yrnode.checks.check_context import CheckContext, CheckSubject
 from yrnode.checks.http import describe_request_error
 from yrnode.model.check_result import CheckResult, Measurements, fail, ok, unknown
 from yrnode.model.spec import CheckSpec
@@ -15,6 +15,7 @@ from yrnode.policy.ranks import stall_limit
 from yrnode.programs.vllm.checks.balance_scheduling import FullRanks, may_wait_for_full_rank
 from yrnode.programs.vllm.checks.engine_activity import EngineActivity
 from yrnode.programs.vllm.checks.per_engine import select_worst_result
+from yrnode.programs.vllm.checks.rank_check import RankCheck
 from yrnode.programs.vllm.client import cache_counters
 from yrnode.programs.vllm.client.engine_metrics import (
     READ_ERRORS,
@@ -37,7 +38,7 @@ WAIT_SHARE = 0.8
 """Of the check's timeout. The rest is for its result."""
 
 
-class EngineProgressCheck(Check):
+class EngineProgressCheck(RankCheck):
     """params: `url`, `group`, `load` (whether the server counts its load), `stall_timeout_s`, `seats` (see
     `FullRanks`), `ranks` (only with several engines, which are then evaluated separately), `kv_source` (only for
     decode ranks: the prefill group), `router_period_s` (only behind a router). The policy decides by its
@@ -53,12 +54,12 @@ class EngineProgressCheck(Check):
         self._ranks: tuple[int, ...] = spec.params.get("ranks", ())
         self._full_ranks = FullRanks(context, spec.params)
 
-    async def probe(self, target: CheckTarget) -> CheckResult:
-        activities = [self.get_activity(replace(target, engine=rank)) for rank in self._ranks or (None,)]
+    async def probe(self, subject: CheckSubject) -> CheckResult:
+        activities = [self.get_engine_activity(subject, rank) for rank in self._ranks or (None,)]
         for activity in activities:
             activity.stall_threshold_s = stall_limit.STALL_PERIODS * self.spec.period_s
             activity.router_period_s = self.params.get("router_period_s", math.inf)
-        error = await self._await_reading(target, activities)
+        error = await self._await_reading(subject, activities)
         now = self.get_time()
         results = [self._evaluate(activity, error, now) for activity in activities]
         weights = [(activity.get_stalled_s(now), activity.get_requests_stalled_s(now)) for activity in activities]
@@ -70,11 +71,11 @@ class EngineProgressCheck(Check):
             flags["clients_succeed"] = 1
         return replace(worst, measurements={**worst.measurements, **flags})
 
-    async def _await_reading(self, target: CheckTarget, activities: list[EngineActivity]) -> str:
+    async def _await_reading(self, subject: CheckSubject, activities: list[EngineActivity]) -> str:
         """Return why there is no new reading, or an empty string."""
         began_at = self.get_time()
         if self._reading is None:
-            self._reading = asyncio.create_task(run_with_timeout(self._read(target, activities), LATE_READING_S))
+            self._reading = asyncio.create_task(run_with_timeout(self._read(subject, activities), LATE_READING_S))
         await asyncio.wait([self._reading], timeout=WAIT_SHARE * self.spec.timeout_s)
         try:
             if not self._reading.done():
@@ -89,11 +90,11 @@ class EngineProgressCheck(Check):
             return f"cannot read the server's metrics: {describe_request_error(e)}"
         return ""
 
-    async def _read(self, target: CheckTarget, activities: list[EngineActivity]) -> None:
+    async def _read(self, subject: CheckSubject, activities: list[EngineActivity]) -> None:
         http = self.context.http
         url = self.params["url"]
         load = await read_load(http, url) if self.params["load"] else None
-        is_busy = load != 0 or not target.is_ready or any(a.canary_fails or a.client_errors for a in activities)
+        is_busy = load != 0 or not subject.is_ready or any(a.canary_fails or a.client_errors for a in activities)
         is_due = is_busy or self._was_busy or self.get_time() - self._metrics_read_at >= IDLE_READING_PERIOD_S
         page = await read_metrics(http, url) if is_due else b""
         self._was_busy, now = is_busy, self.get_time()
@@ -109,7 +110,7 @@ class EngineProgressCheck(Check):
             activity.overtaken.add_reading(max(0, waiting), reading.answered_wait_s, now)
         if is_due:
             self._metrics_read_at = now
-            self._record_cache_counters(target, page, now)
+            self._record_cache_counters(subject, page, now)
         starved = [activity for activity in activities if may_wait_for_full_rank(activity, now)]
         if starved and await self._full_ranks.is_any_working():
             for activity in starved:
@@ -121,7 +122,7 @@ class EngineProgressCheck(Check):
         stalled_s = activity.get_stalled_s(now)
         stuck_s = activity.get_requests_stalled_s(now)
         timeout_s = self.params["stall_timeout_s"]
-        ended_s = self.context.get_longest_stall_s(self.params["group"])
+        ended_s = self.shared.get_longest_stall_s(self.params["group"])
         limit_s = stall_limit.compute_limit(timeout_s, max(activity.longest_stall_s, ended_s))
         requests = f"{activity.client_requests} in flight"
         facts = Measurements(stall_limit_s=limit_s, in_flight=activity.client_requests)
@@ -154,15 +155,15 @@ class EngineProgressCheck(Check):
             return ok(f"{requests}, some make progress", **facts)
         return ok(f"{requests}, making progress" if activity.client_requests else "idle")
 
-    def _record_cache_counters(self, target: CheckTarget, page: bytes, now: float) -> None:
-        group = target.component.rpartition("/")[0]
-        names = [f"{group}/{rank}" for rank in self._ranks] or [target.component]
+    def _record_cache_counters(self, subject: CheckSubject, page: bytes, now: float) -> None:
+        group = subject.component.rpartition("/")[0]
+        names = [f"{group}/{rank}" for rank in self._ranks] or [subject.component]
         # These counters are only displayed and must not change the result.
         with contextlib.suppress(Exception):
             for name, counters in zip(names, cache_counters.parse_cache_counters(page, self._ranks), strict=True):
                 if counters is not None:
                     counter_start, counts = counters
-                    self.context.cache_history.add_sample(name, (target.instance, counter_start), counts, now)
+                    self.shared.cache_history.add_sample(name, (subject.instance, counter_start), counts, now)
 
     async def close(self) -> None:
         if self._reading is not None:

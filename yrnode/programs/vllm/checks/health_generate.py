@@ -7,11 +7,11 @@ from __future__ import annotations
 
 import aiohttp
 
-from yrnode.checks.check_context import Check, CheckTarget
-from yrnode.checks.http import SKIP_TLS_VERIFICATION, classify_request_error, describe_request_error
+from yrnode.checks.check_context import Check, CheckSubject
+from yrnode.checks.http import classify_request_error, describe_request_error, send_request
 from yrnode.model.check_result import CheckResult, fail, ok, unknown
 from yrnode.model.redaction import shorten_text
-from yrnode.store.http_responses import parse_json, read_at_most
+from yrnode.store.http_responses import parse_json
 
 PATH = "/health_generate"
 SERVER_TIMEOUT_FACTOR = 0.8
@@ -24,17 +24,16 @@ class HealthGenerateCheck(Check):
 
     _is_available = True
 
-    async def probe(self, target: CheckTarget) -> CheckResult:
+    async def probe(self, subject: CheckSubject) -> CheckResult:
         if not self._is_available:
             return _NOT_AVAILABLE
         url = f"{self.params['url']}{PATH}?timeout_s={SERVER_TIMEOUT_FACTOR * self.spec.timeout_s:g}"
         try:
-            async with self.context.http.get(url, allow_redirects=False, ssl=SKIP_TLS_VERIFICATION) as response:
-                body = await read_at_most(response)
+            status, body = await send_request(self.context.http, "GET", url, allow_redirects=False)
         except aiohttp.ClientError as e:
             return classify_request_error(e, f"{PATH}: {describe_request_error(e)}")
-        self._is_available = response.status != 404
-        return _evaluate_answer(response.status, body) if self._is_available else _NOT_AVAILABLE
+        self._is_available = status != 404
+        return _evaluate_answer(status, body) if self._is_available else _NOT_AVAILABLE
 
 
 def _evaluate_answer(status: int, body: bytes) -> CheckResult:

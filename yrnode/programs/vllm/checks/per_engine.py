@@ -10,15 +10,16 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import cast
 
-from yrnode.checks.check_context import Check, CheckContext, CheckTarget
+from yrnode.checks.check_context import Check, CheckContext, CheckSubject
 from yrnode.model.check_result import CheckResult, CheckStatus
 from yrnode.model.spec import CheckSpec
+from yrnode.programs.vllm.checks.rank_check import RankCheck
 
 _SEVERITY = {CheckStatus.OK: 0, CheckStatus.UNKNOWN: 2, CheckStatus.FAIL: 3}
 _WEIGHTS = ("missed", "lost", "collapsed")
 
 
-class PerEngineCheck(Check):
+class PerEngineCheck(RankCheck):
     """params: `ranks`, the engines' numbers. The check of each engine has its number as `rank`."""
 
     def __init__(self, spec: CheckSpec, context: CheckContext, check_class: type[Check]) -> None:
@@ -26,14 +27,11 @@ class PerEngineCheck(Check):
         params = ({**spec.params, "rank": rank} for rank in spec.params["ranks"])
         self._checks = {p["rank"]: check_class(replace(spec, params=p), context) for p in params}
 
-    async def probe(self, target: CheckTarget) -> CheckResult:
-        stopped = self.get_activity(target).process_stopped
-        probes = []
-        for rank, check in self._checks.items():
-            engine = replace(target, engine=rank)
-            self.get_activity(engine).process_stopped = stopped
-            probes.append(check.probe(engine))
-        results = await asyncio.gather(*probes)
+    async def probe(self, subject: CheckSubject) -> CheckResult:
+        stopped = self.get_activity(subject).process_stopped
+        for rank in self._checks:
+            self.get_engine_activity(subject, rank).process_stopped = stopped
+        results = await asyncio.gather(*(check.probe(subject) for check in self._checks.values()))
         failures = [tuple(cast(float, r.measurements.get(name, 0)) for name in _WEIGHTS) for r in results]
         return select_worst_result(tuple(self._checks), results, failures)
 

@@ -7,31 +7,30 @@ import math
 from abc import abstractmethod
 from dataclasses import replace
 
-from yrnode.checks.check_context import CheckTarget
+from yrnode.checks.check_context import CheckSubject
 from yrnode.model.check_result import CheckResult, CheckStatus, unknown
 from yrnode.programs.vllm.checks.engine_activity import EngineActivity
-from yrnode.programs.vllm.client.completion import CompletionCheck, Prompt
+from yrnode.programs.vllm.checks.rank_check import PromptCheck
+from yrnode.programs.vllm.client.completion import Prompt, probe_server
 
 START_POLL_S = 0.2
 
 
-class PeriodicCompletionCheck(CompletionCheck):
-    """Repeats its last result between two requests."""
+class PeriodicCompletionCheck(PromptCheck):
+    """Must pass before the rank is ready, unless it is busy or asleep."""
 
-    _last = unknown("no request sent yet")
-    _sent_at = 0.0
     _has_passed = False
     _was_answered = False
 
-    async def probe(self, target: CheckTarget) -> CheckResult:
-        activity = self.get_activity(target)
+    async def probe(self, subject: CheckSubject) -> CheckResult:
+        activity = self.get_activity(subject)
         if activity.is_asleep:
             activity.missed_canaries = 0
             return self.save_result(unknown("not tested: it is asleep", passes_gate=True))
         if self._has_passed:
-            return await self.probe_running(target, activity)
+            return await self.probe_running(subject, activity)
         # Clients may have filled the queue as soon as the port was open.
-        test = asyncio.create_task(self.probe_starting(target, activity))
+        test = asyncio.create_task(self.probe_starting(subject, activity))
         try:
             while not test.done() and activity.worked_for_clients_at == -math.inf and not activity.is_asleep:
                 await asyncio.wait([test], timeout=START_POLL_S)
@@ -45,23 +44,22 @@ class PeriodicCompletionCheck(CompletionCheck):
             test.cancel()
 
     @abstractmethod
-    async def probe_starting(self, target: CheckTarget, activity: EngineActivity) -> CheckResult: ...
+    async def probe_starting(self, subject: CheckSubject, activity: EngineActivity) -> CheckResult: ...
 
     @abstractmethod
-    async def probe_running(self, target: CheckTarget, activity: EngineActivity) -> CheckResult: ...
+    async def probe_running(self, subject: CheckSubject, activity: EngineActivity) -> CheckResult: ...
 
     def save_result(self, result: CheckResult) -> CheckResult:
-        self._last, self._sent_at = result, self.get_time()
         self._was_answered = self._was_answered or result.status is CheckStatus.OK
         self._has_passed = self._has_passed or self._was_answered or result.passes_gate
-        return result
+        return super().save_result(result)
 
     def repeat_result(self, reason: str) -> CheckResult:
         return replace(self._last, detail=f"{self._last.detail}{reason}")
 
     async def send_test(self, activity: EngineActivity, prompt: Prompt) -> CheckResult:
         with activity.count_test():
-            result = await self.complete(prompt)
+            result = await probe_server(self.context.http, self.server, prompt)
         if result.status is CheckStatus.OK:
             activity.record_answer(self.get_time())
         return result

@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
-
-from yrnode.checks.check_context import Check, CheckTarget
-from yrnode.checks.http import describe_request_error, read_page
+from yrnode.checks.check_context import CheckSubject
+from yrnode.checks.http import describe_request_error
 from yrnode.model.check_result import CheckResult, ok, unknown
-from yrnode.programs.vllm.client.engine_metrics import READ_ERRORS
+from yrnode.programs.vllm.checks.rank_check import RankCheck
+from yrnode.programs.vllm.client.engine_metrics import READ_ERRORS, read_page
 from yrnode.store.http_responses import parse_json
 from yrnode.timing import run_with_timeout
 
@@ -18,25 +17,25 @@ MAX_WAKE_UP_S = 180.0
 """The engine answers the request for its state, and cannot while it wakes up. After this time it counts as awake."""
 
 
-class SleepCheck(Check):
+class SleepCheck(RankCheck):
     """params: `url`, `group`, `ranks` (only with several engines). measurements: `asleep`. It never fails."""
 
     _state = ""
     _read_at = 0.0
 
-    async def probe(self, target: CheckTarget) -> CheckResult:
+    async def probe(self, subject: CheckSubject) -> CheckResult:
         result = ok("awake")
         try:
             self._state = await run_with_timeout(self._read_state(), WAIT_SHARE * self.spec.timeout_s)
             self._read_at = self.get_time()
         except READ_ERRORS as e:
             result = unknown(f"/is_sleeping: {describe_request_error(e)}")
-            if self.get_time() - self._read_at >= MAX_WAKE_UP_S or self.get_activity(target).process_stopped:
+            if self.get_time() - self._read_at >= MAX_WAKE_UP_S or self.get_activity(subject).process_stopped:
                 self._state = ""
         # The ranks of a group step together, so the others wait for one that sleeps.
-        is_asleep = bool(self._state) or self.context.has_sleeping_rank(self.params["group"])
+        is_asleep = bool(self._state) or self.shared.has_sleeping_rank(self.params["group"])
         for engine in (None, *self.params.get("ranks", ())):
-            self.get_activity(replace(target, engine=engine)).is_asleep = is_asleep
+            self.get_engine_activity(subject, engine).is_asleep = is_asleep
         return ok(self._state, asleep=1) if self._state else result
 
     async def _read_state(self) -> str:

@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 import secrets
 
-from yrnode.checks.check_context import CheckTarget
+from yrnode.checks.check_context import CheckSubject
 from yrnode.model.check_result import CheckResult, fail, ok
 from yrnode.policy.ranks import speed
 from yrnode.policy.ranks.calibration import Outcome
@@ -14,7 +14,10 @@ from yrnode.policy.ranks.speed import SpeedHistory, Timing
 from yrnode.programs.vllm.checks.answer_probes import AnswerProbe
 from yrnode.programs.vllm.checks.answer_requests import STEP_TIMEOUT_FACTOR, ProbingCheck
 from yrnode.programs.vllm.client.completion import ModelServer, create_short_prompt
-from yrnode.programs.vllm.client.engine_metrics import READ_ERRORS, parse_metrics_by_engine, read_metrics
+from yrnode.programs.vllm.client.engine_metrics import (
+    READ_ERRORS,
+    read_engines,
+)
 from yrnode.timing import run_with_timeout
 
 TIMED_TOKENS = 8
@@ -31,23 +34,25 @@ class SpeedCheck(ProbingCheck):
     _slow_count = 0
     _is_hurried = True
 
-    async def probe(self, target: CheckTarget) -> CheckResult:
+    async def probe(self, subject: CheckSubject) -> CheckResult:
         period_s = self.params["idle_s"] / (HURRY_FACTOR if self._is_hurried else 1)
-        if not self.is_due(period_s) or not self.may_send(target):
+        if not self.is_due(period_s) or not self.may_send(subject):
             return self._last
         result = self._last
         self._is_hurried = False
         with contextlib.suppress(asyncio.TimeoutError):
-            result = await run_with_timeout(self._compare_time(target), STEP_TIMEOUT_FACTOR * self.params["answer_s"])
+            result = await run_with_timeout(
+                self._compare_time(subject), STEP_TIMEOUT_FACTOR * self.params["answer_s"]
+            )
         return self.save_result(result)
 
-    async def _compare_time(self, target: CheckTarget) -> CheckResult:
-        timing = await self._measure(target, None)
+    async def _compare_time(self, subject: CheckSubject) -> CheckResult:
+        timing = await self._measure(subject, None)
         if timing is None:
             return self._last
-        speeds = self.context.answer_records.speeds
+        speeds = self.shared.answer_records.speeds
         command = self.params["command"]
-        known_command, history = speeds.get(target.activity_key, (command, SpeedHistory()))
+        known_command, history = speeds.get(self.get_engine_name(subject), (command, SpeedHistory()))
         history = history if known_command == command else SpeedHistory()
         usual_s = history.find_usual_time(timing.load)
         detail = f"a test request took {timing.seconds:.2f} s beside {timing.load} others"
@@ -57,8 +62,8 @@ class SpeedCheck(ProbingCheck):
             if self._slow_count < SLOW_TIMINGS:
                 self._is_hurried = True
                 return ok(detail)
-            servers = [server for name in self.params["replicas"] for server in self.context.list_servers(name)]
-            replica = await self._measure(target, secrets.choice(servers)) if servers else None
+            servers = [server for name in self.params["replicas"] for server in self.shared.list_servers(name)]
+            replica = await self._measure(subject, secrets.choice(servers)) if servers else None
             if replica is None or not speed.is_as_slow(replica, timing):
                 detail += f", and {replica.seconds:.2f} s on a replica" if replica else ""
                 return fail(f"answers {timing.seconds / usual_s:.0f} times slower than usual: {detail}")
@@ -66,23 +71,22 @@ class SpeedCheck(ProbingCheck):
         else:
             self._is_hurried = usual_s is None
             self._slow_count = 0
-        speeds[target.activity_key] = command, history.add(timing)
+        speeds[self.get_engine_name(subject)] = command, history.add(timing)
         return ok(detail)
 
-    async def _measure(self, target: CheckTarget, other: ModelServer | None) -> Timing | None:
+    async def _measure(self, subject: CheckSubject, other: ModelServer | None) -> Timing | None:
         """Return None if the time would be that of a queue, or if the request fails."""
         load = await self._read_load(other or self.server)
         if load is None:
             return None
         probe = AnswerProbe(create_short_prompt().text, "", TIMED_TOKENS)
-        answer = await self.send_probe(target, probe, other, ignore_eos=True)
+        answer = await self.send_probe(subject, probe, other, ignore_eos=True)
         return Timing(load, answer.seconds) if answer.outcome is Outcome.RIGHT or answer.is_late else None
 
     async def _read_load(self, server: ModelServer) -> int | None:
         """Return how many requests the engine computes. None if others wait, or if it does not report them."""
         try:
-            page = await run_with_timeout(read_metrics(self.context.http, server.url), self.params["answer_s"])
-            [reading] = parse_metrics_by_engine(page, () if server.rank is None else (server.rank,))
+            [reading] = await read_engines(self.context.http, server.url, server.ranks, self.params["answer_s"])
         except READ_ERRORS:
             return None
         return reading.running if reading.has_metrics and not reading.waiting else None

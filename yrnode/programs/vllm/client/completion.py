@@ -9,13 +9,16 @@ import secrets
 import time
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field, replace
-from functools import cached_property
 from typing import Any
 
 import aiohttp
 
-from yrnode.checks.check_context import Check, CheckTarget
-from yrnode.checks.http import SKIP_TLS_VERIFICATION, classify_request_error, describe_request_error
+from yrnode.checks.http import (
+    classify_request_error,
+    decode_body,
+    describe_request_error,
+    send_request,
+)
 from yrnode.model.check_result import CheckResult, CheckStatus, fail, ok, unknown
 from yrnode.model.redaction import shorten_text
 from yrnode.programs.vllm.client.server_kinds import (
@@ -28,7 +31,7 @@ from yrnode.programs.vllm.client.server_kinds import (
     InvalidAnswer,
     ServerKind,
 )
-from yrnode.store.http_responses import MAX_ANSWER_BYTES, MAX_PAGE_BYTES, parse_json, read_at_most
+from yrnode.store.http_responses import MAX_ANSWER_BYTES, MAX_PAGE_BYTES
 
 LONG_PROMPT_WORDS = 320
 """Each word is at least one token, so the prompt fills more than two blocks of 128 tokens."""
@@ -73,6 +76,15 @@ class ModelServer:
         return not self.is_encoder and (self.kind is None or self.kind.generates)
 
     @property
+    def ranks(self) -> tuple[int, ...]:
+        """Selects its engine in the metrics."""
+        return () if self.rank is None else (self.rank,)
+
+    def with_default_key(self, other: ModelServer) -> ModelServer:
+        """A key from a script of `env_from` is known only on the rank's node, and is probably the same on all."""
+        return replace(self, key=self.key or other.key)
+
+    @property
     def headers(self) -> dict[str, str]:
         headers = {"Authorization": f"Bearer {self.key}"} if self.key else {}
         return headers if self.rank is None else {**headers, "X-data-parallel-rank": str(self.rank)}
@@ -87,29 +99,21 @@ class Prompt:
 
 
 def create_server(params: Mapping[str, Any]) -> ModelServer:
-    """`params`: those of a `CompletionCheck`."""
-    roles = params.get("is_decode", False), params.get("is_encoder", False)
-    return ModelServer(params["url"], params["model"], params["key"], params.get("rank"), *roles)
+    """`params`: `url` (with root path), `model`, `key`, and optionally `rank`, `is_decode` and `is_encoder`."""
+    server = ModelServer(params["url"], params["model"], params["key"], params.get("rank"))
+    return replace(server, is_decode=params.get("is_decode", False), is_encoder=params.get("is_encoder", False))
 
 
-class CompletionCheck(Check):
-    """params: `url` (with root path), `model`, `key` (API key, may be empty), `rank` (only with several engines),
-    `is_decode` and `is_encoder` (optional)."""
-
-    @cached_property
-    def server(self) -> ModelServer:
-        return create_server(self.params)
-
-    async def probe(self, target: CheckTarget) -> CheckResult:
-        return await self.complete(create_short_prompt(**MIN_ONE_TOKEN))
-
-    async def complete(self, prompt: Prompt) -> CheckResult:
-        started_at = time.monotonic()
-        try:
-            result = await request_token(self.context.http, self.server, prompt)
-            return replace(result, waited_s=time.monotonic() - started_at)
-        except aiohttp.ClientError as e:
-            return classify_request_error(e, f"completion: {describe_request_error(e)}")
+async def probe_server(
+    http: aiohttp.ClientSession, server: ModelServer, prompt: Prompt, *, by_router: bool = False
+) -> CheckResult:
+    """The result of `request_token` with its duration, or the reason why the request has failed."""
+    started_at = time.monotonic()
+    try:
+        result = await request_token(http, server, prompt, by_router=by_router)
+    except aiohttp.ClientError as e:
+        return classify_request_error(e, f"completion: {describe_request_error(e)}")
+    return replace(result, waited_s=time.monotonic() - started_at)
 
 
 async def request_token(
@@ -121,7 +125,7 @@ async def request_token(
     """
     rejections = []
     for kind in _list_kinds(server, prompt):
-        status, body = await _send_request(http, server, kind, prompt, {})
+        status, body = await _request_kind(http, server, kind, prompt, {})
         result = evaluate_completion(status, body, by_router=by_router, kind=kind)
         if result.status is CheckStatus.OK:
             server.learned.kind = kind
@@ -152,15 +156,15 @@ async def request_completion(
     `chat`: send the prompt as a chat with one message. The content of the answer may then be null, if the model has a
     reasoning parser.
     """
-    return await _send_request(http, server, CHAT if chat else COMPLETION, prompt, {"max_tokens": max_tokens})
+    return await _request_kind(http, server, CHAT if chat else COMPLETION, prompt, {"max_tokens": max_tokens})
 
 
 async def request_embedding(http: aiohttp.ClientSession, server: ModelServer, text: str) -> tuple[int, Any]:
     """Return the same as `request_completion`."""
-    return await _send_request(http, server, EMBEDDING, Prompt(text), {})
+    return await _request_kind(http, server, EMBEDDING, Prompt(text), {})
 
 
-async def _send_request(
+async def _request_kind(
     http: aiohttp.ClientSession, server: ModelServer, kind: ServerKind, prompt: Prompt, fields: Mapping[str, Any]
 ) -> tuple[int, Any]:
     if server.is_decode and not prompt.fields.get(TRANSFER, {}).get("do_remote_prefill"):
@@ -170,13 +174,10 @@ async def _send_request(
     content: dict[str, Any] = {"data": _build_form(request)} if "file" in request else {"json": request}
     # The query marks the request in access logs, so that `yrnode logs` can leave it out.
     url = f"{server.url}{kind.path}?probe=yrnode"
-    async with http.post(url, headers=server.headers, ssl=SKIP_TLS_VERIFICATION, **content) as response:
-        # Some models return a vector for each token.
-        body = await read_at_most(response, MAX_ANSWER_BYTES if kind.generates else MAX_PAGE_BYTES)
-        try:
-            return response.status, parse_json(body)
-        except ValueError:
-            return response.status, body.decode("utf-8", "replace")
+    # Some models return a vector for each token.
+    limit = MAX_ANSWER_BYTES if kind.generates else MAX_PAGE_BYTES
+    status, body = await send_request(http, "POST", url, limit, headers=server.headers, **content)
+    return status, decode_body(body)
 
 
 def _build_form(request: Mapping[str, Any]) -> aiohttp.FormData:

@@ -8,12 +8,12 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 
 import aiohttp
 
-from yrnode.checks.http import read_page
-from yrnode.programs.vllm.client.cache_counters import get_value, split_by_engine
-from yrnode.store.http_responses import parse_json
+from yrnode.checks.http import send_request
+from yrnode.store.http_responses import MAX_PAGE_BYTES, parse_json
 from yrnode.timing import run_with_timeout
 
 READ_ERRORS = (aiohttp.ClientError, asyncio.TimeoutError, ValueError, KeyError, TypeError)
@@ -69,24 +69,50 @@ def parse_metrics_by_engine(page: bytes, ranks: Sequence[int]) -> list[EngineRea
     return [replace(reading, answers=answers) for reading in readings]
 
 
-def _parse_engine(lines: list[bytes]) -> EngineReading:
-    def add(name: bytes, label: bytes = b"") -> float:
-        return sum(get_value(line) for line in lines if line.startswith(name) and label in line)
+def split_by_engine(lines: list[bytes], ranks: Sequence[int]) -> list[list[bytes]]:
+    """The metrics of each of these engines, or all metrics together if `ranks` is empty."""
+    if not ranks:
+        return [lines]
+    by_engine: dict[bytes, list[bytes]] = {b"%d" % rank: [] for rank in ranks}
+    for line in lines:
+        by_engine.get(line.partition(b'engine="')[2].partition(b'"')[0], []).append(line)
+    return list(by_engine.values())
 
+
+def sum_values(lines: list[bytes], name: bytes, label: bytes = b"") -> float:
+    """Of the lines that begin with `name` and contain `label`. Raises ValueError."""
+    return sum((float(line.rpartition(b" ")[2]) for line in lines if line.startswith(name) and label in line), 0.0)
+
+
+def _parse_engine(lines: list[bytes]) -> EngineReading:
+    add = partial(sum_values, lines)
     posts = [line for line in lines if line.startswith(_HTTP) and b'method="POST"' in line]
     return EngineReading(
         has_metrics=any(line.startswith(b"vllm:") for line in lines),
         tokens=add(b"vllm:generation_tokens_total{"),
         flops=add(b"vllm:estimated_flops_per_gpu_total{"),
         successes=add(_FINISHED, b'"stop"') + add(_FINISHED, b'"length"'),
-        errors=add(_FINISHED, b'"error"') + sum(get_value(line) for line in posts if b'status="5' in line),
-        answers=sum(get_value(line) for line in posts if b'status="2' in line) if posts else None,
+        errors=add(_FINISHED, b'"error"') + sum_values(posts, _HTTP, b'status="5'),
+        answers=sum_values(posts, _HTTP, b'status="2') if posts else None,
         answered_wait_s=add(b"vllm:time_to_first_token_seconds_sum{"),
         running=int(add(b"vllm:num_requests_running{")),
         waiting=int(add(b"vllm:num_requests_waiting{")),
         deferred=int(add(b"vllm:num_requests_waiting_by_reason{", b'"deferred"')),
         cache_usage=add(b"vllm:kv_cache_usage_perc{"),
     )
+
+
+async def read_page(http: aiohttp.ClientSession, url: str) -> bytes | None:
+    """The body of a response with status 200, otherwise None."""
+    status, body = await send_request(http, "GET", url, MAX_PAGE_BYTES)
+    return body if status == 200 else None
+
+
+async def read_engines(
+    http: aiohttp.ClientSession, url: str, ranks: Sequence[int], timeout_s: float
+) -> list[EngineReading]:
+    """The readings of `parse_metrics_by_engine`. Raises one of READ_ERRORS."""
+    return parse_metrics_by_engine(await run_with_timeout(read_metrics(http, url), timeout_s), ranks)
 
 
 async def read_metrics(http: aiohttp.ClientSession, url: str) -> bytes:

@@ -8,12 +8,12 @@ from dataclasses import dataclass
 
 import aiohttp
 
-from yrnode.checks.http import SKIP_TLS_VERIFICATION, describe_request_error
+from yrnode.checks.http import describe_request_error, send_request
 from yrnode.model.check_result import CheckResult, unknown
 from yrnode.model.engine_recovery import EngineRecovery, EngineState, EngineStatus
 from yrnode.programs.vllm.client.completion import ModelServer
 from yrnode.programs.vllm.client.handshake import send_test_request
-from yrnode.store.http_responses import parse_json, read_at_most
+from yrnode.store.http_responses import parse_json
 
 PATH_SINCE_0_34 = "/v1/fault_tolerance"
 EARLIER_PATH = "/fault_tolerance"
@@ -63,16 +63,9 @@ class FaultToleranceClient:
         url = self.server.url + path
         timeout = aiohttp.ClientTimeout(total=_TIMEOUT_S)
         try:
-            async with self.http.request(
-                method,
-                url,
-                json=body,
-                headers=self.server.headers,
-                timeout=timeout,
-                allow_redirects=False,
-                ssl=SKIP_TLS_VERIFICATION,
-            ) as response:
-                return response.status, await read_at_most(response)
+            return await send_request(
+                self.http, method, url, json=body, headers=self.server.headers, timeout=timeout, allow_redirects=False
+            )
         except (aiohttp.ClientError, asyncio.TimeoutError):
             return 0, b""
 

@@ -77,8 +77,7 @@ async def send_through_prefill(
     outcome: CheckResult | NotTested = NotTested("no prefill rank is ready")
     for server in itertools.islice(itertools.cycle(prefill_servers), ATTEMPTS):
         try:
-            # A key from a script of `env_from` is known only on this node, and is probably the same on all.
-            prompt = await prefill_prompt(http, replace(server, key=server.key or decode.key), timeout_s)
+            prompt = await prefill_prompt(http, server.with_default_key(decode), timeout_s)
         except NotTested as e:
             outcome = e
             continue

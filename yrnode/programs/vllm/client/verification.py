@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING
 
 import aiohttp
 
-from yrnode.checks.http import SKIP_TLS_VERIFICATION, ServerConnector, describe_request_error
+from yrnode.checks.http import describe_request_error, send_request
 from yrnode.explain.status.cache_stats import CacheCounts, sum_counts
 from yrnode.model.check_result import CheckResult, CheckStatus
 from yrnode.programs.vllm.client import completion
@@ -31,6 +31,7 @@ from yrnode.programs.vllm.client.completion import (
     request_completion,
     request_token,
 )
+from yrnode.programs.vllm.client.connector import ServerConnector
 from yrnode.programs.vllm.client.handshake import NO_HANDSHAKE, send_test_request
 from yrnode.programs.vllm.client.server_kinds import CHAT, COMPLETION, ENCODER
 from yrnode.store.http_responses import open_session
@@ -50,7 +51,7 @@ CHAT_TOKENS = 8
 
 
 @dataclass(frozen=True)
-class RankTarget:
+class RankToVerify:
     """One rank. `prompt_words`: length of a long prompt. `prefill_servers`: through which a decode rank is tested."""
 
     name: str
@@ -146,15 +147,15 @@ def _get_hit_rates(counts: CacheCounts) -> VerifiedRatesJson:
     }
 
 
-Reports = dict[RankTarget, RankReport]
+Reports = dict[RankToVerify, RankReport]
 
 
-async def verify_ranks(targets: Sequence[RankTarget], router: ModelServer | None = None) -> VerificationReport:
+async def verify_ranks(ranks: Sequence[RankToVerify], router: ModelServer | None = None) -> VerificationReport:
     """Check every rank and the router. Their errors are part of the report."""
     async with open_session(ServerConnector(), TIMEOUT_S) as http:
-        reports = {target: await _check_rank(http, target) for target in targets}
-        for group in dict.fromkeys(target.group for target in targets):
-            members = [t for t in targets if t.group == group and reports[t].passed and reports[t].gets_long_prompts]
+        reports = {rank: await _check_rank(http, rank) for rank in ranks}
+        for group in dict.fromkeys(rank.group for rank in ranks):
+            members = [r for r in ranks if r.group == group and reports[r].passed and reports[r].gets_long_prompts]
             if members:
                 await _check_cache(http, members, reports)
         router_result = await _check_router(http, router) if router else NOT_CONFIGURED
@@ -178,62 +179,62 @@ def _describe(result: CheckResult) -> str:
     return "ok" if result.status is CheckStatus.OK else result.detail
 
 
-async def _check_rank(http: aiohttp.ClientSession, target: RankTarget) -> RankReport:
+async def _check_rank(http: aiohttp.ClientSession, rank: RankToVerify) -> RankReport:
     try:
-        async with http.get(f"{target.server.url}/health", ssl=SKIP_TLS_VERIFICATION) as response:
-            health = "ok" if response.status == 200 else f"HTTP {response.status}"
-        if target.server.is_decode and not target.prefill_servers:
+        status, _ = await send_request(http, "GET", f"{rank.server.url}/health")
+        health = "ok" if status == 200 else f"HTTP {status}"
+        if rank.server.is_decode and not rank.prefill_servers:
             result = UNTESTABLE
         else:
-            prefill_servers = random.sample(target.prefill_servers, len(target.prefill_servers))
-            result = _describe(await send_test_request(http, target.server, prefill_servers, TIMEOUT_S))
+            prefill_servers = random.sample(rank.prefill_servers, len(rank.prefill_servers))
+            result = _describe(await send_test_request(http, rank.server, prefill_servers, TIMEOUT_S))
     except (aiohttp.ClientError, asyncio.TimeoutError) as e:
         health = describe_request_error(e)
         result = "not tested"
-    report = RankReport(target.name, health, result, target.uses_external_cache, is_decode=target.server.is_decode)
-    return replace(report, generates=target.server.generates)
+    report = RankReport(rank.name, health, result, rank.uses_external_cache, is_decode=rank.server.is_decode)
+    return replace(report, generates=rank.server.generates)
 
 
-async def _check_cache(http: aiohttp.ClientSession, members: Sequence[RankTarget], reports: Reports) -> None:
+async def _check_cache(http: aiohttp.ClientSession, members: Sequence[RankToVerify], reports: Reports) -> None:
     """Send every member a long prompt that another one has stored, or its own again if it is alone."""
     first = members[0]
     others = members[1:]
-    before = {target: await read_cache_counts(http, target.server.url) for target in members}
+    before = {rank: await read_cache_counts(http, rank.server.url) for rank in members}
     for delay_s in STORE_DELAYS_S:
-        stored = [await _store_prompt(http, target, reports) for target in members[:2]]
+        stored = [await _store_prompt(http, rank, reports) for rank in members[:2]]
         await asyncio.sleep(delay_s)
         prompts = {first: stored[-1], **dict.fromkeys(others, stored[0])}
-        await asyncio.gather(*(_send_prompt(http, t, prompt, reports) for t, prompt in prompts.items() if prompt))
-        for target in members:
-            old = before[target]
-            new = await read_cache_counts(http, target.server.url)
-            report = reports[target]
+        await asyncio.gather(*(_send_prompt(http, r, prompt, reports) for r, prompt in prompts.items() if prompt))
+        for rank in members:
+            old = before[rank]
+            new = await read_cache_counts(http, rank.server.url)
+            report = reports[rank]
             counts = (new.subtract(old) if old and new else None) or CacheCounts()
             if report.completion == TIMED_OUT:
                 long = "prompts with external cache hits" if counts.external_hits else "long prompts"
                 report = replace(report, completion=f"{long} time out, short ones are answered")
-            reports[target] = replace(report, counts=counts)
-        if not others or all(reports[t].external_hits != 0 or not reports[t].passed for t in members):
+            reports[rank] = replace(report, counts=counts)
+        if not others or all(reports[r].external_hits != 0 or not reports[r].passed for r in members):
             break
 
 
-async def _store_prompt(http: aiohttp.ClientSession, target: RankTarget, reports: Reports) -> str:
+async def _store_prompt(http: aiohttp.ClientSession, rank: RankToVerify, reports: Reports) -> str:
     """Send a new long prompt, or a shorter one if the model rejects it. Return the prompt, empty if it failed."""
-    for prompt in completion.create_long_prompts(target.prompt_words):
-        status = await _send_prompt(http, target, prompt, reports)
+    for prompt in completion.create_long_prompts(rank.prompt_words):
+        status = await _send_prompt(http, rank, prompt, reports)
         if status != 400:
             return prompt if status == 200 else ""
     return ""
 
 
-async def _send_prompt(http: aiohttp.ClientSession, target: RankTarget, prompt: str, reports: Reports) -> int:
+async def _send_prompt(http: aiohttp.ClientSession, rank: RankToVerify, prompt: str, reports: Reports) -> int:
     """Return the HTTP status, or 0 without an answer. A rank that has failed gets no more prompts."""
-    if not reports[target].passed:
+    if not reports[rank].passed:
         return 0
     status = 0
     error = ""
     try:
-        request = request_completion(http, target.server, Prompt(prompt), 2, chat=target.server.kind is CHAT)
+        request = request_completion(http, rank.server, Prompt(prompt), 2, chat=rank.server.kind is CHAT)
         status, _ = await run_with_timeout(request, LONG_PROMPT_TIMEOUT_S)
     except asyncio.TimeoutError:
         error = TIMED_OUT
@@ -242,5 +243,5 @@ async def _send_prompt(http: aiohttp.ClientSession, target: RankTarget, prompt: 
     if status >= 500:
         error = f"long prompt: HTTP {status}"
     if error:
-        reports[target] = replace(reports[target], completion=error)
+        reports[rank] = replace(reports[rank], completion=error)
     return status

@@ -31,7 +31,7 @@ from yrnode.programs.base.process_check import build_process_check
 from yrnode.programs.base.program import UnexpectedExit
 from yrnode.programs.vllm.client.completion import LONG_PROMPT_WORDS, ModelServer, create_server
 from yrnode.programs.vllm.client.handshake import NO_HANDSHAKE
-from yrnode.programs.vllm.client.verification import RankTarget
+from yrnode.programs.vllm.client.verification import RankToVerify
 from yrnode.programs.vllm.logs.engine_errors import find_root_cause
 from yrnode.programs.vllm.spec import datasystem_client, decode_ranks, kv_connectors
 from yrnode.programs.vllm.spec.answer_checks import build_answer_checks
@@ -285,11 +285,11 @@ def list_engine_ranks(server: Server, group: Group) -> tuple[int, ...]:
     return tuple(range(size) if server.port is not None else own)
 
 
-def create_rank_target(spec: ComponentSpec) -> RankTarget:
+def create_rank_to_verify(spec: ComponentSpec) -> RankToVerify:
     """The rank as the functional checks need it."""
     canary = next(check.params for check in spec.checks if check.name == "canary")
     words = next((check.params["words"] for check in spec.checks if check.name == "cache"), LONG_PROMPT_WORDS)
-    return RankTarget(spec.name, spec.group or "", create_server(canary), spec.uses_external_cache, words)
+    return RankToVerify(spec.name, spec.group or "", create_server(canary), spec.uses_external_cache, words)
 
 
 def create_model_server(cluster: Cluster, backend: Backend) -> ModelServer:

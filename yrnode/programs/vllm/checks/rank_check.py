@@ -1,0 +1,85 @@
+"""What the checks of ranks share, and their base classes."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+from functools import cached_property
+
+from yrnode.checks.check_context import Check, CheckSubject
+from yrnode.explain.status.cache_stats import CacheHistory
+from yrnode.model.check_result import CheckResult, unknown
+from yrnode.programs.vllm.checks.answer_records import AnswerRecords
+from yrnode.programs.vllm.checks.engine_activity import EngineActivities, EngineActivity
+from yrnode.programs.vllm.client.completion import ModelServer, create_server
+
+
+@dataclass
+class RankContext:
+    """What the checks of a node's ranks know together. Each function takes the name of a group."""
+
+    activities: EngineActivities = field(default_factory=EngineActivities)
+    answer_records: AnswerRecords = field(default_factory=AnswerRecords)
+    cache_history: CacheHistory = field(default_factory=CacheHistory)
+    describe_other_unready_nodes: Callable[[str], str] = lambda _: ""
+    """Empty if its ranks are ready on all nodes. Otherwise idle ranks get no canary: after the death of one vLLM
+    rank, the next request kills the others."""
+    get_longest_stall_s: Callable[[str], float] = lambda _: 0.0
+    """From the group record."""
+    list_group_urls: Callable[[str], Sequence[str]] = lambda _: ()
+    """Of its servers on all nodes."""
+    list_prefill_servers: Callable[[str], Sequence[ModelServer]] = lambda _: ()
+    """Those through which a rank of this decode group can be tested now."""
+    list_servers: Callable[[str], Sequence[ModelServer]] = lambda _: ()
+    """Those that a router would use."""
+    is_group_ready: Callable[[str], bool] = lambda _: True
+    """It has become ready on all nodes."""
+    is_on_trial: Callable[[str], bool] = lambda _: False
+    """Its revision is not the good one yet."""
+    has_sleeping_rank: Callable[[str], bool] = lambda _: False
+    """On any node."""
+
+
+class RankCheck(Check):
+    """params: `rank`, only if the check is for one of several engines behind the server."""
+
+    @cached_property
+    def shared(self) -> RankContext:
+        return self.context.get_shared(RankContext)
+
+    def get_activity(self, subject: CheckSubject) -> EngineActivity:
+        return self.get_engine_activity(subject, self.params.get("rank"))
+
+    def get_engine_activity(self, subject: CheckSubject, engine: int | None) -> EngineActivity:
+        """`engine`: its data-parallel rank, or None for the whole server."""
+        return self.shared.activities.get_activity(_name_engine(subject, engine), subject.instance)
+
+    def get_engine_name(self, subject: CheckSubject) -> str:
+        return _name_engine(subject, self.params.get("rank"))
+
+
+def _name_engine(subject: CheckSubject, engine: int | None) -> str:
+    return subject.component if engine is None else f"{subject.component} engine {engine}"
+
+
+class PromptCheck(RankCheck):
+    """Sends requests as a client does, and repeats its last result in between.
+
+    params: those of `create_server`, `group`, `idle_s` (period for an idle rank), `answer_s` (timeout of a request).
+    """
+
+    _last = unknown("no request sent yet")
+    _sent_at = -math.inf
+
+    @cached_property
+    def server(self) -> ModelServer:
+        return create_server(self.params)
+
+    def is_due(self, period_s: float) -> bool:
+        return self.get_time() - self._sent_at >= period_s
+
+    def save_result(self, result: CheckResult) -> CheckResult:
+        self._last = result
+        self._sent_at = self.get_time()
+        return result
