@@ -108,7 +108,7 @@ WRONG_VALUES = {
     FILE
     + 'api: {listen: ":8470"}\n': '4: api.listen: ":8470" is no address and port; write one such as 127.0.0.1:8470',
     FILE + "checks: {canary: {}}\n": '4: checks.canary: "canary" does not fit; write a kind of component '
-    "(etcd, worker, rank, router, service, node) and a check, such as rank.canary",
+    "and a check, such as rank.canary",
     FILE + "checks: {rank.canary: {mode: look}}\n": '4: checks.rank.canary.mode: "look" is not known; '
     "write one of act, observe, off",
     FILE + "checks: {rank.canary: {failures: 0}}\n": "4: checks.rank.canary.failures: 0 is out of range; "

@@ -14,8 +14,8 @@ from yrnode.config.restarts import Network, Restarts
 from yrnode.config.router import Router
 from yrnode.config.service import Service
 
-COMPONENT_KINDS = ("etcd", "worker", "rank", "router", "service", "node")
-CHECK_PATTERN = rf"^({'|'.join(COMPONENT_KINDS)})\.[a-z0-9_-]+$"
+CHECK_PATTERN = r"^[a-z]+\.[a-z0-9_-]+$"
+"""Only the form. The programs know which checks exist."""
 NIC_PATTERN = r"^[^\s/:]{1,15}$"
 
 

@@ -9,7 +9,7 @@ from typing import Any
 from pydantic import ValidationError
 from pydantic.fields import FieldInfo
 
-from yrnode.config.cluster import CHECK_PATTERN, COMPONENT_KINDS, NIC_PATTERN, Cluster
+from yrnode.config.cluster import CHECK_PATTERN, NIC_PATTERN, Cluster
 from yrnode.config.datasystem import NODE_LIST_PATTERN
 from yrnode.config.fields import NAME_PATTERN, USER_PATTERN
 from yrnode.config.router import URL_PATH_PATTERN
@@ -21,7 +21,7 @@ _PATTERN_ADVICE = {
     NODE_LIST_PATTERN: "write numbers such as 0-7 or 0,2",
     URL_PATH_PATTERN: "write a path such as /health",
     NIC_PATTERN: "write the name of a network interface, such as eth0",
-    CHECK_PATTERN: f"write a kind of component ({', '.join(COMPONENT_KINDS)}) and a check, such as rank.canary",
+    CHECK_PATTERN: "write a kind of component and a check, such as rank.canary",
 }
 _TYPE_ADVICE = {
     "int_type": "write a whole number without quotes",
