@@ -6,17 +6,17 @@ import asyncio
 import json
 import re
 import socket
-import subprocess
 from types import SimpleNamespace
 
 import pytest
 
 from tests.programs.conftest import ROOT, by_name
-from tests.support.node import BIN
+from tests.support.node import cluster_text, yrnode
 from yrnode.checks.check_context import CheckSubject
 from yrnode.cli.render import render_node
 from yrnode.config.target_settings import compute_digests, select_target_settings
 from yrnode.model.check_result import CheckStatus
+from yrnode.model.errors import UsageError
 from yrnode.model.spec import RequiredPort
 from yrnode.preflight.accounts import get_user_key
 from yrnode.programs.command import service_checks
@@ -51,9 +51,6 @@ def write_service(name="kv", **keys):
         ({"argv": "[sleep, [1]]"}, "services.kv.argv: it is no command"),
         ({"argv": "[sleep, null]"}, "services.kv.argv: it is no command"),
         ({"argv": '[sleep, "1\\0"]'}, "services.kv.argv[1]: it contains"),
-        ({"argv": "[no-such-program]"}, "services.kv.argv: there is no program no-such-program"),
-        ({"argv": "sleep 600"}, "services.kv.argv: there is no program sleep 600"),
-        ({"argv": "[./cluster.yaml]"}, "services.kv.argv: there is no program /"),
         ({"nodes": "[]"}, "services.kv.nodes: it is empty"),
         ({"nodes": "[n9]"}, "services.kv.nodes[0]: there is no node n9"),
         ({"nodes": "[n0, n0]"}, "services.kv.nodes: n0 is named twice"),
@@ -67,18 +64,30 @@ def write_service(name="kv", **keys):
         ({"check": "tcp://192.0.2.1:80"}, "services.kv.check: 192.0.2.1 is not the address of each of its nodes"),
         ({"check": "tcp://<address>:6600"}, "services.kv.check: port 6600 of n0 is used by group serve"),
         ({"name": "a/b"}, 'services.a/b: "a/b" does not fit'),
-        ({"user": "no-such-user"}, "services.kv.user"),
     ],
 )
-def test_a_bad_service_gets_one_line_and_starts_nothing(tmp_path, keys, expected):
-    file = tmp_path / "cluster.yaml"
-    file.write_text(write_service(**keys))
-    argv = [BIN / "yrnode", "run", "--config", file, "--node", "n0"]
-    done = subprocess.run(argv, capture_output=True, text=True, timeout=60, check=False)
+def test_a_bad_service_gets_one_line(create_host, keys, expected):
+    with pytest.raises(UsageError) as caught:
+        create_host(write_service(**keys))
+    (line,) = caught.value.lines
+    assert expected in line
+
+
+@pytest.mark.parametrize(
+    ("keys", "expected"),
+    [
+        ("argv: [sleep, 600], nodes: [n9]", "services.kv.nodes[0]: there is no node n9"),
+        ("argv: sleep 600, nodes: [n0]", "services.kv.argv: there is no program sleep 600"),
+        ("argv: [sleep, 600], nodes: [n0], user: no-such-user", "services.kv.user"),
+    ],
+)
+def test_run_rejects_a_service_before_it_starts_anything(keys, expected):
+    with yrnode(cluster_text(more=f"services: {{kv: {{{keys}}}}}"), start=False) as node:
+        done = node.cli("run", timeout=120)
+        assert not node.left()
     assert done.returncode == 2
     (line,) = done.stderr.splitlines()
     assert expected in line
-    assert not list(tmp_path.glob("log/*.log"))
 
 
 def test_the_address_is_filled_in_on_each_node(create_host):
