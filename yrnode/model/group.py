@@ -35,31 +35,35 @@ class GroupState(str, Enum):
 class GroupRecord(Extensible):
     """The present generation of a group. The record in etcd counts, and each node saves the latest that it has read.
 
-    `failures`: consecutive failures. `backoff_s`: the delay between reading this record and starting the group.
-    `rpc_port`: the data-parallel port of this generation, if the cluster file has none. `etcd_data_id`:
-    as of the start. `nodes`: the nodes that may run this generation or an earlier one.
-    `longest_stall_s`: the longest time without progress that a restart has ended (`policy/ranks/stall_limit.py`).
-    `began_at`: the beginning of the generation. `incident`: until the group serves again.
-    `recovery`: of a running generation inside its engines. `started_as`: the lowest version of yrnode on its nodes at
-    its start, whose commands all ranks get. Version 0.1.0 leaves it empty.
+    A new field needs a default, and is kept by a restart unless `begin_next_generation` resets it.
     """
 
     generation: Count
     state: GroupState
     cause: Cause
     failures: Count = 0
+    """Consecutive failures."""
     backoff_s: Delay = 0.0
+    """The delay between reading this record and starting the group."""
     rpc_port: Port | None = None
+    """The data-parallel port of this generation, if the cluster file has none."""
     etcd_data_id: Name = ""
+    """As of the start."""
     nodes: tuple[Name, ...] = ()
+    """The nodes that may run this generation or an earlier one."""
     rollout: RolloutState = field(default_factory=RolloutState)
     written_by: Name = ""
     written_at: WallTime = 0.0
     longest_stall_s: Delay = 0.0
+    """The longest time without progress that a restart has ended (`policy/ranks/stall_limit.py`)."""
     began_at: NodeTime | None = None
+    """The beginning of the generation."""
     incident: Incident | None = None
+    """Until the group serves again."""
     recovery: EngineRecovery = field(default_factory=EngineRecovery)
+    """Of a running generation inside its engines."""
     started_as: Name = ""
+    """The lowest version of yrnode on its nodes at its start, whose commands all ranks get. 0.1.0 leaves it empty."""
 
     @property
     def needs_reports(self) -> bool:

@@ -42,42 +42,39 @@ class Failure:
 
 @dataclass(frozen=True)
 class ComponentView:
-    """One component of this node. Times are monotonic seconds.
-
-    What should happen:
-    `stop_request`: why the component should not run. `restart_request`: an operator's, not carried out yet.
-
-    The present instance:
-    `generation`: of its group, for a rank. `group_generation`: of the cache group, for a worker: the generation that
-    it was started for. `started_ticks`: clock ticks since boot. `exit_cause`: why its process exited or could not be
-    launched. `stop_cause`: why the present or last stop began. `fully_stopped`: no process is left.
-    `exit_unobserved`: it exited while yrnode did not run. `last_fault`: of the last instance that was stopped.
-
-    Its start:
-    `cleanup_done`: leftovers are removed. `cleanup_blocker`: a leftover that cannot be removed. `deadline`: of the
-    start timeout or of a backoff. `fault_injected`: the next failure is a drill and does not count.
-    """
+    """One component of this node: what should happen to it, and its present instance. Times are monotonic seconds."""
 
     spec: ComponentSpec
     state: ComponentState
     since: float
     should_run: bool = True
     stop_request: Cause | None = None
+    """Why the component should not run."""
     restart_request: Cause | None = None
+    """An operator's, not carried out yet."""
     cause: Cause | None = None
     instance: str = ""
     generation: int = 0
+    """Of its group, for a rank."""
     group_generation: int = 0
+    """For a worker: the generation of the cache group that it was started for."""
     pid: int | None = None
     started_ticks: int = 0
+    """Clock ticks since boot."""
     deadline: float | None = None
+    """Of the start timeout or of a backoff."""
     exit_cause: Cause | None = None
+    """Why its process exited or could not be launched."""
     exited_at: float | None = None
     cleanup_done: bool = False
+    """Leftovers are removed."""
     cleanup_blocker: Cause | None = None
+    """A leftover that cannot be removed."""
     memory: MemoryStatus | None = None
     fully_stopped: bool = False
+    """No process is left."""
     stop_cause: Cause | None = None
+    """Why the present or last stop began."""
     ready_at: float | None = None
     start_duration_s: float | None = None
     checks: Mapping[str, CheckHistory] = field(default_factory=dict)
@@ -85,8 +82,11 @@ class ComponentView:
     failure_count: int = 0
     restart_count: int = 0
     fault_injected: bool = False
+    """The next failure is a drill and does not count."""
     exit_unobserved: bool = False
+    """It exited while yrnode did not run."""
     last_fault: FaultReport | None = None
+    """Of the last instance that was stopped."""
 
     @property
     def name(self) -> str:
@@ -97,7 +97,7 @@ class ComponentView:
         return self.spec.tier
 
     @property
-    def restart_target(self) -> str:
+    def restart_unit(self) -> str:
         """What restarts when it fails: its serving group, or itself."""
         return self.spec.group or self.name
 
@@ -132,41 +132,41 @@ class ComponentView:
 
 @dataclass(frozen=True)
 class GroupView:
-    """One group, as this node sees it. Times are monotonic seconds.
-
-    `record`: the latest that this node has read, at `record_read_at`. `members`: components of this node. `nodes`:
-    of the record's revision, in rank order. `coupled_groups`: restart together with this one.
-
-    Also saved: `started_generation`, the last one that this node has started; `clean_generation`, the last one that
-    it has reported as clean; `stopped_on_purpose`, if the last one was stopped by a request; `ended`, the faults that
-    this node has observed in it.
-
-    `write_pending`: a transaction of this node is in progress. `ready_since`: all members on all nodes have been
-    ready for the record's generation since then. `stop_duration_s`: from the fault of a rank to the start of this
-    generation, if it had no backoff. `recovery_changed_at`: when a recovery inside the engines last began or ended.
-    `starting_since`: by node, since when its published phase has been `clean` or `starting`.
-    """
+    """One group, as this node sees it. Times are monotonic seconds."""
 
     name: str
     record: GroupRecord
+    """The latest that this node has read, at `record_read_at`. Saved."""
     members: tuple[str, ...]
+    """Components of this node."""
     kind: GroupKind = GroupKind.SERVING
     nodes: tuple[str, ...] = ()
+    """Of the record's revision, in rank order."""
     config_digest: str = ""
     coupled_groups: tuple[str, ...] = ()
+    """They restart together with this one."""
     record_read_at: float = 0.0
     started_generation: int = 0
+    """The last one that this node has started. Saved."""
     clean_generation: int = 0
+    """The last one that this node has reported as clean. Saved."""
     stopped_on_purpose: bool = False
+    """The last generation was stopped by a request. Saved."""
     write_pending: bool = False
+    """A transaction of this node is in progress."""
     ready_since: float | None = None
+    """Since then, all members on all nodes have been ready for the record's generation."""
     should_run: bool = True
     stop_cause: Cause | None = None
     restart_request: Cause | None = None
     ended: tuple[FaultReport, ...] = ()
+    """The faults that this node has observed in the last generation. Saved."""
     stop_duration_s: float | None = None
+    """From the fault of a rank to the start of this generation, if it had no backoff."""
     recovery_changed_at: float = 0.0
+    """When a recovery inside the engines last began or ended."""
     starting_since: Mapping[str, float] = field(default_factory=dict)
+    """By node: since when its published phase has been `clean` or `starting`."""
 
     @property
     def remaining_nodes(self) -> tuple[str, ...]:
@@ -195,18 +195,17 @@ class Connection(str, Enum):
 
 @dataclass(frozen=True)
 class NodeAbsence:
-    """A node whose registration has expired at `since`, and what probes of its ports show. Monotonic seconds.
-
-    `connection`: the best result of any port, in all probes from `unchanged_since` to `probed_at`.
-    `unreachable_groups`: groups without a port that accepts connections. `has_answered`: any port, in any probe.
-    """
+    """A node whose registration has expired, and what probes of its ports show. Times are monotonic seconds."""
 
     since: float
     unreachable_groups: frozenset[str] = frozenset()
+    """Groups without a port that accepts connections."""
     connection: Connection = Connection.UNKNOWN
+    """The best result of any port, in all probes from `unchanged_since` to `probed_at`."""
     unchanged_since: float = 0.0
     probed_at: float = 0.0
     has_answered: bool = False
+    """Any port has accepted a connection, in any probe."""
 
     @property
     def silent_s(self) -> float:

@@ -76,7 +76,7 @@ class NodeState(NodeView):
 
     def adopt_component(self, view: ComponentView) -> None:
         """Replace the view of a component that an earlier daemon has left running."""
-        self.components = {**self.components, view.name: view}
+        self._set(view)
 
     def record_launch(self, name: str, instance: str, pid: int | None, started_ticks: int) -> None:
         """Also called when a launcher has started the main process, which changes the PID."""
@@ -212,7 +212,7 @@ class NodeState(NodeView):
         self._set_group(replace(self.groups[name], clean_generation=generation))
 
     def set_write_pending(self, action: Write, pending: bool) -> None:
-        """While a write to etcd is pending, no other one is decided for the same target."""
+        """While a write to etcd is pending, no other one is decided for the same name."""
         if isinstance(action, WriteRecords | PublishPhase):
             self._set_group(replace(self.groups[action.name], write_pending=pending))
         elif pending:

@@ -9,14 +9,12 @@ from yrnode.explain.status import operation_progress, readiness
 from yrnode.model.cause import HOST_PROBLEMS, Cause, Reason
 from yrnode.model.check_result import CheckStatus
 from yrnode.model.event import EventType
-from yrnode.model.lifecycle import ComponentState
+from yrnode.model.lifecycle import IN_SERVICE, ComponentState
 from yrnode.model.snapshot import ComponentView, Connection, Snapshot
 from yrnode.policy.cluster import protocol
 from yrnode.policy.components.component import get_loss
 from yrnode.policy.ranks.excuses import is_explained_by_recovery
 from yrnode.telemetry.events import EventLog
-
-CHECKED_STATES = (ComponentState.READY, ComponentState.UNHEALTHY)
 
 
 class WarningEvents:
@@ -31,21 +29,19 @@ class WarningEvents:
         self._silent_nodes: set[str] = set()
         self._unready_since: float | None = None
 
-    def report_problem(self, target: str, cause: Cause | None) -> None:
+    def report_problem(self, name: str, cause: Cause | None) -> None:
         """Emit an event for an action that fails repeatedly, if its message has changed. None: it works again."""
         if cause is None:
-            self._problems.pop(target, None)
-        elif self._problems.get(target) != cause.message:
-            self._problems[target] = cause.message
-            self._events.emit(target, EventType.ACTION_FAILED, cause)
+            self._problems.pop(name, None)
+        elif self._problems.get(name) != cause.message:
+            self._problems[name] = cause.message
+            self._events.emit(name, EventType.ACTION_FAILED, cause)
 
     def emit_changes(self, snapshot: Snapshot) -> None:
         """Compare the snapshot with the previous one. Called on each reconcile."""
         for component in snapshot.components.values():
             for check in component.spec.checks:
-                warns = component.state in CHECKED_STATES and (
-                    check.needs_corroboration or not check.triggers_restart
-                )
+                warns = component.state in IN_SERVICE and (check.needs_corroboration or not check.triggers_restart)
                 if warns and not is_explained_by_recovery(check.name, component, snapshot):
                     self._compare_check(component, check.name)
             self._detect_slow_start(component, snapshot)

@@ -25,7 +25,7 @@ from yrnode.policy.revisions.withdrawal import decide_withdrawals
 
 def decide_actions(snapshot: Snapshot, catch: Catch = nullcontext) -> list[Action]:
     """Return at most one action for each group and each component. Components follow their group, so groups are
-    first. Each target is decided in a context of `catch`."""
+    first. Each is decided in a context of `catch`."""
     actions: list[Action] = []
     with catch("decision for requests"):
         actions += operator_requests.decide_request_actions(snapshot)

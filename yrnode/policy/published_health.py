@@ -76,7 +76,7 @@ def create_problem(cause: Cause, component: str, since: float, snapshot: Snapsho
 
 
 def list_blocked_names(*components: ComponentView) -> list[str]:
-    names = (name for c in components for name in (c.restart_target, c.spec.cache_group) if name)
+    names = (name for c in components for name in (c.restart_unit, c.spec.cache_group) if name)
     return list(dict.fromkeys(names))
 
 
@@ -132,7 +132,7 @@ def _find_wrong_answers(rank: ComponentView, snapshot: Snapshot) -> Problem | No
     if cause is None:
         return None
     problem = create_problem(cause, rank.name, rank.checks[wrong_answers.ANSWERS_CHECK].failing_since, snapshot)
-    return replace(problem, interrupts=rank.restart_target) if wrong_answers.has_collapsed(rank) else problem
+    return replace(problem, interrupts=rank.restart_unit) if wrong_answers.has_collapsed(rank) else problem
 
 
 def _find_warnings(component: ComponentView, snapshot: Snapshot) -> list[Problem]:

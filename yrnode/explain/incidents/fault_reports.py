@@ -170,7 +170,7 @@ def attribute_to_host(report: FaultReport, snapshot: Snapshot) -> FaultReport:
     if report.cause.signal != SIGKILL:
         return report
     killed = {
-        component.restart_target
+        component.restart_unit
         for component in snapshot.components.values()
         if (fault := component.last_fault) and fault.cause.signal == SIGKILL
         if abs(fault.at.wall - report.at.wall) <= HOST_KILL_S

@@ -106,7 +106,7 @@ class ClockOffsets:
 
 
 class ClusterSync:
-    """`list_worker_addresses`: of the datasystem's workers, by node."""
+    """Owns the cluster state of the node. `list_worker_addresses`: of the datasystem's workers, by node."""
 
     def __init__(
         self,

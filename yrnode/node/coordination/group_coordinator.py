@@ -59,7 +59,7 @@ def find_unused_port(cluster: Cluster, node: str) -> int:
 
 @dataclass
 class GroupCoordinator:
-    """`choose_port`: returns the data-parallel port of a group, if this node chooses it."""
+    """Carries out all actions except those on components, and repeats the saves that have failed."""
 
     node_state: NodeState
     persisted_state: PersistedState
@@ -68,9 +68,11 @@ class GroupCoordinator:
     cluster_sync: ClusterSync
     registrar: NodeRegistrar
     choose_port: Callable[[str], int | None] = lambda _: None
-    _saves: dict[str | None, Future[None]] = field(default_factory=dict, init=False)
-    """The latest of each group, and under None that of the requests."""
-    _failed_at: dict[str | None, float] = field(default_factory=dict, init=False)
+    """Returns the data-parallel port of a group, if this node chooses it."""
+    _saves: dict[tuple[str, str], Future[None]] = field(default_factory=dict, init=False)
+    """The latest of each file, by the name and the message of its problem."""
+    _failed: dict[tuple[str, str], tuple[float, Callable[[], object]]] = field(default_factory=dict, init=False)
+    """When each has failed, and how it is repeated."""
 
     def perform_action(
         self, action: SaveRecord | SaveRollout | AcceptRequest | AcceptVersion | Write, now: float
@@ -158,7 +160,12 @@ class GroupCoordinator:
     def _save_group(self, group: GroupView) -> bool:
         """Return whether exactly this is saved. If not, begin to save it: a reconcile follows when it is."""
         save = self.persisted_state.save_group(group)
-        self._follow_save(group.name, save, "cannot save the group's record: {}; retrying")
+
+        def repeat() -> None:
+            if group.name in self.node_state.groups:
+                self._save_group(self.node_state.groups[group.name])
+
+        self.follow_save(group.name, save, "cannot save the group's record: {}; retrying", repeat)
         return save.done() and save.exception() is None
 
     def save_requests(self) -> Future[None]:
@@ -167,7 +174,7 @@ class GroupCoordinator:
         stopped = operator_requests.list_stop_requests(self.node_state)
         save = self.persisted_state.save_requests(stopped, self.node_state.operator_requests)
         problem = "cannot save operators' requests: {}; they apply, but are lost if yrnode restarts"
-        self._follow_save(None, save, problem)
+        self.follow_save("yrnode", save, problem, self.save_requests)
         return save
 
     async def confirm_requests_saved(self) -> str:
@@ -177,28 +184,29 @@ class GroupCoordinator:
             return describe_save_error(save)
         return f"state_dir did not answer within {CONFIRM_TIMEOUT_S:g} s"
 
-    def _follow_save(self, group: str | None, save: Future[None], problem: str) -> None:
-        """Report the result when the save has ended. `problem`: the message, with a placeholder for the error."""
+    def follow_save(self, name: str, save: Future[None], problem: str, repeat: Callable[[], object]) -> None:
+        """Report the result when the save has ended, and call `repeat` some time after a failure.
+
+        `problem`: the message, with a placeholder for the error.
+        """
+        key = name, problem
 
         def report() -> None:
             error = describe_save_error(save)
-            cause = Cause(Reason.DISK_FULL, problem.format(error)) if error else None
-            self.warnings.report_problem(group or "yrnode", cause)
+            self.warnings.report_problem(name, Cause(Reason.DISK_FULL, problem.format(error)) if error else None)
             if error:
-                self._failed_at[group] = time.monotonic()
+                self._failed[key] = time.monotonic(), repeat
             else:
                 self.node_state.wake.set()
 
-        if self._saves.get(group) is not save:
-            self._saves[group] = save
-            self._failed_at.pop(group, None)
+        if self._saves.get(key) is not save:
+            self._saves[key] = save
+            self._failed.pop(key, None)
             threads.call_when_done(save, report)
 
     def retry_save(self, now: float) -> None:
         """Save again what could not be saved. `now`: monotonic seconds."""
-        for group in [group for group, at in self._failed_at.items() if now - at >= SAVE_RETRY_S]:
-            del self._failed_at[group]
-            if group is None:
-                self.save_requests()
-            elif group in self.node_state.groups:
-                self._save_group(self.node_state.groups[group])
+        for key, (failed_at, repeat) in list(self._failed.items()):
+            if now - failed_at >= SAVE_RETRY_S:
+                del self._failed[key]
+                repeat()

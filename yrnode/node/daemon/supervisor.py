@@ -37,6 +37,7 @@ from yrnode.node.warning_events import WarningEvents
 from yrnode.policy.plan import decide_actions, get_next_deadline
 from yrnode.telemetry.events import EventLog
 from yrnode.telemetry.metrics import Metrics
+from yrnode.timing import wait_for_event
 
 log = logging.getLogger("yrnode.node")
 
@@ -125,10 +126,7 @@ class Supervisor:
         with self.errors.catch("next deadline"):
             if (deadline := get_next_deadline(snapshot)) is not None:
                 pause_s = min(pause_s, max(0.0, deadline - snapshot.now))
-        try:
-            await asyncio.wait_for(self.node_state.wake.wait(), pause_s)
-        except (TimeoutError, asyncio.TimeoutError):
-            return
+        await wait_for_event(self.node_state.wake, pause_s)
         self.node_state.wake.clear()
 
     def _reconcile(self, now: float) -> bool:

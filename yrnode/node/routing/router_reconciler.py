@@ -9,6 +9,7 @@ from dataclasses import dataclass, replace
 from yrnode.config.layout import get_router_url
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.event import EventType
+from yrnode.model.layout import ROUTER
 from yrnode.model.lifecycle import RUNNING
 from yrnode.model.routing import BackendStatus, Desired, DesiredBackend, RouterStatus
 from yrnode.model.snapshot import Snapshot
@@ -17,7 +18,6 @@ from yrnode.node.routing.router_backends import ObservedBackends
 from yrnode.node.state import NodeState
 from yrnode.policy.routing.backends import BackendChange, Operation, evaluate_backends, plan_changes
 from yrnode.programs.router.router_api import RouterClient, RouterError
-from yrnode.programs.router.router_spec import NAME as ROUTER
 from yrnode.telemetry.events import EventLog
 from yrnode.timing import compute_backoff, wait_for_event
 

@@ -12,6 +12,7 @@ import time
 
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.event import EventType
+from yrnode.model.layout import ROUTER
 from yrnode.model.lifecycle import RUNNING
 from yrnode.model.routing import Backend
 from yrnode.model.snapshot import ComponentView, Snapshot
@@ -22,7 +23,6 @@ from yrnode.node.routing.remedies import Remedies
 from yrnode.node.routing.router_access import RouterAccess
 from yrnode.node.routing.router_reconciler import RouterReconciler
 from yrnode.programs.router.router_api import RouterClient, RouterError
-from yrnode.programs.router.router_spec import NAME as ROUTER
 
 log = logging.getLogger("yrnode.node")
 

@@ -83,7 +83,7 @@ class Standbys:
         """An upgrade of yrnode may change the rank's next environment, and then its standby is replaced."""
         standby = self._standbys[rank]
         view = snapshot.components[rank]
-        spec = view.spec.select_command(find_lowest_version(snapshot.groups[view.restart_target].nodes, snapshot))
+        spec = view.spec.select_command(find_lowest_version(snapshot.groups[view.restart_unit].nodes, snapshot))
         attempt = view.instance, spec.env
         if not snapshot.cluster_synced or self._attempted.get(rank) == attempt:
             return

@@ -78,7 +78,7 @@ class StartTracker:
                 followed.ending = StartOutcome.ABORTED if rank.ready_at is None else StartOutcome.READY, rank.since
 
     def _begin_start(self, rank: ComponentView, snapshot: Snapshot) -> FollowedStart:
-        group = snapshot.groups.get(rank.restart_target)
+        group = snapshot.groups.get(rank.restart_unit)
         incident = group.record.incident.name if group and group.record.incident else ""
         began_at = max(0.0, time.time() - (snapshot.now - rank.since))
         start = RankStart(rank.instance, rank.generation, began_at, compute_command_digest(rank.spec), incident)

@@ -95,6 +95,6 @@ def waits_for_recovery(component: ComponentView, snapshot: Snapshot) -> bool:
 
 def may_block_in_recovery(rank: ComponentView, snapshot: Snapshot) -> bool:
     """Whether a lost rank or an instruction explains a process that is blocked in the kernel."""
-    recovery = snapshot.groups[rank.restart_target].record.recovery
+    recovery = snapshot.groups[rank.restart_unit].record.recovery
     is_stopped = "stopped_s" in rank.get_result("engine").measurements
     return not is_stopped and bool(recovery.ranks_to_remove or recovery.request_id)

@@ -27,6 +27,6 @@ def may_start_standby(rank: str, snapshot: Snapshot) -> bool:
     """Only when all ranks of the group on this node are ready, because the imports would slow their start."""
     if find_end_reason(rank, snapshot):
         return False
-    group = snapshot.groups[snapshot.components[rank].restart_target]
+    group = snapshot.groups[snapshot.components[rank].restart_unit]
     members = snapshot.list_remaining_members(group)
     return all(member.state is ComponentState.READY and member.exit_cause is None for member in members)

@@ -46,7 +46,7 @@ def find_collapse(rank: ComponentView) -> Cause | None:
 
 def was_restart_useless(rank: ComponentView, snapshot: Snapshot) -> bool:
     """Whether the model has collapsed again soon after a restart for that reason."""
-    if snapshot.groups[rank.restart_target].record.cause.reason is not Reason.MODEL_COLLAPSED:
+    if snapshot.groups[rank.restart_unit].record.cause.reason is not Reason.MODEL_COLLAPSED:
         return False
     return rank.ready_at is None or rank.checks[ANSWERS_CHECK].failing_since - rank.ready_at < FAILURE_RESET_S
 
