@@ -218,7 +218,7 @@ async def test_an_ignored_change_is_requested_again_after_growing_delays(
     for _ in range(8):
         assert await lab.reconcile() == "+p"
         retry = lab.reconciler._retries[P, Operation.ADD]
-        delays.append(retry.delay_s)
+        delays.append(retry.at - now[0])
         now[0] = retry.at
     assert delays == [2.0, 4.0, 8.0, 16.0, 30.0, 30.0, 30.0, 30.0]
 

@@ -79,7 +79,7 @@ async def test_the_delays_double_up_to_a_limit() -> None:
     lab = Lab()
     delays = [lab.tasks._handle_failure("job", ValueError("x"), False) for _ in range(20)]
     assert delays[:3] == [0.01, 0.02, 0.04]
-    assert delays[-1] == pytest.approx(10.24)
+    assert delays[-1] == background.MAX_DELAY_S
 
 
 async def test_a_critical_task_restarts_the_daemon_once_that_has_run_for_a_minute(
