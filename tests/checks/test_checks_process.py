@@ -65,7 +65,7 @@ async def test_a_process_that_is_not_known_yet_has_an_unknown_result() -> None:
 
 @pytest.mark.parametrize("state", "RSD")
 async def test_running_and_waiting_are_good_states(state: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(process_table, "read_process", lambda pid: ProcessInfo(pid, "x", state, 1, pid, pid, 1))
+    monkeypatch.setattr(process_table, "read_process", lambda pid: ProcessInfo(pid, "x", state, 1, pid, 1))
     assert (await probe_process(5)).status is OK
 
 
@@ -74,7 +74,7 @@ def test_a_process_is_blocked_while_it_is_stopped_or_waits_for_the_kernel_withou
     check = ProcessCheck(CheckSpec("process", period_s=1.0, timeout_s=1.0), create_context(clock=clock))
     blocked_s = []
     for state, cpu in (("T", 1), ("T", 1), ("S", 1), ("T", 1), ("D", 1), ("D", 1), ("D", 2), ("t", 2), ("R", 2)):
-        blocked_s.append(check.get_blocked_s(ProcessInfo(5, "core", state, 1, 5, 5, 7, cpu)))
+        blocked_s.append(check.get_blocked_s(ProcessInfo(5, "core", state, 1, 5, 7, cpu)))
         clock.now += 1.0
     assert blocked_s == [0.0, 1.0, 0.0, 0.0, 0.0, 1.0, 0.0, 0.0, 0.0]
 

@@ -88,7 +88,7 @@ async def test_a_port_in_use_delays_the_start_and_names_the_process(tmp_path: Pa
 async def test_an_orphan_that_cannot_be_ended_delays_the_start(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    process = ProcessInfo(7, "worker", "D", 1, 7, 7, 1)
+    process = ProcessInfo(7, "worker", "D", 1, 7, 1)
 
     async def end_none(processes: list[ProcessInfo], find: FindProcesses, grace_s: float) -> list[ProcessInfo]:
         return processes

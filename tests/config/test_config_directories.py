@@ -13,6 +13,7 @@ from yrnode.config.load import load_cluster, read_cluster_file
 from yrnode.config.local_node import find_interface, identify_node, list_interfaces
 from yrnode.config.paths import DEFAULT_RUN_DIR, find_file, find_run_dir, parse_run_dir
 from yrnode.config.programs import resolve_program
+from yrnode.config.yaml import parse_yaml
 from yrnode.model.errors import UsageError
 
 EXAMPLES = Path(__file__).resolve().parents[2] / "config"
@@ -35,7 +36,7 @@ def test_a_missing_file_is_reported(tmp_path: Path) -> None:
 def test_the_line_of_any_key_is_known() -> None:
     found = read_cluster_file(EXAMPLES / "glm5-w4a8-a3-single.yaml")
     assert found.cluster.cluster == "glm5"
-    line = found.document.line(("groups", "serve", "port"))
+    line = parse_yaml(found.text.encode(), "cluster.yaml").line(("groups", "serve", "port"))
     assert (EXAMPLES / "glm5-w4a8-a3-single.yaml").read_text().splitlines()[line - 1].strip().startswith("port: 1025")
 
 

@@ -30,8 +30,8 @@ def test_ranks_are_numbered_in_the_order_of_the_file(pair: Cluster) -> None:
     assert layout.get_data_parallel_size(decode) == 8
     assert [layout.get_first_rank(decode, node) for node in ("d0", "d1", "d2", "d3")] == [0, 2, 4, 6]
     assert layout.list_group_servers("decode", decode, "d1") == (
-        Server("decode", "d1", 2, 1, 0, 6600, (0, 1, 2, 3)),
-        Server("decode", "d1", 3, 1, 1, 6601, (4, 5, 6, 7)),
+        Server("decode", "d1", 2, 1, 6600, (0, 1, 2, 3)),
+        Server("decode", "d1", 3, 1, 6601, (4, 5, 6, 7)),
     )
     assert [server.name for server in layout.list_group_servers("decode", decode, "d3")] == [
         "rank/decode/6",
@@ -44,8 +44,8 @@ def test_ranks_are_numbered_in_the_order_of_the_file(pair: Cluster) -> None:
 def test_a_headless_group_has_one_server_per_node_and_one_port() -> None:
     two = group(ranks={"n1": 2, "n0": 1}, mode="headless", tensor_parallel=2, port=1025)
     assert layout.list_group_servers("g", two) == (
-        Server("g", "n1", 0, 2, 0, 1025, (0, 1, 2, 3)),
-        Server("g", "n0", 2, 1, 0, None, (0, 1)),
+        Server("g", "n1", 0, 2, 1025, (0, 1, 2, 3)),
+        Server("g", "n0", 2, 1, None, (0, 1)),
     )
 
 
@@ -186,6 +186,5 @@ def test_ranks_devices_and_ports_are_assigned_once_without_gaps(counts: list[int
         assert devices == list(range(some.ranks[node] * width))
         ports = [server.port for server in here if server.port is not None]
         assert ports == list(range(7000, 7000 + len(ports)))
-        assert [server.local_index for server in here] == list(range(len(here)))
     assert sum(server.port is not None for server in servers) == (sum(counts) if mode == "external" else 1)
     assert servers[0].node == layout.get_head_node(some)

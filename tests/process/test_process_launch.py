@@ -31,7 +31,7 @@ async def test_a_component_has_its_own_session_directory_and_environment(process
     assert pid is not None
     proc = process_table.read_process(pid)
     assert proc is not None
-    assert (proc.session_id, proc.group_id, proc.ppid) == (pid, pid, os.getpid())
+    assert (proc.session_id, os.getpgid(pid), proc.ppid) == (pid, pid, os.getpid())
     assert instance.record.mark == f"{NAME}/worker/{instance.id}"
     # While the shell executes `sleep`, its environment is empty for an instant.
     await until(lambda: process_table.format_command(pid) == "sleep 60")

@@ -32,7 +32,7 @@ def test_a_process_that_does_not_exist() -> None:
 def test_this_process() -> None:
     me = process_table.read_process(os.getpid())
     assert me is not None
-    assert (me.pid, me.ppid, me.group_id, me.session_id) == (os.getpid(), os.getppid(), os.getpgrp(), os.getsid(0))
+    assert (me.pid, me.ppid, me.session_id) == (os.getpid(), os.getppid(), os.getsid(0))
     assert me.start_ticks > 0
     assert me.state in "RS"
     assert process_table.is_running(me)
@@ -59,7 +59,7 @@ def test_process_names_may_contain_blanks_brackets_and_any_letters(named: int, n
     assert proc is not None
     # The kernel keeps 15 bytes.
     assert proc.comm == os.fsencode(name)[:15].decode("utf-8", "replace")
-    assert (proc.ppid, proc.group_id, proc.session_id) == (os.getpid(), named, named)
+    assert (proc.ppid, os.getpgid(proc.pid), proc.session_id) == (os.getpid(), named, named)
     assert proc.state in "RS"
 
 

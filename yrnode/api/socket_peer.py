@@ -44,7 +44,8 @@ class SocketPeer:
             return Requester(f"uid {self.uid}", str(self))
 
     def _identify(self) -> Requester:
-        user = users = _get_user_name(self.uid)
+        user = _get_user_name(self.uid)
+        users = user
         login = _read_login_uid(self.pid)
         if login is not None and login != self.uid:
             user = _get_user_name(login) or f"uid {login}"

@@ -1,4 +1,4 @@
-"""`yrnode drill`: injects one fault into a running stack, and measures detection and recovery."""
+"""`yrnode drill`: injects one fault into a running stack, and measures detection and repair."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ DRILL_DESCRIPTIONS = {
 _DEFAULT_TARGETS = {"etcd-down": "etcd", "etcd-empty": "etcd", "daemon-kill": "yrnode"}
 _DETECTION_EVENTS = (EventType.STOPPING, EventType.UNHEALTHY, EventType.GROUP_RESTARTING, EventType.ETCD_UNAVAILABLE)
 Measurement = tuple[dict[str, Any], float | None, float | None]
-"""The status after the drill, and the milliseconds until detection and recovery, or None if that took too long."""
+"""The status after the drill, and the milliseconds until detection and repair, or None if that took too long."""
 _POLL_PERIOD_S = 0.1
 _MAX_DAEMON_RESTART_S = 120.0
 
@@ -69,7 +69,7 @@ def run(args: argparse.Namespace) -> int:
         drill = client.post(path, body)
         # The components of coupled groups restart too. They are not in `components`, but missing in `untouched`.
         expected = set(before["components"]) - set(drill["untouched"])
-        after, detected_ms, recovered_ms = _measure_recovery(client, drill, expected, before, args.timeout)
+        after, detected_ms, recovered_ms = _measure_repair(client, drill, expected, before, args.timeout)
     restarted = _list_restarted(before, after)
     reason = ""
     if detected_ms is None:
@@ -111,7 +111,7 @@ def format_drill_impact(impact: dict[str, Any]) -> list[str]:
     return [title, f"  restarts {control.format_components(impact)}", *extent, start_time]
 
 
-def _measure_recovery(
+def _measure_repair(
     client: DaemonClient, drill: dict[str, Any], expected: set[str], before: dict[str, Any], timeout_s: float
 ) -> Measurement:
     deadline = time.monotonic() + timeout_s
@@ -129,10 +129,11 @@ def _measure_recovery(
                 later = (event for event in reversed(events) if event["seq"] > detected["seq"])
                 recovered = next((event for event in later if _shows_recovery(event, drill["target"])), None)
         time.sleep(_POLL_PERIOD_S)
-    detected_ms, recovered_ms = (
-        round((event["at"] - injected["at"]) * 1000, 1) if event else None for event in (detected, recovered)
-    )
-    return client.get_json("/status"), detected_ms, recovered_ms
+
+    def measure_ms(event: dict[str, Any] | None) -> float | None:
+        return round((event["at"] - injected["at"]) * 1000, 1) if event else None
+
+    return client.get_json("/status"), measure_ms(detected), measure_ms(recovered)
 
 
 def _shows_recovery(event: dict[str, Any], target: str) -> bool:
@@ -157,7 +158,8 @@ def _kill_daemon(
     finally:
         if pidfd is not None:
             os.close(pidfd)
-    detected_ms = recovered_ms = None
+    detected_ms = None
+    recovered_ms = None
     after = before
     while recovered_ms is None and time.monotonic() - killed_at < min(timeout_s, _MAX_DAEMON_RESTART_S):
         time.sleep(_POLL_PERIOD_S)
@@ -176,14 +178,15 @@ def _list_restarted(before: dict[str, Any], after: dict[str, Any]) -> list[str]:
     return [name for name in old if new[name]["instance"] != old[name]["instance"]]
 
 
+def _format_delay(ms: float | None) -> str:
+    return "never" if ms is None else f"after {ms:.0f} ms"
+
+
 def _format_result(result: DrillResultJson) -> list[str]:
-    detected, recovered = (
-        "never" if ms is None else f"after {ms:.0f} ms" for ms in (result["detected_ms"], result["recovered_ms"])
-    )
     outcome = "passed" if result["passed"] else f"FAILED: {result['reason']}"
     return [
         f"drill {result['drill']} {result['target']}: {outcome}",
-        f"  detected {detected}, ready again {recovered}",
+        f"  detected {_format_delay(result['detected_ms'])}, ready again {_format_delay(result['recovered_ms'])}",
         f"  restarted: {_join(result['restarted'])}",
         f"  not affected: {_join(result['untouched'])}",
     ]

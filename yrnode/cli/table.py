@@ -62,7 +62,8 @@ def format_age(then: str, now: str) -> str:
 
 def format_local_time(then: str, now: str) -> str:
     """An ISO timestamp as the time of day in this host's time zone, with the date unless it is today."""
-    local, today = (datetime.fromisoformat(time).astimezone() for time in (then, now))
+    local = datetime.fromisoformat(then).astimezone()
+    today = datetime.fromisoformat(now).astimezone()
     return f"{local:%H:%M:%S}" if local.date() == today.date() else f"{local:%Y-%m-%d %H:%M:%S}"
 
 

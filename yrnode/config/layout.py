@@ -31,8 +31,6 @@ class Server:
     """The number of its first rank in the whole group."""
     rank_count: int
     """The number of its ranks."""
-    local_index: int
-    """Its position among the group's servers on this node."""
     port: int | None
     """Its HTTP port. None if it is headless."""
     devices: tuple[int, ...]
@@ -122,11 +120,11 @@ def list_group_servers(name: str, group: Group, node: str | None = None) -> tupl
         # CANN finds no NPU unless the numbers that a server gets are ascending.
         if group.mode == "headless":
             port = group.port if place == get_head_node(group) else None
-            servers.append(Server(name, place, first, count, 0, port, tuple(sorted(devices))))
+            servers.append(Server(name, place, first, count, port, tuple(sorted(devices))))
             continue
         for index in range(count):
             own = tuple(sorted(devices[index * width : (index + 1) * width]))
-            servers.append(Server(name, place, first + index, 1, index, group.port + index, own))
+            servers.append(Server(name, place, first + index, 1, group.port + index, own))
     return tuple(servers)
 
 

@@ -23,11 +23,10 @@ from yrnode.model.errors import UsageError
 
 @dataclass(frozen=True)
 class ClusterFile:
-    """A valid cluster file. `document` has the line of each value, for later checks that report a problem with it."""
+    """A valid cluster file."""
 
     path: Path
     cluster: Cluster
-    document: Document
     text: str
 
 
@@ -58,7 +57,7 @@ def parse_cluster_file(content: bytes, file: str, base: Path) -> ClusterFile:
     with contextlib.suppress(UnicodeDecodeError):
         characters.reject_misleading_characters(content.decode("utf-8-sig").replace("\r\n", "\n"), file)
     document = translate_file_keys(parse_yaml(content, file))
-    return ClusterFile(Path(file), validate_cluster(document, base), document, content.decode())
+    return ClusterFile(Path(file), validate_cluster(document, base), content.decode())
 
 
 def load_cluster(given: str | os.PathLike[str] | None = None) -> Cluster:

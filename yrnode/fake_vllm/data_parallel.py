@@ -65,7 +65,8 @@ class DataParallelGroup:
     def reconnect(self, sockets: list[socket.socket], is_head: bool, never_idles: bool) -> None:
         self._links = [_create_link(sock) for sock in sockets]
         self._is_head = is_head
-        self.is_active = self._never_idles = never_idles
+        self._never_idles = never_idles
+        self.is_active = never_idles
 
     def list_open_links(self) -> list[Link]:
         return [link for link in self._links if not link.closed]

@@ -103,7 +103,9 @@ class Frontend:
 
     def _deliver_outputs(self, engine: EngineConnection, message: Message) -> None:
         engine.metrics.stats = message["stats"]
-        prompt_tokens = generated_tokens = errors = 0
+        prompt_tokens = 0
+        generated_tokens = 0
+        errors = 0
         for request_id, text, reason in message["outputs"]:
             pending = engine.pending_requests.get(request_id)
             if pending is None:

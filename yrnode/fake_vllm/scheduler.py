@@ -194,7 +194,8 @@ class Scheduler:
             stats["external_hits"] += found * size
             loaded = self.load_external(missing[:found]) if found else 0
             if loaded == LOAD_STUCK:
-                request.stuck = request.waits_for_cache = True
+                request.stuck = True
+                request.waits_for_cache = True
                 loaded = 0
             self.pool.allocate(loaded)
             self.pool.fill(missing[:loaded])
@@ -234,7 +235,8 @@ class Scheduler:
 
     def _release_blocks(self, request: EngineRequest) -> None:
         self.pool.release(request.hashes[: request.full_blocks], request.private_blocks)
-        request.full_blocks = request.private_blocks = 0
+        request.full_blocks = 0
+        request.private_blocks = 0
 
     def build_stats(self) -> dict[str, float]:
         """Return what the engine publishes after a step."""

@@ -30,7 +30,7 @@ from yrnode.process.instance_record import InstanceRecord, ProcessId, get_record
 from yrnode.process.launch import InstanceOwner, create_record
 from yrnode.process.process_table import ProcessInfo
 
-_EXITED = ProcessInfo(os.getpid(), "", "X", 0, 0, 0, -1)
+_EXITED = ProcessInfo(os.getpid(), comm="", state="X", ppid=0, session_id=0, start_ticks=-1)
 """Stands for a process that has exited: its ExitWatcher reports the exit at once."""
 
 

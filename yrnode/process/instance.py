@@ -90,7 +90,8 @@ class Instance:
             self.launcher_watcher = ExitWatcher(process, self._handle_launcher_exit)
             self._start_search(self._search_main())
         else:
-            self.launcher_watcher = self.main_watcher = ExitWatcher(process, self.on_exit)
+            self.main_watcher = ExitWatcher(process, self.on_exit)
+            self.launcher_watcher = self.main_watcher
 
     def watch_main(self, process: ProcessInfo) -> None:
         self.main_watcher = ExitWatcher(process, self._handle_main_exit)

@@ -36,7 +36,6 @@ class ProcessInfo:
     comm: str
     state: str
     ppid: int
-    group_id: int
     session_id: int
     start_ticks: int
     """Clock ticks since boot."""
@@ -81,7 +80,6 @@ def read_process(pid: int) -> ProcessInfo | None:
         comm=head.partition("(")[2],
         state=fields[0],
         ppid=int(fields[1]),
-        group_id=int(fields[2]),
         session_id=int(fields[3]),
         has_terminal=int(fields[4]) != 0,
         is_kernel_thread=bool(int(fields[6]) & _PF_KTHREAD),

@@ -21,10 +21,11 @@ TIMEOUT_S = 5.0
 
 @dataclass(frozen=True)
 class SystemdUnit:
-    """The service whose main process this is. `user_manager`: it belongs to a user's own systemd."""
+    """The service whose main process this is."""
 
     name: str
     user_manager: bool = False
+    """It belongs to a user's own systemd."""
 
 
 def find_own_unit(environ: Mapping[str, str] = os.environ) -> SystemdUnit | None:

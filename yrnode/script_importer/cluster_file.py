@@ -144,7 +144,8 @@ def _build_groups(
 ) -> YamlTable:
     compare_connector_sizes([*groups.values()], notes)
     entries = {name: GroupEntry(group, nodes, notes).build(datasystem) for name, group in groups.items()}
-    prefill, decode = ([n for n, g in groups.items() if g[0].role == role] for role in ("producer", "consumer"))
+    prefill = [name for name, group in groups.items() if group[0].role == "producer"]
+    decode = [name for name, group in groups.items() if group[0].role == "consumer"]
     if len(prefill) == len(decode) == 1:
         entries[prefill[0]]["peer"] = decode[0]
         entries[decode[0]]["peer"] = prefill[0]

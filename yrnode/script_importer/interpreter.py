@@ -228,7 +228,8 @@ class _Interpreter:
         others = [c for c in node.children if c.named and c.type != "variable_assignment" and c not in parts]
         self._report_redirections(others)
         # Notes about its words stay with the command: they do not matter if it is dropped, such as an echo.
-        self._not_read = unread = NoteList()
+        unread = NoteList()
+        self._not_read = unread
         words = self._expander.expand_words(
             [word for part in parts for word in (part.children if part.type == "command_name" else (part,))]
         )
