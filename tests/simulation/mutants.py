@@ -8,7 +8,7 @@ from dataclasses import dataclass, replace
 import pytest
 
 from tests.simulation.faults import simulate
-from tests.simulation.scenarios import start_second_ring, use_outdated_fence
+from tests.simulation.scenarios import miss_a_pause, start_second_ring, use_outdated_fence
 from tests.simulation.simulated_cluster import SyncRules
 from tests.simulation.simulated_node import SimulatedNode
 from yrnode.model.action import (
@@ -17,8 +17,9 @@ from yrnode.model.action import (
     SaveRecord,
 )
 from yrnode.model.cause import Cause, Reason
-from yrnode.model.conditions import SameData
+from yrnode.model.conditions import NoLaterRequest, SameData
 from yrnode.model.group import GroupRecord, GroupState
+from yrnode.model.limits import END
 from yrnode.model.snapshot import ComponentView, Connection, GroupView, Snapshot
 from yrnode.policy.cluster import operator_requests, protocol, writes
 from yrnode.policy.components import component
@@ -68,6 +69,10 @@ def ignore_changed_fences(patch: pytest.MonkeyPatch) -> None:
 
 def ignore_changed_records(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(writes, "require_record", lambda group, cluster: SameData(cluster.etcd_data_id))
+
+
+def ignore_later_requests(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(writes, "NoLaterRequest", lambda store_version: NoLaterRequest(END))
 
 
 def forget_former_nodes(patch: pytest.MonkeyPatch) -> None:
@@ -177,6 +182,7 @@ MUTANTS = [
     Mutant("a node that does not answer has failed", "B", inject("network_is_cut"), treat_silence_as_refusal),
     Mutant("a stalled watch is trusted", "D", lambda seed: start_second_ring(seed, WITHOUT_LEASE)),
     Mutant("a removed fence is used", "A", use_outdated_fence, ignore_changed_fences),
+    Mutant("a later request is overlooked", "F", miss_a_pause, ignore_later_requests),
     Mutant("former nodes are forgotten", "A", inject("node_leaves_cluster_file"), forget_former_nodes),
     Mutant("a stopping group restarts again", "B", inject(*RANKS, coupled=True), restart_stopping_coupled_groups),
     Mutant("a coupled restart is a failure", "B", inject(*RANKS, coupled=True), treat_coupled_restart_as_failure),

@@ -85,6 +85,16 @@ def use_outdated_fence(seed: int) -> None:
     cluster.run(cluster.now + 60.0)
 
 
+def miss_a_pause(seed: int) -> None:
+    """A rank of n0 exits after an operator has paused the cluster on n1, but before n0 has read that."""
+    cluster, n0, n1 = _create_pair(seed)
+    n0.watch_stalled_until = cluster.now + 1.5
+    n1.request("all", paused=True)
+    cluster.run(cluster.now + 0.3)
+    cluster.exit_process(n0, n0.get_rank(GROUP))
+    cluster.run(cluster.now + 20.0)
+
+
 def start_second_ring(seed: int, rules: SyncRules | None = None) -> None:
     """A worker exits after etcd was emptied, but before its node knows that. The other worker still runs."""
     cluster, n0, _ = _create_pair(seed, rules)

@@ -14,7 +14,7 @@ import pytest
 from tests.simulation.faults import ALL_FAULTS, WITHOUT_OPERATORS, simulate
 from tests.simulation.invariants import InvariantViolation
 from tests.simulation.mutants import MUTANTS, Mutant
-from tests.simulation.scenarios import SCENARIOS, Scenario, start_second_ring, use_outdated_fence
+from tests.simulation.scenarios import SCENARIOS, Scenario, miss_a_pause, start_second_ring, use_outdated_fence
 from tests.simulation.simulated_cluster import SyncRules
 
 FIRST_SEED = int(os.environ.get("YRNODE_SIM_FIRST_SEED", "0"))
@@ -83,7 +83,7 @@ def test_faults_that_broke_weaker_protocols(name: str) -> None:
             pytest.fail(describe(violation), pytrace=False)
 
 
-@pytest.mark.parametrize("scenario", [use_outdated_fence, start_second_ring])
+@pytest.mark.parametrize("scenario", [use_outdated_fence, miss_a_pause, start_second_ring])
 def test_faults_at_a_critical_moment(scenario: Callable[[int], None]) -> None:
     for seed in range(25):
         scenario(seed)
