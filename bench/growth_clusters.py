@@ -22,9 +22,10 @@ from yrnode.model.lifecycle import ComponentState, Tier
 from yrnode.model.routing import Backend, Role
 from yrnode.model.snapshot import Connection, NodeAbsence
 from yrnode.model.spec import CheckSpec, ComponentSpec
+from yrnode.node.decisions import decide_actions
 from yrnode.node.state import NodeState
 from yrnode.policy.components import phase
-from yrnode.policy.plan import decide_actions, get_next_deadline
+from yrnode.policy.plan import get_next_deadline
 from yrnode.policy.published_health import MAX_PUBLISHED_PROBLEMS
 from yrnode.policy.routing import backends
 from yrnode.store import cluster, codec

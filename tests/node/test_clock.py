@@ -23,8 +23,8 @@ from yrnode.model.group import GroupState
 from yrnode.model.lifecycle import ComponentState
 from yrnode.model.snapshot import ComponentView, Failure, Snapshot
 from yrnode.node.clock_monitor import RECHECK_PERIOD_S, ClockMonitor, ClockReading
+from yrnode.node.decisions import decide_actions
 from yrnode.node.state import NodeState
-from yrnode.policy.plan import decide_actions
 from yrnode.telemetry.event_file import read_events
 from yrnode.telemetry.events import EventLog
 

@@ -15,7 +15,6 @@ import pytest
 
 from tests.policy.snapshots import DEATH, ME, TIERS, cluster_state, record, spec
 from tests.support.node_state import create_node_state
-from yrnode.explain.status.readiness import is_fully_stopped
 from yrnode.model.action import (
     ComponentAction,
 )
@@ -299,7 +298,7 @@ async def test_a_shutdown_ends_the_drill(lab: Lab, tmp_path: Path, cancelled: bo
     await lab.wait_for_etcd_restart()
     assert not lab.node_state.components["etcd"].should_run
     assert (tmp_path / "etcd").exists()
-    assert is_fully_stopped(lab.node_state.create_snapshot(0.0))
+    assert lab.node_state.create_snapshot(0.0).is_fully_stopped
     assert operator_requests.list_stop_requests(lab.node_state) == {}
 
 

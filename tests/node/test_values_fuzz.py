@@ -35,12 +35,13 @@ from yrnode.model.revision import (
     RolloutState,
 )
 from yrnode.node import state
+from yrnode.node.decisions import decide_actions
 from yrnode.node.persisted_state import ETCD_DATA_FILE, REQUESTS_FILE, PersistedState
 from yrnode.node.revisions.files import RevisionFiles, SavedRevisions
 from yrnode.node.revisions.installation import follow_revisions, set_current_revision
 from yrnode.node.revisions.startup import create_library, find_local_config, load_revisions
 from yrnode.node.runner.start_times import load_start_times
-from yrnode.policy.plan import decide_actions, get_next_deadline
+from yrnode.policy.plan import get_next_deadline
 from yrnode.policy.revisions.current import choose_current, list_needed_revisions, should_store_current
 from yrnode.process import instance_record, json_file
 from yrnode.programs.known_secrets import KnownSecrets

@@ -18,9 +18,9 @@ from yrnode.model.layout import GroupLayout
 from yrnode.model.lifecycle import ComponentOperation, ComponentState
 from yrnode.model.rendered import RestartSettings
 from yrnode.model.snapshot import GroupView, Snapshot
+from yrnode.node.decisions import decide_actions
 from yrnode.node.operator import operator_requests
-from yrnode.policy import plan
-from yrnode.policy.group import coupling, decision
+from yrnode.policy.group import coupling
 
 DEATH = Cause(Reason.EXITED, "was killed by SIGKILL", "", RANKS[0])
 
@@ -36,8 +36,7 @@ def create_failed_group(other: GroupRecord | None, **fields: object) -> tuple[Gr
 
 
 def decide(group: GroupView, s: Snapshot) -> Action:
-    action = decision.decide_action(group, s)
-    assert action is not None
+    (action,) = (action for action in decide_actions(s) if action.name == group.name)
     return action
 
 
@@ -112,10 +111,10 @@ def test_no_member_starts_while_its_group_restarts_with_another_one() -> None:
     rank = replace(rank, spec=replace(rank.spec, name="rank/decode/0", group="decode"))
     decode = replace(serve(record(n=8, nodes=("n0",))), name="decode", members=(rank.name,))
     s = replace(s, groups={**s.groups, "decode": decode}, components={**s.components, rank.name: rank})
-    operations = {action.name: action.operation for action in plan.decide_actions(s)}
+    operations = {action.name: action.operation for action in decide_actions(s)}
     assert operations["serve"] is GroupOperation.RESTART
     assert rank.name not in operations
-    alone = plan.decide_actions(replace(s, groups={"decode": decode}, components={rank.name: rank}))
+    alone = decide_actions(replace(s, groups={"decode": decode}, components={rank.name: rank}))
     assert [action.operation for action in alone if action.name == rank.name] == [ComponentOperation.START]
 
 

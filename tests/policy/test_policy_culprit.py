@@ -30,7 +30,7 @@ from yrnode.model.group import GroupRecord
 from yrnode.model.incident import ComponentIncident, FaultReport, NodeTime
 from yrnode.model.lifecycle import ComponentState
 from yrnode.model.snapshot import Connection, Snapshot
-from yrnode.policy.group import decision
+from yrnode.node.decisions import decide_actions
 
 R = Reason
 VICTIM, KILL = fault(ME), fault("n1", 88.2, R.KILLED, signal=9)
@@ -128,8 +128,7 @@ def test_a_new_daemon_reports_missing_ranks_without_a_signal(
 
 
 def decide_record(s: Snapshot) -> GroupRecord:
-    action = decision.decide_action(s.groups["serve"], s)
-    assert action is not None
+    (action,) = (action for action in decide_actions(s) if action.name == "serve")
     assert action.record is not None
     return action.record
 

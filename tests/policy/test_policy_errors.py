@@ -17,9 +17,9 @@ from yrnode.model.lifecycle import ComponentOperation, ComponentState
 from yrnode.model.rendered import RevisionView
 from yrnode.model.revision import RolloutState
 from yrnode.node import background
+from yrnode.node.decisions import decide_actions
 from yrnode.node.state import NodeState
 from yrnode.node.step_errors import StepErrors
-from yrnode.policy import plan
 from yrnode.policy.cluster import operator_requests
 from yrnode.policy.components import component
 from yrnode.policy.group import serving
@@ -40,7 +40,7 @@ def decide(state):
     """Return the operations by target, and the steps that have failed."""
     node = NodeState({})
     errors = StepErrors(node)
-    actions = plan.decide_actions(state, errors.catch)
+    actions = decide_actions(state, errors.catch)
     errors.update_failures(0.0)
     return {action.name: action.operation for action in actions}, list(node.failed_tasks)
 
@@ -54,7 +54,7 @@ def remove_reports(state):
     [
         (group_incident, "create_incident", FAULTS, GroupOperation.RESTART),
         (group_incident, "inherit_incident", FAULTS, GroupOperation.RESTART),
-        (group_incident, "decide_close", remove_reports(snapshot()), GroupOperation.PUBLISH_PHASE),
+        (group_incident, "decide_close", snapshot(), None),
         (culprit, "finalize_incident", snapshot(*CLEAN, group=STOPPING), GroupOperation.START),
         (fault_reports, "list_reports", snapshot(*CLEAN, group=STOPPING), GroupOperation.START),
         (
@@ -67,9 +67,9 @@ def remove_reports(state):
 )
 def test_an_error_with_an_incident_loses_no_decision(monkeypatch, module, function, state, operation):
     expected, _ = decide(state)
-    assert expected["serve"] is operation
+    assert expected.get("serve") is operation
     monkeypatch.setattr(module, function, fail)
-    assert decide(state) == (expected, ["decision for serve"])
+    assert decide(state) == (expected, ["incident of serve"])
 
 
 def test_an_error_with_a_group_stops_no_component(monkeypatch):
@@ -78,7 +78,7 @@ def test_an_error_with_a_group_stops_no_component(monkeypatch):
     found, failed = decide(FAULTS)
     assert found == {target: operation for target, operation in expected.items() if target != "serve"}
     assert found["router"] is ComponentOperation.STOP
-    assert failed == ["decision for serve", "decision for serve without its incident"]
+    assert failed == ["decision for serve"]
 
 
 def test_an_error_with_a_component_stops_no_other_target(monkeypatch):

@@ -15,8 +15,8 @@ from yrnode.model.cluster import ClusterOperation, ClusterState, Fence, Operator
 from yrnode.model.group import GroupOperation, GroupRecord, GroupState, Phase, PhaseReport
 from yrnode.model.lifecycle import ComponentOperation, ComponentState
 from yrnode.model.snapshot import ComponentView, Connection, GroupView, NodeAbsence, Snapshot
+from yrnode.node.decisions import decide_actions
 from yrnode.node.state import NodeState
-from yrnode.policy import plan
 from yrnode.policy.cluster import operator_requests
 from yrnode.policy.components import component, phase
 from yrnode.policy.group import decision, prerequisites
@@ -197,7 +197,7 @@ def test_after_a_kill_the_other_ranks_on_both_nodes_name_only_the_incident() -> 
     group = serve(record(nodes=(ME, "n1")), nodes=(ME, "n1"))
     killed = replace(DEATH, component=RANKS[1])
     exited = [view(RANKS[0]), view(RANKS[1], exit_cause=killed)]
-    restart = decision.decide_action(group, create_node(ME, group, exited))
+    restart = decide_actions(create_node(ME, group, exited))[0]
     assert restart is not None
     assert restart.record is not None
     restarting = replace(group, record=restart.record)
@@ -372,7 +372,7 @@ def test_a_request_is_accepted_before_anything_else() -> None:
     exited = view(RANKS[0], generation=4, exit_cause=DEATH)
     stored = cluster(operator_requests={"serve": OperatorRequest(1, should_run=False)})
     s = snapshot(exited, READY[1], group=three(), cluster=stored)
-    assert [action.operation for action in plan.decide_actions(s)] == [ClusterOperation.ACCEPT_REQUEST]
+    assert [action.operation for action in decide_actions(s)] == [ClusterOperation.ACCEPT_REQUEST]
 
 
 def test_a_node_removes_its_fence_when_no_earlier_generation_runs_on_it() -> None:

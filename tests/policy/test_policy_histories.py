@@ -15,7 +15,6 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, precondition,
 
 from tests.policy.snapshots import RANKS, TIERS, spec
 from tests.support.node_state import create_node_state, record_action
-from yrnode.explain.status.readiness import is_fully_stopped
 from yrnode.model.action import (
     AcceptRequest,
     Action,
@@ -31,8 +30,8 @@ from yrnode.model.group import GroupOperation, GroupState, Phase
 from yrnode.model.lifecycle import RUNNING, TRANSITIONS, WITH_PROCESS, ComponentOperation, ComponentState, Tier
 from yrnode.model.rendered import RestartSettings
 from yrnode.model.snapshot import ComponentView, Snapshot
+from yrnode.node.decisions import decide_actions
 from yrnode.node.operator import operator_requests
-from yrnode.policy import plan
 from yrnode.policy.components import component
 
 PORT = Cause(Reason.LEFTOVERS, "port 1 is not free")
@@ -166,7 +165,7 @@ class NodeHistory(RuleBasedStateMachine):
         for _ in range(40):
             self.now += 20.0
             self.advance("gate")
-        assert is_fully_stopped(self.snapshot())
+        assert self.snapshot().is_fully_stopped
         assert not self.processes
 
     def advance(self, *checks: str) -> None:
@@ -208,7 +207,7 @@ class NodeHistory(RuleBasedStateMachine):
         for _ in range(30 if reconciles is None else reconciles):
             self.node.cluster_synced = self.node.etcd_available
             s = self.snapshot()
-            actions = plan.decide_actions(s)
+            actions = decide_actions(s)
             if not actions:
                 return
             targets = [a.name for a in actions if not isinstance(a.operation, ClusterOperation)]

@@ -28,8 +28,8 @@ from yrnode.model.revision import RolloutState
 from yrnode.model.snapshot import Snapshot
 from yrnode.model.versions import ClusterVersion
 from yrnode.node import state
+from yrnode.node.decisions import decide_actions
 from yrnode.node.operator import operator_requests
-from yrnode.policy import plan
 from yrnode.policy.cluster import protocol
 from yrnode.policy.group import prerequisites
 
@@ -52,7 +52,7 @@ def add_node(s: Snapshot, version: int = PROTOCOL_VERSION + 1) -> Snapshot:
 
 
 def list_operations(s: Snapshot) -> set[object]:
-    return {action.operation for action in plan.decide_actions(s)}
+    return {action.operation for action in decide_actions(s)}
 
 
 def with_cluster(s: Snapshot, **fields: object) -> Snapshot:
@@ -100,8 +100,8 @@ def test_every_write_is_tested() -> None:
 
 
 def test_running_components_continue_and_an_exited_one_is_stopped() -> None:
-    assert plan.decide_actions(add_node(snapshot())) == []
-    actions = plan.decide_actions(add_node(snapshot(view(RANKS[0], exit_cause=DEATH))))
+    assert decide_actions(add_node(snapshot())) == []
+    actions = decide_actions(add_node(snapshot(view(RANKS[0], exit_cause=DEATH))))
     others = [(action.name, action.operation) for action in actions if action.operation is not G.PUBLISH_PHASE]
     assert others == [(RANKS[0], ComponentOperation.STOP)]
 
@@ -115,7 +115,7 @@ def test_records_of_other_nodes_are_saved_and_a_begun_start_continues() -> None:
 
 def test_the_node_still_publishes_its_phase() -> None:
     s = with_cluster(add_node(snapshot(*CLEAN, group=serve(record(GroupState.STOPPING)))), reports_by_group={})
-    reports = [action.report for action in plan.decide_actions(s) if action.operation is G.PUBLISH_PHASE]
+    reports = [action.report for action in decide_actions(s) if action.operation is G.PUBLISH_PHASE]
     assert [report.phase for report in reports if report is not None] == [Phase.CLEAN]
 
 

@@ -32,7 +32,7 @@ from yrnode.model.cluster import ClusterState
 from yrnode.model.group import GroupOperation, GroupRecord, GroupState, Phase
 from yrnode.model.incident import Incident, NodeTime
 from yrnode.model.snapshot import ComponentView, Snapshot
-from yrnode.policy import plan
+from yrnode.node.decisions import decide_actions
 
 if TYPE_CHECKING:
     from tests.simulation.simulated_cluster import SimulatedCluster
@@ -145,7 +145,7 @@ def _check_deleted_ring(cluster: SimulatedCluster) -> None:
 
 def check_decisions(cluster: SimulatedCluster, snapshot: Snapshot, actions: list[Action]) -> None:
     bare = _remove_reports(snapshot)
-    found, expected = (_list_decisions(a, bare) for a in (actions, plan.decide_actions(bare)))
+    found, expected = (_list_decisions(a, bare) for a in (actions, decide_actions(bare)))
     if found != expected:
         cluster.fail(f"P: {snapshot.node_name} decides {found}, but without reports {expected}")
 

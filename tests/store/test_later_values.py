@@ -29,8 +29,8 @@ from yrnode.model.remedy import Remedy
 from yrnode.model.revision import CurrentRevision, RolloutRequest
 from yrnode.model.substitutes import SUBSTITUTES
 from yrnode.model.versions import ClusterVersion
+from yrnode.node.decisions import decide_actions
 from yrnode.node.revisions.installation import follow_revisions
-from yrnode.policy.plan import decide_actions
 from yrnode.store import codec
 from yrnode.store.cluster import apply_events
 from yrnode.store.operations import KeyEvent, KeyValue

@@ -38,10 +38,10 @@ from yrnode.node.coordination.cluster_sync import ClusterSync
 from yrnode.node.coordination.group_coordinator import GroupCoordinator
 from yrnode.node.coordination.node_registrar import NodeRegistrar
 from yrnode.node.daemon.supervisor import MIN_PAUSE_S
+from yrnode.node.decisions import decide_actions
 from yrnode.node.etcd.availability import ALARM_PERIOD_S, EtcdMonitor
 from yrnode.node.persisted_state import PersistedState
 from yrnode.node.warning_events import WarningEvents
-from yrnode.policy.plan import decide_actions
 from yrnode.store import codec
 from yrnode.store.datasystem import DatasystemKeys
 from yrnode.store.gateway import GatewayStore

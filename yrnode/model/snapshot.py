@@ -410,14 +410,15 @@ class Moment:
 class Snapshot(NodeView, Moment):
     """All that the node knows at one moment. It cannot be changed."""
 
-    tracks_incidents: bool = True
-    """False to repeat a decision that has failed, without the code that only explains."""
-
     def __setattr__(self, name: str, value: object) -> None:
         """A frozen dataclass cannot have a mutable base, so this accepts only the assignments of the constructor."""
         if name in vars(self) or name not in self.__dataclass_fields__:
             raise FrozenInstanceError(f"cannot assign to field {name!r}")
         vars(self)[name] = value
+
+    @property
+    def is_fully_stopped(self) -> bool:
+        return all(component.state is ComponentState.STOPPED for component in self.components.values())
 
     @property
     def shown_rejection(self) -> WriteRejection | None:

@@ -3,17 +3,10 @@
 from __future__ import annotations
 
 from contextlib import nullcontext
-from dataclasses import replace
 
-from yrnode.model.action import (
-    AcceptRequest,
-    Action,
-    Catch,
-    SaveRecord,
-    WriteRecords,
-)
+from yrnode.model.action import AcceptRequest, Action, Catch, SaveRecord, WriteRecords
 from yrnode.model.lifecycle import ComponentOperation
-from yrnode.model.snapshot import GroupView, Snapshot
+from yrnode.model.snapshot import Snapshot
 from yrnode.policy.cluster import operator_requests
 from yrnode.policy.cluster.versions import decide_version_action
 from yrnode.policy.components import component
@@ -39,7 +32,9 @@ def decide_actions(snapshot: Snapshot, catch: Catch = nullcontext) -> list[Actio
     actions += decide_withdrawals(snapshot, catch)
     changed_groups: set[str | None] = set()
     for group in snapshot.groups.values():
-        action = _decide_for_group(group, snapshot, catch)
+        action = None
+        with catch(f"decision for {group.name}"):
+            action = decision.decide_action(group, snapshot)
         if action is None:
             continue
         actions.append(action)
@@ -59,14 +54,6 @@ def decide_actions(snapshot: Snapshot, catch: Catch = nullcontext) -> list[Actio
         if component_action.operation is not ComponentOperation.START or not is_outdated:
             actions.append(component_action)
     return actions
-
-
-def _decide_for_group(group: GroupView, snapshot: Snapshot, catch: Catch) -> Action | None:
-    with catch(f"decision for {group.name}"):
-        return decision.decide_action(group, snapshot)
-    with catch(f"decision for {group.name} without its incident"):
-        return decision.decide_action(group, replace(snapshot, tracks_incidents=False))
-    return None
 
 
 def get_next_deadline(snapshot: Snapshot) -> float | None:

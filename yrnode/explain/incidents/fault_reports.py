@@ -165,6 +165,11 @@ def list_reports(group: GroupView, snapshot: Snapshot) -> tuple[FaultReport, ...
     return tuple(attribute_to_host(report, snapshot) for report in ended)
 
 
+def list_needed(group: GroupView, snapshot: Snapshot) -> tuple[FaultReport, ...]:
+    """Return the reports to publish with the phase."""
+    return list_reports(group, snapshot) if group.record.needs_reports else ()
+
+
 def attribute_to_host(report: FaultReport, snapshot: Snapshot) -> FaultReport:
     """Return a report about the node if an independent component was killed at the same time."""
     if report.cause.signal != SIGKILL:

@@ -13,7 +13,7 @@ from yrnode.model.layout import ROUTER, RouterLayout
 from yrnode.model.snapshot import Connection, Snapshot
 from yrnode.policy.cluster import operator_requests
 from yrnode.policy.components import phase
-from yrnode.policy.routing.backends import can_deliver
+from yrnode.policy.routing.backends import find_fault
 from yrnode.policy.routing.route import find_service_failure
 
 ROUTER_START_S = 20.0
@@ -257,14 +257,19 @@ def has_unrouted_group(snapshot: Snapshot) -> bool:
     router = snapshot.cluster.nodes.get(layout.node)
     if router is None or not (unrouted := set(layout.groups) - set(router.health.routed_groups or ())):
         return False
-    delivering = [name for name in layout.groups if can_deliver(name, snapshot)]
-    ready = {n for n in delivering if not _find_requested_stop(n, _list_remaining_nodes(n, snapshot), snapshot)}
+    ready = {name for name in layout.groups if _is_ready_for_requests(name, snapshot)}
     return layout.can_serve_with(ready) and bool(ready & unrouted)
 
 
-def _list_remaining_nodes(group: str, snapshot: Snapshot) -> Sequence[str]:
-    record = operator_requests.get_group_record(group, snapshot)
-    return record.recovery.list_remaining_nodes(record.nodes) if record else ()
+def _is_ready_for_requests(group: str, snapshot: Snapshot) -> bool:
+    reports = snapshot.cluster.phase_reports(group)
+    nodes = snapshot.group_layouts[group].nodes
+    if record := operator_requests.get_group_record(group, snapshot):
+        if record.recovery.is_active:
+            return False
+        nodes = record.recovery.list_remaining_nodes(nodes)
+    is_ready = all(node in reports and reports[node].phase is Phase.READY for node in nodes)
+    return is_ready and _find_requested_stop(group, nodes, snapshot) is None and not find_fault(group, snapshot)
 
 
 def find_routing_problem(

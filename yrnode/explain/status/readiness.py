@@ -90,7 +90,3 @@ def get_current_cause(component: ComponentView, snapshot: Snapshot) -> Cause | N
     # The end of a stop does not explain why there was one.
     has_stopped = component.cause is not None and component.cause.reason is Reason.STOPPED
     return component.stop_cause if has_stopped else component.cause
-
-
-def is_fully_stopped(snapshot: Snapshot) -> bool:
-    return all(component.state is ComponentState.STOPPED for component in snapshot.components.values())

@@ -8,8 +8,7 @@ import random
 import time
 from dataclasses import dataclass, field
 
-from yrnode.explain.incidents.node_health import build_health
-from yrnode.explain.status.readiness import is_fully_stopped
+from yrnode.explain.incidents.node_health import add_details
 from yrnode.model.action import (
     Action,
     ComponentAction,
@@ -23,6 +22,7 @@ from yrnode.node.clock_monitor import ClockMonitor
 from yrnode.node.coordination.cluster_sync import ClusterSync
 from yrnode.node.coordination.engine_recovery import EngineMonitors
 from yrnode.node.coordination.group_coordinator import GroupCoordinator
+from yrnode.node.decisions import decide_actions
 from yrnode.node.incidents.incident_tracker import IncidentTracker
 from yrnode.node.operator.operator_requests import list_stop_requests
 from yrnode.node.revisions.installation import follow_revisions
@@ -34,7 +34,8 @@ from yrnode.node.scheduling import compute_delay
 from yrnode.node.state import NodeState
 from yrnode.node.step_errors import StepErrors
 from yrnode.node.warning_events import WarningEvents
-from yrnode.policy.plan import decide_actions, get_next_deadline
+from yrnode.policy.plan import get_next_deadline
+from yrnode.policy.published_health import build_health
 from yrnode.telemetry.events import EventLog
 from yrnode.telemetry.metrics import Metrics
 from yrnode.timing import wait_for_event
@@ -117,7 +118,7 @@ class Supervisor:
             self.groups.record_clean_shutdown()
 
     def _is_shut_down(self) -> bool:
-        return self.node_state.shutting_down and is_fully_stopped(self.create_snapshot())
+        return self.node_state.shutting_down and self.create_snapshot().is_fully_stopped
 
     async def _wait_for_change(self) -> None:
         """Wait until a reconcile is requested, or the next deadline of a component or group is reached."""
@@ -158,9 +159,15 @@ class Supervisor:
         with catch("incidents"):
             self.metrics.observe_recoveries(self.incidents.update_incidents(snapshot), snapshot)
         with catch("node health"):
-            self.groups.registrar.publish_health(build_health(self.node_state.create_snapshot(now)), now)
+            self._publish_health(self.node_state.create_snapshot(now))
         self.errors.update_failures(now)
         return any(completed)
+
+    def _publish_health(self, snapshot: Snapshot) -> None:
+        health = build_health(snapshot)
+        with self.errors.catch("problems of the host"):
+            health = add_details(health, snapshot)
+        self.groups.registrar.publish_health(health, snapshot.now)
 
     def _perform_action(self, action: Action, now: float) -> bool:
         """Return whether the action was carried out. An error in one action does not affect the others."""

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from dataclasses import replace
 
-from yrnode.explain.incidents import fault_reports
 from yrnode.model.cause import HOST_PROBLEMS
 from yrnode.model.cluster import ClusterState
 from yrnode.model.group import GroupKind, GroupState, Phase, PhaseReport
@@ -20,13 +19,17 @@ BEFORE_READY = (Phase.CLEAN, Phase.STARTING)
 def build_report(group: GroupView, snapshot: Snapshot) -> PhaseReport:
     """Return what this node should publish for its part of the group."""
     phase, detail = _determine_phase(group, snapshot)
-    needs_reports = group.record.needs_reports and snapshot.tracks_incidents
-    ended = fault_reports.list_reports(group, snapshot) if needs_reports else ()
-    report = PhaseReport(group.record.generation, phase, group.record.rollout.revision, detail, ended=ended)
+    report = PhaseReport(group.record.generation, phase, group.record.rollout.revision, detail)
     if phase is not Phase.READY or not group.record.rollout.may_return:
         return report
     fails_probes = wrong_answers.find_failed_trial(group, snapshot) is not None
     return replace(report, awaits_probes=wrong_answers.awaits_probes(group, snapshot), fails_probes=fails_probes)
+
+
+def is_published(group: GroupView, report: PhaseReport, snapshot: Snapshot) -> bool:
+    """The port and the faults are added after the decision, so `report` has none."""
+    published = snapshot.cluster.phase_reports(group.name).get(snapshot.node_name)
+    return published is not None and replace(published, rpc_port=None, ended=()) == report
 
 
 def _determine_phase(group: GroupView, snapshot: Snapshot) -> tuple[Phase, str]:

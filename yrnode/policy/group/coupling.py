@@ -26,11 +26,12 @@ def build_records(group: GroupView, record: GroupRecord, snapshot: Snapshot) -> 
 
 def create_following_record(old: GroupRecord, first: str, origin: GroupRecord) -> GroupRecord:
     """Return the next record of a group that restarts with the group `first`, whose next record is `origin`."""
-    cause = Cause(
-        Reason.COUPLED, f"restarts with {first} ({origin.incident.name if origin.incident else origin.cause.message})"
-    )
-    record = old.begin_next_generation(GroupState.STOPPING, cause)
-    return replace(record, began_at=origin.began_at, incident=old.incident or origin.incident)
+    record = old.begin_next_generation(GroupState.STOPPING, create_cause(first, origin.cause.message))
+    return replace(record, began_at=origin.began_at)
+
+
+def create_cause(first: str, why: str) -> Cause:
+    return Cause(Reason.COUPLED, f"restarts with {first} ({why})")
 
 
 def find_coupled_records(names: Iterable[str], snapshot: Snapshot) -> dict[str, GroupRecord]:

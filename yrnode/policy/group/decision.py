@@ -23,7 +23,6 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from yrnode.explain.incidents import culprit, group_incident
 from yrnode.model.action import (
     PublishPhase,
     SaveRecord,
@@ -67,12 +66,17 @@ def decide_action(group: GroupView, snapshot: Snapshot) -> SaveRecord | WriteRec
         return None
     if stored is None or stored.record != group.record:
         return _require_same_protocol(_restore_record(group, stored, snapshot), snapshot)
-    if not snapshot.records_restored or operator_requests.find_unpublished(snapshot):
+    if not may_write(group, snapshot):
         return None
-    update = _update_record(group, snapshot)
-    if update is None and snapshot.tracks_incidents:
-        update = group_incident.decide_close(group, snapshot)
-    return _require_same_protocol(update, snapshot) or _publish_phase(group, snapshot)
+    return _require_same_protocol(_update_record(group, snapshot), snapshot) or _publish_phase(group, snapshot)
+
+
+def may_write(group: GroupView, snapshot: Snapshot) -> bool:
+    """Whether this node and etcd agree on the record and the requests, so that a write can be based on them."""
+    stored = snapshot.cluster.records.get(group.name)
+    if stored is None or stored.record != group.record or group.write_pending:
+        return False
+    return snapshot.cluster_synced and snapshot.records_restored and not operator_requests.find_unpublished(snapshot)
 
 
 def _is_plausible(record: GroupRecord, own: GroupRecord) -> bool:
@@ -180,10 +184,7 @@ def _check_running_group(group: GroupView, snapshot: Snapshot) -> WriteRecords |
 
 
 def _write_recovery(group: GroupView, recovery: EngineRecovery, snapshot: Snapshot) -> WriteRecords:
-    incident = group.record.incident
-    if snapshot.tracks_incidents:
-        incident = group_incident.follow_recovery(group, recovery, snapshot)
-    record = replace(group.record, recovery=replace(recovery, step=recovery.step + 1), incident=incident)
+    record = replace(group.record, recovery=replace(recovery, step=recovery.step + 1))
     return write_records(GroupOperation.RECOVER, group, engine_recovery.describe_step(recovery), record, snapshot)
 
 
@@ -248,7 +249,6 @@ def _start_group_when_clean(group: GroupView, snapshot: Snapshot) -> WriteRecord
         nodes=group.nodes,
         started_as=find_lowest_version(group.nodes, snapshot),
         rollout=replace(group.record.rollout, follows_current=False),
-        incident=culprit.finalize_incident(group, snapshot) if snapshot.tracks_incidents else None,
     )
     return write_records(GroupOperation.START, group, group.record.cause, record, snapshot)
 
@@ -258,9 +258,7 @@ def _publish_phase(group: GroupView, snapshot: Snapshot) -> PublishPhase | None:
     if not group.members and snapshot.node_name not in group.record.nodes:
         return None
     report = phase.build_report(group, snapshot)
-    published = snapshot.cluster.phase_reports(group.name).get(snapshot.node_name)
-    # The port is chosen when the report is published, so a new report has none.
-    if published is not None and replace(published, rpc_port=None) == report:
+    if phase.is_published(group, report, snapshot):
         return None
     in_progress = report.phase in (Phase.STOPPING, Phase.STARTING)
     if in_progress and snapshot.now < group.record_read_at + PROGRESS_DELAY_S:
@@ -289,14 +287,10 @@ def _create_next_record(
     if cause.component and not cause.node:
         # Other nodes read this record, and may have a component of the same name.
         cause = replace(cause, node=snapshot.node_name)
-    incident = group.record.incident
-    if snapshot.tracks_incidents:
-        incident = group_incident.inherit_incident(group) or group_incident.create_incident(group, cause, snapshot)
     return replace(
         group.record.begin_next_generation(state, cause),
         failures=failures,
         backoff_s=backoff_s,
         longest_stall_s=stall_limit.update_longest_stall(group.record, cause),
         began_at=snapshot.to_node_time(snapshot.now),
-        incident=incident,
     )

@@ -79,14 +79,14 @@ def _find_interruption(group: str, snapshot: Snapshot) -> str:
     """Return why the group leaves the router before any restart: it does not deliver, and another replica does."""
     replicas = snapshot.router_layout.replicas
     fault = find_fault(group, snapshot) if group in replicas else None
-    return fault.describe() if fault and any(can_deliver(name, snapshot) for name in replicas) else ""
+    return fault.describe() if fault and any(_can_deliver(name, snapshot) for name in replicas) else ""
 
 
 def find_fault(group: str, snapshot: Snapshot) -> Cause | None:
     return next((cause for cause in list_rank_faults(group, snapshot) if cause.reason in NOT_DELIVERING), None)
 
 
-def can_deliver(group: str, snapshot: Snapshot) -> bool:
+def _can_deliver(group: str, snapshot: Snapshot) -> bool:
     """Whether all ranks of the group are ready and deliver, and none is about to stop."""
     record = operator_requests.get_group_record(group, snapshot)
     reports = snapshot.cluster.phase_reports(group)

@@ -1,0 +1,57 @@
+"""Add incidents and fault reports to the writes that were decided, and decide the writes that change only these."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from yrnode.explain.incidents import culprit, fault_reports, group_incident
+from yrnode.model.action import Action, PublishPhase, WriteRecords
+from yrnode.model.group import GroupOperation, GroupRecord
+from yrnode.model.incident import Incident
+from yrnode.model.snapshot import GroupView, Snapshot
+from yrnode.policy.cluster import protocol
+from yrnode.policy.components import phase
+from yrnode.policy.group import coupling, decision
+
+
+def complete_action(action: WriteRecords | PublishPhase, snapshot: Snapshot) -> Action:
+    group = snapshot.groups[action.name]
+    if isinstance(action, PublishPhase):
+        return replace(action, report=replace(action.report, ended=fault_reports.list_needed(group, snapshot)))
+    incident = _find_incident(action, group, snapshot)
+    if incident is None:
+        return action
+    coupled = {name: _join_incident(other, group.name, incident) for name, other in action.coupled_records.items()}
+    return replace(action, record=replace(action.record, incident=incident), coupled_records=coupled)
+
+
+def _find_incident(action: WriteRecords, group: GroupView, snapshot: Snapshot) -> Incident | None:
+    """None leaves the record as it was decided, with the incident of the previous one."""
+    match action.operation:
+        case GroupOperation.RESTART | GroupOperation.FAIL:
+            inherited = group_incident.inherit_incident(group)
+            return inherited or group_incident.create_incident(group, action.record.cause, snapshot)
+        case GroupOperation.RECOVER:
+            return group_incident.follow_recovery(group, action.record.recovery, snapshot)
+        case GroupOperation.START:
+            return culprit.finalize_incident(group, snapshot)
+    return None
+
+
+def _join_incident(record: GroupRecord, first: str, incident: Incident) -> GroupRecord:
+    """A coupled group keeps an incident of its own."""
+    return replace(record, cause=coupling.create_cause(first, incident.name), incident=record.incident or incident)
+
+
+def decide_action(group: GroupView, snapshot: Snapshot) -> WriteRecords | PublishPhase | None:
+    """For a group without another action: close its incident, or publish the same phase with other faults."""
+    action = group_incident.decide_close(group, snapshot)
+    if action is not None and not protocol.describe_mismatch(snapshot):
+        return action if decision.may_write(group, snapshot) else None
+    published = snapshot.cluster.phase_reports(group.name).get(snapshot.node_name)
+    ended = fault_reports.list_needed(group, snapshot)
+    if published is None or published.ended == ended or not decision.may_write(group, snapshot):
+        return None
+    report = phase.build_report(group, snapshot)
+    is_same_phase = phase.is_published(group, report, snapshot)
+    return PublishPhase(group.name, replace(report, ended=ended)) if is_same_phase else None
