@@ -42,7 +42,7 @@ log_dir: ./log
 
 
 class ChildSpec(ComponentSpec):
-    """A target other than etcd and the router would be a group."""
+    """A target that no program describes would be a group."""
 
     rollout_target = ROUTER
 

@@ -83,12 +83,12 @@ def test_no_request_restarts_a_group_that_could_not_start_again(stopped: str, ad
     with pytest.raises(RequestRejected, match=advice):
         describe_drill_impact(c.state, "kill", RANKS["a"], accepted=False)
     s = c.create_snapshot()
-    assert advice in find_rejection(plan_rollout("blue", s), "", s)
+    assert advice in find_rejection(plan_rollout("blue", s), s)
 
 
 def test_a_rollout_may_remove_the_stopped_node() -> None:
     s = without("b", "b", {"groups.blue.ranks.b": None}).create_snapshot()
-    assert find_rejection(plan_rollout("blue", s), "", s) == ""
+    assert find_rejection(plan_rollout("blue", s), s) == ""
 
 
 def test_a_remaining_node_times_the_drain() -> None:

@@ -18,6 +18,7 @@ from yrnode.model.group import GroupState
 from yrnode.model.lifecycle import ComponentOperation, ComponentState, Tier
 from yrnode.model.rendered import RenderedRevision, RevisionView
 from yrnode.model.revision import ComponentRollout, RevisionReport, RolloutState
+from yrnode.model.rollout_target import RolloutTarget, StatePlace
 from yrnode.policy.components import component
 from yrnode.policy.group import prerequisites
 from yrnode.policy.plan import decide_actions
@@ -35,7 +36,10 @@ def service(state=S.READY, **fields):
 
 def cluster(*views, nodes=(ME,), needed_by=("serve",), state=GroupState.STOPPING, **fields):
     """The nodes `a` and `b` have no rank."""
-    rendered = RenderedRevision((), (ME,), {}, {}, component_nodes={KV: {KV: nodes}}, needed_by={KV: needed_by})
+    target = RolloutTarget(
+        tier=Tier.SERVICE, component_nodes={KV: nodes}, state_place=StatePlace.OWN_NODES, needed_by=needed_by
+    )
+    rendered = RenderedRevision((), (ME,), {}, {}, targets={KV: target})
     revisions = RevisionView("1-a", rendered={"1-a": rendered})
     return incident_snapshots.cluster(record(state), *views, revisions=revisions, **fields)
 

@@ -14,13 +14,13 @@ from tests.programs.conftest import ROOT, by_name
 from tests.support.node import cluster_text, yrnode
 from yrnode.checks.check_context import CheckSubject
 from yrnode.cli.render import render_node
-from yrnode.config.target_settings import compute_digests, select_target_settings
 from yrnode.model.check_result import CheckStatus
 from yrnode.model.errors import UsageError
 from yrnode.model.spec import RequiredPort
 from yrnode.preflight.accounts import get_user_key
 from yrnode.programs.command import service_checks
 from yrnode.programs.known_secrets import create_redactor, find_secret_key
+from yrnode.programs.rollout_targets import select_revision_settings
 
 HEAD = """\
 cluster: c
@@ -125,7 +125,7 @@ def test_the_settings_of_checks_apply(create_host):
 
 def test_a_service_changes_no_other_digest(create_host):
     clusters = [create_host(text).cluster for text in (HEAD, write_service(needed_by="[serve]"))]
-    without, with_service = (compute_digests(c, select_target_settings(c, tuple(c.nodes), 0)) for c in clusters)
+    without, with_service = (select_revision_settings(c, tuple(c.nodes), 0).compute_digests() for c in clusters)
     assert without.items() <= with_service.items()
 
 

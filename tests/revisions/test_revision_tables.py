@@ -23,13 +23,14 @@ from yrnode.model.group import GroupOperation
 from yrnode.model.incident import NodeHealth
 from yrnode.model.lifecycle import ComponentOperation, ComponentState
 from yrnode.model.revision import RevisionCheck, RevisionReport, RolloutState
+from yrnode.model.rollout_target import RolloutProgress
 from yrnode.node.operator.operator_requests import apply_request
 from yrnode.node.operator.rollout import RolloutStep, request_rollout
 from yrnode.node.revisions.installation import add_group
 from yrnode.policy.plan import decide_actions
 from yrnode.policy.published_health import may_wait_for_next_write
 from yrnode.policy.revisions.effects import describe_effects
-from yrnode.policy.revisions.report import RolloutProgress, build_revision_report, list_target_statuses
+from yrnode.policy.revisions.report import build_revision_report, list_target_statuses
 from yrnode.programs.known_secrets import find_secret_comment, find_secret_key
 
 FLAG = {"groups.blue.args.max-num-seqs": 16}

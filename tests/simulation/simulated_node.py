@@ -86,7 +86,7 @@ class SimulatedNode:
             )
             for group in groups
         }
-        layouts[CACHE] = GroupLayout(self.cluster.node_names)
+        layouts[CACHE] = GroupLayout(self.cluster.node_names, is_cache=True)
         return create_node_state(specs, self.cluster.now, self.name, layouts)
 
     # Start and end of yrnode and of the host

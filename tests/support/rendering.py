@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from yrnode.config.cluster import Cluster
-from yrnode.config.target_settings import compute_digests, select_target_settings
+from yrnode.programs.rollout_targets import select_revision_settings
 
 
 def compute_group_digest(cluster: Cluster, group: str) -> str:
-    return compute_digests(cluster, select_target_settings(cluster, tuple(cluster.nodes), 0))[group]
+    return select_revision_settings(cluster, tuple(cluster.nodes), 0).compute_digests()[group]

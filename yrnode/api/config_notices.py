@@ -10,7 +10,7 @@ from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING, Any
 
 from yrnode.model.change_text import describe_change
-from yrnode.model.layout import ETCD_COMPONENT, ROUTER
+from yrnode.model.layout import ROUTER
 
 if TYPE_CHECKING:
     from yrnode.interface.revisions import ConfigJson, NoticeJson, TargetJson
@@ -50,7 +50,7 @@ NOTICES = {
 
 
 def list_config_notices(config: ConfigJson) -> list[NoticeJson]:
-    # Members of etcd with the same text share a notice.
+    # Nodes of a target with the same text share a notice.
     found = (*_list_node_notices(config), *(_describe_target(target, config) for target in config["targets"]))
     notices = {notice["text"]: notice for notice in found if notice}
     return sorted(notices.values(), key=lambda notice: list(NOTICES).index(notice["kind"]))
@@ -73,7 +73,7 @@ def _list_node_notices(config: ConfigJson) -> Iterator[NoticeJson]:
 
 def _describe_target(target: TargetJson, config: ConfigJson) -> NoticeJson | None:
     values = {"target": target["name"], "running": target["revision"], "current": config["revision"]}
-    is_stopped = target["progress"] == "stopped" and target["name"] not in (ETCD_COMPONENT, ROUTER)
+    is_stopped = target["progress"] == "stopped" and not target["node"] and target["name"] != ROUTER
     if not target["pending"]:
         return _create_notice("removed", values, []) if target["removed"] and not is_stopped else None
     kind = "pending"

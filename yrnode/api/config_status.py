@@ -7,11 +7,12 @@ from typing import TYPE_CHECKING
 from yrnode.api.config_notices import list_config_notices
 from yrnode.config.diff import format_config_change
 from yrnode.model.revision import get_number
+from yrnode.model.rollout_target import TargetStatus
 from yrnode.model.snapshot import Snapshot
 from yrnode.policy.cluster.operator_requests import get_group_record
 from yrnode.policy.components.start_blockers import describe_first_revision
 from yrnode.policy.revisions.current import choose_current, find_change_blocker
-from yrnode.policy.revisions.report import TargetStatus, collect_revision_reports, list_target_statuses
+from yrnode.policy.revisions.report import collect_revision_reports, list_target_statuses
 from yrnode.policy.revisions.start_request import list_unapplied_notes
 
 if TYPE_CHECKING:
@@ -61,6 +62,7 @@ def _build_target(status: TargetStatus, flags: FlagCheckJson | None, snapshot: S
     return {
         "name": status.name,
         "node": status.node,
+        "tier": status.tier.value,
         "revision": get_number(state.revision),
         "good": get_number(state.good) or None,
         "attempt": state.attempt,

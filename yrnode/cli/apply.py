@@ -23,6 +23,7 @@ from yrnode.model.units import format_time_span
 
 if TYPE_CHECKING:
     from yrnode.interface.commands import AppliedFileJson, ComparedFileJson
+    from yrnode.interface.revisions import TargetJson
 
 APPLY_TIMEOUT_S = 180.0
 """The daemon sources the scripts of env_from, and then waits for the answers of the nodes."""
@@ -99,7 +100,7 @@ def _format_comparison(result: ComparedFileJson) -> list[str]:
     return [title, *(changes or ["  no value has changed"])]
 
 
-def _format_answers(result: AppliedFileJson, targets: list[dict[str, Any]]) -> list[str]:
+def _format_answers(result: AppliedFileJson, targets: list[TargetJson]) -> list[str]:
     accepted = result["accepted"]
     rejected = result["rejected"]
     unanswered = result["unanswered"]

@@ -15,6 +15,7 @@ from yrnode.model.errors import CommandFailed, UsageError
 
 if TYPE_CHECKING:
     from yrnode.interface.commands import DiffJson
+    from yrnode.interface.revisions import ConfigJson
 
 _MAX_NUMBERS = {"history": 0, "show": 1, "diff": 2}
 _TIMEOUT_S = 30.0
@@ -61,7 +62,7 @@ def run(args: argparse.Namespace) -> int:
     return 0
 
 
-def _format_history(revisions: list[dict[str, Any]], config: dict[str, Any]) -> list[str]:
+def _format_history(revisions: list[dict[str, Any]], config: ConfigJson) -> list[str]:
     rows = []
     for revision in reversed(revisions):
         changes = [f"{change['key']} {format_change(change)}" for change in revision["changes"] or ()]

@@ -18,11 +18,15 @@ from yrnode.cli.client import DaemonClient, DaemonUnreachable, locate_daemon
 from yrnode.cli.control import add_request_options, report_saved, require_confirmation
 from yrnode.model.errors import CommandFailed, UsageError
 from yrnode.model.event import EventType
+from yrnode.model.lifecycle import Tier
+from yrnode.model.revision import RolloutState
+from yrnode.model.rollout_target import RolloutProgress, TargetStatus
 from yrnode.model.units import format_time_span
+from yrnode.policy.revisions import rollout_order
 
 if TYPE_CHECKING:
     from yrnode.interface.commands import RolloutJson
-    from yrnode.interface.revisions import RolloutPlanJson
+    from yrnode.interface.revisions import ConfigJson, RolloutPlanJson, TargetJson
 
 _POLL_PERIOD_S = 0.2
 _REQUEST_TIMEOUT_S = 15.0
@@ -32,7 +36,10 @@ Json = dict[str, Any]
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
-        "targets", metavar="TARGET", nargs="*", help="a group, cache, router or etcd (default: all that are pending)"
+        "targets",
+        metavar="TARGET",
+        nargs="*",
+        help="a group, cache, router, etcd or service/NAME (default: all that are pending)",
     )
     add_time_option(parser, "--drain", "1m", "how long ranks may finish their requests; 0s restarts at once")
     add_time_option(parser, "--timeout", "1h", "how long to wait for each target")
@@ -56,13 +63,36 @@ def roll_out_pending(args: argparse.Namespace, client: DaemonClient) -> RolloutJ
     return Rollout(parser.parse_args([], argparse.Namespace(yes=args.yes, output=args.output)), client).run()
 
 
-def read_config(client: DaemonClient) -> Json:
-    """See `api.config_status`."""
-    return dict(client.post("/control/config", {}))
+def read_config(client: DaemonClient) -> ConfigJson:
+    config: ConfigJson = client.post("/control/config", {})
+    return config
 
 
-def _name_target(target: Json) -> str:
-    return f"{target['name']} on {target['node']}" if target["node"] else str(target["name"])
+def _name_target(target: TargetJson) -> str:
+    return f"{target['name']} on {target['node']}" if target["node"] else target["name"]
+
+
+def _parse_tier(target: TargetJson) -> Tier:
+    """yrnode 0.1.0 reports none. Its targets are serving groups, or have the name of their tier."""
+    tiers = {tier.value: tier for tier in Tier if "tier" in target or tier is not Tier.SERVICE}
+    return tiers.get(target.get("tier", target["name"]), Tier.ENGINE)
+
+
+def _parse_statuses(config: ConfigJson) -> list[TargetStatus]:
+    """With the fields that the order of a rollout depends on."""
+    return [
+        TargetStatus(
+            name=target["name"],
+            node=target["node"],
+            tier=_parse_tier(target),
+            rollout=RolloutState(attempt=target["attempt"]),
+            progress=RolloutProgress(target["progress"]),
+            is_pending=target["pending"],
+            is_removed=target["removed"],
+            has_returned=target["returned"] is not None,
+        )
+        for target in config["targets"]
+    ]
 
 
 class Rollout:
@@ -122,48 +152,39 @@ class Rollout:
             f"rollout: stopped waiting for {subject} after {format_time_span(self._args.timeout)}; see yrnode status"
         )
 
-    def _wait_for_earlier_rollout(self) -> Json:
-        """Otherwise the last serving group would stop while the previous one still loads its weights."""
-        busy: list[Json] = []
+    def _wait_for_earlier_rollout(self) -> ConfigJson:
+        busy: list[TargetStatus] = []
         for status in self._poll_status("an earlier rollout"):
-            config: Json = status["config"]
+            config: ConfigJson = status["config"]
+            on_trial = {target.label for target in busy if not target.has_returned}
             for target in config["targets"]:
-                if any(_name_target(t) == _name_target(target) and not t["returned"] for t in busy):
+                if _name_target(target) in on_trial:
                     self._raise_failure(target, status)
-            has_work = any(t["pending"] and t["progress"] == "ready" for t in config["targets"])
-            busy = [t for t in config["targets"] if _is_busy(t, has_work and t["name"] in config["replicas"])]
+            busy = rollout_order.list_busy_targets(_parse_statuses(config), config["replicas"])
             if not busy or self._args.force:
                 break
-            self._print_once(f"waiting until {_name_target(busy[0])} has restarted")
+            self._print_once(f"waiting until {busy[0].label} has restarted")
         return config
 
-    def _select_targets(self, config: Json) -> tuple[list[Json], list[str]]:
-        """Return those to roll out, and the names of those that have returned from this revision."""
-        targets = config["targets"]
-        if names := dict.fromkeys(self._args.targets):
-            return [t for name in names for t in targets if t["name"] == name and (t["pending"] or t["removed"])], []
-        returned = {t["name"]: t["returned"] for t in targets if t["returned"]}
-        for name, found in returned.items():
+    def _select_targets(self, config: ConfigJson) -> tuple[list[TargetJson], list[str]]:
+        """Return those to roll out, and the names of the skipped ones."""
+        statuses = _parse_statuses(config)
+        targets = {_name_target(target): target for target in config["targets"]}
+        if names := self._args.targets:
+            return [targets[step.label] for step in rollout_order.order_named_targets(statuses, names)], []
+        order = rollout_order.order_pending_targets(statuses, config["replicas"])
+        returns = {target["name"]: found for target in config["targets"] if (found := target["returned"])}
+        for name in order.returned:
             self._print(
-                f"skipping {name}: revision {found['from']} has failed: {found['reason']}",
+                f"skipping {name}: revision {returns[name]['from']} has failed: {returns[name]['reason']}",
                 f"  to try again: yrnode rollout {name}",
             )
-        # The failed rollout has stopped before these, which probably have the same fault or depend on the group.
-        held = {"router"} if returned.keys() - {"etcd", "cache", "router"} else set()
-        held.update(config["replicas"] if returned.keys() & config["replicas"] else ())
-        skipped = [t["name"] for t in targets if t["pending"] and t["name"] in held - returned.keys()]
-        self._print(*(f"skipping {name} too; to roll it out anyway: yrnode rollout {name}" for name in skipped))
-        pending = [t for t in targets if t["pending"] and t["name"] not in (*returned, *skipped)]
-        # A group that does not serve is first, so that it can serve while the others restart.
-        order = {"etcd": 0, "cache": 1, "router": 3}
-        return sorted(pending, key=lambda t: (order.get(t["name"], 2), t["progress"] == "ready")), [
-            *returned,
-            *skipped,
-        ]
+        self._print(*(f"skipping {name} too; to roll it out anyway: yrnode rollout {name}" for name in order.held))
+        return [targets[step.label] for step in order.steps], [*order.returned, *order.held]
 
-    def _plan_steps(self, targets: list[Json]) -> list[tuple[Json, RolloutPlanJson]]:
+    def _plan_steps(self, targets: list[TargetJson]) -> list[tuple[TargetJson, RolloutPlanJson]]:
         """All targets are checked before the first one restarts."""
-        steps: list[tuple[Json, RolloutPlanJson]] = []
+        steps: list[tuple[TargetJson, RolloutPlanJson]] = []
         for target in targets:
             if not any(target["name"] in plan["joined"] for _, plan in steps):
                 plan = self._request_step(target, dry_run=True)
@@ -171,7 +192,7 @@ class Rollout:
                 steps.append((target, plan))
         return steps
 
-    def _request_step(self, target: Json, **options: bool) -> RolloutPlanJson:
+    def _request_step(self, target: TargetJson, **options: bool) -> RolloutPlanJson:
         """Waits until the nodes and vLLM have checked the revision."""
         args = self._args
         body = {"target": target["name"], "node": target["node"], "revision": self._config["id"], **options}
@@ -184,7 +205,7 @@ class Rollout:
             self._print_once(f"waiting for {plan['waiting_for'][0]}")
         return plan
 
-    def _format_step(self, target: Json, plan: RolloutPlanJson) -> Iterator[str]:
+    def _format_step(self, target: TargetJson, plan: RolloutPlanJson) -> Iterator[str]:
         effects = [f"{', '.join(plan['substitutes'])} will serve meanwhile"] if plan["substitutes"] else []
         effects += [f"OUTAGE, {plan['outage']}"] if plan["outage"] else []
         effects += ["the cached blocks are lost"] if "cache" in (target["name"], *plan["joined"]) else []
@@ -195,10 +216,14 @@ class Rollout:
                 if drain_s
                 else "unfinished requests are cut"
             )
+        if _parse_tier(target) is Tier.SERVICE:
+            effects.append(f"it {'stops' if target['removed'] else 'restarts'}, and no group restarts")
         effect = "; ".join(effects) or "no request is affected"
         yield f"  {_name_target(target)} (now revision {target['revision']}): {effect}"
         yield from (f"  {line}" for line in format_changes(target["changes"]))
         yield from (f"    also {name}, because {reason}" for name, reason in plan["joined"].items())
+        if target["removed"]:
+            return
         if any(change["key"] == "router.node" for change in target["changes"]):
             yield "    its node changes, so it cannot return by itself"
         elif target["good"] is None:
@@ -206,22 +231,26 @@ class Rollout:
         elif target["good"] != target["revision"]:
             yield f"    if it fails, it returns to revision {target['good']}: no later one was ready for 10 min"
 
-    def _roll_out(self, target: Json, *, allow_outage: bool) -> None:
+    def _roll_out(self, target: TargetJson, *, allow_outage: bool) -> None:
         name = _name_target(target)
         started_at = time.monotonic()
         plan = self._request_step(target, allow_outage=allow_outage)
         report_saved("rollout", plan)
+        verb = "stopping" if target["removed"] else "restarting"
         for status in self._poll_status(name):
             found = [t for t in status["config"]["targets"] if _name_target(t) in (name, *plan["joined"])]
             own = next((t for t in found if _name_target(t) == name), None)
-            if own is None and name == "router":
-                self._print("router: removed")
+            if own is None and (target["removed"] or _parse_tier(target) is Tier.ROUTER):
+                self._print(f"{name}: removed")
                 return
             if own is None or own["progress"] == "requested":
-                self._print_once(f"{name}: {'draining' if plan['drain_s'] else 'restarting'}")
+                self._print_once(f"{name}: {'draining' if plan['drain_s'] else verb}")
                 continue
             if own["attempt"] < plan["attempt"]:
                 raise CommandFailed(f"rollout {name}: {_explain_missing_request(own, plan, status)}")
+            if target["removed"] and own["removed"]:
+                self._print_once(f"{name}: {verb}")
+                continue
             self._print_progress(name, plan, status)
             for part in found:
                 self._raise_failure(part, status)
@@ -247,7 +276,7 @@ class Rollout:
                 self._printed.add(key)
                 self._print(f"  problem: {problem['text']}")
 
-    def _raise_failure(self, target: Json, status: Json) -> None:
+    def _raise_failure(self, target: TargetJson, status: Json) -> None:
         name = _name_target(target)
         if returned := target["returned"]:
             failure = f"revision {returned['from']} has failed: {returned['reason']}"
@@ -268,18 +297,9 @@ class Rollout:
             )
 
 
-def _explain_missing_request(target: Json, plan: RolloutPlanJson, status: Json) -> str:
+def _explain_missing_request(target: TargetJson, plan: RolloutPlanJson, status: Json) -> str:
     for name in ("all", target["name"], *plan["joined"]):
         if status["operator_requests"].get(name, {}).get("paused") and not target["withdrawn"]:
             return f"{name} was paused; the restart follows after: yrnode resume {name}"
     reason = target["withdrawn"] or "another request has replaced it"
     return f"withdrawn, because {reason}; {target['name']} keeps revision {target['revision']}"
-
-
-def _is_busy(target: Json, is_needed: bool) -> bool:
-    """`is_needed`: it has to serve while another group restarts."""
-    is_rolled_out = target["attempt"] and not target["pending"]
-    may_serve_soon = is_needed and (not target["pending"] or target["returned"])
-    return target["progress"] == "requested" or (
-        target["progress"] == "starting" and bool(is_rolled_out or may_serve_soon)
-    )

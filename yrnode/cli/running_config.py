@@ -18,16 +18,16 @@ from yrnode.config.fixed_keys import merge_current_keys
 from yrnode.config.layout import get_node_directories
 from yrnode.config.load import load_cluster, parse_leniently, read_content
 from yrnode.config.paths import find_file
+from yrnode.config.running_cluster import combine_revisions
 from yrnode.config.yaml import parse_yaml
 from yrnode.migration.format_mark import reject_later_format
 from yrnode.model.errors import CommandFailed, UsageError
-from yrnode.model.layout import CACHE_GROUP, ETCD_COMPONENT, ROUTER
 from yrnode.model.revision import Revision, get_number, hash_text, name_revision
 from yrnode.model.spec import ComponentSpec
 from yrnode.node.revisions.files import RevisionFiles
-from yrnode.node.revisions.library import combine_revisions
 from yrnode.node.revisions.rendering import Renderer
 from yrnode.programs.known_secrets import list_file_secrets
+from yrnode.programs.rollout_targets import select_revision_settings
 from yrnode.programs.specs import build_specs, create_host
 
 _TIMEOUT_S = 5.0
@@ -48,7 +48,7 @@ class RunningConfig:
 
     @property
     def cluster(self) -> Cluster:
-        """Each group, the cache and the router are as in their own revision."""
+        """Each target is as in its own revision."""
         return combine_revisions(self.current, {name: self.clusters[used] for name, used in self.targets.items()})
 
     def get_target_cluster(self, target: str) -> Cluster:
@@ -101,7 +101,7 @@ def find_running_config(args: argparse.Namespace) -> RunningConfig:
     elif own := next((cluster for cluster in (current, *clusters.values()) if saved.node in cluster.nodes), None):
         directories = get_node_directories(merge_current_keys(own, current), saved.node)
         location = replace(location, run_dir=directories.run_dir, log_dir=directories.log_dir)
-    targets = dict.fromkeys((ETCD_COMPONENT, CACHE_GROUP, ROUTER, *current.groups), saved.current)
+    targets = dict.fromkeys(select_revision_settings(current, tuple(current.nodes), 0).by_target, saved.current)
     targets |= {name: revision for name, revision in used.items() if revision in clusters}
     is_complete = set(saved.installed.values()) <= {r.id for r in revisions if r.id in clusters}
     return RunningConfig(location, current, clusters, targets, revisions, is_complete)
@@ -114,7 +114,7 @@ def _query_target_revisions(location: DaemonLocation, files: RevisionFiles) -> d
     except (CommandFailed, UsageError):
         return {}
     ids = {get_number(revision): revision for revision in files.list_ids()}
-    return {target["name"]: ids[target["revision"]] for target in targets if target["revision"] in ids}
+    return {t["name"]: ids[t["revision"]] for t in targets if t["revision"] in ids and not t["node"]}
 
 
 def list_configured_secrets(location: DaemonLocation) -> list[str]:

@@ -87,14 +87,13 @@ def _compare_file(library: RevisionLibrary) -> ReloadJson:
     # Both with the new fixed and live keys, whose changes no rollout carries out.
     before = render_layouts(old, new)
     after = render_layouts(new, new)
-    all_targets = {**before.digests, **after.digests}
+    all_targets = dict.fromkeys((*before.layouts, *after.layouts, *before.targets, *after.targets))
     targets = [name for name in all_targets if before.digests.get(name) != after.digests.get(name)]
     components: defaultdict[str, dict[str, None]] = defaultdict(dict)
-    for target in targets:
-        for rendered in (before, after):
-            for name, nodes in rendered.component_nodes.get(target, {}).items():
-                for node in nodes:
-                    components[node][name] = None
+    for target in filter(None, (rendered.targets.get(name) for name in targets for rendered in (before, after))):
+        for name, nodes in target.component_nodes.items():
+            for node in nodes:
+                components[node][name] = None
     return {
         "file": renderer.file,
         "node": renderer.node,

@@ -6,7 +6,8 @@ from typing_extensions import NotRequired, TypedDict
 
 from yrnode.interface.doc import Doc
 from yrnode.model.flag_check import FlagResult
-from yrnode.policy.revisions.report import RolloutProgress
+from yrnode.model.lifecycle import Tier
+from yrnode.model.rollout_target import RolloutProgress
 
 
 class ChangeJson(TypedDict):
@@ -32,14 +33,15 @@ ReturnJson = TypedDict(
 
 
 class TargetJson(TypedDict):
-    name: Annotated[str, Doc("a group, `cache`, `router` or `etcd`")]
-    node: Annotated[str, Doc("the node, for a member of etcd")]
+    name: Annotated[str, Doc("a group, `cache`, `router`, `etcd` or `service/<name>`")]
+    node: Annotated[str, Doc("the node, for a member of etcd or a service")]
+    tier: Annotated[str, Doc("its place in the order of a rollout", Tier)]
     revision: Annotated[int, Doc("the revision that it runs")]
     good: Annotated[int | None, Doc("the revision to which it returns if it fails")]
     attempt: Annotated[int, Doc("the number of its last rollout")]
     progress: Annotated[str, Doc("how far it has come with its revision", RolloutProgress)]
     pending: Annotated[bool, Doc("its processes differ from those of the current revision")]
-    removed: Annotated[bool, Doc("the current revision does not have it")]
+    removed: Annotated[bool, Doc("the current revision does not have it, or not on this node")]
     changes: Annotated[list[ChangeJson], Doc("what a rollout would change")]
     flags: Annotated[FlagCheckJson | None, Doc("vLLM's check of the pending flags")]
     returned: Annotated[ReturnJson | None, Doc("set if it has returned from the current settings")]
@@ -116,7 +118,7 @@ class RolloutPlanJson(TypedDict):
     substitutes: Annotated[list[str], Doc("groups that serve meanwhile")]
     has_outage: Annotated[bool, Doc("requests fail for a while")]
     typical_s: Annotated[float | None, Doc("how long such a start usually takes")]
-    node: Annotated[str, Doc("the node, for a member of etcd")]
+    node: Annotated[str, Doc("the node, for a member of etcd or a service")]
     outage: Annotated[str, Doc("the outage in words")]
     waiting_for: Annotated[list[str], Doc("checks that have not ended; until then nothing is requested")]
     attempt: Annotated[int, Doc("the number of the request; 0 if none was made")]

@@ -7,8 +7,6 @@ from dataclasses import dataclass, field
 from functools import cached_property
 
 ROUTER = "router"
-ROUTER_PROCESS = "router process"
-"""The name of a digest that leaves out the groups behind the router, which can change without a restart."""
 ETCD_COMPONENT = "etcd"
 CACHE_GROUP = "cache"
 """The group of all datasystem workers, which share one hash ring in etcd."""
@@ -42,6 +40,8 @@ class GroupLayout:
     block_format: BlockFormat = field(default_factory=dict)
     peers: tuple[str, ...] = ()
     tolerant_ranks: Mapping[str, str] = field(default_factory=dict)
+    is_cache: bool = False
+    """Its members hold the external cache, and each restarts alone."""
 
     @cached_property
     def node_set(self) -> frozenset[str]:
@@ -51,6 +51,11 @@ class GroupLayout:
         """Return a port or device that both use, such as "NPU 3 on a", or an empty string."""
         shared = ((node, own & other.resources.get(node, frozenset())) for node, own in self.resources.items())
         return next((f"{min(found)} on {node}" for node, found in shared if found), "")
+
+
+def find_cache(layouts: Mapping[str, GroupLayout]) -> str:
+    """Return the name of the group that holds the external cache, or an empty string."""
+    return next((name for name, layout in layouts.items() if layout.is_cache), "")
 
 
 @dataclass(frozen=True)

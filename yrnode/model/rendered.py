@@ -4,9 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from functools import cached_property
 
 from yrnode.model.layout import GroupLayout, RouterLayout
+from yrnode.model.lifecycle import Tier
 from yrnode.model.revision import ConfigChange, RevisionCheck, RolloutState
+from yrnode.model.rollout_target import RolloutTarget, StatePlace
 from yrnode.model.spec import CheckLimits, ComponentSpec
 
 
@@ -21,57 +24,90 @@ class RestartSettings:
     recovery_timeout_s: float = 90.0
 
 
+def name_process_digest(target: str) -> str:
+    """Return the key of the digest that leaves out what can change without a restart."""
+    return f"{target} process"
+
+
 @dataclass(frozen=True)
 class RenderedRevision:
-    """`specs`: the components of this node. `nodes`: the one that stores the first revision is first.
-
-    By target: `digests`, equal if the processes are; `changes`, from this revision to the current one;
-    `component_nodes`, the nodes of each of its components. `error`: why ranks and router cannot start from it here.
-    """
+    """One revision as this node would run it, with the fixed and live keys of the current one."""
 
     specs: tuple[ComponentSpec, ...]
+    """The components of this node."""
     nodes: tuple[str, ...]
+    """The one that stores the first revision is first."""
     layouts: Mapping[str, GroupLayout]
     digests: Mapping[str, str]
+    """By target. They are equal in two revisions if its processes are."""
     router: RouterLayout = field(default_factory=RouterLayout)
     changes: Mapping[str, tuple[ConfigChange, ...]] = field(default_factory=dict)
-    component_nodes: Mapping[str, Mapping[str, tuple[str, ...]]] = field(default_factory=dict)
+    """By target, from this revision to the current one."""
+    targets: Mapping[str, RolloutTarget] = field(default_factory=dict)
     settings: RestartSettings = RestartSettings()
     error: str = ""
-    needed_by: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
-    """By service, on any node: the groups that wait for it."""
+    """Why the targets that use the scripts of `env_from` cannot start from it here."""
+
+    @cached_property
+    def needed_by(self) -> Mapping[str, tuple[str, ...]]:
+        """By service: the groups that wait for it."""
+        return {name: target.needed_by for name, target in self.targets.items() if target.needed_by}
 
     def list_specs(self, target: str) -> list[ComponentSpec]:
         return [spec for spec in self.specs if spec.rollout_target == target]
 
-    def list_nodes(self, component: str) -> tuple[str, ...]:
-        """The nodes of etcd or the router."""
-        return self.component_nodes.get(component, {}).get(component, ())
+    def list_nodes(self, target: str) -> tuple[str, ...]:
+        """For a target that is no group."""
+        return self.targets[target].component_nodes[target] if target in self.targets else ()
 
 
 @dataclass(frozen=True)
 class RevisionView:
-    """The revisions as this node knows them.
-
-    `is_provisional`: `current` is only this node's file, because it has not read a revision from etcd yet.
-    By ID: `rendered`; `unavailable`, why a revision cannot be rendered.
-    By target: `assigned`, the revision that it should run; `installed`, the one that its components here have;
-    `rollouts`, for etcd and the router. Those of groups are in their records.
-    By component and check: `check_limits`, those that act.
-    """
+    """The revisions as this node knows them. All revisions are given by their ID."""
 
     current: str = ""
     is_provisional: bool = False
+    """`current` is only this node's file, because it has not read a revision from etcd yet."""
     rendered: Mapping[str, RenderedRevision] = field(default_factory=dict)
     unavailable: Mapping[str, str] = field(default_factory=dict)
+    """Why a revision cannot be rendered."""
     assigned: Mapping[str, str] = field(default_factory=dict)
+    """By target: the revision that it should run."""
     installed: Mapping[str, str] = field(default_factory=dict)
+    """By target: the revision that its components here have."""
     rollouts: Mapping[str, RolloutState] = field(default_factory=dict)
+    """By target that is no group. Those of groups are in their records."""
     check: RevisionCheck = field(default_factory=RevisionCheck)
     has_unapplied_file: bool = False
     former_groups: frozenset[str] = frozenset()
     """Groups that this node has left. An etcd that is restored from a copy may name it as their node again."""
     check_limits: Mapping[str, Mapping[str, CheckLimits]] = field(default_factory=dict)
+    """By component and check: the limits that act."""
+
+    @cached_property
+    def targets(self) -> Mapping[str, RolloutTarget]:
+        """Those of all rendered revisions. The description in the current one takes precedence."""
+        current = [self.rendered[self.current]] if self.current in self.rendered else []
+        return {name: t for each in (*current, *self.rendered.values(), *current) for name, t in each.targets.items()}
+
+    @cached_property
+    def component_targets(self) -> Mapping[str, RolloutTarget]:
+        """The targets that are no groups."""
+        return {name: t for name, t in self.targets.items() if t.state_place is not StatePlace.GROUP_RECORD}
+
+    def has_tier(self, target: str, tier: Tier) -> bool:
+        return target in self.targets and self.targets[target].tier is tier
+
+    def get_router_layout(self, assigned: Mapping[str, str]) -> RouterLayout | None:
+        """Return the one in the router's own revision, if that is rendered."""
+        revision = next((assigned[name] for name in assigned if self.has_tier(name, Tier.ROUTER)), self.current)
+        return self.rendered[revision].router if revision in self.rendered else None
+
+    def needs_restart(self, target: str, one: str, other: str) -> bool:
+        """Whether a process of the target has to be replaced between two revisions."""
+        key = name_process_digest(target)
+        has_live_keys = one in self.rendered and key in self.rendered[one].digests
+        return self.is_different(key if has_live_keys else target, one, other)
 
     def get_layout(self, revision: str, group: str) -> GroupLayout | None:
         return self.rendered[revision].layouts.get(group) if revision in self.rendered else None

@@ -1,4 +1,4 @@
-"""Revisions of the cluster file, and which one a target runs. A target is a group, `cache`, `etcd` or `router`.
+"""Revisions of the cluster file, and which one a target runs. Targets are described in `rollout_target.py`.
 
 People read a revision's number, and code compares its ID: after etcd has lost data, a number can be given twice.
 """
@@ -76,7 +76,7 @@ class RolloutRequest(Extensible):
     """An operator's request that a target runs `revision`. It is carried out once, if `attempt` is higher than the
     target's.
 
-    `joined_groups`: change in the same transaction. `node`: the member of etcd that restarts. `is_start`: from
+    `joined_groups`: change in the same transaction. `node`: the only one that changes. `is_start`: from
     `yrnode start`. `avoids_outage`: valid only while another group serves. `withdrawn`: why `attempt` was set back.
     """
 
@@ -146,7 +146,7 @@ class RevisionCheck:
 
 @dataclass(frozen=True)
 class ComponentRollout:
-    """etcd or the router on one node. `state`: `stopping` until its process has the revision."""
+    """A target that is no group, on one node. `state`: `stopping` until its process has the revision."""
 
     rollout: RolloutState
     state: ComponentState

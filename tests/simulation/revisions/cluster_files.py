@@ -10,8 +10,13 @@ from tests.simulation.processes import CACHE, create_spec
 from yrnode.model.layout import GroupLayout, RouterLayout
 from yrnode.model.lifecycle import Tier
 from yrnode.model.rendered import RenderedRevision
+from yrnode.model.rollout_target import RolloutTarget, StatePlace
 
 BLUE, GREEN, ADDED = GROUPS = ("blue", "green", "added")
+_TARGETS = {
+    CACHE: RolloutTarget(tier=Tier.CACHE, component_nodes={"worker": ()}, state_place=StatePlace.GROUP_RECORD),
+    "router": RolloutTarget(tier=Tier.ROUTER, component_nodes={"router": ()}, state_place=StatePlace.EVERY_NODE),
+}
 
 
 @dataclass(frozen=True)
@@ -54,7 +59,7 @@ def render_file(revision: str, file: ClusterFile, current: ClusterFile, node: st
         if name == CACHE and not file.has_cache:
             continue
         if name == CACHE:
-            layouts[name] = GroupLayout(group.nodes, repr(group))
+            layouts[name] = GroupLayout(group.nodes, repr(group), is_cache=True)
             spec = create_spec("worker", "worker", Tier.CACHE, cache_group=CACHE)
         else:
             devices = dict.fromkeys(group.nodes, frozenset({f"NPU {group.device}"}))
@@ -66,7 +71,8 @@ def render_file(revision: str, file: ClusterFile, current: ClusterFile, node: st
             specs.append(replace(spec, argv=(revision,)))
     replicas = (BLUE, GREEN) if file.has_replicas else ()
     digests = {name: layout.config_digest for name, layout in layouts.items()}
-    return RenderedRevision(tuple(specs), file.nodes, layouts, digests, RouterLayout("", replicas, replicas))
+    router = RouterLayout("", replicas, replicas)
+    return RenderedRevision(tuple(specs), file.nodes, layouts, digests, router, targets=_TARGETS)
 
 
 # Edits. `machines`: all that exist, also those that the file does not have.

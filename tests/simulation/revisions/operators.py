@@ -13,7 +13,8 @@ from yrnode.model.cause import Cause, Reason
 from yrnode.model.errors import RequestRejected, UsageError
 from yrnode.node.operator import operator_requests
 from yrnode.node.operator.rollout import RolloutStep, request_rollout
-from yrnode.policy.revisions.report import RolloutProgress, list_target_statuses
+from yrnode.policy.revisions import rollout_order
+from yrnode.policy.revisions.report import list_target_statuses
 
 POLL_S, MAX_POLLS = 4.0, 40
 
@@ -37,12 +38,15 @@ def change_cluster(cluster: RevisionCluster, edits: Iterable[Edit], drain_s: flo
 
 
 def _continue_rollout(node: RevisionNode, done: set[str], drain_s: float) -> bool:
-    """Return whether a target is left. Sometimes the operator does not wait for the previous one."""
-    statuses, random = list_target_statuses(node.create_snapshot()), node.cluster.random
-    left = [s for s in statuses if s.name not in done and (s.is_removed or (s.is_pending and not s.has_returned))]
-    is_busy = any(s.progress in (RolloutProgress.REQUESTED, RolloutProgress.STARTING) for s in statuses)
-    if left and (not is_busy or random.random() < 0.1):
-        target = random.choice(left)
+    """Return whether a target is left. Mostly in the order of `yrnode rollout`. Sometimes the operator names
+    another target, or does not wait for the previous one."""
+    snapshot, random = node.create_snapshot(), node.cluster.random
+    statuses, replicas = list_target_statuses(snapshot), snapshot.router_layout.replicas
+    order = rollout_order.order_pending_targets(statuses, replicas)
+    named = rollout_order.order_named_targets(statuses, [*order.held, *(s.name for s in statuses if s.is_removed)])
+    left = [status for status in (*order.steps, *named) if status.name not in done]
+    if left and (not rollout_order.list_busy_targets(statuses, replicas) or random.random() < 0.1):
+        target = left[0] if random.random() < 0.5 else random.choice(left)
         if request(node, "stop", target.name) if target.is_removed else roll_out(node, target.name, drain_s):
             done.add(target.name)
     return bool(left)

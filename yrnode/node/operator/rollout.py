@@ -10,7 +10,6 @@ from yrnode.interface.doc import Doc
 from yrnode.model.cause import Cause
 from yrnode.model.cluster import RestartRequest
 from yrnode.model.errors import RequestRejected, UsageError
-from yrnode.model.layout import ROUTER
 from yrnode.model.limits import Delay, Name, Text
 from yrnode.model.revision import RolloutRequest, name_revision
 from yrnode.model.snapshot import Snapshot
@@ -20,7 +19,7 @@ from yrnode.policy.revisions import rollout_plan
 from yrnode.policy.revisions.current import find_change_blocker
 from yrnode.policy.revisions.effects import describe_outage
 from yrnode.policy.revisions.group_revision import get_last_attempt
-from yrnode.policy.revisions.report import RolloutProgress, list_target_statuses
+from yrnode.policy.revisions.report import list_target_statuses
 
 if TYPE_CHECKING:
     from yrnode.interface.revisions import RolloutPlanJson
@@ -28,8 +27,8 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True)
 class RolloutStep:
-    target: Annotated[Name, Doc("a group, `cache`, `router` or `etcd`")]
-    node: Annotated[Name, Doc("the node, for a member of etcd")] = ""
+    target: Annotated[Name, Doc("a group, `cache`, `router`, `etcd` or `service/<name>`")]
+    node: Annotated[Name, Doc("the node, for a member of etcd or a service")] = ""
     revision: Annotated[Name, Doc("restart only while the revision with this ID is current")] = ""
     drain_s: Annotated[Delay, Doc("how long ranks may finish their requests")] = 60.0
     force: Annotated[bool, Doc("ignore the results of the checks")] = False
@@ -48,7 +47,7 @@ def request_rollout(
     statuses = [status for status in list_target_statuses(snapshot) if status.name == step.target]
     if not any(status.node == step.node for status in statuses):
         raise UsageError(f"rollout: there is no target {step.target}{step.node and f' on {step.node}'}")
-    plan = rollout_plan.plan_rollout(step.target, snapshot)
+    plan = rollout_plan.plan_rollout(step.target, snapshot, step.node)
     unfinished = _validate_step(step, plan, snapshot, accepted or {})
     drain_s = step.drain_s if set(plan.interrupted) & {step.target, *plan.joined} else 0.0
     answer: RolloutPlanJson = {
@@ -86,11 +85,9 @@ def _validate_step(
         raise RequestRejected(
             f"rollout {step.target}: {name_revision(current)} was applied meanwhile; run this command again"
         )
-    if rejection := rollout_plan.find_rejection(plan, step.node, snapshot):
+    if rejection := rollout_plan.find_rejection(plan, snapshot):
         raise RequestRejected(f"rollout {step.target}: {rejection}")
-    problems, unfinished = (
-        ([], []) if step.force else rollout_plan.evaluate_checks(plan, step.node, snapshot, accepted)
-    )
+    problems, unfinished = ([], []) if step.force else rollout_plan.evaluate_checks(plan, snapshot, accepted)
     if problems:
         raise RequestRejected(
             f"rollout {step.target}: {problems[0]}; {step.target} was not restarted (--force skips this check)"
@@ -99,17 +96,10 @@ def _validate_step(
         raise RequestRejected(
             f"rollout {step.target}: no other group serves any more; {step.target} was not restarted"
         )
-    # Not in a dry run: an earlier step of the same rollout may start these groups.
-    if step.target == ROUTER and not step.dry_run and not step.force:
-        unfinished += _list_awaited_groups(snapshot)
-    return unfinished
-
-
-def _list_awaited_groups(snapshot: Snapshot) -> list[str]:
-    missing = rollout_plan.list_missing_backends(snapshot)
-    for status in list_target_statuses(snapshot):
-        if status.name in missing and status.progress in (RolloutProgress.FAILING, RolloutProgress.STOPPED):
-            raise RequestRejected(
-                f"rollout router: {status.name} does not serve; the router keeps its present groups"
-            )
-    return [f"{name} to serve" for name in missing]
+    # Not in a dry run, which precedes the earlier steps of the same rollout.
+    if step.dry_run or step.force:
+        return unfinished
+    problems, awaited = rollout_plan.evaluate_earlier_steps(plan, snapshot)
+    if problems:
+        raise RequestRejected(f"rollout {step.target}: {problems[0]}")
+    return unfinished + awaited

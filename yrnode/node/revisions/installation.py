@@ -8,36 +8,43 @@ from dataclasses import replace
 from yrnode.model.check_result import CheckHistory
 from yrnode.model.cluster import KnownNames
 from yrnode.model.group import GroupKind
-from yrnode.model.layout import CACHE_GROUP, ETCD_COMPONENT, ROUTER
-from yrnode.model.lifecycle import RUNNING, ComponentState
-from yrnode.model.rendered import RenderedRevision
+from yrnode.model.lifecycle import RUNNING, ComponentState, Tier
+from yrnode.model.rendered import RenderedRevision, RevisionView
 from yrnode.model.revision import RolloutState
+from yrnode.model.rollout_target import StatePlace
 from yrnode.model.snapshot import ComponentView, GroupView, Snapshot
 from yrnode.node.state import NodeState
 from yrnode.policy.cluster.operator_requests import ALL_TARGETS
 from yrnode.policy.group.decision import create_first_record
 from yrnode.policy.revisions import assignment
 from yrnode.policy.revisions.changed_checks import get_limits, postpone_limits
-from yrnode.programs.datasystem.worker_spec import WORKER_COMPONENT
 
 
 def set_current_revision(state: NodeState, current: str, rendered: Mapping[str, RenderedRevision]) -> None:
-    """A node's first revision is also that of its router. Its etcd may already run from the node's own file."""
-    revisions = state.revisions
-    rollouts = {}
-    for name in (ETCD_COMPONENT, ROUTER):
+    """A node's first revision is also that of its targets, unless one already runs from the node's own file."""
+    before = state.revisions.current
+    state.revisions = replace(state.revisions, current=current, is_provisional=False, rendered=rendered)
+    for name, target in rendered[current].targets.items():
+        if target.state_place is StatePlace.EVERY_NODE:
+            is_running = name in state.components and state.components[name].state in RUNNING
+            runs_file = is_running and state.revisions.is_different(name, before, current)
+            _add_rollout_state(state, name, before if runs_file else current)
+
+
+def _add_rollout_state(state: NodeState, name: str, revision: str) -> None:
+    """A request from before does not apply to it."""
+    if name not in state.revisions.rollouts:
         request = state.cluster.operator_requests.get(name)
-        attempt = request.rollout.attempt if request and request.rollout else 0
-        runs_file = name in state.components and state.components[name].state in RUNNING
-        runs_file = runs_file and replace(revisions, rendered=rendered).is_different(name, revisions.current, current)
-        rollouts[name] = revisions.rollouts.get(name) or RolloutState(
-            revisions.current if runs_file else current, attempt
-        )
-    state.revisions = replace(revisions, current=current, is_provisional=False, rendered=rendered, rollouts=rollouts)
+        first = RolloutState(revision, attempt=request.rollout.attempt if request and request.rollout else 0)
+        state.revisions = replace(state.revisions, rollouts={**state.revisions.rollouts, name: first})
 
 
 def follow_revisions(state: NodeState, now: float) -> None:
     """Called before each decision."""
+    # A node has no rollout states before its first revision.
+    for name in state.revisions.component_targets if state.revisions.rollouts else ():
+        if state.node_name in state.revisions.rendered[state.revisions.current].list_nodes(name):
+            _add_rollout_state(state, name, state.revisions.current)
     assigned = assignment.assign_revisions(state.create_snapshot(now))
     if assigned != state.revisions.assigned:
         state.revisions = replace(state.revisions, assigned=assigned)
@@ -52,53 +59,70 @@ def follow_revisions(state: NodeState, now: float) -> None:
 
 def _follow_revision(state: NodeState, target: str, revision: str, snapshot: Snapshot) -> None:
     members = [view for view in state.components.values() if view.spec.rollout_target == target]
-    if target not in (ETCD_COMPONENT, ROUTER):
+    if target not in state.revisions.component_targets:
         if not members and not assignment.takes_part(target, snapshot):
             _remove_group(state, target)
             return
         add_group(state, target, snapshot.now)
     keeps = state.revisions.is_outdated(target) and not assignment.may_install(target, members, snapshot)
     install_revision(state, target, state.revisions.installed.get(target, "") if keeps else revision, snapshot.now)
+    revisions = state.revisions
+    is_own = target in revisions.targets and revisions.targets[target].state_place is StatePlace.OWN_NODES
+    if is_own and target not in state.components and not revisions.is_outdated(target):
+        rollouts = {name: rollout for name, rollout in revisions.rollouts.items() if name != target}
+        state.revisions = replace(revisions, rollouts=rollouts)
+        _uninstall_target(state, target)
 
 
 def _update_layouts(state: NodeState) -> None:
     revisions = state.revisions
     current = revisions.rendered[revisions.current]
-    running = {name: revisions.rendered.get(revision, current) for name, revision in revisions.assigned.items()}
     # Until a revision is loaded, its group keeps its layout.
     found = (
         (name, revisions.get_layout(revision, name) or state.group_layouts.get(name) or current.layouts.get(name))
         for name, revision in revisions.assigned.items()
     )
     layouts = {name: layout for name, layout in found if layout}
-    router = running[ROUTER].router
-    groups, replicas = (
-        tuple(name for name in names if name in layouts) for names in (router.groups, router.replicas)
-    )
+    router = revisions.get_router_layout(revisions.assigned) or current.router
+    groups = tuple(name for name in router.groups if name in layouts)
+    replicas = tuple(name for name in router.replicas if name in layouts)
     state.router_layout = replace(router, groups=groups, replicas=replicas)
     state.settings = current.settings
     used = (node for layout in layouts.values() for node in layout.nodes)
     nodes = tuple(dict.fromkeys((state.node_name, *current.nodes, *used, *filter(None, [router.node]))))
-    components = {ETCD_COMPONENT: (), WORKER_COMPONENT: ()} | {
-        name: places
-        for target in sorted(running, key=lambda target: target == ROUTER)
-        for name, places in running[target].component_nodes.get(target, {}).items()
-    }
+    components = _list_component_nodes(revisions)
     # A return needs to know whether the nodes of an earlier revision are present.
     known = frozenset(nodes).union(*(rendered.nodes for rendered in revisions.rendered.values()))
     targets = known.union(
-        (ALL_TARGETS, CACHE_GROUP), running, components, state.cluster.records, state.operator_requests
+        [ALL_TARGETS],
+        current.targets,
+        revisions.component_targets,
+        revisions.assigned,
+        components,
+        state.cluster.records,
+        state.operator_requests,
     )
     state.group_layouts = layouts
     state.cluster_nodes = nodes
     state.names = KnownNames(known, targets, components)
 
 
+def _list_component_nodes(revisions: RevisionView) -> dict[str, tuple[str, ...]]:
+    """As in the revision of each target. If only its own nodes know that one, as in the current revision."""
+    targets = dict(revisions.rendered[revisions.current].targets)
+    for name, revision in revisions.assigned.items():
+        target = revisions.rendered[revision].targets.get(name) if revision in revisions.rendered else None
+        if target is not None and target.state_place is not StatePlace.OWN_NODES:
+            targets[name] = target
+    in_order = sorted(targets.values(), key=lambda target: target.tier.order)
+    return {name: nodes for target in in_order for name, nodes in target.component_nodes.items()}
+
+
 def add_group(state: NodeState, name: str, now: float) -> None:
     """Add the group without members, or update its layout."""
     if name not in state.groups:
         stored = state.cluster.records.get(name)
-        kind = GroupKind.CACHE if name == CACHE_GROUP else GroupKind.SERVING
+        kind = GroupKind.CACHE if state.revisions.has_tier(name, Tier.CACHE) else GroupKind.SERVING
         state.restore_group(
             GroupView(name, stored.record if stored else create_first_record(), (), kind, record_read_at=now)
         )
@@ -114,10 +138,14 @@ def _remove_group(state: NodeState, name: str) -> None:
     if name in state.groups and not state.groups[name].write_pending:
         if state.groups[name].clean_generation:
             state.revisions = replace(state.revisions, former_groups=state.revisions.former_groups | {name})
-        state.components = {c.name: c for c in state.components.values() if c.spec.rollout_target != name}
         state.groups = {other: group for other, group in state.groups.items() if other != name}
-        installed = {target: revision for target, revision in state.revisions.installed.items() if target != name}
-        state.revisions = replace(state.revisions, installed=installed)
+        _uninstall_target(state, name)
+
+
+def _uninstall_target(state: NodeState, name: str) -> None:
+    state.components = {c.name: c for c in state.components.values() if c.spec.rollout_target != name}
+    installed = {target: revision for target, revision in state.revisions.installed.items() if target != name}
+    state.revisions = replace(state.revisions, installed=installed)
 
 
 def install_revision(state: NodeState, target: str, revision: str, now: float) -> None:
@@ -158,10 +186,10 @@ def install_saved_revisions(state: NodeState, installed: Mapping[str, str], now:
         (*installed, *(spec.rollout_target for spec in revisions.rendered[revisions.current].specs))
     ):
         revision = installed.get(target, "")
-        if target not in (ETCD_COMPONENT, ROUTER):
+        if target not in revisions.component_targets and target not in revisions.rollouts:
             add_group(state, target, now)
         install_revision(state, target, revision if revision in revisions.rendered else revisions.current, now)
-    state.revisions = replace(state.revisions, assigned={ROUTER: revisions.current, **state.revisions.installed})
+    state.revisions = replace(state.revisions, assigned=state.revisions.installed)
     _update_layouts(state)
     for name in state.groups:
         add_group(state, name, now)

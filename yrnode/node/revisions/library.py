@@ -10,10 +10,9 @@ from dataclasses import dataclass, replace
 
 from yrnode import threads
 from yrnode.config.cluster import Cluster
-from yrnode.config.fixed_keys import list_fixed_changes, merge_current_keys
-from yrnode.config.layout import list_router_groups
+from yrnode.config.fixed_keys import list_fixed_changes
+from yrnode.config.running_cluster import combine_revisions
 from yrnode.model.errors import RequestRejected, UsageError
-from yrnode.model.layout import CACHE_GROUP, ROUTER
 from yrnode.model.rendered import RenderedRevision
 from yrnode.model.revision import Revision
 from yrnode.node.revisions.files import RevisionFiles, SavedRevisions, hash_scripts
@@ -197,14 +196,3 @@ class RevisionLibrary:
     def is_saved(self, target: str) -> bool:
         """Whether a later daemon would adopt the target's processes with the right revision."""
         return self.saved.installed.get(target) == self.node_state.revisions.installed.get(target)
-
-
-def combine_revisions(current: Cluster, by_target: Mapping[str, Cluster]) -> Cluster:
-    """Return the current cluster, with each group, the cache and the router as in its own revision."""
-    routed = by_target.get(ROUTER, current)
-    groups = {name: routed.groups[name] for name in list_router_groups(routed)}
-    groups |= {name: cluster.groups[name] for name, cluster in by_target.items() if name in cluster.groups}
-    nodes = {name: node for cluster in (*by_target.values(), current) for name, node in cluster.nodes.items()}
-    datasystem = by_target.get(CACHE_GROUP, current).datasystem
-    parts = {"groups": groups, "nodes": nodes, "router": routed.router, "datasystem": datasystem}
-    return merge_current_keys(current.model_copy(update=parts), current)

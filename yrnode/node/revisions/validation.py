@@ -21,6 +21,7 @@ from yrnode.node.revisions.library import RevisionLibrary
 from yrnode.policy.revisions.current import choose_current
 from yrnode.preflight.finding import PreflightContext
 from yrnode.programs.host_checks import find_revision_problem
+from yrnode.programs.registry import PROGRAMS
 from yrnode.telemetry.events import EventLog
 from yrnode.threads import Lane
 from yrnode.timing import run_with_timeout
@@ -94,9 +95,13 @@ class RevisionValidator:
         )
 
     async def _check_flags(self, revision: str, specs: Iterable[ComponentSpec]) -> None:
-        """Accept the revision, and then let vLLM parse the changed command lines of the ranks 0."""
+        """Accept the revision, and then let the programs parse the changed command lines of the ranks 0."""
         revisions = self._state.revisions
-        heads = {spec.rollout_target: spec for spec in specs if spec.rank == 0}
+        heads = {
+            spec.rollout_target: partial(check_flags, spec)
+            for spec in specs
+            if spec.rank == 0 and (check_flags := PROGRAMS[spec.kind].rollout.check_flags)
+        }
         changed = [
             name for name in heads if revisions.is_different(name, revisions.assigned.get(name, revision), revision)
         ]
@@ -104,7 +109,7 @@ class RevisionValidator:
         self._record_check(RevisionCheck(revision, "", flags))
         for name in changed:
             ranks = (view.spec for view in self._state.components.values() if view.spec.group == name)
-            flags = {**flags, name: await self._flags_lane.run(_check_flags, heads[name], next(ranks, None))}
+            flags = {**flags, name: await self._flags_lane.run(heads[name], next(ranks, None))}
             self._record_check(RevisionCheck(revision, "", flags))
 
     def _record_check(self, check: RevisionCheck) -> None:
@@ -139,10 +144,3 @@ class RevisionValidator:
 
     async def close(self) -> None:
         await background.cancel_tasks(*self._tasks.values())
-
-
-def _check_flags(new: ComponentSpec, running: ComponentSpec | None) -> FlagCheck:
-    # Imported here, because the daemon does not need it for its start.
-    from yrnode.programs.vllm.preflight.vllm_flags import check_flags
-
-    return check_flags(new, running)

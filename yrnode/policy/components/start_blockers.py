@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from yrnode.model.group import GroupKind
-from yrnode.model.layout import CACHE_GROUP
+from yrnode.model.layout import find_cache
 from yrnode.model.lifecycle import WITH_PROCESS, Tier
 from yrnode.model.revision import get_number, name_revision
 from yrnode.model.snapshot import ComponentView, GroupView, Snapshot
@@ -22,17 +22,18 @@ def find_revision_blocker(component: ComponentView, snapshot: Snapshot) -> str:
     group = snapshot.groups.get(target)
     if revision not in revisions.rendered or revisions.is_outdated(target):
         return f"{name} ({revisions.unavailable.get(revision, 'not loaded yet')})"
-    if (error := revisions.rendered[revision].error) and component.tier in (Tier.SERVICE, Tier.ENGINE, Tier.ROUTER):
-        return f"{name} ({error})"
+    rendered = revisions.rendered[revision]
+    if rendered.error and rendered.targets[target].uses_scripts:
+        return f"{name} ({rendered.error})"
     if group is None or group.kind is GroupKind.CACHE:
         return ""
     if group.record.rollout.follows_current and revision == revisions.current:
         check = revisions.check
         if problem := check.problem if check.revision == revision else "not checked yet":
             return f"{name} ({problem})"
-    workers = snapshot.group_layouts.get(CACHE_GROUP)
-    if workers is not None and snapshot.node_name not in workers.node_set:
-        return f"a worker on this node (run: yrnode rollout {CACHE_GROUP})"
+    cache = find_cache(snapshot.group_layouts)
+    if cache and snapshot.node_name not in snapshot.group_layouts[cache].node_set:
+        return f"a worker on this node (run: yrnode rollout {cache})"
     return _find_used_resource(group, snapshot)
 
 

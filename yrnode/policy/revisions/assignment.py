@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from yrnode.model.group import GroupState
-from yrnode.model.layout import ETCD_COMPONENT, ROUTER, ROUTER_PROCESS
 from yrnode.model.lifecycle import WITH_PROCESS, ComponentState
 from yrnode.model.revision import RolloutState
+from yrnode.model.rollout_target import RolloutTarget, StatePlace
 from yrnode.model.snapshot import ComponentView, Snapshot
 from yrnode.policy.cluster.operator_requests import find_requested_rollouts, get_group_record, is_stopped
 from yrnode.policy.revisions.current import list_component_rollouts
@@ -18,15 +18,11 @@ def assign_revisions(snapshot: Snapshot) -> dict[str, str]:
     """By target. A group has the revision of its record, and a new one has the current revision."""
     revisions = snapshot.revisions
     assigned = {
-        name: revisions.rollouts.get(name, RolloutState(revisions.current)).revision
-        for name in (ETCD_COMPONENT, ROUTER)
+        name: _assign_component_target(name, target, snapshot)
+        for name, target in revisions.component_targets.items()
+        if target.state_place is StatePlace.EVERY_NODE or name in revisions.rollouts or name in revisions.installed
     }
-    if ROUTER not in snapshot.components:
-        # Only the router's node records a return.
-        for reported in list_component_rollouts(ROUTER, snapshot).values():
-            if reported.rollout.returned_from == assigned[ROUTER] and reported.rollout.revision in revisions.rendered:
-                assigned[ROUTER] = reported.rollout.revision
-    router = revisions.rendered.get(assigned[ROUTER])
+    router = revisions.get_router_layout(assigned)
     names = (
         *revisions.rendered[revisions.current].layouts,
         *snapshot.groups,
@@ -36,10 +32,21 @@ def assign_revisions(snapshot: Snapshot) -> dict[str, str]:
     for name in dict.fromkeys(names):
         previous = revisions.assigned.get(name) if _may_be_restored(name, snapshot) else ""
         revision = get_group_rollout(name, snapshot).revision or previous or revisions.current
-        is_routed = router is not None and name in router.router.groups
+        is_routed = router is not None and name in router.groups
         if name not in assigned and _exists(name, revision, is_routed, snapshot):
             assigned[name] = revision
     return assigned
+
+
+def _assign_component_target(name: str, target: RolloutTarget, snapshot: Snapshot) -> str:
+    revisions = snapshot.revisions
+    revision = revisions.rollouts.get(name, RolloutState(revisions.current)).revision
+    if not target.is_node_by_node and name not in snapshot.components:
+        # Only the node that runs it records a return.
+        for reported in list_component_rollouts(name, snapshot).values():
+            if reported.rollout.returned_from == revision and reported.rollout.revision in revisions.rendered:
+                revision = reported.rollout.revision
+    return revision
 
 
 def _may_be_restored(name: str, snapshot: Snapshot) -> bool:
@@ -89,7 +96,7 @@ def may_install(target: str, members: Iterable[ComponentView], snapshot: Snapsho
     revision = revisions.assigned[target]
     if revision not in revisions.rendered:
         return False
-    process = {ROUTER: ROUTER_PROCESS, ETCD_COMPONENT: ETCD_COMPONENT}.get(target)
-    if process and not revisions.is_different(process, revisions.installed.get(target, ""), revision):
+    stays_here = target in revisions.component_targets and revisions.rendered[revision].list_specs(target)
+    if stays_here and not revisions.needs_restart(target, revisions.installed.get(target, ""), revision):
         return True
     return not any(member.state in (*WITH_PROCESS, ComponentState.CLEANING) for member in members)

@@ -1,6 +1,6 @@
-"""Decide when etcd and the router get another revision.
+"""Decide when a target that is no group gets another revision.
 
-Their own node decides alone, because a faulty revision may take away the etcd through which a correction would come.
+Its own node decides alone, because a faulty revision may take away the etcd through which a correction would come.
 """
 
 from __future__ import annotations

@@ -5,9 +5,9 @@ The highest number counts. For equal numbers the one in etcd counts, and so does
 
 from __future__ import annotations
 
-from yrnode.model.layout import ETCD_COMPONENT, ROUTER
 from yrnode.model.rendered import RevisionView
 from yrnode.model.revision import ComponentRollout, get_number
+from yrnode.model.rollout_target import StatePlace
 from yrnode.model.snapshot import Snapshot
 from yrnode.policy.cluster import protocol
 
@@ -48,8 +48,8 @@ def list_needed_revisions(snapshot: Snapshot) -> frozenset[str]:
     states = [known.record.rollout for known in snapshot.groups.values()]
     states += [stored.record.rollout for stored in snapshot.cluster.records.values()]
     states += revisions.rollouts.values()
-    for name in (ETCD_COMPONENT, ROUTER):
-        states += (reported.rollout for reported in list_component_rollouts(name, snapshot).values())
+    reports = (node.health.revisions for node in snapshot.cluster.nodes.values())
+    states += (reported.rollout for report in reports for reported in report.components.values())
     needed = {revisions.current, choose_current(snapshot), *revisions.installed.values()}
     needed.update(revision for state in states for revision in (state.revision, state.good, state.returned_from))
     needed.update(request.rollout.revision for request in snapshot.operator_requests.values() if request.rollout)
@@ -57,9 +57,13 @@ def list_needed_revisions(snapshot: Snapshot) -> frozenset[str]:
 
 
 def list_component_rollouts(name: str, snapshot: Snapshot) -> dict[str, ComponentRollout]:
-    """Return by node what the present nodes of etcd or the router have published."""
+    """Return by node what the present nodes of a target that is no group have published."""
     nodes = snapshot.cluster.nodes
-    present = (node for node in snapshot.names.component_nodes.get(name, ()) if node in nodes)
+    if snapshot.revisions.targets[name].state_place is StatePlace.OWN_NODES:
+        # Only its own node has recorded that it runs there.
+        present = sorted(nodes)
+    else:
+        present = [node for node in snapshot.names.component_nodes.get(name, ()) if node in nodes]
     return {node: found for node in present if (found := nodes[node].health.revisions.components.get(name))}
 
 

@@ -4,11 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from yrnode.model.layout import CACHE_GROUP, ROUTER
+from yrnode.model.layout import find_cache, name_service
+from yrnode.model.lifecycle import Tier
 from yrnode.model.revision import ConfigChange
+from yrnode.model.rollout_target import StatePlace
 from yrnode.model.snapshot import Snapshot
 from yrnode.model.units import format_time_span
 from yrnode.policy.cluster.operator_requests import is_stopped
+from yrnode.policy.revisions.current import list_component_rollouts
 from yrnode.policy.revisions.joined_groups import describe_block_change, list_active_groups
 from yrnode.policy.revisions.report import list_target_statuses
 from yrnode.policy.revisions.rollout_plan import RolloutPlan, plan_rollout
@@ -30,9 +33,10 @@ def describe_effects(
             if any(_overlap(change.key, pending.key) for pending in status.changes)
         ]
         for status in list_target_statuses(snapshot)
-        if status.is_pending and revisions.is_different(status.name, compared, revisions.current)
+        if status.is_pending
+        and (status.is_removed or revisions.is_different(status.name, compared, revisions.current))
     }
-    rollouts = {target: _describe_rollout(target, snapshot) for target in by_target}
+    rollouts = {target: _describe_rollout(target, compared, snapshot) for target in by_target}
     derived = {
         own.key: own
         for found in by_target.values()
@@ -47,7 +51,12 @@ def describe_effects(
             if any(_overlap(own.key, change.key) for own in found)
         ]
         effects.append(
-            (change, f"needs a rollout of {', '.join(targets)}" if targets else _describe_other(change, snapshot))
+            (
+                change,
+                f"needs a rollout of {', '.join(targets)}"
+                if targets
+                else _describe_other(change, compared, snapshot),
+            )
         )
     return effects
 
@@ -56,18 +65,31 @@ def _overlap(one: str, other: str) -> bool:
     return f"{one}.".startswith(f"{other}.") or f"{other}.".startswith(f"{one}.")
 
 
-def _describe_rollout(target: str, snapshot: Snapshot) -> str:
+def _describe_rollout(target: str, compared: str, snapshot: Snapshot) -> str:
     plan = plan_rollout(target, snapshot)
     notes = [describe_outage(plan, snapshot)] if plan.has_outage else []
     new = snapshot.revisions.get_layout(snapshot.revisions.current, target)
     settings = describe_block_change(snapshot.group_layouts.get(target), new, snapshot)
-    if settings and CACHE_GROUP in plan.joined:
+    if settings and find_cache(snapshot.group_layouts) in plan.joined:
         notes.append(f"the change of {settings} empties the cache")
+    if first_starts := _describe_first_starts(target, compared, snapshot):
+        notes.append(first_starts)
     return f"{target} ({'; '.join(notes)})" if notes else target
 
 
+def _describe_first_starts(name: str, compared: str, snapshot: Snapshot) -> str | None:
+    """Name the nodes on which a target starts without a rollout."""
+    revisions = snapshot.revisions
+    if name not in revisions.targets or revisions.targets[name].state_place is not StatePlace.OWN_NODES:
+        return None
+    running = {*revisions.rendered[compared].list_nodes(name), *list_component_rollouts(name, snapshot)}
+    nodes = [node for node in revisions.rendered[revisions.current].list_nodes(name) if node not in running]
+    return f"starts now on {', '.join(nodes)}" if nodes else None
+
+
 def describe_outage(plan: RolloutPlan, snapshot: Snapshot) -> str:
-    if plan.target == ROUTER and not snapshot.revisions.rendered[snapshot.revisions.current].router.node:
+    revisions = snapshot.revisions
+    if revisions.has_tier(plan.target, Tier.ROUTER) and not revisions.rendered[revisions.current].router.node:
         return "its address no longer answers"
     return (
         "no service until it has restarted"
@@ -86,20 +108,22 @@ def _describe_new_group(name: str, snapshot: Snapshot) -> str:
     for other, theirs in active.items():
         if overlap := layout.find_overlap(theirs):
             return f"starts when {other} no longer uses {overlap}"
-    if CACHE_GROUP in active and not layout.node_set <= active[CACHE_GROUP].node_set:
-        return f"starts after a rollout of {CACHE_GROUP}"
+    if (cache := find_cache(active)) and not layout.node_set <= active[cache].node_set:
+        return f"starts after a rollout of {cache}"
     return "starts now"
 
 
-def _describe_other(change: ConfigChange, snapshot: Snapshot) -> str:
+def _describe_other(change: ConfigChange, compared: str, snapshot: Snapshot) -> str:
     match change.key.split("."):
         case ["groups", name] if change.new_value is None:
             return f"runs until: yrnode stop {name}"
         case ["groups", name]:
             return _describe_new_group(name, snapshot)
+        case ["services", key] | ["services", key, "nodes"]:
+            return _describe_first_starts(name_service(key), compared, snapshot) or "changes no running process"
         case ["checks", *_]:
             return "takes effect now; a stricter limit when the check has passed with it"
-        case ["groups", _, "restart_with"] | ["restarts" | "network", *_]:
+        case ["groups", _, "restart_with"] | ["services", _, "needed_by"] | ["restarts" | "network", *_]:
             return "takes effect now"
         case ["api", *_] | ["nodes", _, "api", *_]:
             return "takes effect when yrnode restarts, which stops nothing else"

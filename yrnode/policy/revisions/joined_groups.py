@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from yrnode.model.layout import CACHE_GROUP, GroupLayout
+from yrnode.model.layout import GroupLayout
 from yrnode.model.revision import RolloutState
 from yrnode.model.snapshot import Snapshot
 from yrnode.policy.cluster.operator_requests import get_group_record, is_stopped
@@ -54,10 +54,10 @@ def _find_reason(name: str, other: str, get_next: Callable[[str], str], snapshot
         return f"it is the peer of {name}"
     if overlap := new.find_overlap(theirs):
         return f"{name} needs its {overlap}"
-    if (other == CACHE_GROUP or theirs.block_format) and (settings := describe_block_change(old, new, snapshot)):
+    if (theirs.is_cache or theirs.block_format) and (settings := describe_block_change(old, new, snapshot)):
         return f"the cached blocks are not valid after {name} changes {settings}"
-    workers, ranks = (new, theirs) if name == CACHE_GROUP else (theirs, new)
-    if CACHE_GROUP in (name, other) and (missing := ranks.node_set - workers.node_set):
+    workers, ranks = (new, theirs) if new.is_cache else (theirs, new)
+    if workers.is_cache and (missing := ranks.node_set - workers.node_set):
         return f"the ranks on {min(missing)} need a worker"
     return ""
 

@@ -3,45 +3,18 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from dataclasses import dataclass
-from enum import Enum
+from dataclasses import replace
 
 from yrnode.model.group import GroupRecord, GroupState
-from yrnode.model.layout import CACHE_GROUP, ETCD_COMPONENT, ROUTER
-from yrnode.model.lifecycle import RUNNING, ComponentState
-from yrnode.model.revision import ComponentRollout, ConfigChange, RevisionReport, RolloutState
+from yrnode.model.lifecycle import RUNNING, ComponentState, Tier
+from yrnode.model.rendered import RevisionView
+from yrnode.model.revision import ComponentRollout, RevisionReport
+from yrnode.model.rollout_target import RolloutProgress, RolloutTarget, StatePlace, TargetStatus
 from yrnode.model.snapshot import Snapshot
 from yrnode.policy.cluster import operator_requests
 from yrnode.policy.revisions.current import list_component_rollouts
 from yrnode.policy.revisions.withdrawal import is_serving
 from yrnode.policy.routing import route
-
-
-class RolloutProgress(str, Enum):
-    """How far a target has come with the revision that it should run."""
-
-    REQUESTED = "requested"  # a rollout waits for its drain
-    STARTING = "starting"
-    READY = "ready"  # a group also is in the router
-    WAITING = "waiting"  # for a node or a dependency, or for its first start
-    FAILING = "failing"
-    STOPPED = "stopped"
-
-
-@dataclass(frozen=True)
-class TargetStatus:
-    """`node`: for a member of etcd. `is_pending`: its processes differ from those of the current revision, in
-    `changes`. `is_removed`: the current revision does not have this group. `has_returned`: a rollout of the
-    current settings has failed."""
-
-    name: str
-    node: str
-    rollout: RolloutState
-    progress: RolloutProgress
-    is_pending: bool
-    is_removed: bool
-    has_returned: bool
-    changes: tuple[ConfigChange, ...]
 
 
 def build_revision_report(snapshot: Snapshot) -> RevisionReport:
@@ -72,26 +45,34 @@ def collect_revision_reports(snapshot: Snapshot) -> dict[str, RevisionReport]:
 
 
 def list_target_statuses(snapshot: Snapshot) -> list[TargetStatus]:
-    """In the order of a rollout: etcd, cache, groups, router."""
-    statuses = list(_list_components(ETCD_COMPONENT, snapshot))
-    for name in sorted(snapshot.group_layouts, key=lambda name: name != CACHE_GROUP):
-        if (record := operator_requests.get_group_record(name, snapshot)) and record.rollout.revision:
-            statuses.append(
-                _create_status(name, "", record.rollout, _evaluate_group(name, record, snapshot), snapshot)
-            )
-    return statuses + list(_list_components(ROUTER, snapshot))
-
-
-def _create_status(
-    name: str, node: str, state: RolloutState, progress: RolloutProgress, snapshot: Snapshot
-) -> TargetStatus:
+    """In the order of their tiers."""
     revisions = snapshot.revisions
-    is_removed = name in snapshot.group_layouts and revisions.get_layout(revisions.current, name) is None
-    is_pending = not is_removed and revisions.is_different(name, state.revision, revisions.current)
-    has_returned = is_pending and not revisions.is_different(name, state.returned_from, revisions.current)
+    own = build_revision_report(snapshot).components
+    statuses: list[TargetStatus] = []
+    for name, target in revisions.component_targets.items():
+        statuses += _list_components(name, target, own.get(name), snapshot)
+    for name, layout in snapshot.group_layouts.items():
+        if (record := operator_requests.get_group_record(name, snapshot)) and record.rollout.revision:
+            status = TargetStatus(
+                name=name,
+                tier=Tier.CACHE if layout.is_cache else Tier.ENGINE,
+                rollout=record.rollout,
+                progress=_evaluate_group(name, record, snapshot),
+                is_removed=revisions.get_layout(revisions.current, name) is None,
+            )
+            statuses.append(status if status.is_removed else _compare_with_current(status, revisions))
+    return sorted(statuses, key=lambda status: status.tier.order)
+
+
+def _compare_with_current(status: TargetStatus, revisions: RevisionView) -> TargetStatus:
+    name = status.name
+    state = status.rollout
+    if not status.is_removed and not revisions.is_different(name, state.revision, revisions.current):
+        return status
+    has_returned = not status.is_removed and not revisions.is_different(name, state.returned_from, revisions.current)
     running = revisions.rendered.get(state.revision)
-    changes = running.changes.get(name, ()) if running and is_pending else ()
-    return TargetStatus(name, node, state, progress, is_pending, is_removed, has_returned, changes)
+    changes = running.changes.get(name, ()) if running else ()
+    return replace(status, is_pending=True, has_returned=has_returned, changes=changes)
 
 
 def _evaluate_group(name: str, record: GroupRecord, snapshot: Snapshot) -> RolloutProgress:
@@ -118,30 +99,42 @@ def _waits_for_router(name: str, snapshot: Snapshot) -> bool:
     router = snapshot.cluster.nodes.get(snapshot.router_layout.node)
     if router is None or name not in snapshot.router_layout.groups or name in (router.health.routed_groups or ()):
         return False
-    has_problem = any(problem.cause.component == ROUTER for problem in router.health.problems)
+    has_problem = any(snapshot.revisions.has_tier(p.cause.component, Tier.ROUTER) for p in router.health.problems)
     return not has_problem and not route.has_failed(snapshot)
 
 
-def _list_components(name: str, snapshot: Snapshot) -> Iterator[TargetStatus]:
+def _list_components(
+    name: str, target: RolloutTarget, own: ComponentRollout | None, snapshot: Snapshot
+) -> Iterator[TargetStatus]:
     revisions = snapshot.revisions
-    request = snapshot.operator_requests.get(name)
+    current_nodes = revisions.rendered[revisions.current].list_nodes(name)
     reported = list_component_rollouts(name, snapshot) if snapshot.cluster_synced else {}
-    if own := build_revision_report(snapshot).components.get(name):
+    if own is not None:
         reported[snapshot.node_name] = own
-    if name == ROUTER and not reported and name in revisions.rollouts:
-        has_router = bool(snapshot.router_layout.node)
-        if has_router or revisions.rendered[revisions.current].router.node:
-            reported[""] = ComponentRollout(revisions.rollouts[name], ComponentState.STOPPED, has_router)
-    rollout = request.rollout if request else None
+    if not reported and not target.is_node_by_node and name in revisions.rollouts:
+        should_run = bool(snapshot.names.component_nodes.get(name))
+        if should_run or current_nodes:
+            reported[""] = ComponentRollout(revisions.rollouts[name], ComponentState.STOPPED, should_run)
     for node, component in reported.items():
-        progress = (
-            _PROGRESS.get(component.state, RolloutProgress.STARTING)
-            if component.should_run
-            else RolloutProgress.STOPPED
+        status = TargetStatus(
+            name=name,
+            node=node if target.is_node_by_node else "",
+            tier=target.tier,
+            rollout=component.rollout,
+            progress=_evaluate_component(name, node, component, snapshot),
+            is_removed=target.state_place is StatePlace.OWN_NODES and node not in current_nodes,
         )
-        if rollout and rollout.node in ("", node) and rollout.attempt > component.rollout.attempt:
-            progress = RolloutProgress.REQUESTED
-        yield _create_status(name, "" if name == ROUTER else node, component.rollout, progress, snapshot)
+        yield _compare_with_current(status, revisions)
+
+
+def _evaluate_component(name: str, node: str, component: ComponentRollout, snapshot: Snapshot) -> RolloutProgress:
+    request = snapshot.operator_requests.get(name)
+    rollout = request.rollout if request else None
+    if rollout and rollout.node in ("", node) and rollout.attempt > component.rollout.attempt:
+        return RolloutProgress.REQUESTED
+    if not component.should_run:
+        return RolloutProgress.STOPPED
+    return _PROGRESS.get(component.state, RolloutProgress.STARTING)
 
 
 _PROGRESS = {

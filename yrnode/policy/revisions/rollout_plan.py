@@ -3,56 +3,68 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from yrnode.model.flag_check import FlagResult
 from yrnode.model.group import GroupState, Phase
-from yrnode.model.layout import CACHE_GROUP, ETCD_COMPONENT, ROUTER, ROUTER_PROCESS
+from yrnode.model.layout import find_cache
+from yrnode.model.lifecycle import Tier
 from yrnode.model.revision import name_revision
+from yrnode.model.rollout_target import RolloutProgress, TargetStatus
 from yrnode.model.snapshot import Snapshot
 from yrnode.policy.cluster.operator_requests import ALL_TARGETS, find_requested_rollouts, get_group_record, is_paused
 from yrnode.policy.ranks.lost_ranks import find_restart_blocker
 from yrnode.policy.revisions.current import choose_current
 from yrnode.policy.revisions.joined_groups import find_joined_groups
-from yrnode.policy.revisions.report import RolloutProgress, collect_revision_reports, list_target_statuses
+from yrnode.policy.revisions.report import collect_revision_reports, list_target_statuses
 from yrnode.policy.revisions.withdrawal import is_serving, list_substitutes
 
 
 @dataclass(frozen=True)
 class RolloutPlan:
-    """`joined`: the groups that change too, with the reason. `interrupted`: serving groups that restart.
-    `substitutes`: groups that serve meanwhile. `has_outage`: requests fail for a while."""
+    """What the rollout of one target would do now."""
 
     target: str
-    joined: Mapping[str, str]
-    interrupted: tuple[str, ...]
-    substitutes: tuple[str, ...]
-    has_outage: bool
-    typical_s: float | None
+    member: str = ""
+    """The node that changes, for a target that changes node by node."""
+    joined: Mapping[str, str] = field(default_factory=dict)
+    """The groups that change too, with the reason."""
+    interrupted: tuple[str, ...] = ()
+    """Serving groups that restart."""
+    substitutes: tuple[str, ...] = ()
+    """Groups that serve meanwhile."""
+    has_outage: bool = False
+    """Requests fail for a while."""
+    typical_s: float | None = None
 
 
-def plan_rollout(target: str, snapshot: Snapshot) -> RolloutPlan:
+def plan_rollout(target: str, snapshot: Snapshot, member: str = "") -> RolloutPlan:
+    revisions = snapshot.revisions
     if target not in snapshot.group_layouts:
-        revisions = snapshot.revisions
-        restarts_router = target == ROUTER and bool(snapshot.router_layout.node)
-        restarts_router = restarts_router and revisions.is_different(
-            ROUTER_PROCESS, revisions.assigned[ROUTER], revisions.current
+        is_router = revisions.has_tier(target, Tier.ROUTER) and bool(snapshot.router_layout.node)
+        has_outage = is_router and revisions.needs_restart(target, revisions.assigned[target], revisions.current)
+        return RolloutPlan(
+            target, member, has_outage=has_outage, typical_s=snapshot.start_times.components.get(target)
         )
-        return RolloutPlan(target, {}, (), (), restarts_router, snapshot.start_times.components.get(target))
-    joined = find_joined_groups(target, lambda _: snapshot.revisions.current, snapshot)
+    joined = find_joined_groups(target, lambda _: revisions.current, snapshot)
     names = [target, *joined]
-    if CACHE_GROUP in names and any(
-        spec.restarts_groups for spec in snapshot.revisions.rendered[snapshot.revisions.current].specs
-    ):
+    cache = find_cache(snapshot.group_layouts)
+    if cache in names and any(spec.restarts_groups for spec in revisions.rendered[revisions.current].specs):
         names = list(snapshot.group_layouts)
-    interrupted = tuple(name for name in names if name != CACHE_GROUP and may_serve(name, snapshot))
+    interrupted = tuple(name for name in names if name != cache and may_serve(name, snapshot))
     is_replaceable = interrupted and set(interrupted) <= set(snapshot.router_layout.replicas)
     substitutes = tuple(list_substitutes(names, snapshot)) if is_replaceable else ()
     times = {name: s for report in collect_revision_reports(snapshot).values() for name, s in report.start_s.items()}
     known = [times[name] for name in interrupted if name in times]
-    cache_s = times.get(CACHE_GROUP, 0) if CACHE_GROUP in names else 0
-    typical_s = max(known) + cache_s if known else None
-    return RolloutPlan(target, joined, interrupted, substitutes, bool(interrupted) and not substitutes, typical_s)
+    cache_s = times.get(cache, 0) if cache in names else 0
+    return RolloutPlan(
+        target,
+        joined=joined,
+        interrupted=interrupted,
+        substitutes=substitutes,
+        has_outage=bool(interrupted) and not substitutes,
+        typical_s=max(known) + cache_s if known else None,
+    )
 
 
 def may_serve(name: str, snapshot: Snapshot) -> bool:
@@ -65,8 +77,8 @@ def may_serve(name: str, snapshot: Snapshot) -> bool:
     return all(reports[node].phase is Phase.READY for node in nodes if node in reports)
 
 
-def find_rejection(plan: RolloutPlan, member: str, snapshot: Snapshot) -> str:
-    """Return why the rollout is not possible, not even by force. `member`: the node whose etcd restarts."""
+def find_rejection(plan: RolloutPlan, snapshot: Snapshot) -> str:
+    """Return why the rollout is not possible, not even by force."""
     revisions = snapshot.revisions
     current = name_revision(revisions.current)
     names = (plan.target, *plan.joined)
@@ -82,7 +94,7 @@ def find_rejection(plan: RolloutPlan, member: str, snapshot: Snapshot) -> str:
     for first, other in find_requested_rollouts(snapshot).items():
         if first != plan.target and not {first, *other.joined_groups}.isdisjoint(names):
             return f"the rollout of {first} is in progress; retry when it has ended"
-    for node in _list_nodes(plan, member, snapshot):
+    for node in _list_nodes(plan, snapshot):
         if node not in snapshot.cluster.nodes:
             return f"{current} needs node {node}, which is absent; start yrnode there, or apply a revision without it"
         check = snapshot.cluster.nodes[node].health.revisions.check
@@ -92,11 +104,9 @@ def find_rejection(plan: RolloutPlan, member: str, snapshot: Snapshot) -> str:
     for record in filter(None, (get_group_record(name, snapshot) for name in names)):
         for node in sorted(set(record.nodes) - snapshot.cluster.nodes.keys() - snapshot.cluster.fences.keys()):
             return f"node {node} is absent; if it is powered off, first run: yrnode fence {node} --confirm-off"
-    return (
-        _find_unready_member(member, snapshot)
-        if plan.target == ETCD_COMPONENT
-        else _find_missing_node(plan, snapshot)
-    )
+    if plan.target in revisions.targets and revisions.targets[plan.target].needs_quorum:
+        return _find_unready_member(plan, snapshot)
+    return _find_missing_node(plan, snapshot)
 
 
 def _find_missing_node(plan: RolloutPlan, snapshot: Snapshot) -> str:
@@ -109,32 +119,33 @@ def _find_missing_node(plan: RolloutPlan, snapshot: Snapshot) -> str:
     return ""
 
 
-def _find_unready_member(member: str, snapshot: Snapshot) -> str:
-    statuses = (status for status in list_target_statuses(snapshot) if status.name == ETCD_COMPONENT)
+def _find_unready_member(plan: RolloutPlan, snapshot: Snapshot) -> str:
+    statuses = (status for status in list_target_statuses(snapshot) if status.name == plan.target)
     ready = {status.node for status in statuses if status.progress is RolloutProgress.READY}
-    unready = sorted(set(snapshot.names.component_nodes[ETCD_COMPONENT]) - ready - {member})
-    return f"etcd on {unready[0]} is not ready, and its members restart one at a time" if unready else ""
+    unready = sorted(set(snapshot.names.component_nodes[plan.target]) - ready - {plan.member})
+    return f"{plan.target} on {unready[0]} is not ready, and its members restart one at a time" if unready else ""
 
 
-def _list_nodes(plan: RolloutPlan, member: str, snapshot: Snapshot) -> list[str]:
-    """The nodes that start processes from the current revision."""
+def _list_nodes(plan: RolloutPlan, snapshot: Snapshot) -> list[str]:
+    """The nodes that start processes from the current revision. For a removal, also those that replace the node."""
     current = snapshot.revisions.rendered[snapshot.revisions.current]
     if plan.target not in current.layouts:
-        return [member] if member else list(current.list_nodes(plan.target))
+        nodes = current.list_nodes(plan.target)
+        return [plan.member] if plan.member in nodes else list(filter(None, (plan.member, *nodes)))
     fenced = snapshot.cluster.fences
-    pairs = ((name, node) for name in (plan.target, *plan.joined) for node in current.layouts[name].nodes)
-    return list(dict.fromkeys(node for name, node in pairs if name != CACHE_GROUP or node not in fenced))
+    layouts = (current.layouts[name] for name in (plan.target, *plan.joined))
+    return list(dict.fromkeys(node for g in layouts for node in g.nodes if not g.is_cache or node not in fenced))
 
 
 def evaluate_checks(
-    plan: RolloutPlan, member: str, snapshot: Snapshot, accepted: Mapping[str, str]
+    plan: RolloutPlan, snapshot: Snapshot, accepted: Mapping[str, str]
 ) -> tuple[list[str], list[str]]:
     """Return what the nodes have found in the current revision, and the checks that have not ended yet."""
     current = snapshot.revisions.current
     reports = collect_revision_reports(snapshot)
     problems = []
     unfinished = []
-    for node in _list_nodes(plan, member, snapshot):
+    for node in _list_nodes(plan, snapshot):
         check = reports[node].check
         if check.revision != current:
             if accepted.get(node) != current:
@@ -150,10 +161,53 @@ def evaluate_checks(
     return problems, unfinished
 
 
-def list_missing_backends(snapshot: Snapshot) -> list[str]:
-    """Return the groups that have to serve before the router may exchange the groups behind it."""
+def evaluate_earlier_steps(plan: RolloutPlan, snapshot: Snapshot) -> tuple[list[str], list[str]]:
+    """Return the other steps of the rollout that have failed or are missing, and those that have not ended yet."""
+    if snapshot.revisions.has_tier(plan.target, Tier.ROUTER):
+        return _evaluate_backends(snapshot)
+    return _evaluate_other_nodes(plan, snapshot) if plan.member else ([], [])
+
+
+def _evaluate_backends(snapshot: Snapshot) -> tuple[list[str], list[str]]:
+    """The router exchanges the groups behind it only when the new ones serve."""
     old = snapshot.router_layout
     new = snapshot.revisions.rendered[snapshot.revisions.current].router
     serving = [name for name in snapshot.group_layouts if is_serving(name, snapshot)]
-    loses_service = old.node and old.can_serve_with(serving) and not new.can_serve_with(serving)
-    return [name for name in new.groups if name not in serving] if loses_service else []
+    if not old.node or not old.can_serve_with(serving) or new.can_serve_with(serving):
+        return [], []
+    missing = [name for name in new.groups if name not in serving]
+    problems = [
+        f"{status.name} does not serve; the router keeps its present groups"
+        for status in list_target_statuses(snapshot)
+        if status.name in missing and status.progress in (RolloutProgress.FAILING, RolloutProgress.STOPPED)
+    ]
+    return problems, [f"{name} to serve" for name in missing]
+
+
+def _evaluate_other_nodes(plan: RolloutPlan, snapshot: Snapshot) -> tuple[list[str], list[str]]:
+    """A node changes only while no other one restarts, and while the new settings work wherever they run."""
+    statuses = list_target_statuses(snapshot)
+    others = {status.node: status for status in statuses if status.name == plan.target}
+    own = others.pop(plan.member)
+    problems = _list_remaining_users(own, statuses, snapshot) if own.is_removed else []
+    awaited = [node for node in _list_nodes(plan, snapshot) if node != plan.member and node not in others]
+    for node, other in others.items():
+        if other.progress is RolloutProgress.FAILING and not other.is_pending:
+            problems.append(f"it fails on {node}, so it was not changed on {plan.member} (--force skips this check)")
+        is_restarting = other.progress in (RolloutProgress.REQUESTED, RolloutProgress.STARTING)
+        if is_restarting or (other.progress is RolloutProgress.WAITING and not other.is_pending):
+            awaited.append(node)
+    return problems, [f"{plan.target} on {node} to become ready" for node in awaited]
+
+
+def _list_remaining_users(removed: TargetStatus, statuses: list[TargetStatus], snapshot: Snapshot) -> list[str]:
+    """A group that still runs earlier settings may use the target at its old address."""
+    running = snapshot.revisions.rendered.get(removed.rollout.revision)
+    users = running.needed_by.get(removed.name, ()) if running else ()
+    return [
+        f"{group.name} may still need it; first run: yrnode {'stop' if group.is_removed else 'rollout'} {group.name}"
+        for group in statuses
+        if group.name in users
+        and (group.is_pending or group.is_removed)
+        and group.progress is not RolloutProgress.STOPPED
+    ]

@@ -5,8 +5,9 @@ from __future__ import annotations
 from collections.abc import Collection
 
 from yrnode.model.errors import RequestRejected
-from yrnode.model.layout import CACHE_GROUP, GroupLayout
+from yrnode.model.layout import GroupLayout, find_cache
 from yrnode.model.revision import RolloutRequest, name_revision
+from yrnode.model.rollout_target import RolloutProgress
 from yrnode.model.snapshot import Snapshot
 from yrnode.policy.cluster.operator_requests import is_stopped
 from yrnode.policy.revisions.group_revision import get_last_attempt
@@ -16,7 +17,7 @@ from yrnode.policy.revisions.joined_groups import (
     list_active_groups,
     list_block_changes,
 )
-from yrnode.policy.revisions.report import RolloutProgress, collect_revision_reports, list_target_statuses
+from yrnode.policy.revisions.report import collect_revision_reports, list_target_statuses
 
 
 def create_start_rollout(name: str, snapshot: Snapshot) -> RolloutRequest | None:
@@ -33,11 +34,12 @@ def create_start_rollout(name: str, snapshot: Snapshot) -> RolloutRequest | None
         return None
     old = revisions.get_layout(running, name)
     settings = describe_block_change(old, layout, snapshot)
-    needs_empty_cache = CACHE_GROUP in active and settings and not _was_emptied(old, layout, active.values())
+    cache = find_cache(active)
+    needs_empty_cache = cache and settings and not _was_emptied(old, layout, active.values())
     if needs_empty_cache and (others := [other for other, theirs in active.items() if theirs.block_format]):
         problem = f"the change of {settings} needs an empty cache, so {', '.join(others)} must restart too"
         raise RequestRejected(f"start {name}: {problem}; first run: yrnode rollout {name}")
-    joined = (CACHE_GROUP,) if needs_empty_cache else ()
+    joined = (cache,) if needs_empty_cache else ()
     return RolloutRequest(revisions.current, get_last_attempt(name, snapshot) + 1, joined, is_start=True)
 
 

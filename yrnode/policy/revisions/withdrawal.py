@@ -7,7 +7,6 @@ from dataclasses import replace
 
 from yrnode.model.action import Catch, PublishRequest
 from yrnode.model.group import GroupState, Phase
-from yrnode.model.layout import CACHE_GROUP
 from yrnode.model.limits import END
 from yrnode.model.revision import RolloutRequest
 from yrnode.model.snapshot import Snapshot
@@ -25,7 +24,7 @@ def is_serving(name: str, snapshot: Snapshot) -> bool:
     # The cache also works without the workers that are stopped or fenced.
     reports = snapshot.cluster.phase_reports(name)
     stopped = {node for node, report in reports.items() if report.phase is Phase.STOPPED}
-    excused = stopped | snapshot.cluster.fences.keys() if name == CACHE_GROUP else set(record.recovery.vacated_nodes)
+    excused = stopped | snapshot.cluster.fences.keys() if layout.is_cache else set(record.recovery.vacated_nodes)
     return not describe_unready_nodes(layout.node_set - excused, reports, record.generation)
 
 

@@ -12,6 +12,7 @@ from yrnode.host.host import Host
 from yrnode.model.cause import Cause
 from yrnode.model.spec import CheckSpec, ComponentSpec
 from yrnode.process.exit import ProcessExit
+from yrnode.programs.base.rollout import RolloutRules
 
 
 @dataclass(frozen=True)
@@ -55,6 +56,8 @@ class Program:
     """Of its components. Also the first part of their keys under `checks` in the cluster file."""
     build_specs: Callable[[Host], list[ComponentSpec]]
     """Its components on one node."""
+    rollout: RolloutRules
+    """What a change of its settings affects."""
     explain_exit: Callable[[UnexpectedExit], Cause]
     checks: tuple[CheckDescription, ...] = ()
     """All that its components can have, on any node."""

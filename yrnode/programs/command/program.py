@@ -7,6 +7,7 @@ from yrnode.programs.base.exit_causes import explain_by_last_message
 from yrnode.programs.base.process_check import PROCESS
 from yrnode.programs.base.program import CheckDescription, Program
 from yrnode.programs.command import service_checks, service_spec
+from yrnode.programs.command.rollout import ROLLOUT
 
 CHECKS = (
     PROCESS,
@@ -19,6 +20,7 @@ CHECKS = (
 PROGRAM = Program(
     kind=SERVICE,
     build_specs=service_spec.build_specs,
+    rollout=ROLLOUT,
     explain_exit=explain_by_last_message,
     checks=CHECKS,
 )

@@ -7,6 +7,7 @@ from yrnode.model.spec import ComponentSpec
 from yrnode.programs.base.process_check import PROCESS
 from yrnode.programs.base.program import CheckDescription, Program
 from yrnode.programs.datasystem import worker_logs, worker_spec
+from yrnode.programs.datasystem.rollout import ROLLOUT
 from yrnode.programs.datasystem.worker_kv import WorkerKvCheck
 from yrnode.programs.datasystem.worker_liveness import WorkerLivenessCheck
 from yrnode.programs.datasystem.worker_peers import WorkerPeersCheck
@@ -44,6 +45,7 @@ CHECKS = (
 PROGRAM = Program(
     kind="worker",
     build_specs=_build_specs,
+    rollout=ROLLOUT,
     explain_exit=worker_spec.explain_exit,
     checks=CHECKS,
     list_log_dirs=lambda spec: [worker_logs.get_log_dir(spec)],

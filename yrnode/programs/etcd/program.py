@@ -9,6 +9,7 @@ from yrnode.programs.base.process_check import PROCESS
 from yrnode.programs.base.program import CheckDescription, Program
 from yrnode.programs.etcd import etcd_spec
 from yrnode.programs.etcd.member_checks import EtcdAlarmCheck, EtcdQuorumCheck, EtcdReadCheck, EtcdWriteCheck
+from yrnode.programs.etcd.rollout import ROLLOUT
 
 
 def _build_specs(host: Host) -> list[ComponentSpec]:
@@ -33,6 +34,7 @@ CHECKS = (
 PROGRAM = Program(
     kind="etcd",
     build_specs=_build_specs,
+    rollout=ROLLOUT,
     explain_exit=etcd_spec.explain_exit,
     checks=CHECKS,
 )

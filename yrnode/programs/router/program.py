@@ -9,6 +9,7 @@ from yrnode.programs.base.exit_causes import explain_by_last_message
 from yrnode.programs.base.process_check import PROCESS
 from yrnode.programs.base.program import CheckDescription, Program
 from yrnode.programs.router import router_spec
+from yrnode.programs.router.rollout import ROLLOUT
 from yrnode.programs.router.router_completion import PROBE_TIMEOUT_S, RouterCompletionCheck
 from yrnode.programs.vllm.checks.prompt_timing import schedule_prompts
 
@@ -31,6 +32,7 @@ CHECKS = (
 PROGRAM = Program(
     kind="router",
     build_specs=_build_specs,
+    rollout=ROLLOUT,
     explain_exit=explain_by_last_message,
     checks=CHECKS,
 )

@@ -1,0 +1,73 @@
+"""What a rollout changes as a whole, and how far it has come. Each program describes its own targets."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from enum import Enum, auto
+
+from yrnode.model.formats import OpenEnum
+from yrnode.model.lifecycle import Tier
+from yrnode.model.revision import ConfigChange, RolloutState
+
+
+class StatePlace(Enum):
+    """Where a target's `RolloutState` is kept."""
+
+    GROUP_RECORD = auto()
+    EVERY_NODE = auto()
+    """In `state_dir`, also while no node runs the target. So it starts on a node only with a rollout."""
+    OWN_NODES = auto()
+    """In `state_dir` of the nodes that run it. So it starts on a further node with `apply`, as a new group does."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class RolloutTarget:
+    """A target as one revision has it. One that is no group has a single component, with the same name."""
+
+    tier: Tier
+    """Its place in the order of a rollout."""
+    component_nodes: Mapping[str, tuple[str, ...]]
+    state_place: StatePlace
+    is_node_by_node: bool = False
+    """Each of its nodes is a step of the rollout."""
+    needs_quorum: bool = False
+    """A node may restart it only while it is ready on all others."""
+    uses_scripts: bool = False
+    """Its processes get the environment of `env_from`."""
+    needed_by: tuple[str, ...] = ()
+    """The groups that start only when it is ready on all its nodes."""
+
+
+class RolloutProgress(OpenEnum):
+    """How far a target has come with the revision that it should run."""
+
+    REQUESTED = "requested"  # a rollout waits for its drain
+    STARTING = "starting"
+    READY = "ready"  # a group also is in the router
+    WAITING = "waiting"  # for a node or a dependency, or for its first start
+    FAILING = "failing"
+    STOPPED = "stopped"
+
+
+@dataclass(frozen=True, kw_only=True)
+class TargetStatus:
+    """What a target runs, compared with the current revision."""
+
+    name: str
+    node: str = ""
+    """For a target that changes node by node."""
+    tier: Tier
+    rollout: RolloutState
+    progress: RolloutProgress
+    is_pending: bool = False
+    """A rollout would change its processes."""
+    is_removed: bool = False
+    """The current revision does not have it, or not on this node. A group then needs a stop, not a rollout."""
+    has_returned: bool = False
+    """A rollout of the current settings has failed."""
+    changes: tuple[ConfigChange, ...] = ()
+
+    @property
+    def label(self) -> str:
+        return f"{self.name} on {self.node}" if self.node else self.name

@@ -1,0 +1,74 @@
+"""Decide which targets `yrnode rollout` changes, in which order, and which ones it skips or waits for.
+
+The command calls this with what its daemon reports, so it needs no snapshot.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Sequence
+from dataclasses import dataclass
+
+from yrnode.model.lifecycle import Tier
+from yrnode.model.rollout_target import RolloutProgress, TargetStatus
+
+
+@dataclass(frozen=True)
+class RolloutOrder:
+    """The steps of a rollout of all pending targets, and the names of those that it skips."""
+
+    steps: list[TargetStatus]
+    returned: list[str]
+    """They have returned from the current settings, and are tried again only by name."""
+    held: list[str]
+    """A failed rollout has stopped before them. They probably have the same fault, or depend on the failed target."""
+
+
+def order_pending_targets(statuses: Sequence[TargetStatus], replicas: Collection[str]) -> RolloutOrder:
+    """`replicas`: the groups that can serve in place of each other."""
+    failed = [status for status in statuses if status.has_returned]
+    returned = _list_names(failed)
+    pending = [status for status in statuses if status.is_pending and status.name not in returned]
+    held = _list_names(status for status in pending if any(_holds(first, status, replicas) for first in failed))
+    steps = [status for status in pending if status.name not in held]
+    return RolloutOrder(sorted(steps, key=_get_position), returned, held)
+
+
+def order_named_targets(statuses: Sequence[TargetStatus], names: Iterable[str]) -> list[TargetStatus]:
+    """In the operator's order. A removed group is included, so that its rejection tells what to do."""
+    changed = sorted((status for status in statuses if status.is_pending or status.is_removed), key=_get_position)
+    return [status for name in dict.fromkeys(names) for status in changed if status.name == name]
+
+
+def list_busy_targets(statuses: Sequence[TargetStatus], replicas: Collection[str]) -> list[TargetStatus]:
+    """Return those that a rollout waits for before its first step.
+
+    Otherwise the last serving group would stop while the previous one still loads its weights.
+    """
+    has_work = any(status.is_pending and status.progress is RolloutProgress.READY for status in statuses)
+    return [status for status in statuses if _is_busy(status, is_needed=has_work and status.name in replicas)]
+
+
+def _is_busy(status: TargetStatus, *, is_needed: bool) -> bool:
+    """`is_needed`: it has to serve while another group restarts."""
+    if status.progress is not RolloutProgress.STARTING:
+        return status.progress is RolloutProgress.REQUESTED
+    if status.is_pending:
+        return is_needed and status.has_returned
+    return is_needed or status.rollout.attempt > 0
+
+
+def _holds(failed: TargetStatus, status: TargetStatus, replicas: Collection[str]) -> bool:
+    if failed.tier is not Tier.ENGINE:
+        return False
+    are_replicas = failed.name in replicas and status.name in replicas
+    return are_replicas or status.tier is Tier.ROUTER or status.is_removed
+
+
+def _get_position(status: TargetStatus) -> tuple[bool, int, bool]:
+    """Removals follow the groups that may still use them. Within a tier, a target that does not work is first, so
+    that it can serve while the others restart."""
+    return status.is_removed, status.tier.order, status.progress is RolloutProgress.READY
+
+
+def _list_names(statuses: Iterable[TargetStatus]) -> list[str]:
+    return list(dict.fromkeys(status.name for status in statuses))

@@ -1,0 +1,31 @@
+"""A service changes on one node after another. No group restarts for that."""
+
+from __future__ import annotations
+
+from yrnode.config.cluster import Cluster
+from yrnode.config.service import Service
+from yrnode.model.layout import name_service
+from yrnode.model.lifecycle import Tier
+from yrnode.model.rollout_target import RolloutTarget, StatePlace
+from yrnode.programs.base.rollout import RolloutRules, TargetSettings
+
+
+def _describe_targets(cluster: Cluster, nodes: tuple[str, ...]) -> dict[str, TargetSettings]:
+    return {name_service(key): _describe_service(key, service) for key, service in cluster.services.items()}
+
+
+def _describe_service(key: str, service: Service) -> TargetSettings:
+    target = RolloutTarget(
+        tier=Tier.SERVICE,
+        component_nodes={name_service(key): service.nodes},
+        state_place=StatePlace.OWN_NODES,
+        is_node_by_node=True,
+        uses_scripts=True,
+        needed_by=service.needed_by,
+    )
+    values = service.model_dump(mode="json", exclude={"needed_by"})
+    # Its process on one node does not depend on the other nodes.
+    return TargetSettings(target, {f"services.{key}": values}, resolved={f"services.{key}": values | {"nodes": None}})
+
+
+ROLLOUT = RolloutRules(_describe_targets)

@@ -1,0 +1,33 @@
+"""The workers of all nodes change together, because they share one hash ring."""
+
+from __future__ import annotations
+
+from yrnode.config.cluster import Cluster
+from yrnode.model.layout import CACHE_GROUP, GroupLayout
+from yrnode.model.lifecycle import Tier
+from yrnode.model.rollout_target import RolloutTarget, StatePlace
+from yrnode.programs.base.rollout import RolloutRules, TargetSettings
+from yrnode.programs.datasystem.worker_spec import WORKER_COMPONENT
+
+
+def _describe_targets(cluster: Cluster, nodes: tuple[str, ...]) -> dict[str, TargetSettings]:
+    is_enabled = cluster.datasystem.enabled
+    target = RolloutTarget(
+        tier=Tier.CACHE,
+        component_nodes={WORKER_COMPONENT: nodes if is_enabled else ()},
+        state_place=StatePlace.GROUP_RECORD,
+    )
+    values = {
+        "datasystem": cluster.datasystem.model_dump(mode="json"),
+        "bin.dscli": cluster.bin.dscli,
+        "nodes": {node: {"address": cluster.nodes[node].address} for node in nodes},
+        "users of the workers' sockets": sorted({group.user for group in cluster.groups.values() if group.user}),
+    }
+    return {CACHE_GROUP: TargetSettings(target, values if is_enabled else {})}
+
+
+def _build_layouts(cluster: Cluster, nodes: tuple[str, ...]) -> dict[str, GroupLayout]:
+    return {CACHE_GROUP: GroupLayout(nodes, is_cache=True)} if cluster.datasystem.enabled else {}
+
+
+ROLLOUT = RolloutRules(_describe_targets, _build_layouts)

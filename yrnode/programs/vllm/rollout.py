@@ -1,0 +1,107 @@
+"""The ranks of a group change together, with a new generation."""
+
+from __future__ import annotations
+
+from yrnode.config import hccl, layout
+from yrnode.config.arguments import merge_node_args, merge_node_env
+from yrnode.config.cluster import Cluster
+from yrnode.config.group import Group
+from yrnode.config.ports import list_group_port_usages
+from yrnode.model.flag_check import FlagCheck
+from yrnode.model.layout import GroupLayout
+from yrnode.model.lifecycle import Tier
+from yrnode.model.rollout_target import RolloutTarget, StatePlace
+from yrnode.model.spec import ComponentSpec
+from yrnode.programs.base.rollout import RolloutRules, Settings, TargetSettings
+from yrnode.programs.vllm.spec.block_format import compute_block_format
+
+
+def _describe_targets(cluster: Cluster, nodes: tuple[str, ...]) -> dict[str, TargetSettings]:
+    return {name: _describe_group(cluster, name) for name in cluster.groups}
+
+
+def _describe_group(cluster: Cluster, name: str) -> TargetSettings:
+    servers = layout.list_group_servers(name, cluster.groups[name])
+    target = RolloutTarget(
+        tier=Tier.ENGINE,
+        component_nodes={server.name: (server.node,) for server in servers},
+        state_place=StatePlace.GROUP_RECORD,
+        uses_scripts=True,
+    )
+    values = _select_group(cluster, name)
+    return TargetSettings(target, values, resolved=_resolve_group(cluster, name, values))
+
+
+def _select_group(cluster: Cluster, name: str) -> Settings:
+    group = cluster.groups[name]
+    nodes = layout.list_group_nodes(group)
+    settings: dict[str, object] = {
+        f"groups.{name}": group.model_dump(mode="json", exclude={"restart_with"}),
+        "env": cluster.env,
+        "nodes": {node: {"env": cluster.nodes[node].env, "nic": cluster.nodes[node].nic} for node in nodes},
+        "bin.vllm": cluster.bin.vllm,
+        f"node of rank 0 of {name}": nodes[0],
+        f"first HCCL port of {name}": hccl.get_derived_base(cluster, name),
+    }
+    if group.kv_connector.ascend_store is not None:
+        settings[f"Remote H2D of {name}"] = bool(cluster.datasystem.remote_h2d)
+    if group.kv_connector.mooncake is not None and group.peer is not None:
+        peer = cluster.groups[group.peer]
+        settings[f"sizes of the peer of {name}"] = [layout.get_data_parallel_size(peer), peer.tensor_parallel]
+    return settings
+
+
+def _resolve_group(cluster: Cluster, name: str, settings: Settings) -> Settings:
+    """Replace the tables that override each other by their result on each node."""
+    group = cluster.groups[name]
+    key = f"groups.{name}"
+    nodes = [
+        (
+            node,
+            group.ranks[node],
+            cluster.nodes[node].nic,
+            layout.list_node_devices(group, node),
+            merge_node_args(group, node),
+            merge_node_env(cluster, group, node),
+        )
+        for node in layout.list_group_nodes(group)
+    ]
+    resolved = dict.fromkeys(("ranks", "devices", "args", "env", "nodes"))
+    return {key: settings[key] | resolved, "env": None, "nodes": nodes}
+
+
+def _build_layouts(cluster: Cluster, nodes: tuple[str, ...]) -> dict[str, GroupLayout]:
+    return {
+        name: GroupLayout(
+            layout.list_group_nodes(group),
+            rank_count=layout.get_data_parallel_size(group),
+            resources={node: _list_resources(cluster, name, node) for node in layout.list_group_nodes(group)},
+            block_format=compute_block_format(cluster, group),
+            peers=tuple(other for other, g in cluster.groups.items() if other == group.peer or g.peer == name),
+            tolerant_ranks=_list_tolerant_ranks(name, group),
+        )
+        for name, group in cluster.groups.items()
+    }
+
+
+def _list_tolerant_ranks(name: str, group: Group) -> dict[str, str]:
+    if not layout.has_fault_tolerance(group):
+        return {}
+    return {server.name: server.node for server in layout.list_group_servers(name, group)}
+
+
+def _list_resources(cluster: Cluster, name: str, node: str) -> frozenset[str]:
+    """HCCL's ports are left out: each device uses the one with its own number."""
+    ports = (port for use in list_group_port_usages(cluster, name, node) for port in range(use.first, use.last + 1))
+    devices = layout.list_node_devices(cluster.groups[name], node)
+    return frozenset((*(f"port {port}" for port in ports), *(f"NPU {device}" for device in devices)))
+
+
+def _check_flags(new: ComponentSpec, running: ComponentSpec | None) -> FlagCheck:
+    # Imported here, because the daemon does not need it for its start.
+    from yrnode.programs.vllm.preflight.vllm_flags import check_flags
+
+    return check_flags(new, running)
+
+
+ROLLOUT = RolloutRules(_describe_targets, _build_layouts, _check_flags)
