@@ -27,7 +27,7 @@ from yrnode.model.cause import COUNTED_REASONS, Reason
 from yrnode.model.event import EventType
 from yrnode.model.group import GroupState
 from yrnode.model.known_errors import KNOWN_ERRORS
-from yrnode.model.lifecycle import ComponentState, Tier
+from yrnode.model.lifecycle import FAILURE_RESET_S, ComponentState, Tier
 from yrnode.model.rank_start import StartPhase
 from yrnode.model.rendered import RestartSettings
 from yrnode.model.snapshot import Snapshot
@@ -232,7 +232,7 @@ def describe_effect(check: CheckSpec) -> str:
 
 
 def format_restarts() -> str:
-    settings, reset = RestartSettings(), f"ready for {restart.FAILURE_RESET_S / 60:g} min"
+    settings, reset = RestartSettings(), f"ready for {FAILURE_RESET_S / 60:g} min"
     limits = {
         "etcd, worker, router: each alone": settings.max_delay_s,
         "a group of ranks that was ready on all its nodes": restart.MAX_DELAY_AFTER_SERVING_S,

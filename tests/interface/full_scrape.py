@@ -10,7 +10,7 @@ from tests.api.incident_states import PORT_IN_USE, create_restart
 from tests.revisions.two_revisions import TwoRevisions
 from tests.support.certs import make_certs
 from yrnode.explain.status.cache_stats import CacheCounts
-from yrnode.explain.status.restart_timing import RecoveryStep
+from yrnode.explain.status.restart_timing import RestartStep
 from yrnode.model.rank_start import RankStart, StartMarker, StartPhase
 from yrnode.model.resources import Resource, ResourceUse
 from yrnode.model.snapshot import StartTimes
@@ -42,7 +42,7 @@ def scrape_all_metrics():
 async def _scrape(state, certificate):
     metrics = Metrics(state.node_name, "1.0.0", lambda: state, [certificate])
     metrics.count_leftovers("worker", "cache", "file", 1)
-    metrics.observe_recoveries([RecoveryStep("ready", 1.0, "serve")], state)
+    metrics.observe_restarts([RestartStep("ready", 1.0, "serve")], state)
     for count in (1, 2):
         metrics.cache_history.add_sample(R0, "r1", CacheCounts(8 * count, count, 4 * count, count), 990.0 + count)
     return metrics.render().decode()

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from tests.policy.snapshots import DEATH, FAILING, PASSED, RANKS, record, serve, snapshot, view
-from yrnode.explain.status.restart_timing import RecoveryState, RecoveryStep, track_recoveries
+from yrnode.explain.status.restart_timing import RestartStep, Timelines, track_restarts
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.group import GroupState
 from yrnode.model.lifecycle import ComponentState
@@ -25,10 +25,10 @@ def at(now: float, *views: ComponentView, group: GroupView | None = None, **fiel
     return replace(snapshot(*views, group=group, **fields), now=now)
 
 
-def track(*snapshots: Snapshot) -> list[RecoveryStep]:
-    state, found = RecoveryState(), []
+def track(*snapshots: Snapshot) -> list[RestartStep]:
+    state, found = Timelines(), []
     for s in snapshots:
-        state, steps = track_recoveries(state, s)
+        state, steps = track_restarts(state, s)
         found += steps
     return found
 

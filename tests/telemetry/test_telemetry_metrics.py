@@ -57,8 +57,8 @@ def metrics():
 
 
 def observe(metrics, known, current):
-    known, steps = restart_timing.track_recoveries(known, current)
-    metrics.observe_recoveries(steps, current)
+    known, steps = restart_timing.track_restarts(known, current)
+    metrics.observe_restarts(steps, current)
     return known
 
 
@@ -74,7 +74,7 @@ def track_recovery(metrics):
         stop_cause=KILLED,
         instance="a",
     )
-    known = restart_timing.RecoveryState()
+    known = restart_timing.Timelines()
     for worker in (stopping, view("worker", Tier.CACHE, instance="b")):
         known = observe(metrics, known, replace(snapshot(worker), now=999.997))
 
@@ -151,7 +151,7 @@ def test_every_series_has_a_node_and_every_component_one_state(metrics):
 def test_the_recovery_of_a_group_has_the_tier_of_its_members(kind, tier):
     name, members = ("serve", ("rank/serve/0",)) if kind is GroupKind.SERVING else ("cache", ("worker",))
     metrics = Metrics("n0", "1", snapshot)
-    known = restart_timing.RecoveryState()
+    known = restart_timing.Timelines()
     for n in (1, 2):
         state = snapshot(record=GroupRecord(n, GroupState.STOPPING, KILLED))
         known = observe(

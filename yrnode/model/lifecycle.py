@@ -10,6 +10,9 @@ from enum import Enum
 
 from yrnode.model.formats import OpenEnum
 
+FAILURE_RESET_S = 600.0
+"""What has been ready for this long starts again with a failure count of 0."""
+
 
 class Tier(str, Enum):
     """Components start in this order and stop in the reverse order."""

@@ -29,7 +29,7 @@ RECONCILE_BUCKETS = (0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025,
 
 
 class Metrics(Collector):
-    """The node reports restarts, leftovers, recoveries and reconciles. The checks fill `cache_history`."""
+    """The node reports restarts, their phases, leftovers and reconciles. The checks fill `cache_history`."""
 
     def __init__(
         self, node: str, version: str, create_snapshot: Callable[[], Snapshot], certificates: Sequence[Path] = ()
@@ -52,7 +52,7 @@ class Metrics(Collector):
         text = "Time from the detection of a failure to each phase of the recovery of a group or a single component."
         labels = ("node", "group", "component", "tier", "phase")
         histogram = partial(Histogram, registry=registry)
-        self._recoveries = histogram("yrnode_recovery_seconds", text, labels, buckets=RECOVERY_BUCKETS)
+        self._restart_phases = histogram("yrnode_recovery_seconds", text, labels, buckets=RECOVERY_BUCKETS)
         text = "Duration of one pass of the reconcile loop."
         reconciles = histogram("yrnode_reconcile_duration_seconds", text, ("node",), buckets=RECONCILE_BUCKETS)
         self._reconciles = reconciles.labels(node)
@@ -64,12 +64,12 @@ class Metrics(Collector):
         """May be called from any thread."""
         self._leftovers.labels(self._node, component, tier, kind).inc(count)
 
-    def observe_recoveries(self, steps: Sequence[restart_timing.RecoveryStep], snapshot: Snapshot) -> None:
+    def observe_restarts(self, steps: Sequence[restart_timing.RestartStep], snapshot: Snapshot) -> None:
         for step in steps:
             group_tier = Tier.CACHE if step.group == CACHE_GROUP else Tier.ENGINE
             tier = snapshot.components[step.component].tier if step.component else group_tier
             labels = (self._node, step.group, step.component, tier.value, step.phase)
-            self._recoveries.labels(*labels).observe(step.seconds)
+            self._restart_phases.labels(*labels).observe(step.seconds)
 
     def observe_reconcile(self, seconds: float) -> None:
         self._reconciles.observe(seconds)

@@ -15,8 +15,8 @@ from tests.simulation.revisions.cluster import RevisionCluster
 from tests.simulation.revisions.cluster_files import BLUE, EDITS, GREEN, GROUP_EDITS, ClusterFile, Edit, Group
 from tests.simulation.revisions.node import RevisionNode, Task
 from tests.simulation.revisions.steps import DRAIN_STEPS, RETURN_STEPS, Step
+from yrnode.model.lifecycle import FAILURE_RESET_S
 from yrnode.policy.cluster.operator_requests import find_requested_rollouts
-from yrnode.policy.components.restart import FAILURE_RESET_S
 
 CHECK_PERIOD_S, REST_TIMEOUT_S = 5.0, 500.0
 FAULTS = (

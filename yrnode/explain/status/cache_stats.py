@@ -9,7 +9,7 @@ from __future__ import annotations
 import operator
 from collections import deque
 from collections.abc import Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from enum import Enum
 
 from yrnode.model.lifecycle import ComponentState
@@ -116,11 +116,11 @@ class RankCacheHistory:
         return None if counts is None else (counts, latest.at - first.at)
 
 
+@dataclass
 class CacheHistory:
     """The samples of this node's ranks."""
 
-    def __init__(self) -> None:
-        self.ranks: dict[str, RankCacheHistory] = {}
+    ranks: dict[str, RankCacheHistory] = field(default_factory=dict)
 
     def add_sample(self, rank: str, process: object, counts: CacheCounts, now: float) -> None:
         self.ranks.setdefault(rank, RankCacheHistory()).add_sample(process, counts, now)

@@ -1,6 +1,6 @@
-"""Measure how long each phase of a recovery takes, for the metrics.
+"""Keep one timeline for each restart after a failure. The metrics and the incidents get their phases from it.
 
-A group recovers in the phases `detected` (the decision), `stopped`, `cleaned-up`, `started` (the group starts),
+A group restarts in the phases `detected` (the decision), `stopped`, `cleaned-up`, `started` (the group starts),
 `ready` (this node's members) and `routed` (all nodes are ready, and a router here lists the backends). Another
 component has no `started` and no `routed`. All times begin with the first sign of the failure. For a failure on
 another node this is its group record, so there is no `detected`.
@@ -8,7 +8,7 @@ another node this is its group record, so there is no `detected`.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from itertools import takewhile
 
@@ -23,7 +23,7 @@ GROUP_PHASES = ("stopped", "cleaned-up", "started", "ready", "routed")
 
 
 @dataclass(frozen=True)
-class RecoveryStep:
+class RestartStep:
     """A phase that was reached `seconds` after the first sign of the failure, by a group or a single component."""
 
     phase: str
@@ -33,88 +33,94 @@ class RecoveryStep:
 
 
 @dataclass(frozen=True)
-class Recovery:
-    """The recovery from one failure. Times are monotonic seconds.
+class Timeline:
+    """The last restart of a group or a component. Times are monotonic seconds."""
 
-    `subject`: the instance that failed, or the group's generation that follows. `reached`: the phases that were
-    reached in this reconcile, with their times.
-    """
-
-    subject: str
-    detected_at: float = 0.0
-    decided_at: float = 0.0
+    subject: str = ""
+    """The instance that failed, or the group's generation that follows."""
+    first_sign_at: float = 0.0
     pending_phases: tuple[str, ...] = ()
     reached: Mapping[str, float] = field(default_factory=dict)
+    """By phase. Until this restart reaches a phase, it has the time of an earlier one."""
 
-    def list_steps(self, *, group: str = "", component: str = "") -> list[RecoveryStep]:
-        return [RecoveryStep(p, max(0.0, at - self.detected_at), group, component) for p, at in self.reached.items()]
+    def begin(
+        self, subject: str, first_sign_at: float, decided_at: float | None, phases: tuple[str, ...]
+    ) -> Timeline:
+        """`decided_at` is None if another node decided."""
+        reached = self.reached if decided_at is None else {**self.reached, "detected": decided_at}
+        return Timeline(subject, first_sign_at, phases, reached)
+
+    def advance(self, is_reached: Mapping[str, bool], now: float) -> Timeline:
+        """Complete the phases in their order."""
+        new = tuple(takewhile(lambda phase: is_reached[phase], self.pending_phases))
+        reached = {**self.reached, **dict.fromkeys(new, now)}
+        return replace(self, pending_phases=self.pending_phases[len(new) :], reached=reached)
+
+    def list_new_phases(self, before: Timeline) -> Iterator[tuple[str, float]]:
+        """Each with its seconds since the first sign."""
+        for phase, at in self.reached.items():
+            if before.reached.get(phase) != at:
+                yield phase, max(0.0, at - self.first_sign_at)
 
 
 @dataclass(frozen=True)
-class RecoveryState:
-    components: Mapping[str, Recovery] = field(default_factory=dict)
-    groups: Mapping[str, Recovery] = field(default_factory=dict)
+class Timelines:
+    components: Mapping[str, Timeline] = field(default_factory=dict)
+    groups: Mapping[str, Timeline] = field(default_factory=dict)
 
 
-def track_recoveries(known: RecoveryState, snapshot: Snapshot) -> tuple[RecoveryState, list[RecoveryStep]]:
-    """Return the recoveries in progress and the phases that were reached since the previous reconcile."""
-    components: dict[str, Recovery] = {}
-    steps: list[RecoveryStep] = []
+def track_restarts(known: Timelines, snapshot: Snapshot) -> tuple[Timelines, list[RestartStep]]:
+    """Return the timelines, and the phases that were reached since the previous reconcile."""
+    components = {}
+    groups = {}
+    steps: list[RestartStep] = []
     for name, component in snapshot.components.items():
-        recovery = _update_component(known.components.get(name), component, snapshot)
-        if recovery is not None:
-            components[name] = recovery
-            steps += recovery.list_steps(component=name) if component.spec.group is None else []
-    groups = {
-        name: _update_group(known.groups.get(name), group, components, snapshot)
-        for name, group in snapshot.groups.items()
-    }
-    steps += [step for name, recovery in groups.items() for step in recovery.list_steps(group=name)]
-    return RecoveryState(components, groups), steps
+        before = known.components.get(name, Timeline())
+        components[name] = _update_component(before, component, snapshot)
+        if component.spec.group is None:
+            steps += (RestartStep(*new, component=name) for new in components[name].list_new_phases(before))
+    for name, group in snapshot.groups.items():
+        # The present generation of an unknown group began before this daemon.
+        before = known.groups.get(name) or Timeline(str(group.record.generation))
+        groups[name] = _update_group(before, group, components, snapshot)
+        steps += (RestartStep(*new, group=name) for new in groups[name].list_new_phases(before))
+    return Timelines(components, groups), steps
 
 
-def _begin_recovery(subject: str, detected_at: float, decided_at: float, phases: tuple[str, ...]) -> Recovery:
-    """`decided_at` is 0 if another node decided."""
-    reached = {"detected": decided_at} if decided_at else {}
-    return Recovery(subject, detected_at, decided_at, phases, reached)
-
-
-def _update_component(recovery: Recovery | None, component: ComponentView, snapshot: Snapshot) -> Recovery | None:
+def _update_component(timeline: Timeline, component: ComponentView, snapshot: Snapshot) -> Timeline:
     state = component.state
     instance = component.instance
     if state is ComponentState.STOPPING and component.stop_cause is not None and component.stop_cause.is_failure:
-        if recovery is not None and recovery.subject == instance:
-            return replace(recovery, reached={})
-        detected_at = _find_first_sign(component, component.stop_cause, component.since)
-        return _begin_recovery(instance, detected_at, component.since, COMPONENT_PHASES)
-    if recovery is None or not recovery.pending_phases or state is ComponentState.FAILED:
-        return None
-    if not component_policy.should_run(component, snapshot):
-        return None
-    is_new_instance = instance != recovery.subject
+        if timeline.pending_phases and timeline.subject == instance:
+            return timeline
+        first_sign_at = _find_first_sign(component, component.stop_cause, component.since)
+        return timeline.begin(instance, first_sign_at, component.since, COMPONENT_PHASES)
+    if not timeline.pending_phases:
+        return timeline
+    if state is ComponentState.FAILED or not component_policy.should_run(component, snapshot):
+        return replace(timeline, pending_phases=())
+    is_new_instance = instance != timeline.subject
     reached = {
         "stopped": state not in WITH_PROCESS or is_new_instance,
         "cleaned-up": component.is_clean or (is_new_instance and bool(instance)),
         "ready": state is ComponentState.READY and is_new_instance,
     }
-    return _advance(recovery, reached, snapshot.now)
+    return timeline.advance(reached, snapshot.now)
 
 
 def _update_group(
-    recovery: Recovery | None, group: GroupView, components: Mapping[str, Recovery], snapshot: Snapshot
-) -> Recovery:
+    timeline: Timeline, group: GroupView, components: Mapping[str, Timeline], snapshot: Snapshot
+) -> Timeline:
     record = group.record
     subject = str(record.generation)
-    should_recover = group.should_run and record.state is not GroupState.FAILED
-    if recovery is None:
-        # The present generation began before this yrnode.
-        return Recovery(subject)
-    if recovery.subject != subject:
-        if not should_recover or not record.cause.is_failure:
-            return Recovery(subject)
-        return _begin_recovery(subject, *_get_start_of_recovery(group, components, snapshot), GROUP_PHASES)
-    if not should_recover:
-        return replace(recovery, pending_phases=(), reached={})
+    is_new = timeline.subject != subject
+    if not group.should_run or record.state is GroupState.FAILED or (is_new and not record.cause.is_failure):
+        return replace(timeline, subject=subject, pending_phases=())
+    if is_new:
+        first_sign_at, decided_at = _find_beginning(group, components, snapshot)
+        return timeline.begin(subject, first_sign_at, decided_at, GROUP_PHASES)
+    if not timeline.pending_phases:
+        return timeline
     members = snapshot.list_members(group)
     others = [m for m in members if m.state not in RUNNING or group.get_started_generation(m) != record.generation]
     is_ready = not others and all(member.state is ComponentState.READY for member in members)
@@ -125,25 +131,25 @@ def _update_group(
         "ready": is_ready,
         "routed": is_ready and group.ready_since is not None and _has_all_backends(group, snapshot),
     }
-    return _advance(recovery, reached, snapshot.now)
+    return timeline.advance(reached, snapshot.now)
 
 
-def _get_start_of_recovery(
-    group: GroupView, components: Mapping[str, Recovery], snapshot: Snapshot
-) -> tuple[float, float]:
-    """Return when the failure was first seen, and when this node decided to restart the group (0: another node
+def _find_beginning(
+    group: GroupView, components: Mapping[str, Timeline], snapshot: Snapshot
+) -> tuple[float, float | None]:
+    """Return when the failure was first seen, and when this node decided to restart the group (None: another node
     did)."""
     cause = group.record.cause
     read_at = group.record_read_at
     if cause.component in group.members and cause.node in ("", snapshot.node_name):
         culprit = snapshot.components[cause.component]
-        recovery = components.get(cause.component)
-        if recovery is not None and culprit.instance in ("", recovery.subject):
+        timeline = components[cause.component]
+        if timeline.pending_phases and culprit.instance in ("", timeline.subject):
             # It was stopped at once, while the group record may have waited for etcd.
-            return recovery.detected_at, recovery.decided_at
+            return timeline.first_sign_at, timeline.reached["detected"]
         return _find_first_sign(culprit, cause, read_at), read_at
     if group.record.written_by not in ("", snapshot.node_name):
-        return read_at, 0.0
+        return read_at, None
     absence = snapshot.absent_nodes.get(cause.node)
     return read_at if absence is None else absence.since, read_at
 
@@ -161,12 +167,6 @@ def _find_first_sign(component: ComponentView, cause: Cause, decided_at: float) 
             if cause.reason is Reason.HUNG or (history.failing and not check.needs_corroboration):
                 times.append(history.failing_since)
     return min(times)
-
-
-def _advance(recovery: Recovery, reached: Mapping[str, bool], now: float) -> Recovery:
-    """Complete the phases in their order."""
-    new = tuple(takewhile(lambda phase: reached[phase], recovery.pending_phases))
-    return replace(recovery, pending_phases=recovery.pending_phases[len(new) :], reached=dict.fromkeys(new, now))
 
 
 def _has_all_backends(group: GroupView, snapshot: Snapshot) -> bool:

@@ -157,7 +157,7 @@ class Supervisor:
         with catch("start phases"):
             self.starts.observe_ranks(self.node_state.create_snapshot(now))
         with catch("incidents"):
-            self.metrics.observe_recoveries(self.incidents.update_incidents(snapshot), snapshot)
+            self.metrics.observe_restarts(self.incidents.update_incidents(snapshot), snapshot)
         with catch("node health"):
             self._publish_health(self.node_state.create_snapshot(now))
         self.errors.update_failures(now)

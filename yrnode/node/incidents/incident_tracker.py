@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Sequence
 from dataclasses import replace
 
 from yrnode.explain.incidents import history, open_incidents, service
@@ -12,7 +11,7 @@ from yrnode.explain.incidents.neighbours import is_needed_for_repetitions
 from yrnode.explain.incidents.repetition import find_repetitions
 from yrnode.explain.status import restart_timing
 from yrnode.model.cause import Cause, Reason
-from yrnode.model.event import EventType
+from yrnode.model.event import Event, EventType
 from yrnode.model.incident import Affected, IncidentSummary
 from yrnode.model.snapshot import Snapshot
 from yrnode.model.units import format_time_span
@@ -30,15 +29,18 @@ class IncidentTracker:
     def __init__(self, node_state: NodeState, events: EventLog) -> None:
         self._node_state = node_state
         self._events = events
-        self._open = history.list_unclosed(events.list_events_after(0))
+        self._open: dict[str, IncidentSummary] = {}
         self._merged: set[str] = set()
         self._recovering: set[str] = set()
         """The incidents whose group recovers inside its engines."""
-        self._recoveries = restart_timing.RecoveryState()
+        self._timelines = restart_timing.Timelines()
         self._phases: dict[str, dict[str, float]] = {}
-        """By incident and phase: when it was reached, in monotonic seconds."""
-        self._kept = deque(events.read_earlier_events(MAX_KEPT_EVENTS, is_needed_for_repetitions), MAX_KEPT_EVENTS)
+        """By incident: the monotonic times of the phases that are not those of a restart."""
+        self._kept: deque[Event] = deque(maxlen=MAX_KEPT_EVENTS)
         self._last_seq = 0
+        with node_state.catch("earlier incidents"):
+            self._open = history.list_unclosed(events.list_events_after(0))
+            self._kept.extend(events.read_earlier_events(MAX_KEPT_EVENTS, is_needed_for_repetitions))
         node_state.component_incidents = {
             affected.name: summary.incident
             for summary in self._open.values()
@@ -46,8 +48,8 @@ class IncidentTracker:
             if affected.node == node_state.node_name == summary.incident.origin
         }
 
-    def update_incidents(self, snapshot: Snapshot) -> list[restart_timing.RecoveryStep]:
-        """Called on each reconcile. Return the phases of recoveries that were reached since the previous one."""
+    def update_incidents(self, snapshot: Snapshot) -> list[restart_timing.RestartStep]:
+        """Called on each reconcile. Return the phases of restarts that were reached since the previous one."""
         state = self._node_state
         state.component_incidents = open_incidents.update_component_incidents(snapshot, self._events.last_seq + 1)
         state.unrouted_since = (
@@ -59,8 +61,7 @@ class IncidentTracker:
         for name, summary in current.items():
             if name not in self._merged:
                 self._record_open(name, summary, snapshot)
-        self._recoveries, steps = restart_timing.track_recoveries(self._recoveries, snapshot)
-        self._record_phases(steps, snapshot.now)
+        self._timelines, steps = restart_timing.track_restarts(self._timelines, snapshot)
         self._record_engine_recoveries(snapshot)
         for name in [name for name in self._open if name not in current]:
             self._close(name, snapshot)
@@ -101,13 +102,13 @@ class IncidentTracker:
             event = EventType.INCIDENT_CORRECTED if known else EventType.INCIDENT_OPENED
             self._events.emit(name, event, Cause(first.reason, text, first.detail), incident=summary)
 
-    def _record_phases(self, steps: Sequence[restart_timing.RecoveryStep], now: float) -> None:
-        """After a failed attempt, the phases of the last one count."""
-        for step in steps:
-            target = Affected(step.group) if step.group else Affected(step.component, self._node_state.node_name)
-            for name, summary in self._open.items():
-                if target == summary.affected[0] and step.phase not in ("detected", "routed"):
-                    self._phases.setdefault(name, {})[step.phase] = now
+    def _list_restart_phases(self, target: Affected, since: float) -> dict[str, float]:
+        """After a failed attempt, those of the last one count. An incident has its own first and last phase."""
+        timelines = self._timelines.components if target.node else self._timelines.groups
+        if target.node not in ("", self._node_state.node_name) or target.name not in timelines:
+            return {}
+        reached = timelines[target.name].reached
+        return {phase: at for phase, at in reached.items() if at >= since and phase not in ("detected", "routed")}
 
     def _record_engine_recoveries(self, snapshot: Snapshot) -> None:
         """Record the end of each, so that the time of a failed one does not count as the stop that follows."""
@@ -129,6 +130,7 @@ class IncidentTracker:
         del self._open[name]
         began_at = snapshot.to_monotonic(summary.incident.began_at)
         times = self._phases.pop(name, {})
+        times |= self._list_restart_phases(target, times.get("detected", 0.0))
         if "ready" in times and target.name in snapshot.router_layout.groups and snapshot.unrouted_since is None:
             times["routed"] = snapshot.now
         phases = {phase: round(max(0.0, at - began_at), 3) for phase, at in times.items()}

@@ -24,6 +24,7 @@ from yrnode.model.lifecycle import WITH_PROCESS, ComponentState
 from yrnode.model.limits import END
 from yrnode.model.revision import RolloutRequest
 from yrnode.model.snapshot import ComponentView
+from yrnode.node import background
 from yrnode.node.operator.obstacles import list_obstacles
 from yrnode.node.operator.targets import (
     is_local_target,
@@ -166,6 +167,10 @@ def describe_impact(node_state: NodeState, verb: str, target: str, impact: Impac
     started = {*groups, *(snapshot.components[name].spec.rollout_target for name in impact.components)}
     others = [c for c in components if c.name not in impact.components]
     unhealthy = [c for c in components if should_run(c, snapshot) and c.state in _HEALED_STATES]
+    typical_s = None
+    if verb in STARTING_REQUESTS:
+        with background.continue_after_error("estimate of a start"):
+            typical_s = estimate_start_time(impact.components, groups, snapshot)
     return {
         "request": verb,
         "target": target,
@@ -176,7 +181,7 @@ def describe_impact(node_state: NodeState, verb: str, target: str, impact: Impac
         "groups": groups,
         "nodes": nodes,
         "ranks": sum(layout.rank_count for layout in affected),
-        "typical_s": estimate_start_time(impact.components, groups, snapshot) if verb in STARTING_REQUESTS else None,
+        "typical_s": typical_s,
         "unhealthy_components": [f"{c.name} ({c.state.value})" for c in unhealthy] if verb == "resume" else [],
         "paused": list_paused_targets(node_state),
         "revision_notes": list_revision_notes(verb, started, snapshot) if verb in ("start", "restart") else [],

@@ -19,8 +19,6 @@ MAX_JITTER = 0.1
 """The largest random share that is added to a delay."""
 RETRY_DELAY_S = 3.0
 """After a start that failed because of the host, for example a full disk."""
-FAILURE_RESET_S = 600.0
-"""What has been ready for this long starts again with a failure count of 0."""
 DAMAGED_DATA_RESTARTS = 2
 """etcd repairs some damage at its next start."""
 

@@ -32,6 +32,7 @@ from yrnode.model.cause import HOST_PROBLEMS, Cause, Reason
 from yrnode.model.cluster import StoredRecord
 from yrnode.model.engine_recovery import EngineRecovery
 from yrnode.model.group import GroupKind, GroupOperation, GroupRecord, GroupState, Phase
+from yrnode.model.lifecycle import FAILURE_RESET_S
 from yrnode.model.snapshot import GroupView, Snapshot
 from yrnode.policy.cluster import cluster_sync, operator_requests, protocol
 from yrnode.policy.cluster.versions import find_lowest_version
@@ -191,8 +192,8 @@ def _write_recovery(group: GroupView, recovery: EngineRecovery, snapshot: Snapsh
 def _record_stability(group: GroupView, snapshot: Snapshot) -> WriteRecords | None:
     """Reset the failure count, and mark the revision as good, if the group has been ready for long enough."""
     ready_s = snapshot.now - group.ready_since if group.ready_since is not None else 0.0
-    if group.record.failures and ready_s >= restart.FAILURE_RESET_S:
-        cause = Cause(Reason.RECOVERED, f"ready for {restart.FAILURE_RESET_S / 60:g} min")
+    if group.record.failures and ready_s >= FAILURE_RESET_S:
+        cause = Cause(Reason.RECOVERED, f"ready for {FAILURE_RESET_S / 60:g} min")
         return write_records(GroupOperation.RESET_FAILURES, group, cause, replace(group.record, failures=0), snapshot)
     state = group.record.rollout
     ready_since = group.ready_since

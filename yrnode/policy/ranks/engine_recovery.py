@@ -26,9 +26,8 @@ from yrnode.model.cause import Cause, Reason
 from yrnode.model.check_result import CheckStatus
 from yrnode.model.engine_recovery import EnginePoll, EngineRecovery, EngineState, EngineStatus, RankLoss
 from yrnode.model.group import GroupState
-from yrnode.model.lifecycle import IN_SERVICE
+from yrnode.model.lifecycle import FAILURE_RESET_S, IN_SERVICE
 from yrnode.model.snapshot import GroupView, Snapshot
-from yrnode.policy.components import restart
 
 MAX_CONSECUTIVE = 5
 """Recoveries without a stable period. A fault that returns this often needs new processes."""
@@ -121,7 +120,7 @@ def _may_recover(group: GroupView, snapshot: Snapshot) -> bool:
 
 def _count_consecutive(group: GroupView, snapshot: Snapshot) -> int:
     stable_s = snapshot.now - max(group.recovery_changed_at, group.record_read_at)
-    return 0 if stable_s >= restart.FAILURE_RESET_S else group.record.recovery.consecutive
+    return 0 if stable_s >= FAILURE_RESET_S else group.record.recovery.consecutive
 
 
 def _begin_recovery(group: GroupView, cause: Cause, snapshot: Snapshot) -> EngineRecovery:

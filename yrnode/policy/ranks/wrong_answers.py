@@ -10,10 +10,9 @@ from dataclasses import replace
 
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.check_result import CheckName
-from yrnode.model.lifecycle import IN_SERVICE
+from yrnode.model.lifecycle import FAILURE_RESET_S, IN_SERVICE
 from yrnode.model.snapshot import ComponentView, GroupView, Snapshot
 from yrnode.model.spec import CheckSpec
-from yrnode.policy.components.restart import FAILURE_RESET_S
 
 ANSWERS_CHECK: CheckName = "answers"
 

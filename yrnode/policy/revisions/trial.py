@@ -11,10 +11,9 @@ from dataclasses import replace
 from yrnode.model.action import WriteRecords
 from yrnode.model.cause import COUNTED_REASONS, Cause, Reason
 from yrnode.model.group import GroupKind, GroupState
-from yrnode.model.lifecycle import ComponentState
+from yrnode.model.lifecycle import FAILURE_RESET_S, ComponentState
 from yrnode.model.revision import RolloutState
 from yrnode.model.snapshot import ComponentView, GroupView, Snapshot
-from yrnode.policy.components import restart
 from yrnode.policy.components.component import find_exemption
 from yrnode.policy.ranks import wrong_answers
 
@@ -26,7 +25,7 @@ _AFTER_FAILURE = (ComponentState.STOPPING, ComponentState.BACKOFF, ComponentStat
 def has_become_good(state: RolloutState, ready_since: float | None, now: float) -> bool:
     if ready_since is None or state.good == state.revision:
         return False
-    return not state.good or now - ready_since >= restart.FAILURE_RESET_S
+    return not state.good or now - ready_since >= FAILURE_RESET_S
 
 
 def find_group_failure(group: GroupView, update: WriteRecords | None, snapshot: Snapshot) -> Cause | None:
