@@ -24,6 +24,7 @@ from yrnode.model.group import Phase
 from yrnode.model.layout import GroupLayout
 from yrnode.model.lifecycle import RUNNING, ComponentOperation, ComponentState, Tier
 from yrnode.model.snapshot import Connection, GroupView, Snapshot
+from yrnode.node.decisions import decide_actions
 from yrnode.node.operator import operator_requests
 from yrnode.node.state import NodeState
 from yrnode.policy import plan
@@ -239,7 +240,7 @@ class SimulatedNode:
         self._measure_clocks()
         snapshot = self._prepare_decision()
         has_acted = False
-        actions = plan.decide_actions(snapshot)
+        actions = decide_actions(snapshot)
         if cluster.rules.compares_decisions:
             invariants.check_decisions(cluster, snapshot, actions)
         for action in actions:
