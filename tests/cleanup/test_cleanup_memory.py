@@ -13,11 +13,12 @@ from pathlib import Path
 import pytest
 
 from tests.support.python_builds import create_memory_file
-from yrnode.cleanup import memory
+from yrnode.host import memory
 from yrnode.model.memory import MemoryRequirement, MemoryStatus, RetainedMemory
 from yrnode.process import instance_record, process_table
 from yrnode.process.instance_record import InstanceRecord, ProcessId
 from yrnode.process.launch import InstanceOwner
+from yrnode.programs.datasystem import worker_memory
 
 MIB = 1024**2
 MEMINFO = """MemTotal:       16384 kB
@@ -169,15 +170,15 @@ def test_clients_retain_the_memory_of_an_ended_worker(tmp_path: Path) -> None:
         os.close(fd)
         for process, name in ((first, "rank/serve/0"), (second, "rank/serve/1")):
             remember(owner, name, process.pid)
-        assert RetainedMemory(size, frozenset({"rank/serve/0", "rank/serve/1"})) in memory.find_retained_memory(
-            need, owner
-        )
+        assert RetainedMemory(
+            size, frozenset({"rank/serve/0", "rank/serve/1"})
+        ) in worker_memory.find_retained_memory(need, owner)
         first.kill()
         first.wait(10)
-        assert RetainedMemory(size, frozenset({"rank/serve/1"})) in memory.find_retained_memory(need, owner)
+        assert RetainedMemory(size, frozenset({"rank/serve/1"})) in worker_memory.find_retained_memory(need, owner)
         second.kill()
         second.wait(10)
-        assert not [h for h in memory.find_retained_memory(need, owner) if "rank/serve/1" in h.holders]
+        assert not [h for h in worker_memory.find_retained_memory(need, owner) if "rank/serve/1" in h.holders]
 
 
 def test_retained_huge_pages_count_as_a_whole(tmp_path: Path) -> None:
@@ -185,7 +186,7 @@ def test_retained_huge_pages_count_as_a_whole(tmp_path: Path) -> None:
     fd = region(32 * MIB, MIB)
     with client(fd) as process:
         os.close(fd)
-        held = memory.find_retained_memory(MemoryRequirement(64 * MIB, huge_pages=True), owner)
+        held = worker_memory.find_retained_memory(MemoryRequirement(64 * MIB, huge_pages=True), owner)
         assert [h.size_bytes for h in held if any(f"pid {process.pid} " in x for x in h.holders)] == [32 * MIB]
 
 
@@ -195,17 +196,17 @@ def test_the_memory_of_a_running_worker_is_not_retained(tmp_path: Path) -> None:
     with client(fd) as process:
         seen = [
             h
-            for h in memory.find_retained_memory(MemoryRequirement(64 * MIB), owner)
+            for h in worker_memory.find_retained_memory(MemoryRequirement(64 * MIB), owner)
             if any(f"pid {process.pid} " in x for x in h.holders)
         ]
         assert len(seen) == 1
-        rename = f"open('/proc/self/comm', 'w').write({memory.WORKER!r})\n{CLIENT}"
+        rename = f"open('/proc/self/comm', 'w').write({worker_memory.WORKER!r})\n{CLIENT}"
         with subprocess.Popen(
             [sys.executable, "-c", rename, str(fd)], pass_fds=[fd], stdout=subprocess.PIPE
         ) as worker:
             assert worker.stdout is not None
             worker.stdout.readline()
-            after = memory.find_retained_memory(MemoryRequirement(64 * MIB), owner)
+            after = worker_memory.find_retained_memory(MemoryRequirement(64 * MIB), owner)
             worker.kill()
         assert not [h for h in after if any(f"pid {process.pid} " in x for x in h.holders)]
     os.close(fd)

@@ -11,7 +11,7 @@ from yrnode.config import hccl
 from yrnode.config.cluster import Cluster
 from yrnode.config.load import load_cluster
 from yrnode.config.ports import find_possible_overlaps
-from yrnode.preflight import ports as check
+from yrnode.programs.vllm.preflight import transfer_ports as check
 
 HEAD = "cluster: demo\nnodes: {n0: {address: 10.0.0.1}}\n"
 ONE = "groups: {serve: {ranks: {n0: 2}, model: m, tensor_parallel: 2, port: PORT, ENV}}\n"

@@ -15,7 +15,7 @@ from tests.incidents.machines import NO_PROBES, Settings
 from tests.support.answers import wait_for_first_rounds
 from tests.support.revisions import edit_file
 from yrnode.config.load import load_cluster
-from yrnode.node.runner.devices import READ_PERIOD_S
+from yrnode.programs.vllm.lifecycle.devices import READ_PERIOD_S
 
 SETTINGS = Settings(
     """checks:

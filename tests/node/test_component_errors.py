@@ -18,14 +18,17 @@ from yrnode.model.lifecycle import ComponentOperation, ComponentState, Tier
 from yrnode.model.snapshot import ComponentView
 from yrnode.model.spec import ComponentSpec
 from yrnode.node import background
-from yrnode.node.runner.component_runner import ComponentRunner
+from yrnode.node.runner.component_runner import ComponentRunner, RunnerContext
 from yrnode.node.state import NodeState
 from yrnode.process import exit_watcher, instance_record, instance_token
 from yrnode.process.launch import InstanceOwner
 from yrnode.process.termination import kill_until_gone, signal_processes
+from yrnode.programs.base.hooks import HookContext
+from yrnode.programs.vllm.lifecycle.hooks import RankHooks
 from yrnode.telemetry.events import EventLog
 
 RUNNER = "yrnode.node.runner.component_runner:"
+HOOKS = "yrnode.programs.vllm.lifecycle.hooks:"
 INSTANCE = "yrnode.process.instance:Instance."
 WITH_CHILD = ("sh", "-c", "sleep 300 & wait")
 LAUNCHER = ("sh", "-c", "setsid sleep 300 & sleep 0.1")
@@ -49,9 +52,9 @@ class Component:
         self.runner = self.create_runner()
 
     def create_runner(self):
-        devices = mock.Mock(find_busy_device=mock.AsyncMock(return_value=None))
-        hooks = mock.Mock(), self.pre_stop, self.prepare_hand_over
-        return ComponentRunner("router", self.state, None, self.owner, asyncio.Lock(), 0, None, devices, *hooks)
+        hooks = RankHooks("router", HookContext(self.state, None, "n0", self.owner, self.events))
+        context = RunnerContext(self.state, self.owner, None, mock.Mock(), self.pre_stop, self.prepare_hand_over)
+        return ComponentRunner("router", hooks, context)
 
     @property
     def view(self):
@@ -129,7 +132,9 @@ async def component(tmp_path, monkeypatch):
     [
         "yrnode.checks.disk:find_unwritable",
         "yrnode.cleanup.component_cleanup:clean_up_component",
-        "yrnode.programs.etcd.etcd_data_dir:claim_data_dir",
+        "yrnode.programs.vllm.lifecycle.devices:DeviceMonitor.find_busy_device",
+        HOOKS + "RankHooks.list_start_conditions",
+        HOOKS + "prepare_compile_dir",
         "yrnode.process.directories:prepare_directories",
         "yrnode.node.state:NodeState.record_cleanup",
     ],
@@ -151,6 +156,8 @@ async def test_a_failed_clean_up_is_repeated(component, function):
         INSTANCE + "watch_launched",
         "yrnode.process.exit_watcher:open_pidfd",
         RUNNER + "Prober",
+        HOOKS + "RankHooks.complete_spec",
+        HOOKS + "RankHooks.observe_instance",
     ],
 )
 async def test_a_start_with_an_error_fails_and_leaves_nothing(component, function, after):
@@ -191,9 +198,9 @@ async def test_an_error_after_the_launcher_fails_the_start(component, function):
     [
         "yrnode.process.exit_watcher:ExitWatcher._reap",
         RUNNER + "create_exit_cause",
-        RUNNER + "read_instance_output",
+        HOOKS + "read_failure_output",
         RUNNER + "explain_exit",
-        RUNNER + "works_in_lockstep",
+        HOOKS + "works_in_lockstep",
     ],
 )
 async def test_an_exit_is_noticed_despite_an_error(component, function):
@@ -227,6 +234,7 @@ async def test_polling_continues_after_errors_which_are_reported_once(component,
     ("function", "times"),
     [
         (RUNNER + "Prober.close", None),
+        (HOOKS + "RankHooks.must_kill", None),
         (INSTANCE + "stop", None),
         (INSTANCE + "record_leftovers", None),
         (INSTANCE + "close", None),

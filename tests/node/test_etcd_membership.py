@@ -13,8 +13,10 @@ from yrnode.model.cluster import ClusterState
 from yrnode.model.etcd_member import SavedMembership
 from yrnode.model.lifecycle import ComponentState, Tier
 from yrnode.model.spec import ComponentSpec
-from yrnode.node.etcd.etcd_member import MEMBERSHIP_FILE, EtcdMembership
 from yrnode.process import json_file
+from yrnode.process.launch import InstanceOwner
+from yrnode.programs.base.hooks import HookContext
+from yrnode.programs.etcd.membership import MEMBERSHIP_FILE, EtcdMembership
 from yrnode.store.etcd_member import EtcdMemberClient
 from yrnode.telemetry.events import EventLog
 
@@ -36,7 +38,8 @@ async def test_the_membership_is_read_once_per_instance_and_data_id(tmp_path: Pa
     file.write_text(cluster_text(ranks=1))
     spec = ComponentSpec("etcd", "etcd", Tier.ETCD, (), {}, Path(), Path())
     node_state = create_node_state([spec], 0.0)
-    member = EtcdMembership(load_cluster(file), "n0", node_state, EventLog(None))
+    owner = InstanceOwner("c/n0", tmp_path / "state", tmp_path / "run")
+    member = EtcdMembership("etcd", HookContext(node_state, load_cluster(file), "n0", owner, EventLog(None)))
     real_client, client = member._member_client, FakeMemberClient()
     member._member_client = cast(EtcdMemberClient, client)
     (tmp_path / "state").mkdir()
@@ -45,7 +48,7 @@ async def test_the_membership_is_read_once_per_instance_and_data_id(tmp_path: Pa
         before = client.count
         node_state.adopt_component(replace(node_state.components["etcd"], **fields))
         for _ in range(3):
-            await member.save_membership()
+            await member.save_state()
         return client.count - before
 
     try:

@@ -23,15 +23,15 @@ from tests.support.page_cache import evict_file, read_share
 from tests.support.python_builds import create_memory_file
 from tests.support.tmpfs import tmpfs
 from tests.support.vllm_package import install_fake_vllm
-from yrnode.cleanup.memory import read_touched_bytes
 from yrnode.cli.status_tables import format_weights
 from yrnode.host.account import find_account
 from yrnode.model.rendered import RenderedRevision, RevisionView
 from yrnode.model.units import MB
 from yrnode.model.weights import WeightSource, WeightStatus
-from yrnode.node.runner import read_ahead, read_ahead_helper
+from yrnode.node.ranks import read_ahead, read_ahead_helper
 from yrnode.node.state import NodeState
 from yrnode.process.user_rights import use_rights_of
+from yrnode.programs.datasystem.worker_memory import read_touched_bytes
 
 
 def create_model(directory: Path, count: int = 2) -> list[Path]:

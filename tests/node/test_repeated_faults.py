@@ -13,8 +13,8 @@ import pytest
 
 from tests.support.cluster import cluster, cluster_of
 from tests.support.node import RunningNode, cluster_text, yrnode
-from yrnode.node.runner.devices import READ_PERIOD_S
 from yrnode.process import process_table
+from yrnode.programs.vllm.lifecycle.devices import READ_PERIOD_S
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(400)]
 RANK = "rank/serve/0"

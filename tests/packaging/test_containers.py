@@ -23,9 +23,9 @@ from yrnode.config.load import load_cluster, validate_cluster
 from yrnode.config.local_node import identify_node
 from yrnode.config.paths import DEFAULT_FILE
 from yrnode.config.yaml import parse_yaml
-from yrnode.preflight.memory import BROADCAST, RESPONSE
 from yrnode.programs import specs as components
 from yrnode.programs.specs import create_host
+from yrnode.programs.vllm.preflight.rank_memory import BROADCAST, RESPONSE
 
 ROOT = Path(__file__).resolve().parents[2]
 PACKAGING = ROOT / "packaging"

@@ -12,8 +12,10 @@ from tests.preflight.contexts import CLUSTER, create_context, list_severities
 from yrnode.config.ports import PortUsage
 from yrnode.model.memory import MemoryRequirement, MemoryStatus
 from yrnode.model.spec import NIC_PLACEHOLDER
-from yrnode.preflight import clock_sync, file_systems, memory, network, ports
-from yrnode.programs.vllm.preflight import hash_seed, npu_copy
+from yrnode.preflight import clock_sync, file_systems, network, ports
+from yrnode.programs.datasystem import preflight_memory as memory
+from yrnode.programs.datasystem import preflight_worker
+from yrnode.programs.vllm.preflight import hash_seed, npu_copy, rank_memory, rank_network
 
 MIB = 1024**2
 GIB = 1024**3
@@ -103,12 +105,12 @@ def test_huge_pages_need_a_long_start_timeout(size: int, huge: bool, timeout: fl
 
 def test_the_memory_of_vllms_queues() -> None:
     # Docker's default of 64 MB, and one rank with 16 devices.
-    found = memory.evaluate_queue_memory([16], 64 * MIB)
+    found = rank_memory.evaluate_queue_memory([16], 64 * MIB)
     assert found.severity == "warning"
     assert found.needed == "up to 4000 MiB for the ranks' queues"
     assert "--shm-size=5g" in found.advice
-    assert memory.evaluate_queue_memory([16], 4000 * MIB).severity == "good"
-    assert memory.evaluate_queue_memory([], 0).severity == "good"
+    assert rank_memory.evaluate_queue_memory([16], 4000 * MIB).severity == "good"
+    assert rank_memory.evaluate_queue_memory([], 0).severity == "good"
 
 
 def meminfo(root: Path, **numbers: int) -> None:
@@ -146,9 +148,10 @@ def test_memory_of_a_host(tmp_path: Path) -> None:
     meminfo(root, available=10**8, total=40, free=32)
     assert memory.check_memory(create_context(tmp_path, huge, root=root))[0].severity == "good"
     # Used by the running node itself.
-    assert set(
-        list_severities(memory.check_memory(create_context(tmp_path, huge, root=root, node_running=True)))
-    ) == {"not here"}
+    running = create_context(tmp_path, huge, root=root, node_running=True)
+    assert set(list_severities(memory.check_memory(running) + rank_memory.check_queue_memory(running))) == {
+        "not here"
+    }
     # The kernel does not report it.
     (root / "proc/meminfo").unlink()
     assert memory.check_memory(create_context(tmp_path, huge, root=root))[0].severity == "not here"
@@ -233,7 +236,7 @@ def test_the_network_interface(nic: str | None, address: str, verdict: str, word
     ],
 )
 def test_interfaces_and_addresses_in_the_variables_of_ranks(env: dict[str, str], wrong: str | None) -> None:
-    found = network.evaluate_network_variables({"rank/serve/0": env, "rank/serve/1": env}, HERE)
+    found = rank_network.evaluate_network_variables({"rank/serve/0": env, "rank/serve/1": env}, HERE)
     assert list_severities(found) == ([] if wrong is None else ["blocker"])
     if wrong:
         assert found[0].message == f"{wrong}, which this host does not have, for rank/serve/0, rank/serve/1"
@@ -308,15 +311,13 @@ def test_a_remote_file_system_is_a_warning() -> None:
 
 
 def test_the_path_of_the_liveness_file(tmp_path: Path) -> None:
-    assert file_systems.evaluate_liveness_path(Path("/etc/liveness")).severity == "blocker"
+    assert preflight_worker.evaluate_liveness_path(Path("/etc/liveness")).severity == "blocker"
     (tmp_path / "file").write_text("")
-    assert "cannot be written" in file_systems.evaluate_liveness_path(tmp_path / "file/liveness").message
-    assert file_systems.evaluate_liveness_path(tmp_path / "a/b/liveness").severity == "warning"
+    assert "cannot be written" in preflight_worker.evaluate_liveness_path(tmp_path / "file/liveness").message
+    assert preflight_worker.evaluate_liveness_path(tmp_path / "a/b/liveness").severity == "warning"
     elsewhere = CLUSTER.replace("64MB}", f"64MB, args: {{liveness_check_path: {tmp_path}/x}}}}")
-    assert list_severities(file_systems.check_file_systems(create_context(tmp_path, elsewhere))) == [
-        "good",
-        "warning",
-    ]
+    assert list_severities(preflight_worker.check_liveness_path(create_context(tmp_path, elsewhere))) == ["warning"]
+    assert preflight_worker.check_liveness_path(create_context(tmp_path)) == []
     assert list_severities(file_systems.check_file_systems(create_context(tmp_path))) == ["good"]
 
 

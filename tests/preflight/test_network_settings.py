@@ -10,8 +10,10 @@ import pytest
 from tests.preflight.contexts import CLUSTER, create_context, list_severities
 from yrnode.checks import arp
 from yrnode.config import local_node
-from yrnode.preflight import memory, network
+from yrnode.preflight import network, oom_killer
 from yrnode.process import stalled_connections
+from yrnode.programs.datasystem import preflight_worker
+from yrnode.programs.vllm.preflight import rank_network
 
 TWO_NODES = CLUSTER.replace("{address: 127.0.0.1}", "{address: 192.0.2.1}, n1: {address: 192.0.2.2}")
 
@@ -23,7 +25,8 @@ TWO_NODES = CLUSTER.replace("{address: 127.0.0.1}", "{address: 192.0.2.1}, n1: {
 def test_the_network_timeout_must_be_the_shortest(tmp_path: Path, text: str, timeout: str, warnings: int) -> None:
     text = text.replace("datasystem: {", "datasystem: {node_dead_timeout: 90s, ")
     context = create_context(tmp_path, f"{text}network: {{timeout: {timeout}}}")
-    assert list_severities(network.check_network_timeout(context)) == ["warning"] * warnings
+    found = preflight_worker.check_network_timeout(context) + rank_network.check_stall_timeout(context)
+    assert list_severities(found) == ["warning"] * warnings
 
 
 @pytest.mark.parametrize(
@@ -54,7 +57,7 @@ def test_the_address_must_be_here_and_nowhere_else(
 def test_a_container_that_is_killed_as_a_whole_is_reported(tmp_path: Path, value: str, severities: list[str]) -> None:
     (tmp_path / "sys/fs/cgroup").mkdir(parents=True)
     (tmp_path / "sys/fs/cgroup/memory.oom.group").write_text(f"{value}\n")
-    assert list_severities(memory.check_group_kill(create_context(tmp_path, root=tmp_path))) == severities
+    assert list_severities(oom_killer.check_group_kill(create_context(tmp_path, root=tmp_path))) == severities
 
 
 @pytest.mark.parametrize(("own_directory", "node"), [("", "n0"), (", state_dir: ./n1", "n1")])
@@ -88,5 +91,5 @@ def test_a_host_that_cannot_end_stalled_connections(tmp_path, monkeypatch, text,
     (tmp_path / "proc/self/status").write_text(f"CapEff:\t0\nCapBnd:\t{capabilities:016x}\n")
     monkeypatch.setattr(stalled_connections, "open_pidfd", lambda _: os.open(tmp_path, os.O_RDONLY))
     monkeypatch.setattr(stalled_connections, "copy_descriptor", lambda fd, _: os.dup(fd if is_new_kernel else -1))
-    found = network.check_network_timeout(create_context(tmp_path, text, root=tmp_path))
+    found = preflight_worker.check_network_timeout(create_context(tmp_path, text, root=tmp_path))
     assert ["SYS_PTRACE" in finding.advice and "90s" in finding.advice for finding in found] == [True] * warns

@@ -15,7 +15,8 @@ from tests.support.etcd import ETCD_35, free_port, start_etcd
 from yrnode.explain.status.node_differences import compare_nodes
 from yrnode.model.cluster import PROTOCOL_VERSION, NodeRegistration
 from yrnode.preflight.finding import Finding, PreflightContext
-from yrnode.programs import host_checks, node_differences, node_facts
+from yrnode.preflight.parallel import run_concurrently
+from yrnode.programs import node_differences, node_facts
 from yrnode.programs.node_differences import OtherNode
 from yrnode.store import codec
 from yrnode.store.gateway import GatewayStore
@@ -168,7 +169,7 @@ def test_a_check_that_hangs_or_fails_does_not_affect_others(tmp_path: Path) -> N
         raise ZeroDivisionError("x")
 
     checks = {"one": lambda at: [Finding.ok("one", "fine")], "two": hangs, "three": breaks, "four": lambda at: []}
-    found = host_checks.run_concurrently(checks, create_context(tmp_path), 2.0)
+    found = run_concurrently(list(checks.items()), create_context(tmp_path), 2.0)
     over.set()
     assert [(f.name, f.severity.value) for f in found] == [("one", "good"), ("two", "warning"), ("three", "warning")]
     assert "no result within" in found[1].message

@@ -21,9 +21,10 @@ from yrnode.cleanup import inventory, orphans
 from yrnode.config.load import load_cluster
 from yrnode.host.host import Host
 from yrnode.preflight import directories
-from yrnode.preflight.finding import PreflightContext
+from yrnode.preflight.finding import PreflightContext, Stage
+from yrnode.preflight.parallel import run_concurrently
 from yrnode.programs import specs as node
-from yrnode.programs.host_checks import QUICK_CHECKS, evaluate_start, run_concurrently, run_start_checks
+from yrnode.programs.host_checks import evaluate_start, list_checks, run_start_checks
 from yrnode.programs.vllm.preflight import ascend_versions, npus
 
 CALLER = {"PATH": "/usr/bin:/bin", "HOME": "/root"}
@@ -128,7 +129,10 @@ def test_uncertain_problems_do_not_block_the_start(place: Place, monkeypatch: py
     for words in ("CANN: 8.3.RC1", "driver: 24.1.0", "PYTHONHASHSEED is not fixed"):
         assert any(words in line for line in said), said
     # `yrnode check` fails for them.
-    found = {f.name: f.severity.value for f in run_concurrently(QUICK_CHECKS, PreflightContext(host, specs), 5.0)}
+    found = {
+        f.name: f.severity.value
+        for f in run_concurrently(list_checks(Stage.QUICK), PreflightContext(host, specs), 5.0)
+    }
     assert [found[name] for name in ("CANN", "driver", "hash seed")] == ["blocker"] * 3
 
 

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from tests.preflight.contexts import CLUSTER, create_context, list_severities
-from yrnode.preflight.memory import STANDBY, check_memory
+from yrnode.programs.vllm.preflight.rank_memory import STANDBY, check_standbys
 from yrnode.programs.vllm.spec.vllm_python import VLLM_MODULE
 
 
@@ -20,7 +20,7 @@ def test_standbys_need_vllm_and_memory_beside_the_cache(
     (tmp_path / "proc").mkdir()
     (tmp_path / "proc/meminfo").write_text(f"MemAvailable: {free_mib * 1024} kB\n")
     text = CLUSTER.replace("model: m", "model: m, standby: true").replace("-m, x", f"-m, {module}")
-    found = [f for f in check_memory(create_context(tmp_path, text, root=tmp_path)) if f.name == STANDBY]
+    found = [f for f in check_standbys(create_context(tmp_path, text, root=tmp_path)) if f.name == STANDBY]
     assert list_severities(found) == ["good" if is_ok else "warning"]
 
 
@@ -28,5 +28,5 @@ def test_the_reserve_is_that_of_the_daemon(tmp_path: Path) -> None:
     (tmp_path / "proc").mkdir()
     (tmp_path / "proc/meminfo").write_text("MemTotal: 100000000 kB\nMemAvailable: 10000000 kB\n")
     text = CLUSTER.replace("model: m", "model: m, standby: true").replace("-m, x", f"-m, {VLLM_MODULE}")
-    found = [f for f in check_memory(create_context(tmp_path, text, root=tmp_path)) if f.name == STANDBY]
+    found = [f for f in check_standbys(create_context(tmp_path, text, root=tmp_path)) if f.name == STANDBY]
     assert list_severities(found) == ["warning"]

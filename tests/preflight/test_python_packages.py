@@ -12,9 +12,10 @@ import pytest
 
 from tests.preflight.contexts import CLUSTER, create_context, install_distribution
 from tests.support.etcd import ETCD_35
-from yrnode.preflight import program_versions
 from yrnode.preflight.command import CommandResult, run_command, run_commands
 from yrnode.process import process_table
+from yrnode.programs.datasystem.host_checks import check_dscli_version
+from yrnode.programs.etcd import preflight_version
 from yrnode.programs.vllm.preflight import python_packages
 
 GLM5 = '{"model_type": "glm_moe_dsa"}'
@@ -72,18 +73,19 @@ def test_transformers_must_have_the_model_whatever_its_version(tmp_path: Path) -
 )
 def test_versions_of_etcd_that_lose_data(version: str, members: int, verdict: str) -> None:
     answer = CommandResult(f"etcd Version: {version}\nGit SHA: e8732fb5f\nGo Version: go1.16.3\n")
-    found = program_versions.evaluate_etcd_version(answer, members)
+    found = preflight_version.evaluate_etcd_version(answer, members)
     assert (found.severity, found.message.startswith(version) or version == "none") == (verdict, True)
 
 
 def test_the_versions_of_installed_programs(tmp_path: Path) -> None:
     text = CLUSTER.replace("bin: {", f"bin: {{etcd: {ETCD_35}, ")
-    etcd, dscli = program_versions.check_program_versions(create_context(tmp_path, text))
+    (etcd,) = preflight_version.check_etcd_version(create_context(tmp_path, text))
+    (dscli,) = check_dscli_version(create_context(tmp_path, text))
     assert (etcd.severity, dscli.severity) == ("warning", "good")
     assert etcd.message.startswith("3.5.1")
     assert dscli.message.startswith("0.")
     external = CLUSTER + "etcd: {external: [http://127.0.0.9:2379]}\n"
-    assert program_versions.check_program_versions(create_context(tmp_path, external))[0].severity == "not here"
+    assert preflight_version.check_etcd_version(create_context(tmp_path, external))[0].severity == "not here"
 
 
 @pytest.mark.parametrize(

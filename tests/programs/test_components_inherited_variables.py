@@ -9,10 +9,10 @@ import pytest
 
 from tests.programs.conftest import CALLER, HostOf, by_name
 from tests.support.exits import explain_exit
-from yrnode.host.inherited_variables import describe_inherited_variables
 from yrnode.model.cause import Reason
 from yrnode.model.errors import UsageError
 from yrnode.process.exit import ProcessExit
+from yrnode.programs.host_checks import describe_variables
 
 LINK = "tcp://10.0.0.2:8000"
 UNWANTED = {
@@ -42,11 +42,11 @@ def test_variables_of_yrnode_are_dropped_and_reported(create_host: HostOf, tmp_p
     host = create_host(text(tmp_path), caller={**CALLER, **UNWANTED})
     specs = by_name(host).values()
     assert not [(spec.name, name) for spec in specs for name in spec.env if name in UNWANTED]
-    (line,) = describe_inherited_variables(host, specs)
+    (line,) = describe_variables(host, specs)
     names = "ETCDCTL_ENDPOINTS, ETCD_NAME, ETCD_PORT, HF_TOKEN, VLLM_PORT"
     assert f": {names}; " in line
     quiet = create_host(text(tmp_path))
-    assert describe_inherited_variables(quiet, by_name(quiet).values()) == []
+    assert describe_variables(quiet, by_name(quiet).values()) == []
 
 
 def test_variables_of_env_from_are_only_for_ranks_and_the_router(create_host: HostOf, tmp_path: Path) -> None:
@@ -57,7 +57,7 @@ def test_variables_of_env_from_are_only_for_ranks_and_the_router(create_host: Ho
         assert (specs[name].env["ETCD_NAME"], specs[name].env["VLLM_PORT"]) == ("x", "30000")
     for name in ("etcd", "worker"):
         assert not {"ETCD_NAME", "VLLM_PORT", "HF_TOKEN"} & specs[name].env.keys()
-    (line,) = describe_inherited_variables(host, specs.values())
+    (line,) = describe_variables(host, specs.values())
     assert line.startswith("env_from sets ETCD_NAME: ")
     assert "etcd does not" in line
 
@@ -110,5 +110,5 @@ def test_a_timeout_that_mooncake_ignores_is_reported(
     host = create_host(
         file.replace("model: m", f"model: m, args: {{kv-transfer-config: {{kv_connector: {connector}}}}}")
     )
-    lines = describe_inherited_variables(host, by_name(host).values())
+    lines = describe_variables(host, by_name(host).values())
     assert any("set VLLM_MOONCAKE_ABORT_REQUEST_TIMEOUT" in line for line in lines) is is_reported

@@ -12,7 +12,10 @@ from tests.programs.conftest import HostOf, by_name
 from yrnode.model.errors import UsageError
 from yrnode.model.spec import ComponentSpec, RequiredPort
 from yrnode.preflight import programs
+from yrnode.preflight.finding import PreflightContext
 from yrnode.programs import specs
+from yrnode.programs.host_checks import list_executables
+from yrnode.programs.router.host_checks import check_script
 
 NODES = """
 cluster: c
@@ -94,10 +97,11 @@ def test_another_node_has_no_router(create_host: HostOf) -> None:
 def test_a_missing_router_is_reported_before_the_start(create_host: HostOf) -> None:
     lacking = NODES.replace("/bin/sh}", "/none/vllm-router}").replace("[/bin/sh, -u]", "/none/python")
     text = lacking + ONE.partition("groups:\n")[2]
-    found = programs.evaluate_programs(create_host(text + "kind: vllm-router}\n"))
+    found = programs.check_programs(list_executables(create_host(text + "kind: vllm-router}\n")))
     assert any("bin.vllm_router" in f.message and "/none/vllm-router" in f.message for f in found)
     split = lacking + SPLIT.partition("groups:\n")[2].replace(", PMORE", "").replace(", DMORE", "")
-    found = programs.evaluate_programs(create_host(split + "script: /none/proxy.py}\n"))
+    host = create_host(split + "script: /none/proxy.py}\n")
+    found = programs.check_programs(list_executables(host)) + check_script(PreflightContext(host, ()))
     assert any("bin.python" in f.message and "/none/python" in f.message for f in found)
     assert any("router.script" in f.message and "/none/proxy.py" in f.message for f in found)
 

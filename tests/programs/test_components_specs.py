@@ -11,12 +11,12 @@ import pytest
 from tests.programs.conftest import BASE, CALLER, PAIR, THREE, HostOf, by_name, flags
 from yrnode.host import environment
 from yrnode.host.host import Host
+from yrnode.host.python_programs import find_script_python
 from yrnode.model.errors import UsageError
 from yrnode.model.lifecycle import Tier
 from yrnode.model.spec import RequiredPort
 from yrnode.programs import health_checks
 from yrnode.programs import specs as node
-from yrnode.programs.datasystem import worker_spec
 from yrnode.programs.etcd import etcd_spec
 from yrnode.programs.registry import PROGRAMS
 
@@ -289,13 +289,13 @@ def script(tmp_path: Path, text: str | bytes) -> str:
     ],
 )
 def test_the_interpreter_is_in_the_first_lines_of_dscli(tmp_path: Path, text: str | bytes, python: str) -> None:
-    assert worker_spec.find_sdk_python((script(tmp_path, text),)) == python
+    assert find_script_python((script(tmp_path, text),)) == python
 
 
 def test_the_interpreter_of_a_command_and_of_a_missing_file(tmp_path: Path) -> None:
     words = ("/opt/ds/bin/python", "-m", "yr.datasystem.cli.command")
-    assert worker_spec.find_sdk_python(words) == "/opt/ds/bin/python"
-    assert worker_spec.find_sdk_python((str(tmp_path / "none"),)) == "python3"
+    assert find_script_python(words) == "/opt/ds/bin/python"
+    assert find_script_python((str(tmp_path / "none"),)) == "python3"
 
 
 # the router

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from pathlib import Path
 
-from yrnode.node.runner.read_ahead_helper import read_resident_share
+from yrnode.node.ranks.read_ahead_helper import read_resident_share
 
 
 def evict_file(path: Path) -> None:

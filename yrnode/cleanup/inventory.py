@@ -1,20 +1,22 @@
-"""List everything on this node that may be left over, with its owner and whether it can be removed. Changes
-nothing."""
+"""List what may be left over on this node, with its owner and how to remove it. The listing changes nothing."""
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import os
 import time
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 from yrnode.cleanup import directory_users, orphans, ports
 from yrnode.cleanup.leftover import Leftover, LeftoverStatus
-from yrnode.cleanup.shared_memory import load_remaining_memory, read_memory_users
+from yrnode.cleanup.shared_memory import load_remaining_memory, read_memory_users, remove_instance_memory
+from yrnode.cleanup.stale_files import remove_stale_files
 from yrnode.model.spec import ComponentSpec
 from yrnode.model.standby import list_marked_names
 from yrnode.process import instance_record, json_file, process_table
@@ -24,17 +26,10 @@ from yrnode.process.ownership import list_instance_processes
 from yrnode.process.paths import get_owner, list_directory, walk_files
 from yrnode.process.process_table import ProcessInfo, describe_process
 from yrnode.process.shared_memory import SHARED_MEMORY_PREFIXES, SharedMemorySegment, find_segment, list_shared_memory
-from yrnode.programs.etcd import etcd_data_dir
+from yrnode.process.termination import end_processes
 
-PROCESSES = "processes"
-PORT = "port"
-MEMORY = "shared memory"
-FILES = "files"
-ETCD_DATA = "etcd data"
-LOGS = "logs"
+GRACE_S = 20.0
 _NOT_LISTED = "no revision in use has such a component"
-_SHARED_LOGS = {".datasystem/logs": "every client of the datasystem", "ascend/log": "every process that uses an NPU"}
-"""Directories below the home directory, and what writes to them."""
 
 
 @dataclass(frozen=True)
@@ -58,8 +53,6 @@ def find_leftovers(scope: InventoryScope) -> list[Leftover]:
         *_find_ports(scope, instances),
         *_find_shared_memory(scope, instances),
         *_find_files(scope, instances),
-        *_find_etcd_data(scope),
-        *_find_shared_logs(),
     ]
 
 
@@ -79,13 +72,13 @@ def is_anything_running(owner: InstanceOwner) -> bool:
     """Whether a component of this node runs. Processes that have overwritten their environment are found by their
     record."""
     found = orphans.find_own_processes(f"{owner.name}/", owner.state_dir)
-    return bool(found or list_recorded_processes(InventoryScope(owner, (), False)))
+    return bool(found or list_recorded_processes(owner))
 
 
-def list_recorded_processes(scope: InventoryScope) -> list[ProcessInfo]:
+def list_recorded_processes(owner: InstanceOwner, specs: Iterable[ComponentSpec] = ()) -> list[ProcessInfo]:
     """The running processes of the instances with a record in run_dir."""
-    logs = {s.name: s.log_file for s in scope.specs}
-    records = load_records(scope.owner).items()
+    logs = {s.name: s.log_file for s in specs}
+    records = load_records(owner).items()
     return [p for name, record in records for p in list_instance_processes(record, logs.get(name))]
 
 
@@ -109,28 +102,46 @@ def _find_processes(scope: InventoryScope, instances: _NodeInstances) -> Iterato
         is_listed = component in scope.names or scope.daemon_running or not scope.is_complete
         status = LeftoverStatus.IN_USE if is_listed else LeftoverStatus.REMOVABLE
         reason = "the present instance" if is_listed else _NOT_LISTED
-        yield _describe_processes(processes, instances.records[component].mark, status, reason)
+        yield _describe_processes(scope, processes, instances.records[component].mark, status, reason)
     recorded_marks = {record.mark for record in instances.records.values()}
     for mark, found in instances.marked.items():
         if found.own and mark not in recorded_marks:
             is_listed = orphans.get_marked_component(mark) in scope.names
             reason = "left by an earlier instance" if is_listed else _NOT_LISTED
-            yield _describe_processes(found.own, mark, LeftoverStatus.REMOVABLE, reason)
+            yield _describe_processes(scope, found.own, mark, LeftoverStatus.REMOVABLE, reason)
         if found.uncertain:
             reason = "may belong to this instance, which cannot be proven; end it by hand"
-            yield _describe_processes(found.uncertain, mark, LeftoverStatus.UNKNOWN, reason)
+            yield _describe_processes(scope, found.uncertain, mark, LeftoverStatus.UNKNOWN, reason)
         if found.inherited:
             reason = "was not started by this instance, but from a shell with its environment; no action needed"
-            yield _describe_processes(found.inherited, mark, LeftoverStatus.NOT_OURS, reason)
+            yield _describe_processes(scope, found.inherited, mark, LeftoverStatus.NOT_OURS, reason)
 
 
-def _describe_processes(processes: list[ProcessInfo], mark: str, status: LeftoverStatus, reason: str) -> Leftover:
+def _describe_processes(
+    scope: InventoryScope, processes: list[ProcessInfo], mark: str, status: LeftoverStatus, reason: str
+) -> Leftover:
     description = ", ".join(f"{p.pid} ({p.comm})" for p in processes)
     owner = f"{orphans.get_marked_component(mark)} instance {mark.rpartition('/')[2]}"
     started_s = min(p.start_ticks for p in processes) / process_table.TICKS_PER_S
     age_s = round(time.clock_gettime(time.CLOCK_BOOTTIME) - started_s, 1)
     size = sum(process_table.read_resident_bytes(p.pid) for p in processes)
-    return Leftover(PROCESSES, description, owner, status, reason, age_s, size, mark=mark)
+    return Leftover(
+        "processes", description, owner, status, reason, age_s, size, removal=partial(_end_processes, scope, mark)
+    )
+
+
+def _end_processes(scope: InventoryScope, mark: str) -> str:
+    record = next((r for r in load_records(scope.owner).values() if r.mark == mark), None)
+    if record is not None and record.component in scope.names:
+        return "it is the present instance now"
+
+    def find() -> list[ProcessInfo]:
+        if record is not None:
+            return list_instance_processes(record)
+        return orphans.find_own_processes(mark, scope.owner.state_dir)
+
+    remaining = asyncio.run(end_processes(find(), find, GRACE_S))
+    return f"cannot be ended: {', '.join(map(str, remaining))}" if remaining else ""
 
 
 def _find_ports(scope: InventoryScope, instances: _NodeInstances) -> Iterator[Leftover]:
@@ -143,7 +154,7 @@ def _find_ports(scope: InventoryScope, instances: _NodeInstances) -> Iterator[Le
                 port = f"{need.host}:{need.port} ({need.purpose})"
                 user = str(conflict.holder if conflict.in_use else conflict)
                 reason = f"{spec.name} cannot start; {conflict.format_advice(need.purpose)}"
-                yield Leftover(PORT, port, user, LeftoverStatus.NOT_OURS, reason, blocks_start=True)
+                yield Leftover("port", port, user, LeftoverStatus.NOT_OURS, reason, blocks_start=True)
 
 
 def _find_shared_memory(scope: InventoryScope, instances: _NodeInstances) -> Iterator[Leftover]:
@@ -176,8 +187,14 @@ def _find_shared_memory(scope: InventoryScope, instances: _NodeInstances) -> Ite
             ticks = 0 if status is LeftoverStatus.IN_USE else started.get(segment, 0)
             groups[owner, status, reason, ticks].append(segment)
     for (owner, status, reason, ticks), segments in groups.items():
-        fields = {"segments": tuple(segments), "started_ticks": ticks}
-        yield _describe_files(MEMORY, [s.path for s in segments], owner, status, reason, **fields)
+        removal = partial(_remove_segments, scope.owner.run_dir, segments, ticks)
+        yield describe_files("shared memory", [s.path for s in segments], owner, status, reason, removal=removal)
+
+
+def _remove_segments(run_dir: Path, segments: list[SharedMemorySegment], started_ticks: int) -> str:
+    remove_instance_memory(run_dir, segments, started_ticks)
+    mapped = [segment.path for segment in segments if os.path.lexists(segment.path)]
+    return f"still mapped: {', '.join(mapped)}" if mapped else ""
 
 
 def _find_files(scope: InventoryScope, instances: _NodeInstances) -> Iterator[Leftover]:
@@ -207,34 +224,28 @@ def _find_files(scope: InventoryScope, instances: _NodeInstances) -> Iterator[Le
         yield _describe_unused_files(unreadable, "yrnode", "", "damaged, and kept for an operator to look at")
 
 
-def _describe_unused_files(paths: Iterable[Path], owner: str, usage: str, reason: str) -> Leftover:
+def _describe_unused_files(paths: list[Path], owner: str, usage: str, reason: str) -> Leftover:
     """`usage`: what uses them, empty if nothing does."""
     status = LeftoverStatus.IN_USE if usage else LeftoverStatus.REMOVABLE
-    return _describe_files(FILES, paths, owner, status, usage or reason)
+    return describe_files("files", paths, owner, status, usage or reason, removal=partial(_remove_files, paths))
 
 
-def _find_etcd_data(scope: InventoryScope) -> Iterator[Leftover]:
-    """Data directories with which etcd cannot start."""
-    cluster, _, node = scope.owner.name.partition("/")
-    for spec in scope.specs:
-        if spec.data_dir is None:
-            continue
-        problem = etcd_data_dir.find_other_owner(spec.data_dir, cluster, node)
-        if problem := problem or etcd_data_dir.find_member_removal(spec.log_file):
-            user = etcd_data_dir.find_lock_holder(spec.data_dir)
-            status = LeftoverStatus.IN_USE if user else LeftoverStatus.NOT_OURS
-            yield _describe_files(ETCD_DATA, [spec.data_dir], spec.name, status, user or problem, blocks_start=True)
+def _remove_files(paths: list[Path]) -> str:
+    user = directory_users.find_directory_user(*paths)
+    if not user:
+        remove_stale_files(paths)
+    return user
 
 
-def _find_shared_logs() -> Iterator[Leftover]:
-    for name, writers in _SHARED_LOGS.items():
-        directory = Path.home() / name
-        if directory.is_dir():
-            reason = f"written by {writers} of this account; yrnode never removes it"
-            yield _describe_files(LOGS, [directory], "this account", LeftoverStatus.NOT_OURS, reason)
+def find_shared_logs(name: str, writers: str) -> Iterator[Leftover]:
+    """`name`: of a directory below the home directory. `writers`: what writes to it."""
+    directory = Path.home() / name
+    if directory.is_dir():
+        reason = f"written by {writers} of this account; yrnode never removes it"
+        yield describe_files("logs", [directory], "this account", LeftoverStatus.NOT_OURS, reason)
 
 
-def _describe_files(
+def describe_files(
     kind: str, files: Iterable[Path | str], owner: str, status: LeftoverStatus, reason: str, **fields: Any
 ) -> Leftover:
     paths = tuple(map(str, files))

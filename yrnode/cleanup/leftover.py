@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from collections.abc import Callable
+from dataclasses import dataclass, field
 from enum import Enum
 from typing import TYPE_CHECKING
-
-from yrnode.process.shared_memory import SharedMemorySegment
 
 if TYPE_CHECKING:
     from yrnode.interface.commands import LeftoverJson
@@ -21,9 +20,7 @@ class LeftoverStatus(str, Enum):
 
 @dataclass(frozen=True)
 class Leftover:
-    """`age_s` and `size`, in bytes, are None where they mean nothing. `paths`, `segments` and `mark` identify files,
-    shared memory and processes for the removal. `started_ticks`: the start of the instance that left it, in clock
-    ticks since boot. `blocks_start`: a component cannot start, although this does not belong to yrnode."""
+    """One line of `yrnode clean`."""
 
     kind: str
     description: str
@@ -32,11 +29,19 @@ class Leftover:
     reason: str
     age_s: float | None = None
     size: int | None = None
+    """In bytes."""
     paths: tuple[str, ...] = ()
-    segments: tuple[SharedMemorySegment, ...] = ()
-    mark: str = ""
-    started_ticks: int = 0
     blocks_start: bool = False
+    """A component cannot start, although this does not belong to yrnode."""
+    removal: Callable[[], str] = field(default=lambda: "yrnode never removes it", compare=False)
+    """Returns why it was not removed. It checks everything again: it may be in use since it was listed."""
+
+    def remove(self) -> str:
+        """Empty if it was removed, otherwise why not."""
+        try:
+            return self.removal()
+        except OSError as e:
+            return f"{e.filename}: {e.strerror}"
 
     @property
     def needs_attention(self) -> bool:

@@ -19,7 +19,6 @@ from yrnode.config.layout import get_etcd_peer_urls, get_node_directories
 from yrnode.model.errors import CommandFailed, UsageError
 from yrnode.model.layout import ETCD_COMPONENT
 from yrnode.model.revision import Revision, RolloutRequest
-from yrnode.node.etcd.etcd_member import MEMBERSHIP_FILE
 from yrnode.node.operator.apply import reject_fixed_changes
 from yrnode.node.revisions.files import RevisionFiles
 from yrnode.node.revisions.rendering import LoadedRevision
@@ -27,6 +26,7 @@ from yrnode.node.revisions.startup import LocalConfig, find_local_config
 from yrnode.preflight.directories import is_node_running
 from yrnode.process.lock import NodeLock, is_node_locked
 from yrnode.programs.etcd import etcd_data_dir
+from yrnode.programs.etcd.membership import MEMBERSHIP_FILE
 from yrnode.programs.specs import create_host
 
 if TYPE_CHECKING:

@@ -18,13 +18,12 @@ from yrnode.config.load import load_cluster_to_run
 from yrnode.config.local_node import find_interface, identify_node, list_local_nodes, list_saved_nodes
 from yrnode.config.paths import find_file
 from yrnode.host.host import Host
-from yrnode.host.inherited_variables import describe_inherited_variables
 from yrnode.host.proxy_variables import describe_proxy_variables
 from yrnode.migration.format_mark import reject_later_format
 from yrnode.migration.processes import describe_old_processes
 from yrnode.model.errors import CommandFailed, UsageError
 from yrnode.preflight import secret_files
-from yrnode.preflight.directories import get_owner, is_node_running
+from yrnode.preflight.directories import is_node_running
 from yrnode.preflight.finding import Finding, PreflightContext
 from yrnode.process.lock import is_node_locked
 from yrnode.programs import host_checks as preflight
@@ -125,7 +124,7 @@ def _check_host(cluster: Cluster, args: argparse.Namespace) -> tuple[list[Findin
     host = components.create_host(cluster, node, os.environ, [s for s in cluster.env_from if is_here or s.exists()])
     reject_later_format(host.directories.state_dir)
     specs = components.build_specs(host)
-    notes = [*describe_proxy_variables(host, specs), *describe_inherited_variables(host, specs)]
+    notes = [*describe_proxy_variables(host, specs), *preflight.describe_variables(host, specs)]
     if not is_here:
         problem = check_address(cluster, node).detail
         return _report_unchecked_host(cluster, problem, is_node=node in list_saved_nodes(cluster)), notes
@@ -135,7 +134,7 @@ def _check_host(cluster: Cluster, args: argparse.Namespace) -> tuple[list[Findin
     findings = preflight.run_all_checks(
         context, (lambda _: _check_other_nodes(cluster, args)) if has_daemon else None
     )
-    if problem := describe_old_processes(get_owner(host)):
+    if problem := describe_old_processes(host.owner):
         findings.append(Finding.blocker("earlier yrnode", problem))
     if not args.quick:
         # In this thread, so that Ctrl-C also ends vLLM's process.

@@ -11,9 +11,8 @@ from collections.abc import Iterable
 from typing import TYPE_CHECKING
 
 from yrnode.api.socket_peer import SocketPeer
-from yrnode.cleanup.inventory import ETCD_DATA, InventoryScope, find_leftovers
+from yrnode.cleanup.inventory import InventoryScope
 from yrnode.cleanup.leftover import Leftover, LeftoverStatus
-from yrnode.cleanup.removal import remove_leftover
 from yrnode.cli.client import DaemonClient, locate_daemon
 from yrnode.cli.control import require_confirmation
 from yrnode.cli.running_config import find_running_config
@@ -27,6 +26,8 @@ from yrnode.model.redaction import Redactor, shorten_text
 from yrnode.model.units import format_time_span
 from yrnode.process.launch import InstanceOwner
 from yrnode.process.lock import NodeLock, is_node_locked
+from yrnode.programs.etcd.leftovers import ETCD_DATA
+from yrnode.programs.leftovers import list_leftovers
 from yrnode.telemetry.event_file import EVENTS_FILE
 from yrnode.telemetry.events import EventLog
 
@@ -65,7 +66,7 @@ def run(args: argparse.Namespace) -> int:
 
 
 def _clean_node(scope: InventoryScope, args: argparse.Namespace) -> int:
-    leftovers = find_leftovers(scope)
+    leftovers = list_leftovers(scope)
     to_remove = [item for item in leftovers if item.status is LeftoverStatus.REMOVABLE]
     if args.move_etcd_data:
         to_remove += [i for i in leftovers if i.kind == ETCD_DATA and i.status is LeftoverStatus.NOT_OURS]
@@ -100,7 +101,7 @@ def _remove_leftovers(items: list[Leftover], scope: InventoryScope, args: argpar
     summary = []
     try:
         for item in items:
-            error = remove_leftover(item, scope)
+            error = item.remove()
             errors[item] = error
             if error:
                 print(f"{item.description}: not removed: {error}", file=sys.stderr)

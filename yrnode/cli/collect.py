@@ -32,6 +32,8 @@ from yrnode.process.launch import InstanceOwner
 from yrnode.process.lock import is_node_locked
 from yrnode.process.python_command import build_yrnode_command
 from yrnode.programs import known_secrets
+from yrnode.programs.base.spec_secrets import list_spec_secrets
+from yrnode.programs.leftovers import list_leftovers
 
 if TYPE_CHECKING:
     from yrnode.interface.commands import ArchiveJson
@@ -116,7 +118,7 @@ def _describe_node(args: argparse.Namespace, location: DaemonLocation) -> tuple[
         node = replace(node, specs=running.build_specs(skip_missing_scripts=True))
     except UsageError as e:
         errors.append(e.lines[0])
-    return node, [*secrets, *known_secrets.list_spec_secrets(node.specs)], next(iter(errors), "")
+    return node, [*secrets, *list_spec_secrets(node.specs)], next(iter(errors), "")
 
 
 def _list_yrnode_sources(node: CollectedNode, location: DaemonLocation) -> dict[str, Source]:
@@ -136,7 +138,7 @@ def _list_yrnode_sources(node: CollectedNode, location: DaemonLocation) -> dict[
     def find_leftovers() -> bytes:
         owner = InstanceOwner(location.name, location.state_dir, location.run_dir)
         scope = inventory.InventoryScope(owner, tuple(node.specs), is_node_locked(location.state_dir))
-        return json.dumps([item.to_dict() for item in inventory.find_leftovers(scope)]).encode()
+        return json.dumps([item.to_dict() for item in list_leftovers(scope)]).encode()
 
     options = ["--config", os.path.abspath(location.file), *(["--node", location.node] if location.node else [])]
     return {

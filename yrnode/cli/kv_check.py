@@ -19,6 +19,7 @@ from yrnode.config.fixed_keys import merge_current_keys
 from yrnode.config.layout import get_worker_address
 from yrnode.config.load import load_cluster_to_run
 from yrnode.host import environment, proxy_variables
+from yrnode.host.python_programs import find_script_python
 from yrnode.model.errors import EXIT_INTERRUPTED, CommandFailed, UsageError
 from yrnode.model.layout import CACHE_GROUP
 from yrnode.model.units import format_size, parse_size
@@ -29,7 +30,6 @@ from yrnode.programs.datasystem.kv_benchmark import (
     explain_size_limit,
     run_benchmark,
 )
-from yrnode.programs.datasystem.worker_spec import find_sdk_python
 
 if TYPE_CHECKING:
     from yrnode.interface.commands import KvCheckJson
@@ -113,7 +113,7 @@ def _create_benchmark(
     env = {**environment.prepend_program_dir(variables, dscli), "DATASYSTEM_CLIENT_LOG_DIR": str(log_dir)}
     write_address = get_worker_address(cluster, writer)
     read_address = get_worker_address(cluster, reader)
-    python = find_sdk_python(dscli)
+    python = find_script_python(dscli)
     log = log_dir / "helper.log"
     return KvBenchmark(write_address, read_address, sizes, args.count, args.concurrency, python, env, log)
 

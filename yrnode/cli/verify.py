@@ -16,7 +16,7 @@ from yrnode.model.layout import ROUTER
 from yrnode.model.redaction import Redactor
 from yrnode.model.spec import ComponentSpec
 from yrnode.programs import specs as components
-from yrnode.programs.known_secrets import list_spec_secrets
+from yrnode.programs.base.spec_secrets import list_spec_secrets
 from yrnode.programs.router.router_spec import find_prompt_hazard, get_completion_params
 from yrnode.programs.vllm.client import verification
 from yrnode.programs.vllm.client.completion import ModelServer

@@ -8,6 +8,7 @@ from pathlib import Path
 
 from yrnode.config.cluster import Cluster
 from yrnode.config.layout import NodeDirectories, get_node_directories
+from yrnode.process.launch import InstanceOwner
 
 
 @dataclass(frozen=True)
@@ -32,6 +33,13 @@ class Host:
     @property
     def directories(self) -> NodeDirectories:
         return get_node_directories(self.cluster, self.node)
+
+    @property
+    def owner(self) -> InstanceOwner:
+        """Of this node's processes."""
+        return InstanceOwner(
+            f"{self.cluster.cluster}/{self.node}", self.directories.state_dir, self.directories.run_dir
+        )
 
     def get_working_dir(self, component: str) -> Path:
         return self.directories.get_working_dir(component)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import errno
 import os
 import subprocess
 from collections.abc import Iterator, Sequence
@@ -10,11 +9,11 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from yrnode.host.account import list_missing_capabilities
+from yrnode.host.python_programs import find_script_python
 from yrnode.model.layout import SERVICE
 from yrnode.model.spec import Account, ComponentSpec
 from yrnode.preflight.finding import Finding, PreflightContext
 from yrnode.process.directories import is_private
-from yrnode.programs.datasystem import worker_spec
 
 NAME = "users"
 DEVICES = Path("/dev")
@@ -63,11 +62,11 @@ def check_accounts(context: PreflightContext) -> list[Finding]:
     needs: dict[tuple[str, tuple[Path, ...]], ComponentSpec] = {}
     for spec in specs:
         needs.setdefault((get_user_key(spec), tuple(list_required_paths(spec))), spec)
-    found = [*_check_shared_memory(context)]
+    found: list[Finding] = []
     for (key, paths), spec in needs.items():
         found += _check_paths(key, spec, paths)
     users = dict.fromkeys(f"{get_user_key(spec)} {spec.account.name}" for spec in specs if spec.account)
-    return found or [Finding.ok(NAME, f"can read what their components need: {', '.join(users)}")]
+    return found or [Finding.summary(NAME, f"can read what their components need: {', '.join(users)}")]
 
 
 def get_user_key(spec: ComponentSpec) -> str:
@@ -80,7 +79,7 @@ def get_user_key(spec: ComponentSpec) -> str:
 def list_required_paths(spec: ComponentSpec) -> Iterator[Path]:
     """The program, its interpreter, the files that its command line names (all of a model), and a rank's NPUs."""
     yield Path(spec.argv[0])
-    yield Path(worker_spec.find_sdk_python(spec.argv[:1]))
+    yield Path(find_script_python(spec.argv[:1]))
     for argument in spec.argv[1:]:
         path = Path(argument.partition("=")[2] if argument.startswith("--") and "=" in argument else argument)
         if not path.is_absolute() or path in (spec.data_dir, *spec.created_dirs):
@@ -91,7 +90,7 @@ def list_required_paths(spec: ComponentSpec) -> Iterator[Path]:
         yield path
         if path.is_dir():
             yield from sorted(entry for entry in path.iterdir() if entry.is_file())
-    if spec.kind == "rank":
+    if spec.group:
         yield from sorted(DEVICES.glob("davinci*"))
 
 
@@ -151,24 +150,3 @@ def _check_paths(key: str, spec: ComponentSpec, paths: Sequence[Path]) -> Iterat
         return
     if denied is not None:
         yield evaluate_accounts(key, spec.account.name, denied)
-
-
-def _check_shared_memory(context: PreflightContext) -> Iterator[Finding]:
-    """An ACL allows the ranks' users to open the worker's sockets."""
-    run_dir = context.host.directories.run_dir
-    if any(spec.clients for spec in context.specs) and not supports_acl(run_dir):
-        keys = dict.fromkeys(get_user_key(spec) for spec in context.specs if spec.kind == "rank" and spec.account)
-        message = f"ranks cannot share memory with the worker: {run_dir} is on a file system without ACLs"
-        advice = f"use another run_dir, or remove {', '.join(keys)}"
-        yield Finding.start_blocker(NAME, message, "a file system with POSIX ACLs", advice)
-
-
-def supports_acl(path: Path) -> bool:
-    """Whether the file system of the path does. The path need not exist yet."""
-    while not path.exists():
-        path = path.parent
-    try:
-        os.getxattr(path, "system.posix_acl_access")
-    except OSError as e:
-        return e.errno != errno.EOPNOTSUPP
-    return True

@@ -3,30 +3,22 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator
 from pathlib import Path
 
 from yrnode.cleanup import inventory
 from yrnode.host.host import Host
 from yrnode.preflight.finding import Finding, PreflightContext
-from yrnode.process.launch import InstanceOwner
-from yrnode.programs.datasystem import worker_spec
+from yrnode.process.paths import find_existing_parent
 
 NAME = "directories"
 MIN_FREE_BYTES = 64 * 1024**2
 MIN_FREE_INODES = 256
 MAX_SOCKET_PATH_BYTES = 107
-_ENGINE_SOCKET = "00000000-0000-0000-0000-000000000000"
-
-
-def get_owner(host: Host) -> InstanceOwner:
-    """The owner of this node's processes."""
-    return InstanceOwner(f"{host.cluster.cluster}/{host.node}", host.directories.state_dir, host.directories.run_dir)
 
 
 def is_node_running(host: Host) -> bool:
     """Whether any process of this node runs, with a daemon or without one."""
-    return inventory.is_anything_running(get_owner(host))
+    return inventory.is_anything_running(host.owner)
 
 
 def check_directories(context: PreflightContext) -> list[Finding]:
@@ -39,32 +31,27 @@ def check_directories(context: PreflightContext) -> list[Finding]:
         if problem := evaluate_directory(path, may_be_full=context.node_running):
             message, advice = problem
             found.append(Finding.start_blocker(NAME, f"{key} {path}: {message}", "", advice))
-    for socket, path, limit in _list_socket_paths(context):
-        if (size := len(os.fsencode(path))) > limit:
-            message = f"run_dir {places.run_dir}: too long: {socket} would have {size} bytes, {limit} are allowed"
-            found.append(Finding.start_blocker(NAME, message, "", "use a shorter path"))
-    return found or [Finding.ok(NAME, "can be used")]
+    found += check_socket_path(context, "the control socket", places.run_dir / "yrnode.sock")
+    return found or [Finding.summary(NAME, "can be used")]
 
 
-def _list_socket_paths(context: PreflightContext) -> Iterator[tuple[str, Path, int]]:
-    """What the paths are for, the longest one, and its limit in bytes."""
-    yield "the control socket", context.host.directories.run_dir / "yrnode.sock", MAX_SOCKET_PATH_BYTES
-    for spec in context.specs:
-        if spec.kind == "rank":
-            longest = max(spec.created_dirs, key=lambda directory: len(os.fsencode(directory)))
-            yield f"sockets of {spec.name}", longest / _ENGINE_SOCKET, MAX_SOCKET_PATH_BYTES
-        if spec.kind == "worker":
-            directory = worker_spec.get_socket_dir(spec)
-            limit = worker_spec.MAX_SOCKET_DIR_BYTES
-            yield "the directory of the worker's sockets", directory, limit
+def check_socket_path(
+    context: PreflightContext, purpose: str, path: Path, limit: int = MAX_SOCKET_PATH_BYTES
+) -> list[Finding]:
+    """For a path in run_dir. `limit` is in bytes."""
+    size = len(os.fsencode(path))
+    if size <= limit:
+        return []
+    run_dir = context.host.directories.run_dir
+    message = f"run_dir {run_dir}: too long: {purpose} would have {size} bytes, {limit} are allowed"
+    return [Finding.start_blocker(NAME, message, "", "use a shorter path")]
 
 
 def evaluate_directory(path: Path, *, may_be_full: bool) -> tuple[str, str] | None:
     """Return what is wrong with the directory, or with the nearest one above it that exists, and what to do."""
     elsewhere = "use another path"
     try:
-        while not path.exists():
-            path = path.parent
+        path = find_existing_parent(path)
         if not path.is_dir():
             return f"{path} is a file", "remove it or use another path"
         disk = os.statvfs(path)

@@ -1,35 +1,23 @@
-"""Check the node's network: its interface and address, the interfaces that ranks use, and the timeouts."""
+"""Check the node's network: its interface and its address."""
 
 from __future__ import annotations
-
-import math
-from collections.abc import Mapping
 
 import psutil
 
 from yrnode.checks.address import check_address, needs_address_check
 from yrnode.config.local_node import Interfaces, find_interface, list_interfaces
 from yrnode.model.check_result import CheckStatus
-from yrnode.model.spec import NIC_PLACEHOLDER
 from yrnode.preflight.finding import Finding, PreflightContext, Severity
-from yrnode.process.stalled_connections import can_end_connections
 
 NAME = "network interface"
-INTERFACE_VARIABLES = ("HCCL_SOCKET_IFNAME", "GLOO_SOCKET_IFNAME", "TP_SOCKET_IFNAME")
-ADDRESS_VARIABLES = ("HCCL_IF_IP", "VLLM_HOST_IP")
-SLOW_RESUME_CUT_S = 25.0
-SAFE_DEAD_TIMEOUT_S = 90.0
+TIMEOUT = "network timeout"
 
 
 def check_network(context: PreflightContext) -> list[Finding]:
     node = context.host.cluster.nodes[context.host.node]
     interfaces = list_interfaces()
     up = frozenset(name for name, status in psutil.net_if_stats().items() if status.isup)
-    envs = {spec.name: spec.env for spec in context.specs if spec.kind == "rank"}
-    return [
-        evaluate_network_interface(context.host.node, node.address, node.nic, interfaces, up),
-        *evaluate_network_variables(envs, interfaces),
-    ]
+    return [evaluate_network_interface(context.host.node, node.address, node.nic, interfaces, up)]
 
 
 def evaluate_network_interface(
@@ -53,29 +41,6 @@ def evaluate_network_interface(
     return Finding.ok(NAME, f"{name} with {address}")
 
 
-def evaluate_network_variables(envs: Mapping[str, Mapping[str, str]], interfaces: Interfaces) -> list[Finding]:
-    """Find interfaces and addresses in the variables of ranks that this host does not have."""
-    addresses = {address for owned in interfaces.values() for address in owned}
-    ranks_by_problem: dict[str, list[str]] = {}
-    for rank, env in envs.items():
-        for variable in (*INTERFACE_VARIABLES, *ADDRESS_VARIABLES):
-            value = env.get(variable, "")
-            if variable in ADDRESS_VARIABLES:
-                exists = value in addresses or value.startswith("127.")
-            else:
-                # Lists and exclusions are not checked. HCCL also accepts a prefix.
-                is_name = value != NIC_PLACEHOLDER and not set(value) & set(",=^:")
-                exists = not is_name or any(name.startswith(value) for name in interfaces)
-            if value and not exists:
-                ranks_by_problem.setdefault(f"{variable} is {value}", []).append(rank)
-    needed = "an interface or address of this host"
-    advice = "correct it in env"
-    messages = (
-        f"{p}, which this host does not have, for {', '.join(ranks)}" for p, ranks in ranks_by_problem.items()
-    )
-    return [Finding.start_blocker(NAME, message, needed, advice) for message in messages]
-
-
 def check_node_address(context: PreflightContext) -> list[Finding]:
     cluster = context.host.cluster
     node = context.host.node
@@ -86,37 +51,11 @@ def check_node_address(context: PreflightContext) -> list[Finding]:
     return [Finding("address", severities.get(result.status, Severity.WARNING), result.detail)]
 
 
-def check_network_timeout(context: PreflightContext) -> list[Finding]:
-    """Warn of other timeouts that would end a component during an interruption that should restart nothing."""
+def compare_timeout(context: PreflightContext, key: str, limit_s: float) -> list[Finding]:
+    """Warn if a program's timeout would end a component during an interruption that should restart nothing."""
     cluster = context.host.cluster
-    stalls = (check.params.get("stall_timeout_s", math.inf) for spec in context.specs for check in spec.checks)
-    limits = {"the stall_timeout of rank.progress": min(stalls, default=math.inf)}
-    if any(spec.kind == "worker" for spec in context.specs):
-        limits["datasystem.node_dead_timeout"] = cluster.datasystem.node_dead_timeout
-    message = f"network.timeout is {cluster.network.timeout:g} s"
-    advice = "lower the first or raise the second"
-    found = [
-        Finding.warning(
-            "network timeout", message, f"less than {key}, which causes restarts after {limit_s:g} s", advice
-        )
-        for key, limit_s in limits.items()
-        if len(cluster.nodes) > 1 and limit_s <= cluster.network.timeout
-    ]
-    return found or _check_worker_reconnect(context)
-
-
-def _check_worker_reconnect(context: PreflightContext) -> list[Finding]:
-    """After a long cut, TCP resumes the worker's connection to etcd too late, unless yrnode can end it."""
-    cluster = context.host.cluster
-    is_affected = (
-        len(cluster.nodes) > 1
-        and any(spec.kind == "worker" for spec in context.specs)
-        and cluster.network.timeout > SLOW_RESUME_CUT_S
-        and cluster.datasystem.node_dead_timeout < SAFE_DEAD_TIMEOUT_S
-    )
-    if not is_affected or can_end_connections(context.read_host_file("/proc/self/status")):
+    if len(cluster.nodes) == 1 or limit_s > cluster.network.timeout:
         return []
-    message = f"a cut of the network of more than {SLOW_RESUME_CUT_S:g} s can empty this node's cache"
-    needed = "Linux 5.6 and the capability SYS_PTRACE, to end the worker's stalled connections"
-    advice = f"in a container add --cap-add=SYS_PTRACE, or set datasystem.node_dead_timeout: {SAFE_DEAD_TIMEOUT_S:g}s"
-    return [Finding.warning("network timeout", message, needed, advice)]
+    message = f"network.timeout is {cluster.network.timeout:g} s"
+    needed = f"less than {key}, which causes restarts after {limit_s:g} s"
+    return [Finding.warning(TIMEOUT, message, needed, "lower the first or raise the second")]

@@ -1,27 +1,19 @@
-"""Check that the ports of this node's components are free, and that neither HCCL nor a client can take them later."""
+"""Check that the ports of this node's components are free, and that no client can take them later."""
 
 from __future__ import annotations
 
 import errno
 from collections.abc import Iterable, Sequence
-from itertools import pairwise
 
 from yrnode.cleanup import inventory, ports
-from yrnode.config.cluster import Cluster
-from yrnode.config.hccl import BASE_PORT
 from yrnode.config.layout import get_api_settings
-from yrnode.config.ports import PortUsage, find_possible_overlaps, get_random_mooncake_ports, list_node_ports
-from yrnode.config.yaml import format_key_path
+from yrnode.config.ports import PortUsage, list_node_ports
 from yrnode.model.spec import RPC_PORT_PLACEHOLDER
-from yrnode.policy.ranks.kv_connectors import KV_TRANSFER_FLAG
-from yrnode.preflight.directories import get_owner
-from yrnode.preflight.finding import UNVERIFIED_ON_HARDWARE, Finding, PreflightContext
+from yrnode.preflight.finding import Finding, PreflightContext
 from yrnode.process import instance_token
 
 NAME = "ports"
 RANGE = "port range"
-HCCL = "HCCL's ports"
-MOONCAKE = "Mooncake's ports"
 _RANGE = "/proc/sys/net/ipv4/ip_local_port_range"
 _RESERVED = "/proc/sys/net/ipv4/ip_local_reserved_ports"
 
@@ -60,50 +52,11 @@ def _is_leftover(pid: int | None, context: PreflightContext) -> bool:
     """Whether the process certainly belongs to this node. The cleanup before the start ends it."""
     if pid is None:
         return False
-    owner = get_owner(context.host)
+    owner = context.host.owner
     marked = instance_token.scan_marked_processes(f"{owner.name}/", owner.state_dir).values()
     # A process that has overwritten its environment is found by its record.
-    scope = inventory.InventoryScope(owner, tuple(context.specs), False)
-    recorded = inventory.list_recorded_processes(scope)
+    recorded = inventory.list_recorded_processes(owner, context.specs)
     return any(process.pid == pid for processes in (*marked, recorded) for process in processes)
-
-
-def check_hccl_ports(context: PreflightContext) -> list[Finding]:
-    return evaluate_hccl_ports(context.host.cluster, context.host.node)
-
-
-def evaluate_hccl_ports(cluster: Cluster, node: str) -> list[Finding]:
-    found = []
-    for hccl, other, port in find_possible_overlaps(cluster, node):
-        message = f"{hccl.what} and {other.what} ({format_key_path(other.path)}) may both take port {port}"
-        advice = f"write another port, or {BASE_PORT} under {format_key_path((*hccl.path, 'env'))}"
-        if other.hccl:
-            advice = f"write {BASE_PORT} of its own for each group"
-        found.append(Finding.warning(HCCL, message, f"ports of its own for each ({UNVERIFIED_ON_HARDWARE})", advice))
-    return found or [Finding.ok(HCCL, "no other component uses them")]
-
-
-def check_mooncake_ports(context: PreflightContext) -> list[Finding]:
-    values = (value for spec in context.specs for flag, value in pairwise(spec.argv) if flag == KV_TRANSFER_FLAG)
-    if not any("mooncake" in value.lower() for value in values):
-        return []
-    # A container may have only some devices of the host, so the highest number counts.
-    present = (path.name.removeprefix("davinci") for path in (context.root / "dev").glob("davinci*"))
-    used = (device for spec in context.specs for device in spec.device_shares)
-    highest = max([0, *used, *(int(number) for number in present if number.isdecimal())])
-    return [evaluate_mooncake_ports(list_node_ports(context.host.cluster, context.host.node), highest)]
-
-
-def evaluate_mooncake_ports(usages: Iterable[PortUsage], highest_device: int) -> Finding:
-    taken = get_random_mooncake_ports(highest_device)
-    span = f"{taken[0]}-{taken[-1]}"
-    inside = [usage for usage in usages if usage.first <= taken[-1] and usage.last >= taken[0]]
-    if not inside:
-        return Finding.ok(MOONCAKE, f"no port of the cluster file is in {span}")
-    names = ", ".join(f"{usage.first} ({usage.what})" for usage in inside)
-    message = f"Mooncake takes random ports in {span} on this node, so a start can fail now and then: {names}"
-    keys = ", ".join(dict.fromkeys(format_key_path(usage.path) for usage in inside))
-    return Finding.warning(MOONCAKE, message, "", f"write {taken.stop} or more as {keys}")
 
 
 def check_port_range(context: PreflightContext) -> list[Finding]:

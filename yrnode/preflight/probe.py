@@ -16,6 +16,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from yrnode.host.python_programs import locate_word
 from yrnode.model.redaction import shorten_text
 from yrnode.model.spec import NIC_PLACEHOLDER, ComponentSpec
 from yrnode.preflight.accounts import DEVICES
@@ -23,11 +24,10 @@ from yrnode.preflight.command import KILL_WAIT_S, MAX_OUTPUT_BYTES
 from yrnode.process.command_output import OutputTooLong, read_command_output
 from yrnode.process.python_command import build_script_command
 from yrnode.process.spawn import spawn_process
-from yrnode.programs.vllm.spec.vllm_python import locate_word
 
 SANDBOX = Path(__file__).with_name("sandbox.py")
 MAIN = Path(__file__).with_name("probe_main.py")
-PYTHON_PROBE = Path(__file__).with_name("python_probe.py")
+LIBRARY = Path(__file__).with_name("python_probe.py")
 MAX_ERROR_LENGTH = 200
 
 
@@ -49,7 +49,12 @@ def run_probe(probe: Probe, python: Sequence[str], spec: ComponentSpec, **argume
     """Return the result of the probe's function. `python`: the command that starts the interpreter."""
     # Passed as text: the component's user may be unable to read yrnode's files.
     argv = [locate_word(python[0], (), spec.env), *python[1:], "-B", "-c", MAIN.read_text()]
-    request = {"source": probe.file.read_text(), "function": probe.function, "arguments": arguments}
+    request = {
+        "library": LIBRARY.read_text(),
+        "source": probe.file.read_text(),
+        "function": probe.function,
+        "arguments": arguments,
+    }
     try:
         output, errors = _run_in_sandbox(_build_settings(probe, argv, spec), request, probe.timeout_s)
     except subprocess.TimeoutExpired:

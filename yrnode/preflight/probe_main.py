@@ -1,7 +1,7 @@
 """Calls one function of a probe. The Python of a component runs this program, so it must not import yrnode.
 
-The input is JSON: `{"source": TEXT OF THE PROBE, "function": NAME, "arguments": {…}}`. The last line of the output is
-the function's result as JSON.
+The input is JSON: `{"library": TEXT OF python_probe.py, "source": TEXT OF THE PROBE, "function": NAME, "arguments":
+{…}}`. The last line of the output is the function's result as JSON.
 """
 
 from __future__ import annotations
@@ -11,8 +11,10 @@ import os
 import signal
 import sys
 import traceback
+from types import ModuleType
 from typing import Any
 
+LIBRARY = "yrnode.preflight.python_probe"
 WRITTEN_DIRECTORIES = (
     "HOME", "TMPDIR", "XDG_CACHE_HOME", "VLLM_CACHE_ROOT", "TORCHINDUCTOR_CACHE_DIR", "TRITON_CACHE_DIR",
     "ASCEND_PROCESS_LOG_PATH", "ASCEND_WORK_PATH", "ASCEND_CACHE_PATH", "PROMETHEUS_MULTIPROC_DIR",
@@ -56,7 +58,9 @@ def main() -> None:
         # Libraries log to standard output.
         os.dup2(2, 1)
         probe: dict[str, Any] = {"__name__": "probe"}
+        library = sys.modules[LIBRARY] = ModuleType(LIBRARY)
         try:
+            exec(request["library"], vars(library))  # noqa: S102  yrnode's own file
             exec(request["source"], probe)  # noqa: S102  yrnode's own file
             output.write(f"\n{json.dumps(probe[request['function']](**request['arguments']))}\n")
         except Exception:

@@ -125,3 +125,8 @@ def parse_mounts(mountinfo: str) -> dict[str, str]:
     """The file system of each mount point. Of several mounts on one directory, the last one is visible."""
     lines = (line.partition(" - ") for line in mountinfo.splitlines())
     return {left.split()[4].replace("\\040", " "): right.split()[0] for left, _, right in lines if right}
+
+
+def find_existing_parent(path: Path) -> Path:
+    """The path itself if it exists, or else the nearest directory above it that does."""
+    return next((place for place in (path, *path.parents) if place.exists()), path)

@@ -1,75 +1,72 @@
-"""Runs the checks of this host. They change nothing."""
+"""Run the checks of this host: those of every node, and those that the programs describe. They change nothing."""
 
 from __future__ import annotations
 
-import threading
-import time
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import replace
 
 from yrnode.host.host import Host
+from yrnode.host.inherited_variables import describe_dropped_variables
 from yrnode.model.spec import ComponentSpec
-from yrnode.preflight import accounts, clock_sync, directories, file_systems, memory, network, ports, programs
-from yrnode.preflight.finding import Finding, PreflightContext, Severity
-from yrnode.programs.etcd import preflight_access, preflight_certificates, preflight_data_dir
-from yrnode.programs.vllm.preflight import (
-    ascend_versions,
-    compiled_files,
-    fault_tolerance,
-    hash_seed,
-    model_files,
-    npu_copy,
-    rank_devices,
-    rank_servers,
+from yrnode.preflight import accounts, clock_sync, directories, file_systems, network, oom_killer, ports, programs
+from yrnode.preflight.finding import (
+    Checks,
+    Executable,
+    Finding,
+    HostCheck,
+    PreflightContext,
+    Severity,
+    Stage,
 )
+from yrnode.preflight.parallel import QUICK_TIMEOUT_S, NamedChecks, drop_wrong_summaries, run_concurrently
+from yrnode.programs.registry import PROGRAMS
 
-Check = Callable[[PreflightContext], list[Finding]]
-# For all checks together. One that a dead mount or a driver blocks is reported and left behind.
-QUICK_TIMEOUT_S = 2.0
 FULL_TIMEOUT_S = 8.0
 PROBES_TIMEOUT_S = 20.0
-START_CHECKS: Sequence[Check] = (
-    programs.check_programs,
-    accounts.check_account_setup,
-    # The daemon must start and adopt its components even if the mount of a model does not answer.
-    lambda context: run_concurrently({"models": model_files.check_model_access}, context, QUICK_TIMEOUT_S),
-    preflight_data_dir.check_etcd_data_dir,
-    ports.check_ports,
-)
-"""What every start needs."""
-QUICK_CHECKS: Mapping[str, Check] = {
-    "page size": memory.check_page_size,
-    "memory": memory.check_memory,
-    "OOM killer": memory.check_group_kill,
-    "port range": ports.check_port_range,
-    "HCCL's ports": ports.check_hccl_ports,
-    ports.MOONCAKE: ports.check_mooncake_ports,
-    rank_devices.NAME: rank_devices.check_rank_devices,
-    rank_servers.ADDRESS: rank_servers.check_listen_addresses,
-    rank_servers.METRICS: rank_servers.check_metrics,
-    "network": network.check_network,
-    "network timeout": network.check_network_timeout,
-    preflight_access.NAME: preflight_access.check_etcd_access,
-    preflight_certificates.NAME: preflight_certificates.check_certificates,
-    "clock": clock_sync.check_clock_sync,
-    "disks": file_systems.check_file_systems,
-    "hash seed": hash_seed.check_hash_seed,
-    "copying": npu_copy.check_npu_copy,
-    accounts.NAME: accounts.check_accounts,
-    programs.WRITABLE: programs.check_writable_programs,
-    "models": model_files.check_model_files,
-    "CANN and driver": ascend_versions.check_ascend_versions,
-    ascend_versions.CANN_ENVIRONMENT: ascend_versions.check_cann_environment,
+GENERAL_CHECKS: dict[Stage, Checks] = {
+    Stage.START: {
+        programs.NAME: lambda context: programs.check_programs(list_executables(context.host)),
+        "accounts": accounts.check_account_setup,
+        ports.NAME: ports.check_ports,
+    },
+    Stage.QUICK: {
+        "OOM killer": oom_killer.check_group_kill,
+        ports.RANGE: ports.check_port_range,
+        "network": network.check_network,
+        "clock": clock_sync.check_clock_sync,
+        "disks": file_systems.check_file_systems,
+        accounts.NAME: accounts.check_accounts,
+        programs.WRITABLE: lambda context: programs.check_writable_programs(context, list_executables(context.host)),
+    },
 }
-"""They only read files and ask the kernel."""
+
+
+def list_checks(*stages: Stage) -> NamedChecks:
+    """For each stage: the general checks, and then those of the programs in the order in which they start."""
+    checks: list[tuple[str, HostCheck]] = []
+    for stage in stages:
+        checks += GENERAL_CHECKS.get(stage, {}).items()
+        for program in PROGRAMS.values():
+            checks += program.list_host_checks(stage).items()
+    return checks
+
+
+def list_executables(host: Host) -> list[Executable]:
+    return [executable for program in PROGRAMS.values() for executable in program.list_executables(host)]
+
+
+def describe_variables(host: Host, specs: Collection[ComponentSpec]) -> list[str]:
+    """One line for each group of variables without effect."""
+    ignored = (line for program in PROGRAMS.values() for line in program.describe_ignored_variables(host, specs))
+    return [*describe_dropped_variables(host, specs), *ignored]
 
 
 def run_start_checks(context: PreflightContext) -> list[Finding]:
     found = directories.check_directories(context)
     # The other checks need usable directories.
     if not any(finding.blocks_start for finding in found):
-        found += [finding for check in START_CHECKS for finding in check(context)]
-    return found
+        found += [finding for _, check in list_checks(Stage.START) for finding in check(context)]
+    return drop_wrong_summaries(found)
 
 
 def evaluate_start(host: Host, specs: Sequence[ComponentSpec]) -> tuple[list[str], list[str]]:
@@ -79,9 +76,9 @@ def evaluate_start(host: Host, specs: Sequence[ComponentSpec]) -> tuple[list[str
     # Running components must be adopted, whatever is wrong with the host by now.
     if not context.node_running and (reasons := [finding.line for finding in found if finding.blocks_start]):
         return reasons, []
-    found += run_concurrently(QUICK_CHECKS, context, QUICK_TIMEOUT_S)
+    found += run_concurrently(list_checks(Stage.QUICK), context, QUICK_TIMEOUT_S)
     if not context.node_running:
-        found += run_concurrently({"vllm-ascend": _check_backend}, context, FULL_TIMEOUT_S)
+        found += run_concurrently(list_checks(Stage.LAUNCH), context, FULL_TIMEOUT_S)
     problems = [f for severity in (Severity.BLOCKER, Severity.WARNING) for f in found if f.severity is severity]
     reasons = [finding.line for finding in problems if finding.blocks_start and not context.node_running]
     return reasons, [finding.line for finding in problems if finding.line not in reasons]
@@ -108,79 +105,21 @@ def find_revision_problem(
 
 
 def _find_blockers(context: PreflightContext) -> list[Finding]:
-    from yrnode.programs.etcd import preflight_upgrade
-    from yrnode.programs.vllm.preflight import npus
-
-    checks = {"start": run_start_checks, **QUICK_CHECKS, "NPUs": npus.check_npus, "vllm-ascend": _check_backend}
-    checks[preflight_upgrade.NAME] = preflight_upgrade.check_etcd_upgrade
+    checks = [("start", run_start_checks), *list_checks(Stage.QUICK, Stage.REVISION, Stage.LAUNCH)]
     return [f for f in run_concurrently(checks, context, FULL_TIMEOUT_S) if f.severity is Severity.BLOCKER]
 
 
-def _check_backend(context: PreflightContext) -> list[Finding]:
-    # Imported here, because a daemon that adopts its components does not need it.
-    from yrnode.programs.vllm.preflight import yuanrong_backend
-
-    return yuanrong_backend.check_backend_before_start(context)
-
-
-def run_all_checks(context: PreflightContext, compare_nodes: Check | None = None) -> list[Finding]:
+def run_all_checks(context: PreflightContext, compare_nodes: HostCheck | None = None) -> list[Finding]:
     """Run all checks. `compare_nodes` reads the other nodes from a running daemon; by default, etcd is read."""
-    # These run programs or contact other nodes. A starting daemon needs none of them.
-    from yrnode.preflight import program_versions
+    # Imported here, because a starting daemon does not need it.
     from yrnode.programs import node_differences
-    from yrnode.programs.etcd import preflight_upgrade
-    from yrnode.programs.vllm.preflight import npus
 
-    checks: dict[str, Check] = {
-        # A running daemon uses the ports and directories itself.
-        **({} if compare_nodes else {"start": run_start_checks}),
-        **QUICK_CHECKS,
-        compiled_files.NAME: compiled_files.check_compiled_files,
-        fault_tolerance.NAME: fault_tolerance.check_fault_tolerance,
-        "versions": program_versions.check_program_versions,
-        preflight_upgrade.NAME: preflight_upgrade.check_etcd_upgrade,
-        "NPUs": npus.check_npus,
-        "NPU links": npus.check_npu_links,
-        node_differences.NAME: compare_nodes or node_differences.check_node_differences,
-    }
-    address = network.check_node_address(context)
-    if any(finding.severity is Severity.BLOCKER for finding in address):
-        # A connection from a duplicate address would divert the traffic of the real node.
-        del checks[node_differences.NAME]
-    return address + run_concurrently(checks, context, FULL_TIMEOUT_S) + _run_probes(context)
-
-
-def _run_probes(context: PreflightContext) -> list[Finding]:
-    """These start the Python of a component, which takes long on a busy host."""
-    from yrnode.programs.datasystem import preflight_client
-    from yrnode.programs.router import preflight_imports
-    from yrnode.programs.vllm.preflight import python_packages, yuanrong_backend
-
-    checks: dict[str, Check] = {
-        "packages": python_packages.check_python_packages,
-        yuanrong_backend.ASCEND: yuanrong_backend.check_yuanrong_backend,
-        preflight_client.NAME: preflight_client.check_datasystem_client,
-        preflight_imports.NAME: preflight_imports.check_router_imports,
-    }
-    return run_concurrently(checks, context, PROBES_TIMEOUT_S)
-
-
-def run_concurrently(checks: Mapping[str, Check], context: PreflightContext, timeout_s: float) -> list[Finding]:
-    """Run each check in a thread, and return the findings in the order of the checks."""
-    advice = "look for a mount or a driver that does not respond"
-    found = {name: [Finding.warning(name, f"no result within {timeout_s:g} s", "", advice)] for name in checks}
-
-    def run(name: str, check: Check) -> None:
-        try:
-            found[name] = check(context)
-        except Exception as e:
-            found[name] = [Finding.warning(name, f"the check itself failed: {e!r}", "", "please report it")]
-
-    # A thread pool would delay the exit of yrnode until its threads have ended.
-    threads = [threading.Thread(target=run, args=item, daemon=True) for item in checks.items()]
-    for thread in threads:
-        thread.start()
-    deadline = time.monotonic() + timeout_s
-    for thread in threads:
-        thread.join(max(0.0, deadline - time.monotonic()))
-    return [finding for findings in list(found.values()) for finding in findings]
+    # A running daemon uses the ports and directories itself.
+    checks: list[tuple[str, HostCheck]] = [] if compare_nodes else [("start", run_start_checks)]
+    checks += list_checks(Stage.QUICK, Stage.FULL, Stage.REVISION)
+    found = network.check_node_address(context)
+    # A connection from a duplicate address would divert the traffic of the real node.
+    if not any(finding.severity is Severity.BLOCKER for finding in found):
+        checks.append((node_differences.NAME, compare_nodes or node_differences.check_node_differences))
+    found += run_concurrently(checks, context, FULL_TIMEOUT_S)
+    return found + run_concurrently(list_checks(Stage.PROBE), context, PROBES_TIMEOUT_S)

@@ -14,6 +14,7 @@ from yrnode.model.redaction import Redactor, find_secret_values
 from yrnode.model.secrets import redact_text
 from yrnode.model.spec import ComponentSpec
 from yrnode.process import instance_record, json_file, process_table
+from yrnode.programs.base.spec_secrets import list_spec_secrets
 
 
 def create_redactor(cluster: Cluster, file: str, specs: Iterable[ComponentSpec]) -> Redactor:
@@ -82,11 +83,6 @@ def list_file_secrets(data: Any, file: str) -> list[str]:
         path = Path(file).absolute().parent / etcd["auth"]["password_file"]
         secrets.append(path.read_text("utf-8", "replace").strip())
     return secrets
-
-
-def list_spec_secrets(specs: Iterable[ComponentSpec]) -> list[str]:
-    """Includes the secrets from `env_from`, which are not in the cluster file."""
-    return [value for spec in specs for data in (spec.argv, spec.env) for value in find_secret_values(data)]
 
 
 def list_running_secrets(run_dir: Path) -> list[str]:

@@ -21,7 +21,6 @@ from yrnode.explain.status.cache_stats import CacheHistory
 from yrnode.migration.etcd import migrate_etcd
 from yrnode.model.cluster import NodeRegistration
 from yrnode.model.identity import DaemonIdentity
-from yrnode.model.layout import ETCD_COMPONENT
 from yrnode.node import background
 from yrnode.node.clock_monitor import ClockMonitor
 from yrnode.node.coordination import absent_nodes
@@ -38,28 +37,26 @@ from yrnode.node.daemon.node_service import LocalNodeService
 from yrnode.node.daemon.restore import restore_node
 from yrnode.node.daemon.supervisor import Supervisor
 from yrnode.node.etcd.availability import ALARM_PERIOD_S, EtcdMonitor
-from yrnode.node.etcd.etcd_member import EtcdMembership
 from yrnode.node.incidents.incident_tracker import IncidentTracker
 from yrnode.node.incidents.resource_monitor import ResourceMonitor
 from yrnode.node.incidents.system_details import SAMPLE_PERIOD_S, SystemDetails
 from yrnode.node.operator.drill import FaultInjector
 from yrnode.node.persisted_state import PersistedState
+from yrnode.node.ranks.read_ahead import ReadAhead
+from yrnode.node.ranks.standbys import Standbys
 from yrnode.node.revisions.installation import follow_revisions
 from yrnode.node.revisions.library import RevisionLibrary
 from yrnode.node.revisions.revision_sync import RevisionSync
 from yrnode.node.revisions.validation import RevisionValidator
 from yrnode.node.routing.router_access import RouterAccess
 from yrnode.node.routing.routing import Routing
-from yrnode.node.runner.component_runner import ComponentRunner
-from yrnode.node.runner.devices import DeviceMonitor
+from yrnode.node.runner.component_runner import RunnerContext
 from yrnode.node.runner.directory_monitor import DirectoryMonitor
-from yrnode.node.runner.maintenance import Maintenance
-from yrnode.node.runner.read_ahead import ReadAhead
+from yrnode.node.runner.log_monitor import LogMonitor
 from yrnode.node.runner.runner_set import RunnerSet
-from yrnode.node.runner.standbys import Standbys
+from yrnode.node.runner.start_times import START_TIMES_FILE, StartTimeHistory
 from yrnode.node.runner.start_tracker import StartTracker
-from yrnode.node.runner.worker_reconnect import reconnect_after_outages
-from yrnode.node.scheduling import spread_offsets
+from yrnode.node.scheduling import DAEMON_OFFSET_S
 from yrnode.node.state import NodeState
 from yrnode.node.step_errors import StepErrors
 from yrnode.node.warning_events import WarningEvents
@@ -71,6 +68,7 @@ from yrnode.process import subreaper
 from yrnode.process.control_group import ControlGroup
 from yrnode.process.launch import InstanceOwner
 from yrnode.process.reaper import Reaper
+from yrnode.programs.base.hooks import HookContext
 from yrnode.programs.router.router_completion import RouterContext
 from yrnode.programs.vllm.checks.answer_records import ANSWERS_FILE, AnswerRecords
 from yrnode.programs.vllm.checks.rank_check import RankContext
@@ -84,6 +82,9 @@ from yrnode.telemetry.events import EventLog
 from yrnode.telemetry.metrics import Metrics
 
 ETCD_TIMEOUT_S = 2.0
+FILES_PERIOD_S = 5.0
+FILES_OFFSET_S = DAEMON_OFFSET_S + 0.25
+"""Between the turns of the checks, when the event loop is idle."""
 
 
 def build_node(
@@ -179,18 +180,17 @@ def build_node(
     }
     context = CheckContext(http, store, etcd_monitor.get_available_s, redact=redact, shared=shared)
     owner = InstanceOwner(f"{cluster.cluster}/{node}", directories.state_dir, directories.run_dir)
-    turns = asyncio.Lock()
-    devices = DeviceMonitor()
-    offsets = iter(spread_offsets())
     standbys = Standbys(node_state, owner)
     stack.push_async_callback(standbys.close)
-
-    def create_runner(name: str) -> ComponentRunner:
-        member = EtcdMembership(cluster, node, node_state, events) if name == ETCD_COMPONENT else None
-        hooks = metrics.count_leftovers, routing.deregister_rank, standbys.prepare_hand_over
-        return ComponentRunner(name, node_state, context, owner, turns, next(offsets), member, devices, *hooks)
-
-    runners = RunnerSet(node_state, create_runner)
+    runner_context = RunnerContext(
+        node_state,
+        owner,
+        checks=context,
+        report_removed=metrics.count_leftovers,
+        stop_traffic=routing.deregister_rank,
+        prepare_hand_over=standbys.prepare_hand_over,
+    )
+    runners = RunnerSet(runner_context, HookContext(node_state, cluster, node, owner, events))
     stack.push_async_callback(runners.close)
     reaper = Reaper(
         lambda: {pid for runner in runners.values() for pid in runner.watched_pids},
@@ -200,10 +200,17 @@ def build_node(
     directory_monitor = DirectoryMonitor(get_cluster, node_state, events)
     stack.push_async_callback(directory_monitor.close)
     stack.push_async_callback(ReadAhead(node_state).close)
-    maintenance = Maintenance(node_state, directories.state_dir, runners, events, directory_monitor.disk_growth)
-    stack.push_async_callback(maintenance.close)
-    reconnect = partial(reconnect_after_outages, runners, etcd_monitor.outage_ended)
-    stack.push_async_callback(background.cancel_tasks, background.start_task("worker connections", reconnect))
+    log_monitor = LogMonitor(node_state, runners, events, directory_monitor.disk_growth)
+    start_times = StartTimeHistory(directories.state_dir / START_TIMES_FILE)
+    start_file_task = partial(background.start_periodic_task, period_s=FILES_PERIOD_S, offset_s=FILES_OFFSET_S)
+    # Separate tasks, so that instances are still recorded while the mount of the logs does not answer.
+    stack.push_async_callback(
+        background.cancel_tasks,
+        start_file_task("logs", log_monitor.limit_logs),
+        start_file_task("start times", partial(start_times.publish_times, node_state)),
+        start_file_task("instance records", runners.save_records),
+        background.start_task("connections", partial(runners.resume_after_outages, etcd_monitor.outage_ended)),
+    )
     fault_injector = FaultInjector(node_state, events, lambda name: runners[name].instance)
     stack.callback(fault_injector.cancel)
     _start_system_details(node_state, events, stack)

@@ -21,9 +21,8 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import time
-from collections.abc import Awaitable, Callable, Mapping
-from concurrent.futures import Future
-from dataclasses import replace
+from collections.abc import Awaitable, Callable, Iterator, Mapping
+from dataclasses import dataclass, field, replace
 from functools import partial
 
 from yrnode import threads
@@ -37,62 +36,58 @@ from yrnode.model.lifecycle import ComponentOperation, ComponentState
 from yrnode.model.snapshot import ComponentView
 from yrnode.model.spec import ComponentSpec
 from yrnode.node import background
-from yrnode.node.etcd.etcd_member import EtcdMembership
-from yrnode.node.runner.devices import DeviceMonitor
 from yrnode.node.runner.prober import Prober
 from yrnode.node.runner.start_preparation import StartPreparation
+from yrnode.node.scheduling import spread_offsets
 from yrnode.node.state import NodeState
 from yrnode.policy.components import mounts
-from yrnode.policy.group.serving import is_stopping_after_failure
 from yrnode.process import process_table, termination
 from yrnode.process.adoption import adopt_instance
 from yrnode.process.exit import ProcessExit
 from yrnode.process.instance import SAVE_TIMEOUT_S, Instance
-from yrnode.process.instance_output import read_instance_output
 from yrnode.process.instance_record import InstanceRecord
 from yrnode.process.launch import HandOver, InstanceOwner, LaunchError, create_instance_id, launch_instance
 from yrnode.process.process_table import ProcessInfo
 from yrnode.programs.base.exit_causes import create_exit_cause
+from yrnode.programs.base.hooks import LifecycleHooks
 from yrnode.programs.base.program import UnexpectedExit
 from yrnode.programs.specs import explain_exit
-from yrnode.programs.vllm.logs.engine_errors import find_fatal_exception, find_last_exception, read_failure_output
-from yrnode.programs.vllm.spec.lockstep import works_in_lockstep
 
 RETRY_DELAY_S = 1.0
 EXPLAIN_TIMEOUT_S = 2.0
 """How long decisions wait for the log of an instance that has exited."""
 
 
-class ComponentRunner:
-    """`turns`, `check_offset_s`: see `scheduling`. `member`: etcd's membership, for etcd. `report_removed`: counts
-    removed leftovers, by component, tier and kind; it may be called in a thread. `pre_stop_hook`: called with the
-    component's name before a running instance is stopped, and whether it is killed at once."""
+@dataclass(frozen=True)
+class RunnerContext:
+    """What the runners of a node share."""
 
-    def __init__(
-        self,
-        name: str,
-        node_state: NodeState,
-        context: CheckContext,
-        owner: InstanceOwner,
-        turns: asyncio.Lock,
-        check_offset_s: float,
-        member: EtcdMembership | None,
-        devices: DeviceMonitor,
-        report_removed: Callable[[str, str, str, int], None],
-        pre_stop_hook: Callable[[str, bool], Awaitable[None]],
-        prepare_hand_over: Callable[[ComponentSpec], HandOver | None],
-    ) -> None:
+    node_state: NodeState
+    owner: InstanceOwner
+    checks: CheckContext
+    report_removed: Callable[[str, str, str, int], None]
+    """Counts removed leftovers, by component, tier and kind. It may be called in a thread."""
+    stop_traffic: Callable[[str, bool], Awaitable[None]]
+    """Called before a running instance is stopped, with the component's name and whether it is killed at once."""
+    prepare_hand_over: Callable[[ComponentSpec], HandOver | None]
+    """Finds a waiting process that can become the next instance."""
+    turns: asyncio.Lock = field(default_factory=asyncio.Lock)
+    """See `scheduling.wait_turn`."""
+    check_offsets: Iterator[float] = field(default_factory=spread_offsets)
+
+
+class ComponentRunner:
+    """Carries out the operations on one component. What only its program needs is in `hooks`."""
+
+    def __init__(self, name: str, hooks: LifecycleHooks, context: RunnerContext) -> None:
         self.name = name
-        self._node_state = node_state
-        self.owner = owner
-        self._member = member
-        self._context = context if member is None else member.add_member_clients(context)
-        self._turns = turns
-        self._check_offset_s = check_offset_s
-        self._report_removed = report_removed
-        self._pre_stop_hook = pre_stop_hook
-        self._prepare_hand_over = prepare_hand_over
-        self._preparation = StartPreparation(name, node_state, owner, member, devices, self._count_removed)
+        self.hooks = hooks
+        self.owner = context.owner
+        self._context = context
+        self._node_state = context.node_state
+        self._check_context = hooks.extend_check_context(context.checks)
+        self._check_offset_s = next(context.check_offsets)
+        self._preparation = StartPreparation(name, context.node_state, context.owner, hooks, self._count_removed)
         self.instance: Instance | None = None
         """The present instance. None once it is being stopped."""
         self._stopping_instance: Instance | None = None
@@ -101,7 +96,6 @@ class ComponentRunner:
         self._prober: Prober | None = None
         self._operation: asyncio.Task[None] | None = None
         self._saving_ready: asyncio.Task[None] | None = None
-        self._lockstep: Future[bool] = Future()
         self.is_launching = False
         self.explaining_exit: asyncio.Task[None] | None = None
         """Reads the log after an exit, for a limited time. Meanwhile the exit's cause is provisional."""
@@ -160,15 +154,22 @@ class ComponentRunner:
 
     async def _launch(self, spec: ComponentSpec, values: Mapping[str, str]) -> None:
         view = self.view
-        argv = (*spec.argv, *self._preparation.extra_arguments)
-        spec = replace(spec, argv=argv, env={**self._preparation.extra_env, **spec.env})
-        if self._member is not None:
-            values = {**values, **self._member.argument_values}
-        hand_over = self._prepare_hand_over(spec)
-        arguments = self.owner, self._handle_exit, values, view.group_generation, view.instance, hand_over
+        spec = self.hooks.complete_spec(spec)
+        values = {**values, **self.hooks.argument_values}
+        hand_over = self._context.prepare_hand_over(spec)
         self.is_launching = True
         try:
-            instance, process = await asyncio.to_thread(launch_instance, spec, view.generation, *arguments)
+            instance, process = await asyncio.to_thread(
+                launch_instance,
+                spec,
+                view.generation,
+                self.owner,
+                self._handle_exit,
+                values,
+                group_generation=view.group_generation,
+                instance_id=view.instance,
+                hand_over=hand_over,
+            )
         finally:
             self.is_launching = False
         # Stored first, so that the stop after an error finds it.
@@ -198,10 +199,14 @@ class ComponentRunner:
 
     def _supervise(self, instance: Instance) -> None:
         instance.on_error = partial(self._fail_instance, "watch")
-        self._lockstep = threads.POOL.submit(works_in_lockstep, instance.spec.arguments)
-        threads.call_when_done(self._lockstep, self._lockstep.result)
+        self.hooks.observe_instance(instance)
         self._prober = Prober(
-            instance, self._context, self._record_result, lambda: self.view.checks, self._turns, self._check_offset_s
+            instance,
+            self._check_context,
+            self._record_result,
+            lambda: self.view.checks,
+            self._context.turns,
+            self._check_offset_s,
         )
 
     def update_checks(self) -> None:
@@ -233,8 +238,7 @@ class ComponentRunner:
         ended = UnexpectedExit(view.spec, process_exit, was_ready=view.ready_at is not None, lines=[], pid=pid)
 
         def read_cause() -> Cause:
-            read = read_failure_output if view.spec.group else read_instance_output
-            return explain_exit(replace(ended, lines=read(view.spec.log_file, instance.id)))
+            return explain_exit(replace(ended, lines=self.hooks.read_output(view.spec, instance.id)))
 
         async def explain() -> None:
             try:
@@ -259,11 +263,6 @@ class ComponentRunner:
             self._saving_ready.add_done_callback(lambda _: self._node_state.wake.set())
         return self._saving_ready is None or self._saving_ready.done()
 
-    async def save_membership(self) -> None:
-        """For etcd: save which cluster the member belongs to."""
-        if self._member is not None:
-            await self._member.save_membership()
-
     # Stop
 
     async def _stop(self, previous: asyncio.Task[None] | None, prober: Prober | None) -> None:
@@ -286,9 +285,8 @@ class ComponentRunner:
         with background.continue_after_error(f"{self.name} log"):
             reading = self._begin_reading_error(instance)
         with background.continue_after_error(f"{self.name} pre-stop"):
-            in_lockstep = self._lockstep.done() and not self._lockstep.exception() and self._lockstep.result()
-            must_kill = in_lockstep and is_stopping_after_failure(self.view, self._node_state.groups)
-            await self._pre_stop_hook(self.name, must_kill)
+            must_kill = self.hooks.must_kill()
+            await self._context.stop_traffic(self.name, must_kill)
         while remaining := await self._end_processes(instance, must_kill):
             await self._wait_for_remaining(remaining)
         if reading is not None:
@@ -306,8 +304,8 @@ class ComponentRunner:
             return None
         if mounts.list_outages(view, state.create_snapshot(time.monotonic())):
             return None
-        find = find_last_exception if answers_with_errors(view) else find_fatal_exception
-        reading = threads.POOL.submit(lambda: find(read_failure_output(view.spec.log_file, instance.id)))
+        find = partial(self.hooks.find_logged_error, of_request=answers_with_errors(view))
+        reading = threads.POOL.submit(lambda: find(self.hooks.read_output(view.spec, instance.id)))
 
         async def record() -> None:
             if await threads.wait_until_done(reading, EXPLAIN_TIMEOUT_S) and reading.result():
@@ -339,7 +337,7 @@ class ComponentRunner:
         await asyncio.sleep(RETRY_DELAY_S)
 
     def _count_removed(self, kind: LeftoverKind, count: int) -> None:
-        self._report_removed(self.name, self.view.tier.value, kind.value, count)
+        self._context.report_removed(self.name, self.view.tier.value, kind.value, count)
 
     async def close(self) -> None:
         """Stop watching the component, which keeps running."""
@@ -353,8 +351,7 @@ class ComponentRunner:
             await self._prober.close()
         if self.instance is not None:
             self.instance.close()
-        if self._member is not None:
-            await self._member.close()
+        await self.hooks.close()
 
 
 async def _save_ready_at(instance: Instance, now: float) -> None:

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import asyncio
 import hashlib
 import logging
 import time
 from collections.abc import Mapping
+from dataclasses import replace
 from pathlib import Path
 from typing import Annotated
 
@@ -16,6 +18,7 @@ from yrnode.model.group import GroupState
 from yrnode.model.snapshot import GroupView, Snapshot, StartTimes
 from yrnode.model.spec import ComponentSpec
 from yrnode.model.versions import FIRST_VERSION
+from yrnode.node.state import NodeState
 from yrnode.process import json_file
 
 log = logging.getLogger("yrnode.node")
@@ -45,6 +48,10 @@ class StartTimeHistory:
         self._saved = load_start_times(path)
         self._last_starts: dict[str, str | int] = {}
         self._write_failed = False
+
+    async def publish_times(self, node_state: NodeState) -> None:
+        times = await asyncio.to_thread(self.update_times, node_state.create_snapshot(time.monotonic()))
+        node_state.start_times = replace(times, ranks=node_state.start_times.ranks)
 
     def update_times(self, snapshot: Snapshot) -> StartTimes:
         """Save the duration of completed starts. Return the typical ones, without `ranks`."""

@@ -2,16 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass
 from pathlib import Path
 
 from yrnode.checks.check_context import Check, CheckContext
+from yrnode.cleanup.inventory import InventoryScope
+from yrnode.cleanup.leftover import Leftover
 from yrnode.config.cluster import CheckSettings
 from yrnode.host.host import Host
 from yrnode.model.cause import Cause
 from yrnode.model.spec import CheckSpec, ComponentSpec
+from yrnode.preflight.finding import Checks, Executable, Stage
 from yrnode.process.exit import ProcessExit
+from yrnode.programs.base.hooks import HookContext, LifecycleHooks
 from yrnode.programs.base.rollout import RolloutRules
 
 
@@ -67,3 +71,13 @@ class Program:
     """The files in them that continue its output."""
     list_client_logs: Callable[[ComponentSpec], list[Path]] = lambda _: []
     """The logs of libraries in a component or in its checks, which yrnode has to rotate."""
+
+    list_executables: Callable[[Host], list[Executable]] = lambda _: []
+    """What must be installed on a node."""
+    list_host_checks: Callable[[Stage], Checks] = lambda _: {}
+    describe_ignored_variables: Callable[[Host, Collection[ComponentSpec]], list[str]] = lambda *_: []
+    """Notes of `yrnode check`. They show only names, because a value may be a secret."""
+    create_hooks: Callable[[str, HookContext], LifecycleHooks] = LifecycleHooks
+    """For the component of this name."""
+    find_leftovers: Callable[[InventoryScope], Iterable[Leftover]] = lambda _: ()
+    """Other than the processes, shared memory and `stale_paths` of its instances."""

@@ -23,4 +23,5 @@ PROGRAM = Program(
     rollout=ROLLOUT,
     explain_exit=explain_by_last_message,
     checks=CHECKS,
+    list_executables=service_spec.list_executables,
 )

@@ -11,12 +11,18 @@ from yrnode.host.host import Host
 from yrnode.model.layout import SERVICE, name_service
 from yrnode.model.lifecycle import Tier
 from yrnode.model.spec import ComponentSpec, RequiredPort
+from yrnode.preflight.finding import Executable
 from yrnode.programs.command.service_checks import build_checks
 
 
 def list_node_services(host: Host) -> dict[str, Service]:
     """By their key under `services`."""
     return {key: service for key, service in host.cluster.services.items() if host.node in service.nodes}
+
+
+def list_executables(host: Host) -> list[Executable]:
+    services = list_node_services(host).items()
+    return [Executable(f"services.{key}.argv", service.argv, host.engine_env) for key, service in services]
 
 
 def build_specs(host: Host) -> list[ComponentSpec]:

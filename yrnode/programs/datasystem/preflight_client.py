@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from pathlib import Path
 
 from yrnode.preflight.finding import Finding, PreflightContext
-from yrnode.preflight.probe import PYTHON_PROBE, NoResult, Probe, run_probe
+from yrnode.preflight.probe import NoResult, Probe, run_probe
 from yrnode.programs.datasystem.worker_kv import HELPER
 
-PROBE = Probe(PYTHON_PROBE, "try_kv_helper")
+PROBE = Probe(Path(__file__).with_name("client_probe.py"), "try_kv_helper")
 NAME = "datasystem client"
 
 

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from yrnode.cleanup.inventory import find_shared_logs
 from yrnode.host.host import Host
 from yrnode.model.spec import ComponentSpec
 from yrnode.programs.base.process_check import PROCESS
 from yrnode.programs.base.program import CheckDescription, Program
-from yrnode.programs.datasystem import worker_logs, worker_spec
+from yrnode.programs.datasystem import host_checks, worker_logs, worker_spec
+from yrnode.programs.datasystem.hooks import WorkerHooks
 from yrnode.programs.datasystem.rollout import ROLLOUT
 from yrnode.programs.datasystem.worker_kv import WorkerKvCheck
 from yrnode.programs.datasystem.worker_liveness import WorkerLivenessCheck
@@ -51,4 +53,8 @@ PROGRAM = Program(
     list_log_dirs=lambda spec: [worker_logs.get_log_dir(spec)],
     list_newest_logs=worker_logs.list_newest_logs,
     list_client_logs=worker_logs.list_client_logs,
+    list_executables=host_checks.list_executables,
+    list_host_checks=host_checks.list_checks,
+    find_leftovers=lambda _: find_shared_logs(".datasystem/logs", "every client of the datasystem"),
+    create_hooks=WorkerHooks,
 )

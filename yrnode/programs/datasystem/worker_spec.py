@@ -6,9 +6,7 @@ wait for hours.
 
 from __future__ import annotations
 
-import os
 import re
-import shlex
 from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
@@ -19,6 +17,7 @@ from yrnode.config.layout import get_worker_address, list_etcd_endpoints, list_g
 from yrnode.host import environment, proxy_variables
 from yrnode.host.account import find_account
 from yrnode.host.host import Host
+from yrnode.host.python_programs import find_script_python
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.layout import CACHE_GROUP
 from yrnode.model.lifecycle import Tier
@@ -30,8 +29,6 @@ from yrnode.programs.base.program import UnexpectedExit
 from yrnode.programs.datasystem.worker_logs import find_log_line
 
 WORKER_COMPONENT = "worker"
-MAX_SOCKET_DIR_BYTES = 80
-"""The longest --unix_domain_socket_dir that the worker accepts."""
 _CONFIGURATION_ERRORS = re.compile(
     "unknown command line flag|illegal value|is missing a value|Missing required|must be greater than|"
     r"Invalid address|Start failed: \[Errno 2\]"
@@ -85,7 +82,7 @@ def build_spec(host: Host) -> ComponentSpec:
         keeps_state_in_etcd=True,
         start_timeout_s=settings.start_timeout + 10.0,
         stop_grace_s=20.0,
-        checks=tuple(_build_checks(host, find_sdk_python(argv), env, liveness_file)),
+        checks=tuple(_build_checks(host, find_script_python(argv), env, liveness_file)),
         required_ports=(RequiredPort(host.address, settings.port, "datasystem.port"),),
         created_dirs=(socket_dir,),
         stale_paths=(directory / "datasystem/probe", socket_dir, liveness_file),
@@ -168,34 +165,6 @@ def _build_tls_flags(tls: Tls | None) -> dict[str, str]:
         # The worker expects one host name in the certificates of all etcd members.
         flags["etcd_target_name_override"] = CERTIFICATE_DNS_NAME
     return {"enable_etcd_auth": "true", **flags}
-
-
-def find_sdk_python(argv: tuple[str, ...]) -> str:
-    """The interpreter that has the SDK: the one in dscli's first line, or the first word of `python -m …`."""
-    if len(argv) > 1:
-        return argv[0]
-    try:
-        with open(argv[0], "rb") as file:
-            first = os.fsdecode(file.readline(4096))
-            second = os.fsdecode(file.readline(4096))
-    except OSError:
-        return "python3"
-    words = first[2:].split() if first.startswith("#!") else []
-    match os.path.basename(words[0]) if words else "":
-        case "env":
-            # #!/usr/bin/env -S NAME=VALUE python3 -u
-            words = [word for word in words[1:] if not word.startswith("-") and "=" not in word]
-        case "sh":
-            # A path that is long or contains blanks is in the second line: #!/bin/sh, then '''exec' "/a b/python" …
-            try:
-                words = shlex.split(second)[1:]
-            except ValueError:
-                words = []
-    return words[0] if words else "python3"
-
-
-def get_socket_dir(spec: ComponentSpec) -> Path:
-    return spec.created_dirs[0]
 
 
 def explain_exit(ended: UnexpectedExit) -> Cause:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from yrnode.cleanup import orphans
-from yrnode.preflight.directories import get_owner
 from yrnode.preflight.finding import Finding, PreflightContext
 from yrnode.programs.etcd import etcd_data_dir
 
@@ -12,7 +11,7 @@ NAME = "etcd data"
 
 def check_etcd_data_dir(context: PreflightContext) -> list[Finding]:
     host = context.host
-    owner = get_owner(context.host)
+    owner = context.host.owner
     found = []
     for spec in context.specs:
         directory = spec.data_dir

@@ -4,16 +4,15 @@ from __future__ import annotations
 
 import http.client
 import json
-import re
 from urllib.parse import urlsplit
 
 from yrnode.cleanup import orphans
 from yrnode.model.errors import UsageError
 from yrnode.model.layout import ETCD_COMPONENT
 from yrnode.preflight.command import run_command
-from yrnode.preflight.directories import get_owner
 from yrnode.preflight.finding import Finding, PreflightContext
 from yrnode.preflight.versions import parse_version
+from yrnode.programs.etcd.preflight_version import VERSION_LINE
 from yrnode.store.connect import load_credentials
 
 NAME = "etcd upgrade"
@@ -21,14 +20,13 @@ DOWNGRADE = "etcd downgrade"
 TIMEOUT_S = 2.0
 REQUIRED_PATCH = {(3, 5): 26}
 """By minor version: the earliest patch from which etcd supports the upgrade to the next one."""
-_VERSION = re.compile(r"etcd Version:\s*(\S+)")
 _MAX_ANSWER_BYTES = 4096
 
 
 def check_etcd_upgrade(context: PreflightContext) -> list[Finding]:
     """Without a running member there is nothing to compare. Another check reports a program without a version."""
     spec = next((spec for spec in context.specs if spec.name == ETCD_COMPONENT), None)
-    owner = get_owner(context.host)
+    owner = context.host.owner
     prefix = orphans.build_mark_prefix(owner.name, ETCD_COMPONENT)
     if spec is None or not orphans.find_own_processes(prefix, owner.state_dir):
         return []
@@ -36,7 +34,7 @@ def check_etcd_upgrade(context: PreflightContext) -> list[Finding]:
         running, cluster = _read_running_versions(context, spec.url)
     except (OSError, http.client.HTTPException, UsageError, ValueError, LookupError, TypeError):
         return []
-    found = _VERSION.search(run_command([*spec.program, "--version"], spec.env).output)
+    found = VERSION_LINE.search(run_command([*spec.program, "--version"], spec.env).output)
     return evaluate_etcd_upgrade(running, cluster, found[1]) if found else []
 
 

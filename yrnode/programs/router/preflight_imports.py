@@ -4,14 +4,15 @@ from __future__ import annotations
 
 import os
 import shlex
+from pathlib import Path
 
 from yrnode.host.environment import find_program
+from yrnode.host.python_programs import find_python_command, locate_word
 from yrnode.preflight.finding import Finding, PreflightContext
-from yrnode.preflight.probe import PYTHON_PROBE, NoResult, Probe, run_probe
+from yrnode.preflight.probe import NoResult, Probe, run_probe
 from yrnode.programs.router import router_spec as router_component
-from yrnode.programs.vllm.spec.vllm_python import find_python_command, locate_word
 
-PROBE = Probe(PYTHON_PROBE, "import_for_script")
+PROBE = Probe(Path(__file__).with_name("imports_probe.py"), "import_for_script")
 NAME = "router's imports"
 
 

@@ -8,7 +8,7 @@ from yrnode.model.spec import ComponentSpec
 from yrnode.programs.base.exit_causes import explain_by_last_message
 from yrnode.programs.base.process_check import PROCESS
 from yrnode.programs.base.program import CheckDescription, Program
-from yrnode.programs.router import router_spec
+from yrnode.programs.router import host_checks, router_spec
 from yrnode.programs.router.rollout import ROLLOUT
 from yrnode.programs.router.router_completion import PROBE_TIMEOUT_S, RouterCompletionCheck
 from yrnode.programs.vllm.checks.prompt_timing import schedule_prompts
@@ -35,4 +35,6 @@ PROGRAM = Program(
     rollout=ROLLOUT,
     explain_exit=explain_by_last_message,
     checks=CHECKS,
+    list_executables=host_checks.list_executables,
+    list_host_checks=host_checks.list_checks,
 )

@@ -20,6 +20,7 @@ from yrnode.config.router import Router
 from yrnode.host import environment, proxy_variables
 from yrnode.host.account import build_login_variables, find_account_or_default
 from yrnode.host.host import Host
+from yrnode.host.python_programs import find_interpreter
 from yrnode.model.errors import UsageError
 from yrnode.model.layout import ROUTER
 from yrnode.model.lifecycle import Tier
@@ -30,7 +31,7 @@ from yrnode.programs.base.process_check import build_process_check
 from yrnode.programs.router.ascend_proxy import AscendProxy, ReplicaAscendProxy
 from yrnode.programs.router.router_api import RouterClient
 from yrnode.programs.router.vllm_router import VllmRouter
-from yrnode.programs.vllm.spec import rank_spec, vllm_python
+from yrnode.programs.vllm.spec import rank_spec
 from yrnode.programs.vllm.spec.decode_ranks import is_decode_group
 
 NAME = ROUTER
@@ -69,7 +70,7 @@ def _choose_python(host: Host, router: Router) -> str:
     if all(PathFinder.find_spec(package, paths) for package in packages):
         return "python3"
     program = environment.find_program(host.cluster.bin.vllm, host.engine_env)
-    return vllm_python.find_interpreter(program, host.engine_env) or "python3"
+    return find_interpreter(program, host.engine_env) or "python3"
 
 
 def build_spec(host: Host) -> ComponentSpec:

@@ -7,13 +7,14 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
+from yrnode.host.python_programs import find_python_command
 from yrnode.model.spec import ComponentSpec
 from yrnode.preflight.finding import Finding, PreflightContext
-from yrnode.preflight.probe import PYTHON_PROBE, NoResult, Probe, run_probe
+from yrnode.preflight.probe import NoResult, Probe, run_probe
 from yrnode.programs.vllm.preflight import model_files
-from yrnode.programs.vllm.spec.vllm_python import find_python_command, group_by_installation
+from yrnode.programs.vllm.spec.vllm_python import group_by_installation
 
-PROBE = Probe(PYTHON_PROBE, "describe_packages")
+PROBE = Probe(Path(__file__).with_name("packages_probe.py"), "describe_packages")
 NAME = "ranks' Python"
 VLLM = "vllm"
 TRANSFORMERS = "transformers"

@@ -11,13 +11,22 @@ from yrnode.config import layout
 from yrnode.config.arguments import merge_node_args
 from yrnode.config.cluster import Cluster
 from yrnode.config.layout import Server
-from yrnode.preflight.directories import MAX_SOCKET_PATH_BYTES
+from yrnode.preflight.directories import MAX_SOCKET_PATH_BYTES, check_socket_path
 from yrnode.preflight.finding import Finding, PreflightContext
 from yrnode.programs.vllm.spec.decode_ranks import find_prefill_group
 from yrnode.programs.vllm.spec.vllm_arguments import parse_flags
 
+_ENGINE_SOCKET = "00000000-0000-0000-0000-000000000000"
 ADDRESS = "listen address"
 METRICS = "metrics of ranks"
+
+
+def check_socket_dirs(context: PreflightContext) -> list[Finding]:
+    found = []
+    for rank in context.select_specs("rank"):
+        longest = max(rank.created_dirs, key=lambda directory: len(os.fsencode(directory)))
+        found += check_socket_path(context, f"sockets of {rank.name}", longest / _ENGINE_SOCKET)
+    return found
 
 
 def check_listen_addresses(context: PreflightContext) -> list[Finding]:

@@ -13,7 +13,7 @@ from yrnode.model.flag_check import FlagCheck, FlagResult
 from yrnode.model.redaction import Redactor, shorten_text
 from yrnode.model.spec import RPC_PORT_PLACEHOLDER, ComponentSpec
 from yrnode.preflight.probe import NoResult, Probe, list_variables, run_probe
-from yrnode.programs.known_secrets import list_spec_secrets
+from yrnode.programs.base.spec_secrets import list_spec_secrets
 from yrnode.programs.vllm.spec.vllm_python import UnknownProgram, find_python, group_by_installation
 
 PROBE = Probe(Path(__file__).with_name("vllm_probe.py"), "check_commands", timeout_s=240.0, imports_vllm=True)

@@ -10,16 +10,18 @@ import shlex
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from itertools import pairwise
+from pathlib import Path
 
 from yrnode.config.npu_copy import REMOTE_H2D
+from yrnode.host.python_programs import find_python_command
 from yrnode.model.spec import ComponentSpec
 from yrnode.policy.ranks.kv_connectors import KV_TRANSFER_FLAG
 from yrnode.preflight.finding import Finding, PreflightContext
-from yrnode.preflight.probe import PYTHON_PROBE, NoResult, Probe, run_probe
+from yrnode.preflight.probe import NoResult, Probe, run_probe
 from yrnode.programs.vllm.preflight import backend_source, npus
-from yrnode.programs.vllm.spec.vllm_python import FAKE_MODULE, find_module, find_python_command, group_by_installation
+from yrnode.programs.vllm.spec.vllm_python import FAKE_MODULE, find_module, group_by_installation
 
-PROBE = Probe(PYTHON_PROBE, "describe_backend")
+PROBE = Probe(Path(__file__).with_name("packages_probe.py"), "describe_backend")
 ASCEND = "vllm-ascend"
 SDK = "yr.datasystem"
 PAIR = "vllm-ascend with datasystem"

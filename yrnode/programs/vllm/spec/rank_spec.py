@@ -15,7 +15,7 @@ from yrnode.config.fields import to_json
 from yrnode.config.first_defaults import FIRST_MODULE_PATH
 from yrnode.config.group import Group
 from yrnode.config.layout import Server
-from yrnode.host import environment, inherited_variables, proxy_variables
+from yrnode.host import environment, proxy_variables
 from yrnode.host.account import build_login_variables, find_account
 from yrnode.host.host import Host
 from yrnode.model.cause import Cause, Reason
@@ -35,6 +35,7 @@ from yrnode.programs.vllm.client.verification import RankToVerify
 from yrnode.programs.vllm.logs.engine_errors import find_root_cause
 from yrnode.programs.vllm.spec import datasystem_client, decode_ranks, kv_connectors
 from yrnode.programs.vllm.spec.answer_checks import build_answer_checks
+from yrnode.programs.vllm.spec.misplaced_variables import reject_service_link
 from yrnode.programs.vllm.spec.network import build_network_variables
 from yrnode.programs.vllm.spec.vllm_arguments import parse_flags
 
@@ -145,7 +146,7 @@ def _build_environment(host: Host, server: Server, group: Group, program: tuple[
     env = environment.expand_variables(merge_node_env(host.cluster, group, host.node), env)
     env = proxy_variables.bypass_proxies(host.cluster, env)
     env = {name: value for name, value in env.items() if name not in group.unset}
-    inherited_variables.reject_service_link(host, server.group, env)
+    reject_service_link(host, server.group, env)
     return env
 
 

@@ -1,30 +1,19 @@
-"""Check the memory for the worker's cache (huge pages, or free memory) and for vLLM's queues, and the page size."""
+"""Check the memory for the worker's cache (huge pages, or free memory), and the page size."""
 
 from __future__ import annotations
 
 import os
-from collections.abc import Iterable
 
-from yrnode.cleanup import memory
-from yrnode.config.layout import get_devices_per_rank, list_node_servers
+from yrnode.host import memory
 from yrnode.model.memory import MemoryRequirement, MemoryStatus
-from yrnode.model.standby import STANDBY_BYTES
-from yrnode.policy.ranks.read_ahead import compute_budget
 from yrnode.preflight.finding import Finding, PreflightContext
-from yrnode.programs.vllm.spec.vllm_python import UnknownProgram, find_standby_python
 
 HUGE = "huge pages"
 PLAIN = "memory"
 START = "worker's start timeout"
-STANDBY = "standby"
-SHM = "/dev/shm"  # noqa: S108  the check's name
 HUGE_PAGES_START_S = 600.0
 HUGE_PAGES_THRESHOLD = 21 * 1024**3
 """The deployment guide recommends huge pages for more shared memory than this."""
-BROADCAST = 160 * 1024**2
-"""The measured size of vLLM's queue from an engine to all its workers."""
-RESPONSE = 240 * 1024**2
-"""The measured size of the queue back from each worker."""
 PAGE_SIZE = "page size"
 WHEEL_PAGE_SIZE = 4096
 """The datasystem's public wheels need 4 KiB pages."""
@@ -38,34 +27,7 @@ def check_memory(context: PreflightContext) -> list[Finding]:
     return [
         *(finding for need in needs for finding in _check_worker_memory(context, need)),
         *evaluate_start_timeout(data.shared_memory, data.huge_pages, data.start_timeout),
-        _check_queue_memory(context),
-        *_check_standbys(context),
     ]
-
-
-def _check_standbys(context: PreflightContext) -> list[Finding]:
-    """Only warnings, because a rank also starts without a standby."""
-    ranks = [spec for spec in context.specs if spec.standby]
-    if not ranks:
-        return []
-    try:
-        for rank in ranks:
-            find_standby_python(rank)
-    except (UnknownProgram, OSError) as e:
-        return [Finding.warning(STANDBY, str(e), "vLLM's own program", "change bin.vllm, or remove standby: true")]
-    if context.node_running:
-        return [Finding.not_applicable(STANDBY, "yrnode status shows the memory of the running standbys")]
-    status = memory.read_available_memory(False, context.root)
-    if status is None:
-        return [Finding.not_applicable(STANDBY, "not reported by the kernel")]
-    needs = (spec.required_memory for spec in context.specs if spec.required_memory is not None)
-    free = compute_budget(status, next(needs, None), 0)
-    size = len(ranks) * STANDBY_BYTES
-    message = f"{free // _MIB} MiB free beside the worker and a reserve"
-    needed = f"{size // _MIB} MiB for the standbys"
-    if free >= size:
-        return [Finding.ok(STANDBY, message, needed)]
-    return [Finding.warning(STANDBY, message, needed, "give this host or container more, or remove standby: true")]
 
 
 def _check_worker_memory(context: PreflightContext, need: MemoryRequirement) -> list[Finding]:
@@ -135,31 +97,6 @@ def recommend_huge_pages(need: MemoryRequirement) -> list[Finding]:
     return [Finding.warning(HUGE, message, f"huge pages above {HUGE_PAGES_THRESHOLD // _MIB} MiB", advice)]
 
 
-def _check_queue_memory(context: PreflightContext) -> Finding:
-    if context.node_running:
-        return Finding.not_applicable(SHM, "used by the running ranks")
-    cluster = context.host.cluster
-    devices = []
-    for server in list_node_servers(cluster, context.host.node):
-        devices += [get_devices_per_rank(cluster.groups[server.group])] * server.rank_count
-    try:
-        disk = os.statvfs(context.root / "dev/shm")
-    except OSError as e:
-        return Finding.not_applicable(SHM, e.strerror or str(e))
-    return evaluate_queue_memory(devices, disk.f_bavail * disk.f_frsize)
-
-
-def evaluate_queue_memory(devices: Iterable[int], free: int) -> Finding:
-    """`devices`: how many each rank of this node has. The worker's memory is not in /dev/shm."""
-    size = sum(BROADCAST + RESPONSE * count for count in devices)
-    message = f"{free // _MIB} MiB free"
-    needed = f"up to {size // _MIB} MiB for the ranks' queues"
-    if free >= size:
-        return Finding.ok(SHM, message, needed)
-    advice = f"start the container with --shm-size={-(-size // 1024**3) + 1}g, or remount /dev/shm with a larger size"
-    return Finding.warning(SHM, message, needed, advice)
-
-
 def check_page_size(context: PreflightContext) -> list[Finding]:
     return [evaluate_page_size(os.sysconf("SC_PAGE_SIZE"))] if context.host.cluster.datasystem.enabled else []
 
@@ -172,11 +109,3 @@ def evaluate_page_size(size: int) -> Finding:
     return Finding.warning(
         PAGE_SIZE, f"{size} bytes", f"{WHEEL_PAGE_SIZE} bytes for the datasystem's public wheels", advice
     )
-
-
-def check_group_kill(context: PreflightContext) -> list[Finding]:
-    """Only in a container does the topmost visible control group have this file."""
-    if context.read_host_file("/sys/fs/cgroup/memory.oom.group").strip() != "1":
-        return []
-    message = "a lack of memory kills all processes of this container, also yrnode"
-    return [Finding.warning("OOM killer", message, "memory.oom.group 0", "set singleProcessOOMKill of the kubelet")]

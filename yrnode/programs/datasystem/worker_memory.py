@@ -1,4 +1,4 @@
-"""Read how much memory is free for a component, and how much clients of ended datasystem workers still hold.
+"""Read how much memory a worker uses, and how much the clients of ended workers still hold.
 
 A worker's shared memory is a memfd, not a file in /dev/shm. It exists until its last client has unmapped it, even if
 the worker ended long ago.
@@ -10,57 +10,23 @@ import contextlib
 import os
 from collections import defaultdict
 from collections.abc import Iterator
-from dataclasses import replace
 from pathlib import Path
 
 from yrnode.cleanup import inventory
-from yrnode.model.memory import MemoryRequirement, MemoryStatus, RetainedMemory
+from yrnode.host.memory import read_available_memory
+from yrnode.model.memory import MemoryRequirement, RetainedMemory
+from yrnode.model.snapshot import ComponentView
+from yrnode.policy.ranks.read_ahead import compute_budget
 from yrnode.process import process_table
-from yrnode.process.control_group import ControlGroup, read_numbers
 from yrnode.process.launch import InstanceOwner
 from yrnode.process.ownership import list_instance_processes
-from yrnode.process.paths import list_directory, read_text
+from yrnode.process.paths import list_directory
 from yrnode.process.process_table import ProcessInfo
 
 WORKER_MEMORY_NAME = b"/memfd:datasystem"
 """The beginning of its name in /proc/PID/maps."""
 WORKER = "datasystem_work"
 """The worker's process name, which the kernel truncates."""
-_KIB = 1024
-_RECLAIMABLE = ("inactive_file", "active_file", "slab_reclaimable")
-
-
-def read_available_memory(huge: bool, root: Path = Path("/")) -> MemoryStatus | None:
-    """The memory that a new process can use: huge pages, or what the host and all its control groups have left.
-
-    None if the kernel does not report it. `root`: where /proc and /sys are.
-    """
-    info = read_numbers(root / "proc/meminfo")
-    if "MemAvailable" not in info:
-        return None
-    if huge:
-        page_bytes = info.get("Hugepagesize", 0) * _KIB
-        overcommit = read_text(root / "proc/sys/vm/nr_overcommit_hugepages").strip()
-        surplus = max(0, int(overcommit if overcommit.isdigit() else 0) - info.get("HugePages_Surp", 0))
-        # Pages that are reserved by a mapping still count as free.
-        free = info.get("HugePages_Free", 0) - info.get("HugePages_Rsvd", 0) + surplus
-        total = info.get("HugePages_Total", 0) + surplus
-        return MemoryStatus(free * page_bytes, total * page_bytes, "huge pages")
-    status = MemoryStatus(info["MemAvailable"] * _KIB, info.get("MemTotal", 0) * _KIB, "MemAvailable")
-    for group, limit, used in read_memory_limits(root):
-        status = replace(status, total_bytes=min(status.total_bytes, limit))
-        if limit - used < status.free_bytes:
-            status = replace(status, free_bytes=limit - used, source=f"memory limit of the control group {group}")
-    return status
-
-
-def read_memory_limits(root: Path) -> Iterator[tuple[Path, int, int]]:
-    """The control groups of this process that limit memory, each with its limit and its usage in bytes."""
-    for limit in ControlGroup(root).read_limits("memory"):
-        statistics = read_numbers(limit.directory / "memory.stat")
-        # Version 1 has each number twice. Like its usage, the total includes the groups below.
-        reclaimable = sum(statistics.get(f"total_{name}", statistics.get(name, 0)) for name in _RECLAIMABLE)
-        yield limit.directory, limit.maximum, max(0, limit.used - reclaimable)
 
 
 def read_touched_bytes(worker_pid: int) -> int:
@@ -119,3 +85,12 @@ def _get_used_bytes(pid: int, span: str, need: MemoryRequirement) -> int:
     except OSError:
         # Only root can read this. The file cannot take more than its length.
         return length
+
+
+def read_budget(worker: ComponentView | None) -> int:
+    """The bytes that optional work may use, beside the whole cache of the worker and a reserve."""
+    touched_bytes = read_touched_bytes(worker.pid) if worker and worker.pid else 0
+    available = read_available_memory(huge=False)
+    if available is None:
+        return 0
+    return compute_budget(available, worker.spec.required_memory if worker else None, touched_bytes)

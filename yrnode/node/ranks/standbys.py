@@ -16,12 +16,12 @@ from yrnode.model.snapshot import Snapshot
 from yrnode.model.spec import ComponentSpec
 from yrnode.model.standby import STANDBY_BYTES, StandbyState, StandbyStatus
 from yrnode.node import background
-from yrnode.node.runner.read_ahead import read_budget
 from yrnode.node.state import SHUTDOWN_CAUSE, NodeState
 from yrnode.policy.cluster.versions import find_lowest_version
 from yrnode.policy.ranks.standby import find_end_reason, may_start_standby
 from yrnode.process.launch import HandOver, InstanceOwner, LaunchError
 from yrnode.process.standby import Standby
+from yrnode.programs.datasystem.worker_memory import read_budget
 from yrnode.programs.datasystem.worker_spec import WORKER_COMPONENT
 from yrnode.programs.vllm.spec.compiled_files import prepare_compile_dir
 from yrnode.programs.vllm.spec.vllm_python import UnknownProgram, find_standby_python

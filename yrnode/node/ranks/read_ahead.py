@@ -13,16 +13,15 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from yrnode import threads
-from yrnode.cleanup import memory
 from yrnode.model.limits import DAY_S
-from yrnode.model.snapshot import ComponentView
 from yrnode.model.spec import Account
 from yrnode.model.weights import WeightSource, WeightStatus
 from yrnode.node import background
 from yrnode.node.state import NodeState
-from yrnode.policy.ranks.read_ahead import DueStart, WeightUse, compute_budget, list_weight_uses
+from yrnode.policy.ranks.read_ahead import DueStart, WeightUse, list_weight_uses
 from yrnode.preflight.command import run_command
 from yrnode.process.python_command import build_script_command
+from yrnode.programs.datasystem.worker_memory import read_budget
 from yrnode.programs.datasystem.worker_spec import WORKER_COMPONENT
 
 HELPER = Path(__file__).with_name("read_ahead_helper.py")
@@ -107,11 +106,3 @@ def run_helper(source: WeightSource, account: Account | None, position: int, lim
             return WeightStatus(size, resident), next_position
         case error:
             return WeightStatus(error=error or result.error or "no result"), position
-
-
-def read_budget(worker: ComponentView | None) -> int:
-    touched_bytes = memory.read_touched_bytes(worker.pid) if worker and worker.pid else 0
-    available = memory.read_available_memory(huge=False)
-    return (
-        compute_budget(available, worker.spec.required_memory if worker else None, touched_bytes) if available else 0
-    )

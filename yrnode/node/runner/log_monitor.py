@@ -1,7 +1,4 @@
-"""Regular work beside the reconcile loop: rotate logs, record leftovers and start times.
-
-It never starts or stops components.
-"""
+"""Rotate the logs of the components, and report those whose size is not limited."""
 
 from __future__ import annotations
 
@@ -10,21 +7,16 @@ import contextlib
 import logging
 import time
 from collections.abc import Iterable
-from dataclasses import replace
 from pathlib import Path
 
 from yrnode.checks import disk
-from yrnode.config.local_node import save_node_name
 from yrnode.explain.incidents.node_health import LOGS_CHECK
 from yrnode.model.check_result import CheckResult, fail, ok
 from yrnode.model.spec import ComponentSpec
-from yrnode.node import background
 from yrnode.node.node_checks import record_node_check
-from yrnode.node.runner import start_times
 from yrnode.node.runner.component_runner import Runners
-from yrnode.node.scheduling import DAEMON_OFFSET_S
 from yrnode.node.state import NodeState
-from yrnode.process import log_rotation, process_table
+from yrnode.process import log_rotation
 from yrnode.process.directories import renew_key_access
 from yrnode.process.instance import Instance
 from yrnode.process.user_rights import use_rights_of
@@ -33,48 +25,26 @@ from yrnode.telemetry.events import EventLog
 
 log = logging.getLogger("yrnode.node")
 
-PERIOD_S = 5.0
 MAX_OWN_LOG_BYTES = 2 * 1024**3
 """More than the worker's own logs use with the limits that yrnode sets."""
 _MB = 1024**2
 
 
-class Maintenance:
+class LogMonitor:
+    """Its result is a check of the node."""
+
     def __init__(
-        self, node_state: NodeState, state_dir: Path, runners: Runners, events: EventLog, disk_growth: disk.DiskGrowth
+        self, node_state: NodeState, runners: Runners, events: EventLog, disk_growth: disk.DiskGrowth
     ) -> None:
         self._node_state = node_state
         self._runners = runners
         self._events = events
-        self._state_dir = state_dir
         self._disk_growth = disk_growth
-        self._start_times = start_times.StartTimeHistory(state_dir / start_times.START_TIMES_FILE)
-        # Between the turns of the checks, when the event loop is idle.
-        offset_s = DAEMON_OFFSET_S + 0.25
-        # Two tasks, so that instances are still recorded while the mount of the logs does not answer.
-        self._tasks = (
-            background.start_periodic_task("maintenance", self._maintain_files, PERIOD_S, offset_s),
-            background.start_periodic_task("instance records", self._record_instances, PERIOD_S, offset_s),
-        )
 
-    async def _maintain_files(self) -> None:
+    async def limit_logs(self) -> None:
         components = [(runner.view.spec, runner.instance) for runner in self._runners.values()]
         result = await asyncio.to_thread(self._check_logs, components)
         record_node_check(self._node_state, self._events, LOGS_CHECK, result)
-        snapshot = self._node_state.create_snapshot(time.monotonic())
-        times = await asyncio.to_thread(self._start_times.update_times, snapshot)
-        self._node_state.start_times = replace(times, ranks=self._node_state.start_times.ranks)
-
-    async def _record_instances(self) -> None:
-        # Read once for all components, because it takes long on a large host.
-        table = await asyncio.to_thread(process_table.ProcessTable)
-        for runner in list(self._runners.values()):
-            if runner.instance is not None:
-                # A later yrnode needs them to clean up after the instance.
-                await runner.instance.record_leftovers(table)
-            await runner.save_membership()
-        if self._node_state.holds_name:
-            await asyncio.to_thread(save_node_name, self._state_dir, self._node_state.node_name)
 
     def _check_logs(self, components: list[tuple[ComponentSpec, Instance | None]]) -> CheckResult:
         """Rotate the logs and measure the growth of all files. Runs in a thread."""
@@ -100,9 +70,6 @@ class Maintenance:
         if size > MAX_OWN_LOG_BYTES:
             problems.append(f"the logs that {spec.name} rotates itself have {size / _MB:.0f} MB; check its settings")
         return filter(None, problems)
-
-    async def close(self) -> None:
-        await background.cancel_tasks(*self._tasks)
 
 
 def _rotate_log(path: Path) -> str:

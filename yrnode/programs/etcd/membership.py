@@ -12,12 +12,11 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from collections.abc import Mapping
+from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any
 
 from yrnode.checks.check_context import CheckContext
-from yrnode.config.cluster import Cluster
 from yrnode.config.layout import get_etcd_client_urls, get_etcd_peer_urls, get_node_directories
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.etcd_member import (
@@ -31,17 +30,15 @@ from yrnode.model.etcd_member import (
 from yrnode.model.event import EventType
 from yrnode.model.layout import ETCD_COMPONENT
 from yrnode.model.lifecycle import ComponentState
-from yrnode.model.snapshot import ComponentView
-from yrnode.node.state import NodeState
 from yrnode.policy.components import etcd_member as policy
 from yrnode.process import json_file
+from yrnode.programs.base.hooks import HookContext, LifecycleHooks, StartCondition
 from yrnode.programs.etcd import etcd_data_dir, etcd_wal
 from yrnode.store import codec
 from yrnode.store.connect import connect, load_credentials
 from yrnode.store.errors import StoreError
 from yrnode.store.etcd_member import EtcdMemberClient, MembershipAnnouncer, PeerPortReply
 from yrnode.store.keys import ClusterKeys
-from yrnode.telemetry.events import EventLog
 from yrnode.timing import Backoff
 
 log = logging.getLogger("yrnode.node")
@@ -63,18 +60,20 @@ EVENTS = {
 }
 
 
-class EtcdMembership:
-    """For nodes that run etcd."""
+class EtcdMembership(LifecycleHooks):
+    """Keeps this node's member in its cluster."""
 
-    def __init__(self, cluster: Cluster, node: str, node_state: NodeState, events: EventLog) -> None:
+    def __init__(self, name: str, context: HookContext) -> None:
+        super().__init__(name, context)
+        cluster = context.cluster
+        node = context.node
         directories = get_node_directories(cluster, node)
         credentials = load_credentials(cluster)
         address = cluster.nodes[node].address
         port = cluster.etcd.peer_port
         self._cluster = cluster.cluster
         self._node = node
-        self._node_state = node_state
-        self._events = events
+        self._node_state = context.node_state
         self._client_urls = get_etcd_client_urls(cluster)
         self._peer_urls = get_etcd_peer_urls(cluster)
         self._data_dir = directories.etcd_data_dir
@@ -89,20 +88,20 @@ class EtcdMembership:
         self._reported_message = ""
         self._port_statuses: dict[str, PeerPortStatus] = {}
         self._unreachable_since: dict[str, float] = {}
-        self.argument_values: Mapping[str, str] = {}
-        """Replacements for arguments of etcd's command line in the start that was prepared last."""
 
-    def add_member_clients(self, context: CheckContext) -> CheckContext:
+    def extend_check_context(self, context: CheckContext) -> CheckContext:
         """With several members, the checks of this one need clients that talk to it alone."""
         if len(self._peer_urls) == 1:
             return context
         return replace(context, local_store=self._local_store, member_client=self._member_client)
 
-    @property
-    def _component(self) -> ComponentView:
-        return self._node_state.components[ETCD_COMPONENT]
+    def list_start_conditions(self) -> Sequence[StartCondition]:
+        return [StartCondition(self._claim_data_dir), StartCondition(self._prepare_member, MAX_DELAY_S)]
 
-    async def prepare_start(self) -> Cause | None:
+    async def _claim_data_dir(self) -> Cause | None:
+        return await asyncio.to_thread(etcd_data_dir.claim_data_dir, self._view.spec, self._context.owner.name)
+
+    async def _prepare_member(self) -> Cause | None:
         """Wait until the member can start. Return a cause if it cannot start at all."""
         self.argument_values = {}
         if len(self._peer_urls) == 1:
@@ -111,13 +110,13 @@ class EtcdMembership:
         self._preparation = asyncio.current_task()
         self._port_statuses = {}
         self._unreachable_since = {}
-        cause = self._component.cause
+        cause = self._view.cause
         added_id = 0
         changes = 0
         backoff = Backoff(MIN_DELAY_S, MAX_DELAY_S)
         was_removed = cause is not None and cause.reason is Reason.ETCD_MEMBERSHIP
         try:
-            while self._component.state is ComponentState.CLEANING:
+            while self._view.state is ComponentState.CLEANING:
                 view = await self._create_view(was_removed, added_id)
                 step = policy.decide_step(view)
                 if step.operation is EtcdMemberOperation.WAIT:
@@ -196,7 +195,7 @@ class EtcdMembership:
 
     def _allow_start(self, view: EtcdMemberView, step: EtcdMemberStep) -> None:
         if step.operation is EtcdMemberOperation.JOIN_CLUSTER:
-            arguments = self._component.spec.argv
+            arguments = self._view.spec.argv
             configured = next(argument for argument in arguments if argument.startswith("--initial-cluster="))
             self.argument_values = {
                 configured: f"--initial-cluster={policy.format_initial_cluster(view, step.members)}",
@@ -214,7 +213,7 @@ class EtcdMembership:
             log.warning("etcd: cannot listen on the peer port while waiting for other members: %s", e.strerror)
 
     def _report_waiting(self, cause: Cause) -> None:
-        if self._component.state is ComponentState.CLEANING:
+        if self._view.state is ComponentState.CLEANING:
             self._node_state.set_cause(ETCD_COMPONENT, cause)
         if cause.message != self._reported_message:
             self._reported_message = cause.message
@@ -222,7 +221,7 @@ class EtcdMembership:
         self._node_state.wake.set()
 
     def _emit_event(self, event: EventType, cause: Cause) -> None:
-        self._events.emit(ETCD_COMPONENT, event, cause)
+        self._context.events.emit(ETCD_COMPONENT, event, cause)
 
     async def _change_membership(self, view: EtcdMemberView, step: EtcdMemberStep) -> int:
         """Return the ID of the member that was added, or 0. Raises StoreError or OSError."""
@@ -237,10 +236,10 @@ class EtcdMembership:
         self._emit_event(EVENTS[step.operation], step.cause)
         return added_id
 
-    async def save_membership(self) -> None:
+    async def save_state(self) -> None:
         """Save the cluster of the ready member, once for each instance and whenever etcd's data are replaced."""
-        current = self._component.instance, self._node_state.cluster.etcd_data_id
-        if self._component.state is not ComponentState.READY or self._saved_for == current:
+        current = self._view.instance, self._node_state.cluster.etcd_data_id
+        if self._view.state is not ComponentState.READY or self._saved_for == current:
             return
         membership = await self._member_client.get_membership(self._client_urls[self._node], self._data_id_key)
         if membership is None or not membership.etcd_data_id:

@@ -1,0 +1,107 @@
+"""What a program does at the steps of its components' lives. The runner calls these hooks and knows no program."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Protocol
+
+from yrnode.checks.check_context import CheckContext
+from yrnode.config.cluster import Cluster
+from yrnode.model.cause import Cause
+from yrnode.model.cluster import ClusterState
+from yrnode.model.memory import MemoryStatus
+from yrnode.model.snapshot import ComponentView, GroupView
+from yrnode.model.spec import ComponentSpec
+from yrnode.process.instance import Instance
+from yrnode.process.instance_output import read_instance_output
+from yrnode.process.launch import InstanceOwner
+from yrnode.telemetry.events import EventLog
+
+
+class NodeAccess(Protocol):
+    """The part of the node's state that hooks may use."""
+
+    components: Mapping[str, ComponentView]
+    groups: Mapping[str, GroupView]
+    cluster: ClusterState
+    wake: asyncio.Event
+
+    def set_cause(self, name: str, cause: Cause | None) -> None: ...
+
+    def record_memory(self, name: str, memory: MemoryStatus) -> ComponentView: ...
+
+
+@dataclass(frozen=True)
+class HookContext:
+    """What the hooks of all components of a node have to work with."""
+
+    node_state: NodeAccess
+    cluster: Cluster
+    """For the keys that no rollout changes."""
+    node: str
+    owner: InstanceOwner
+    events: EventLog
+
+
+@dataclass(frozen=True)
+class StartCondition:
+    """Something that a start waits for."""
+
+    find_blocker: Callable[[], Awaitable[Cause | None]]
+    """Repeated until it returns None, or a configuration error."""
+    max_delay_s: float = 1.0
+    """Between two attempts."""
+
+
+class LifecycleHooks:
+    """Those of one component, in the order of their calls. A program overrides those that it needs."""
+
+    def __init__(self, name: str, context: HookContext) -> None:
+        self._name = name
+        self._context = context
+        self.argument_values: Mapping[str, str] = {}
+        """Replacements for whole arguments, in the start that was prepared last."""
+
+    @property
+    def _view(self) -> ComponentView:
+        return self._context.node_state.components[self._name]
+
+    def extend_check_context(self, context: CheckContext) -> CheckContext:
+        return context
+
+    def list_start_conditions(self) -> Sequence[StartCondition]:
+        """They are awaited in this order, after the leftovers of earlier instances have been removed."""
+        return ()
+
+    def prepare_files(self) -> None:
+        """The last step before a start, when the component's directories exist. Runs in a thread."""
+
+    def complete_spec(self, spec: ComponentSpec) -> ComponentSpec:
+        """Add the arguments and variables that the steps before the start have chosen."""
+        return spec
+
+    def observe_instance(self, instance: Instance) -> None:
+        """An instance has been launched or adopted."""
+
+    async def save_state(self) -> None:
+        """Called every few seconds."""
+
+    async def resume_after_outage(self, instance: Instance) -> None:
+        """This node reaches etcd again, after an outage in which leases may have expired."""
+
+    def read_output(self, spec: ComponentSpec, instance: str) -> list[str]:
+        """The lines that may explain the failure of an instance. Runs in a thread."""
+        return read_instance_output(spec.log_file, instance)
+
+    def find_logged_error(self, lines: list[str], of_request: bool) -> str:
+        """For a member of a failed group. `of_request`: an error that has ended only a request counts too."""
+        return ""
+
+    def must_kill(self) -> bool:
+        """Whether the instance that is being stopped gets no grace period."""
+        return False
+
+    async def close(self) -> None:
+        """The runner ends. The component may keep running."""

@@ -1,0 +1,31 @@
+"""A probe of the datasystem's SDK (see `preflight/probe.py`)."""
+
+from __future__ import annotations
+
+import ast
+import sys
+from typing import Any
+
+from yrnode.preflight.python_probe import run_imports
+
+
+def try_kv_helper(source: str, address: str) -> str:
+    """Run the calls of `kv_helper.py` with a client that never connects. Return why the SDK rejects one, if it does.
+
+    The SDK checks the arguments of each call, and then reports that the client is not ready.
+    """
+    if error := run_imports(ast.parse("from yr.datasystem import KVClient").body):
+        return error
+    sys.modules["yr.datasystem"].KVClient.init = lambda _: None
+    helper: dict[str, Any] = {"__name__": "kv_helper"}
+    exec(source, helper)  # noqa: S102  yrnode's own file
+    clients = helper["KvClients"](1000, 1, [address])
+    requests = (
+        {"call": "connect"},
+        {"call": "check", "key": "key", "size": 1, "suffix": ""},
+        {"call": "set", "key": "key", "size": 1},
+        {"call": "get", "key": "key"},
+        {"call": "delete", "keys": ["key"]},
+    )
+    answers = (helper["handle_request"](clients, request) for request in requests)
+    return next((answer["error"] for answer in answers if answer.get("incompatible")), "")

@@ -1,0 +1,44 @@
+"""The worker starts when there is memory for it, and connects to etcd again at once after an outage."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from collections.abc import Sequence
+from dataclasses import replace
+
+from yrnode.host.memory import read_available_memory
+from yrnode.model.cause import Cause
+from yrnode.policy.components.memory import find_shortage
+from yrnode.process.instance import Instance
+from yrnode.process.stalled_connections import end_stalled_connections
+from yrnode.programs.base.hooks import LifecycleHooks, StartCondition
+from yrnode.programs.datasystem.worker_memory import find_retained_memory
+
+log = logging.getLogger("yrnode.node")
+
+
+class WorkerHooks(LifecycleHooks):
+    def list_start_conditions(self) -> Sequence[StartCondition]:
+        return [StartCondition(self._find_memory_shortage)]
+
+    async def _find_memory_shortage(self) -> Cause | None:
+        """The memory of an ended worker is free only when its last client has released it."""
+        requirement = self._view.spec.required_memory
+        previous = self._view.memory
+        if requirement is None:
+            return None
+        status = await asyncio.to_thread(read_available_memory, requirement.huge_pages)
+        if status is None:
+            return None
+        if status.free_bytes < requirement.size_bytes:
+            retained = await asyncio.to_thread(find_retained_memory, requirement, self._context.owner)
+            since = previous.insufficient_since if previous is not None else time.monotonic()
+            status = replace(status, retained=retained, insufficient_since=since)
+        return find_shortage(self._context.node_state.record_memory(self._name, status))
+
+    async def resume_after_outage(self, instance: Instance) -> None:
+        watcher = instance.main_watcher
+        if watcher is not None and (count := await asyncio.to_thread(end_stalled_connections, watcher.process)):
+            log.info("%s: ended %d connections that the outage had stalled; it connects again", self._name, count)

@@ -1,0 +1,49 @@
+"""The worker's checks of the host. The slow ones are imported when they run."""
+
+from __future__ import annotations
+
+import re
+
+from yrnode.host.host import Host
+from yrnode.preflight import accounts, directories, network
+from yrnode.preflight.command import CommandResult
+from yrnode.preflight.finding import Checks, Executable, Finding, PreflightContext, Stage
+from yrnode.preflight.program_versions import check_version, create_unknown
+from yrnode.programs.datasystem import preflight_memory, preflight_worker
+
+VERSION = "dscli version"
+
+
+def list_executables(host: Host) -> list[Executable]:
+    cluster = host.cluster
+    return [Executable("bin.dscli", cluster.bin.dscli, host.caller_env)] if cluster.datasystem.enabled else []
+
+
+def list_checks(stage: Stage) -> Checks:
+    match stage:
+        case Stage.START:
+            return {directories.NAME: preflight_worker.check_socket_dir}
+        case Stage.QUICK:
+            return {
+                preflight_memory.PAGE_SIZE: preflight_memory.check_page_size,
+                "memory": preflight_memory.check_memory,
+                network.TIMEOUT: preflight_worker.check_network_timeout,
+                preflight_worker.LIVENESS: preflight_worker.check_liveness_path,
+                accounts.NAME: preflight_worker.check_socket_access,
+            }
+        case Stage.FULL:
+            return {"versions": check_dscli_version}
+        case Stage.PROBE:
+            from yrnode.programs.datasystem import preflight_client
+
+            return {preflight_client.NAME: preflight_client.check_datasystem_client}
+    return {}
+
+
+def check_dscli_version(context: PreflightContext) -> list[Finding]:
+    return check_version(VERSION, list_executables(context.host), _evaluate_version)
+
+
+def _evaluate_version(result: CommandResult) -> Finding:
+    match = re.search(r"dscli\s+(\d\S*)", result.output)
+    return Finding.ok(VERSION, match[1]) if match else create_unknown(VERSION, "dscli", result)

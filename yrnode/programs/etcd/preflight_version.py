@@ -1,0 +1,41 @@
+"""Check that etcd is installed, and that its version does not lose data."""
+
+from __future__ import annotations
+
+import re
+
+from yrnode.config.layout import list_etcd_nodes
+from yrnode.host.host import Host
+from yrnode.preflight.command import CommandResult
+from yrnode.preflight.finding import Executable, Finding, PreflightContext
+from yrnode.preflight.program_versions import check_version, create_unknown
+from yrnode.preflight.versions import is_at_least, parse_version
+
+NAME = "etcd version"
+# If they are killed under load, some members can lose committed transactions (etcd-io/etcd #13766).
+FIRST_LOSSY = "3.5.0"
+LAST_LOSSY = "3.5.2"
+VERSION_LINE = re.compile(r"etcd Version:\s*(\S+)")
+
+
+def list_executables(host: Host) -> list[Executable]:
+    is_member = host.node in list_etcd_nodes(host.cluster)
+    return [Executable("bin.etcd", host.cluster.bin.etcd, host.caller_env)] if is_member else []
+
+
+def check_etcd_version(context: PreflightContext) -> list[Finding]:
+    members = len(list_etcd_nodes(context.host.cluster))
+    return check_version(NAME, list_executables(context.host), lambda result: evaluate_etcd_version(result, members))
+
+
+def evaluate_etcd_version(result: CommandResult, members: int) -> Finding:
+    match = VERSION_LINE.search(result.output)
+    version = match[1] if match else ""
+    if parse_version(version) is None:
+        return create_unknown(NAME, "etcd", result)
+    needed = f"any but {FIRST_LOSSY} to {LAST_LOSSY}"
+    if is_at_least(version, FIRST_LOSSY) and is_at_least(LAST_LOSSY, version):
+        message = f"{version}, which can lose committed data"
+        advice = "install a later etcd, or name it as bin.etcd"
+        return (Finding.blocker if members > 1 else Finding.warning)(NAME, message, needed, advice)
+    return Finding.ok(NAME, version, needed)

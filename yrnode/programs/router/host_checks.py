@@ -1,0 +1,35 @@
+"""The router's checks of the host. The slow ones are imported when they run."""
+
+from __future__ import annotations
+
+from yrnode.host.host import Host
+from yrnode.preflight import programs
+from yrnode.preflight.finding import Checks, Executable, Finding, PreflightContext, Stage
+from yrnode.programs.router.router_spec import find_program
+
+
+def list_executables(host: Host) -> list[Executable]:
+    router = host.cluster.router
+    if router is None or router.node != host.node:
+        return []
+    key, argv = find_program(host, router)
+    return [Executable(key, argv, host.engine_env, must_be_protected=router.kind != "command")]
+
+
+def list_checks(stage: Stage) -> Checks:
+    match stage:
+        case Stage.START:
+            return {programs.NAME: check_script}
+        case Stage.PROBE:
+            from yrnode.programs.router import preflight_imports
+
+            return {preflight_imports.NAME: preflight_imports.check_router_imports}
+    return {}
+
+
+def check_script(context: PreflightContext) -> list[Finding]:
+    router = context.host.cluster.router
+    if router is None or router.node != context.host.node or router.script is None or router.script.is_file():
+        return []
+    message = f"router.script: there is no file {router.script}"
+    return [Finding.start_blocker(programs.NAME, message, "", "copy vllm-ascend's proxy there")]

@@ -1,0 +1,53 @@
+"""What a rank needs before its start, and when it stops."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from concurrent.futures import Future
+from dataclasses import replace
+
+from yrnode import threads
+from yrnode.model.spec import ComponentSpec
+from yrnode.policy.group.serving import is_stopping_after_failure
+from yrnode.process.instance import Instance
+from yrnode.programs.base.hooks import HookContext, LifecycleHooks, StartCondition
+from yrnode.programs.vllm.lifecycle.devices import DeviceMonitor
+from yrnode.programs.vllm.logs.engine_errors import find_fatal_exception, find_last_exception, read_failure_output
+from yrnode.programs.vllm.spec.compiled_files import prepare_compile_dir
+from yrnode.programs.vllm.spec.lockstep import works_in_lockstep
+from yrnode.programs.vllm.spec.vllm_watchdog import prepare_stack_dumps
+
+_DEVICES = DeviceMonitor()
+"""All ranks share it, as they share the NPUs of the host."""
+
+
+class RankHooks(LifecycleHooks):
+    def __init__(self, name: str, context: HookContext) -> None:
+        super().__init__(name, context)
+        self._extra_arguments: tuple[str, ...] = ()
+        self._extra_env: Mapping[str, str] = {}
+        self._lockstep: Future[bool] = Future()
+
+    def list_start_conditions(self) -> Sequence[StartCondition]:
+        return [StartCondition(lambda: _DEVICES.find_busy_device(self._view))]
+
+    def prepare_files(self) -> None:
+        self._extra_arguments = prepare_stack_dumps(self._view.spec)
+        self._extra_env = prepare_compile_dir(self._view.spec)
+
+    def complete_spec(self, spec: ComponentSpec) -> ComponentSpec:
+        return replace(spec, argv=(*spec.argv, *self._extra_arguments), env={**self._extra_env, **spec.env})
+
+    def observe_instance(self, instance: Instance) -> None:
+        self._lockstep = threads.POOL.submit(works_in_lockstep, instance.spec.arguments)
+        threads.call_when_done(self._lockstep, self._lockstep.result)
+
+    def read_output(self, spec: ComponentSpec, instance: str) -> list[str]:
+        return read_failure_output(spec.log_file, instance)
+
+    def find_logged_error(self, lines: list[str], of_request: bool) -> str:
+        return find_last_exception(lines) if of_request else find_fatal_exception(lines)
+
+    def must_kill(self) -> bool:
+        in_lockstep = self._lockstep.done() and not self._lockstep.exception() and self._lockstep.result()
+        return in_lockstep and is_stopping_after_failure(self._view, self._context.node_state.groups)

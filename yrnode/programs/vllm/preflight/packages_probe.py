@@ -1,0 +1,65 @@
+"""Probes of the packages that the Python of a rank has (see `preflight/probe.py`)."""
+
+from __future__ import annotations
+
+import ast
+import importlib.metadata
+import importlib.util
+import inspect
+import sys
+from typing import Any
+
+from yrnode.preflight.python_probe import find_package, list_required_imports, run_imports
+
+DISTRIBUTIONS = ("vllm", "vllm-ascend", "transformers", "openyuanrong-datasystem")
+BACKEND = "yuanrong_backend.py"
+CALLER = "pool_worker.py"
+
+
+def describe_packages(model_types: list[str]) -> dict[str, Any]:
+    """The fields of `InstalledPackages`."""
+    transformers = find_package("transformers")
+    return {
+        "versions": {name: get_package_version(name) for name in DISTRIBUTIONS},
+        "model_types": [name for name in model_types if transformers and (transformers / "models" / name).is_dir()],
+    }
+
+
+def describe_backend() -> dict[str, Any]:
+    """The fields of `InstalledBackend`."""
+    package = find_package("vllm_ascend")
+    file = next(package.glob(f"distributed/**/{BACKEND}"), None) if package else None
+    source = file.read_text("utf-8") if file else ""
+    caller = file.parent.parent / CALLER if file else None
+    imports = [*ast.parse("import yr.datasystem").body, *list_required_imports(ast.parse(source).body)]
+    sdk_error = run_imports(statement for statement in imports if "yr.datasystem" in ast.unparse(statement))
+    return {
+        "versions": {name: get_package_version(name) for name in DISTRIBUTIONS},
+        "package": str(package or ""),
+        "file": str(file or ""),
+        "source": source,
+        "caller_source": caller.read_text("utf-8") if caller and caller.is_file() else "",
+        "sdk_error": sdk_error,
+        "client": {} if sdk_error else describe_client(),
+    }
+
+
+def get_package_version(name: str) -> str | None:
+    try:
+        return importlib.metadata.version(name)
+    except importlib.metadata.PackageNotFoundError:
+        return None
+
+
+def describe_client() -> dict[str, list[str] | None]:
+    """By attribute of the SDK's client for devices: the names of its parameters, or None if it may take any."""
+    client = getattr(sys.modules["yr.datasystem"], "HeteroClient", None)
+    return {name: list_parameters(value) for name, value in inspect.getmembers(client)} if client else {}
+
+
+def list_parameters(function: object) -> list[str] | None:
+    if not inspect.isfunction(function):
+        return None
+    parameters = inspect.signature(function).parameters
+    takes_any = any(parameter.kind is parameter.VAR_KEYWORD for parameter in parameters.values())
+    return None if takes_any else list(parameters)
