@@ -21,7 +21,7 @@ from tests.support.etcd import start_etcd
 from tests.support.node import RunningNode, cluster_text, yrnode
 from tests.support.proxy import Switched, http_answer
 from yrnode.node import background
-from yrnode.node.etcd.availability import EtcdMonitor
+from yrnode.node.coordination.etcd_monitor import EtcdMonitor
 from yrnode.node.state import NodeState
 from yrnode.store.errors import StoreUnavailable
 from yrnode.store.etcd import Store

@@ -13,7 +13,7 @@ import pytest
 
 from tests.support.node import BIN, RunningNode, cluster_text, yrnode
 from tests.support.revisions import remove_datasystem
-from yrnode.node.runner.start_tracker import RANK_STARTS_FILE, load_rank_starts
+from yrnode.node.ranks.start_tracker import RANK_STARTS_FILE, load_rank_starts
 from yrnode.process.instance_output import OutputReader, format_header
 
 RANK = "rank/serve/0"

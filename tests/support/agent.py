@@ -35,11 +35,11 @@ from yrnode.model.snapshot import Snapshot
 from yrnode.model.spec import CheckSpec, ComponentSpec
 from yrnode.node.background import cancel_tasks, start_periodic_task
 from yrnode.node.coordination.cluster_sync import ClusterSync
+from yrnode.node.coordination.etcd_monitor import ALARM_PERIOD_S, EtcdMonitor
 from yrnode.node.coordination.group_coordinator import GroupCoordinator
 from yrnode.node.coordination.node_registrar import NodeRegistrar
 from yrnode.node.daemon.supervisor import MIN_PAUSE_S
 from yrnode.node.decisions import decide_actions
-from yrnode.node.etcd.availability import ALARM_PERIOD_S, EtcdMonitor
 from yrnode.node.persisted_state import PersistedState
 from yrnode.node.warning_events import WarningEvents
 from yrnode.store import codec

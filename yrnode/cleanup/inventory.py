@@ -7,7 +7,7 @@ import contextlib
 import os
 import time
 from collections import defaultdict
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -34,12 +34,13 @@ _NOT_LISTED = "no revision in use has such a component"
 
 @dataclass(frozen=True)
 class InventoryScope:
-    """The node whose leftovers are listed. `specs`: its components. `is_complete`: it has no others."""
+    """The node whose leftovers are listed."""
 
     owner: InstanceOwner
     specs: tuple[ComponentSpec, ...]
     daemon_running: bool
     is_complete: bool = True
+    """It has no other components than `specs`."""
 
     @property
     def names(self) -> set[str]:
@@ -77,9 +78,16 @@ def is_anything_running(owner: InstanceOwner) -> bool:
 
 def list_recorded_processes(owner: InstanceOwner, specs: Iterable[ComponentSpec] = ()) -> list[ProcessInfo]:
     """The running processes of the instances with a record in run_dir."""
-    logs = {s.name: s.log_file for s in specs}
-    records = load_records(owner).items()
-    return [p for name, record in records for p in list_instance_processes(record, logs.get(name))]
+    return [p for processes in find_recorded_processes(load_records(owner), specs).values() for p in processes]
+
+
+def find_recorded_processes(
+    records: Mapping[str, InstanceRecord], specs: Iterable[ComponentSpec] = ()
+) -> dict[str, list[ProcessInfo]]:
+    """By component, for those that have running processes."""
+    logs = {spec.name: spec.log_file for spec in specs}
+    running = {name: list_instance_processes(record, logs.get(name)) for name, record in records.items()}
+    return {name: processes for name, processes in running.items() if processes}
 
 
 class _NodeInstances:
@@ -89,9 +97,7 @@ class _NodeInstances:
         # Before the records are read: the record of a process is written before the process exists.
         self.marked = orphans.find_marked_processes(f"{scope.owner.name}/", scope.owner.state_dir)
         self.records = load_records(scope.owner)
-        logs = {s.name: s.log_file for s in scope.specs}
-        running = {name: list_instance_processes(record, logs.get(name)) for name, record in self.records.items()}
-        self.processes = {name: processes for name, processes in running.items() if processes}
+        self.processes = find_recorded_processes(self.records, scope.specs)
         self.components = {p.pid: name for name, processes in self.processes.items() for p in processes}
         """By the pids of their processes."""
 

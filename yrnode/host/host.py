@@ -13,18 +13,18 @@ from yrnode.process.launch import InstanceOwner
 
 @dataclass(frozen=True)
 class Host:
-    """`caller_env`: yrnode's own environment. `engine_env`: the environment of ranks and router, after `env_from`.
-
-    `nic`: the node's network interface. None if the cluster file does not name it and no interface has the address.
-    `left_out`: the versions of yrnode whose changes to the command of a rank are left out.
-    """
+    """One node of a cluster file, as this host would run it."""
 
     cluster: Cluster
     node: str
     caller_env: Mapping[str, str]
+    """yrnode's own environment."""
     engine_env: Mapping[str, str]
+    """The environment after `env_from`."""
     nic: str | None = None
+    """The node's network interface. None if the cluster file does not name it and no interface has the address."""
     left_out: tuple[str, ...] = ()
+    """The versions of yrnode whose changes to the command of a rank are left out."""
 
     @property
     def address(self) -> str:

@@ -367,7 +367,7 @@ class NodeView:
     # BackgroundTasks, and StepErrors
     failed_tasks: Mapping[str, TaskFailure] = field(default_factory=dict)
     """yrnode's own background tasks that have failed and not recovered yet."""
-    # Maintenance; its `ranks`: StartTracker
+    # StartTimeHistory; its `ranks`: StartTracker
     start_times: StartTimes = field(default_factory=StartTimes)
     # ReadAhead
     weights: Mapping[str, WeightStatus] = field(default_factory=dict)

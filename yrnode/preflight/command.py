@@ -53,17 +53,26 @@ def run_command(argv: Sequence[str], env: Env = None, timeout_s: float = TIMEOUT
     try:
         out, err = read_command_output(process, timeout_s, MAX_OUTPUT_BYTES)
     except (subprocess.TimeoutExpired, OutputTooLong) as e:
-        with contextlib.suppress(ProcessLookupError, PermissionError):
-            os.killpg(process.pid, signal.SIGKILL)
-        with contextlib.suppress(subprocess.TimeoutExpired):
-            process.wait(KILL_WAIT_S)
+        kill_command(process)
         return CommandResult("", str(e) if isinstance(e, OutputTooLong) else f"no answer within {timeout_s:g} s")
     finally:
-        for pipe in filter(None, (process.stdout, process.stderr)):
-            pipe.close()
+        close_pipes(process)
     output = out.decode("utf-8", "replace")
     error = err.decode("utf-8", "replace").strip()
     if process.returncode == 0:
         return CommandResult(output)
     message = (error or output.strip() or "no message").splitlines()[-1]
     return CommandResult(output, f"exit code {process.returncode}: {shorten_text(message, 200)}")
+
+
+def kill_command(process: subprocess.Popen[bytes]) -> None:
+    """Kill a program that has its own session, and the processes that it has started."""
+    with contextlib.suppress(ProcessLookupError, PermissionError):
+        os.killpg(process.pid, signal.SIGKILL)
+    with contextlib.suppress(subprocess.TimeoutExpired):
+        process.wait(KILL_WAIT_S)
+
+
+def close_pipes(process: subprocess.Popen[bytes]) -> None:
+    for pipe in filter(None, (process.stdout, process.stderr)):
+        pipe.close()

@@ -8,7 +8,6 @@ from __future__ import annotations
 import contextlib
 import json
 import os
-import signal
 import subprocess
 import tempfile
 from collections.abc import Iterator, Mapping, Sequence
@@ -20,7 +19,7 @@ from yrnode.host.python_programs import locate_word
 from yrnode.model.redaction import shorten_text
 from yrnode.model.spec import NIC_PLACEHOLDER, ComponentSpec
 from yrnode.preflight.accounts import DEVICES
-from yrnode.preflight.command import KILL_WAIT_S, MAX_OUTPUT_BYTES
+from yrnode.preflight.command import MAX_OUTPUT_BYTES, close_pipes, kill_command
 from yrnode.process.command_output import OutputTooLong, read_command_output
 from yrnode.process.python_command import build_script_command
 from yrnode.process.spawn import spawn_process
@@ -108,11 +107,8 @@ def _run_in_sandbox(settings: Mapping[str, object], request: object, timeout_s: 
         try:
             return read_command_output(child, timeout_s, MAX_OUTPUT_BYTES)
         finally:
-            with contextlib.suppress(ProcessLookupError, PermissionError, subprocess.TimeoutExpired):
-                os.killpg(child.pid, signal.SIGKILL)
-                child.wait(KILL_WAIT_S)
-            for pipe in filter(None, (child.stdout, child.stderr)):
-                pipe.close()
+            kill_command(child)
+            close_pipes(child)
 
 
 @contextlib.contextmanager

@@ -1,44 +1,19 @@
-"""Collect what must be the same on all nodes and is not in the cluster file: page size, versions, seeds, model files.
+"""Collect what must be the same on all nodes and is not in the cluster file, such as the page size.
 
 Each node publishes its facts with its registration, so that every node can report the differences.
 """
 
 from __future__ import annotations
 
-import contextlib
 import os
-from pathlib import Path
 
-from yrnode.config.cluster import Cluster
-from yrnode.config.layout import list_node_groups
 from yrnode.preflight.finding import PreflightContext
-from yrnode.preflight.probe import NoResult
-from yrnode.programs.vllm.preflight import ascend_versions, model_files, python_packages
-from yrnode.programs.vllm.preflight.hash_seed import HASH_SEED_VARIABLE
+from yrnode.programs.registry import PROGRAMS
 
 
 def collect_node_facts(context: PreflightContext) -> dict[str, str]:
-    """The known facts, by the name that is shown to people. This runs the ranks' Python."""
-    host = context.host
-    ranks = [spec for spec in context.specs if spec.kind == "rank"]
-    facts = {
-        "page size": str(os.sysconf("SC_PAGE_SIZE")),
-        **ascend_versions.read_ascend_versions(context.root, host.engine_env),
-        **{f"{HASH_SEED_VARIABLE} of {rank.group}": rank.env.get(HASH_SEED_VARIABLE, "unset") for rank in ranks},
-        **compute_model_digests(host.cluster, host.node),
-    }
-    with contextlib.suppress(NoResult):
-        if ranks and (packages := python_packages.read_packages(ranks[0])):
-            facts |= {name: version for name, version in packages.versions.items() if version}
+    """The known facts, by the name that is shown to people. This may run programs."""
+    facts = {"page size": str(os.sysconf("SC_PAGE_SIZE"))}
+    for program in PROGRAMS.values():
+        facts |= program.collect_facts(context)
     return facts
-
-
-def compute_model_digests(cluster: Cluster, node: str) -> dict[str, str]:
-    """The digest of each group's model on this node, if it is a directory that can be read."""
-    digests = {}
-    for name, group in list_node_groups(cluster, node).items():
-        path = Path(group.model)
-        if path.is_absolute() and path.is_dir():
-            with contextlib.suppress(OSError):
-                digests[f"model of {name}"] = model_files.compute_model_digest(path)
-    return digests

@@ -27,16 +27,16 @@ from yrnode.node.coordination import absent_nodes
 from yrnode.node.coordination.address_monitor import AddressMonitor
 from yrnode.node.coordination.cluster_sync import ClusterSync
 from yrnode.node.coordination.engine_recovery import EngineMonitors
+from yrnode.node.coordination.etcd_monitor import ALARM_PERIOD_S, EtcdMonitor
 from yrnode.node.coordination.group_coordinator import (
     GroupCoordinator,
     choose_rpc_port,
 )
-from yrnode.node.coordination.node_registrar import NodeFacts, NodeRegistrar, collect_facts, compute_owner_id
+from yrnode.node.coordination.node_registrar import NodeRegistrar, collect_facts, compute_owner_id
 from yrnode.node.coordination.prefill_servers import list_ready_prefill_servers, list_ready_servers
 from yrnode.node.daemon.node_service import LocalNodeService
 from yrnode.node.daemon.restore import restore_node
 from yrnode.node.daemon.supervisor import Supervisor
-from yrnode.node.etcd.availability import ALARM_PERIOD_S, EtcdMonitor
 from yrnode.node.incidents.incident_tracker import IncidentTracker
 from yrnode.node.incidents.resource_monitor import ResourceMonitor
 from yrnode.node.incidents.system_details import SAMPLE_PERIOD_S, SystemDetails
@@ -44,6 +44,7 @@ from yrnode.node.operator.drill import FaultInjector
 from yrnode.node.persisted_state import PersistedState
 from yrnode.node.ranks.read_ahead import ReadAhead
 from yrnode.node.ranks.standbys import Standbys
+from yrnode.node.ranks.start_tracker import StartTracker
 from yrnode.node.revisions.installation import follow_revisions
 from yrnode.node.revisions.library import RevisionLibrary
 from yrnode.node.revisions.revision_sync import RevisionSync
@@ -55,7 +56,6 @@ from yrnode.node.runner.directory_monitor import DirectoryMonitor
 from yrnode.node.runner.log_monitor import LogMonitor
 from yrnode.node.runner.runner_set import RunnerSet
 from yrnode.node.runner.start_times import START_TIMES_FILE, StartTimeHistory
-from yrnode.node.runner.start_tracker import StartTracker
 from yrnode.node.scheduling import DAEMON_OFFSET_S
 from yrnode.node.state import NodeState
 from yrnode.node.step_errors import StepErrors
@@ -63,12 +63,12 @@ from yrnode.node.warning_events import WarningEvents
 from yrnode.policy.components import phase
 from yrnode.policy.ranks.rank_faults import has_sleeping_rank
 from yrnode.policy.routing.route import find_route
-from yrnode.preflight.finding import PreflightContext
 from yrnode.process import subreaper
 from yrnode.process.control_group import ControlGroup
 from yrnode.process.launch import InstanceOwner
 from yrnode.process.reaper import Reaper
 from yrnode.programs.base.hooks import HookContext
+from yrnode.programs.node_facts import collect_node_facts
 from yrnode.programs.router.router_completion import RouterContext
 from yrnode.programs.vllm.checks.answer_records import ANSWERS_FILE, AnswerRecords
 from yrnode.programs.vllm.checks.rank_check import RankContext
@@ -162,7 +162,7 @@ def build_node(
     )
     publish_facts = partial(collect_facts, publish=registrar.publish_facts)
     validator = RevisionValidator(
-        library, events, lambda context: publish_facts(partial(_collect_node_facts, context))
+        library, events, lambda context: publish_facts(partial(collect_node_facts, context))
     )
     revisions = RevisionSync(library, RevisionStore(store, keys), events, validator, lambda: cluster_sync.connection)
     stack.push_async_callback(revisions.close)
@@ -223,7 +223,7 @@ def build_node(
         monitor = AddressMonitor(cluster, store, node_state, events)
         stack.push_async_callback(background.cancel_tasks, background.start_task("address", monitor.run))
     if node_state.revisions.check.revision and (checked := validator.create_context(node_state.revisions.current)):
-        publish_facts(partial(_collect_node_facts, checked))
+        publish_facts(partial(collect_node_facts, checked))
     starts = StartTracker(node_state, directories.state_dir)
     stack.push_async_callback(starts.close)
     incidents = IncidentTracker(node_state, events)
@@ -273,13 +273,6 @@ def _create_rank_context(
 def _list_worker_addresses(library: RevisionLibrary) -> dict[str, str]:
     cluster = library.get_running_cluster()
     return {name: layout.get_worker_address(cluster, name) for name in cluster.nodes}
-
-
-def _collect_node_facts(context: PreflightContext) -> NodeFacts:
-    # Imported here, because the daemon does not need it for its start.
-    from yrnode.programs import node_facts
-
-    return node_facts.collect_node_facts(context)
 
 
 def _start_system_details(node_state: NodeState, events: EventLog, stack: AsyncExitStack) -> None:

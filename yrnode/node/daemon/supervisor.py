@@ -25,11 +25,11 @@ from yrnode.node.coordination.group_coordinator import GroupCoordinator
 from yrnode.node.decisions import decide_actions
 from yrnode.node.incidents.incident_tracker import IncidentTracker
 from yrnode.node.operator.operator_requests import list_stop_requests
+from yrnode.node.ranks.start_tracker import StartTracker
 from yrnode.node.revisions.installation import follow_revisions
 from yrnode.node.revisions.revision_sync import RevisionSync
 from yrnode.node.routing.routing import Routing
 from yrnode.node.runner.runner_set import RunnerSet
-from yrnode.node.runner.start_tracker import StartTracker
 from yrnode.node.scheduling import compute_delay
 from yrnode.node.state import NodeState
 from yrnode.node.step_errors import StepErrors

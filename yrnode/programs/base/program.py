@@ -13,7 +13,7 @@ from yrnode.config.cluster import CheckSettings
 from yrnode.host.host import Host
 from yrnode.model.cause import Cause
 from yrnode.model.spec import CheckSpec, ComponentSpec
-from yrnode.preflight.finding import Checks, Executable, Stage
+from yrnode.preflight.finding import Checks, Executable, PreflightContext, Stage
 from yrnode.process.exit import ProcessExit
 from yrnode.programs.base.hooks import HookContext, LifecycleHooks
 from yrnode.programs.base.rollout import RolloutRules
@@ -75,8 +75,11 @@ class Program:
     list_executables: Callable[[Host], list[Executable]] = lambda _: []
     """What must be installed on a node."""
     list_host_checks: Callable[[Stage], Checks] = lambda _: {}
+    """Also called when the daemon starts, so the modules of slow checks are imported only for their stage."""
     describe_ignored_variables: Callable[[Host, Collection[ComponentSpec]], list[str]] = lambda *_: []
     """Notes of `yrnode check`. They show only names, because a value may be a secret."""
+    collect_facts: Callable[[PreflightContext], dict[str, str]] = lambda _: {}
+    """What must be the same on all nodes and is not in the cluster file."""
     create_hooks: Callable[[str, HookContext], LifecycleHooks] = LifecycleHooks
     """For the component of this name."""
     find_leftovers: Callable[[InventoryScope], Iterable[Leftover]] = lambda _: ()

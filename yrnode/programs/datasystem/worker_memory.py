@@ -19,7 +19,6 @@ from yrnode.model.snapshot import ComponentView
 from yrnode.policy.ranks.read_ahead import compute_budget
 from yrnode.process import process_table
 from yrnode.process.launch import InstanceOwner
-from yrnode.process.ownership import list_instance_processes
 from yrnode.process.paths import list_directory
 from yrnode.process.process_table import ProcessInfo
 
@@ -52,8 +51,8 @@ def find_retained_memory(need: MemoryRequirement, owner: InstanceOwner) -> tuple
     unused = [file for file in sizes if all(process.comm != WORKER for process in users[file])]
     if not unused:
         return ()
-    records = inventory.load_records(owner).items()
-    components = {process.pid: name for name, record in records for process in list_instance_processes(record)}
+    running = inventory.find_recorded_processes(inventory.load_records(owner))
+    components = {process.pid: name for name, processes in running.items() for process in processes}
     retained: dict[frozenset[str], int] = defaultdict(int)
     for file in unused:
         holders = frozenset(components.get(p.pid, f"pid {p.pid} ({p.comm})") for p in users[file])

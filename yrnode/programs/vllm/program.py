@@ -24,4 +24,5 @@ PROGRAM = Program(
     describe_ignored_variables=describe_ignored_variables,
     find_leftovers=lambda _: find_shared_logs("ascend/log", "every process that uses an NPU"),
     create_hooks=RankHooks,
+    collect_facts=host_checks.collect_facts,
 )

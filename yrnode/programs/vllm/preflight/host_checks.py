@@ -73,3 +73,9 @@ def list_checks(stage: Stage) -> Checks:
 def _check_model_access(context: PreflightContext) -> list[Finding]:
     """The daemon must start and adopt its components even if the mount of a model does not answer."""
     return run_concurrently([("models", model_files.check_model_access)], context, QUICK_TIMEOUT_S)
+
+
+def collect_facts(context: PreflightContext) -> dict[str, str]:
+    from yrnode.programs.vllm.preflight import facts
+
+    return facts.collect_facts(context)

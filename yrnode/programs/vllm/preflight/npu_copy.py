@@ -11,7 +11,7 @@ NAME = "copying"
 
 
 def check_npu_copy(context: PreflightContext) -> list[Finding]:
-    envs = {spec.name: spec.env for spec in context.specs if spec.kind == "rank"}
+    envs = {spec.name: spec.env for spec in context.select_specs("rank")}
     return evaluate_npu_copy(envs, context.host.cluster.datasystem.huge_pages)
 
 

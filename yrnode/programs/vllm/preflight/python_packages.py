@@ -30,7 +30,7 @@ class InstalledPackages:
 
 
 def check_python_packages(context: PreflightContext) -> list[Finding]:
-    batches = group_by_installation(spec for spec in context.specs if spec.kind == "rank")
+    batches = group_by_installation(context.select_specs("rank"))
     found = dict.fromkeys(finding for ranks in batches for finding in _check_installation(context, ranks))
     return list(found) or [Finding.not_applicable(NAME, "no rank on this node")]
 

@@ -55,14 +55,14 @@ class InstalledBackend:
 
 
 def check_yuanrong_backend(context: PreflightContext) -> list[Finding]:
-    ranks = [spec for spec in context.specs if spec.kind == "rank" and _uses_backend(spec.argv)]
+    ranks = [spec for spec in context.select_specs("rank") if _uses_backend(spec.argv)]
     found = (f for batch in group_by_installation(ranks) for f in _check_installation(batch, npus.has_npus(context)))
     return list(dict.fromkeys(found))
 
 
 def check_backend_before_start(context: PreflightContext) -> list[Finding]:
     """The same, without the delay for the fake vLLM, which has no backend."""
-    ranks = [spec for spec in context.specs if spec.kind == "rank" and find_module(spec) != FAKE_MODULE]
+    ranks = [spec for spec in context.select_specs("rank") if find_module(spec) != FAKE_MODULE]
     return check_yuanrong_backend(replace(context, specs=ranks))
 
 

@@ -1,0 +1,39 @@
+"""What the ranks of all nodes must have in common: versions, seeds and model files."""
+
+from __future__ import annotations
+
+import contextlib
+from pathlib import Path
+
+from yrnode.config.cluster import Cluster
+from yrnode.config.layout import list_node_groups
+from yrnode.preflight.finding import PreflightContext
+from yrnode.preflight.probe import NoResult
+from yrnode.programs.vllm.preflight import ascend_versions, model_files, python_packages
+from yrnode.programs.vllm.preflight.hash_seed import HASH_SEED_VARIABLE
+
+
+def collect_facts(context: PreflightContext) -> dict[str, str]:
+    """This runs the ranks' Python."""
+    host = context.host
+    ranks = context.select_specs("rank")
+    facts = {
+        **ascend_versions.read_ascend_versions(context.root, host.engine_env),
+        **{f"{HASH_SEED_VARIABLE} of {rank.group}": rank.env.get(HASH_SEED_VARIABLE, "unset") for rank in ranks},
+        **_compute_model_digests(host.cluster, host.node),
+    }
+    with contextlib.suppress(NoResult):
+        if ranks and (packages := python_packages.read_packages(ranks[0])):
+            facts |= {name: version for name, version in packages.versions.items() if version}
+    return facts
+
+
+def _compute_model_digests(cluster: Cluster, node: str) -> dict[str, str]:
+    """The digest of each group's model on this node, if it is a directory that can be read."""
+    digests = {}
+    for name, group in list_node_groups(cluster, node).items():
+        path = Path(group.model)
+        if path.is_absolute() and path.is_dir():
+            with contextlib.suppress(OSError):
+                digests[f"model of {name}"] = model_files.compute_model_digest(path)
+    return digests
