@@ -9,7 +9,7 @@ from yrnode.model.flag_check import FlagResult
 from yrnode.model.redaction import shorten_text
 from yrnode.model.spec import ComponentSpec
 from yrnode.preflight.finding import Finding, PreflightContext
-from yrnode.programs.vllm.preflight.vllm_flags import PROBE, RankCheck, Stage, check_ranks
+from yrnode.programs.vllm.preflight.vllm_flags import PROBE, CheckedRank, Stage, check_ranks
 from yrnode.programs.vllm.spec.vllm_python import VLLM_MODULE, find_module
 
 MAX_MESSAGE_LENGTH = 600
@@ -38,7 +38,7 @@ def check_vllm_config(context: PreflightContext, announce: Callable[[str], None]
     return [evaluate_rank_check(name, context.host.cluster.groups[name], check) for name, check in checks]
 
 
-def evaluate_rank_check(name: str, group: Group, check: RankCheck) -> Finding:
+def evaluate_rank_check(name: str, group: Group, check: CheckedRank) -> Finding:
     finding = _name_finding(name)
     stage = check.stage.name.lower()
     detail = shorten_text(check.detail, MAX_MESSAGE_LENGTH)
@@ -59,7 +59,7 @@ def _name_finding(group: str) -> str:
     return f"vLLM for {group}"
 
 
-def _advise(name: str, group: Group, check: RankCheck) -> str:
+def _advise(name: str, group: Group, check: CheckedRank) -> str:
     mooncake = group.kv_connector.mooncake
     if DENSE_MODEL_ERROR in check.detail:
         return f"write mode: headless in groups.{name}, or one group with one rank for each replica"

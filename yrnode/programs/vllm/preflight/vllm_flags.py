@@ -30,7 +30,7 @@ class Stage(IntEnum):
 
 
 @dataclass(frozen=True)
-class RankCheck:
+class CheckedRank:
     """`stage`: the step that has given the result. `detail`: one line without secrets."""
 
     result: FlagResult
@@ -38,9 +38,9 @@ class RankCheck:
     detail: str = ""
 
 
-def check_ranks(ranks: Sequence[ComponentSpec]) -> list[RankCheck]:
+def check_ranks(ranks: Sequence[ComponentSpec]) -> list[CheckedRank]:
     """The result for each rank. Blocks for up to the probe's time limit for each installation of vLLM."""
-    checks: dict[int, RankCheck] = {}
+    checks: dict[int, CheckedRank] = {}
     for batch in group_by_installation(ranks):
         checks.update(zip(map(id, batch), _check_batch(batch), strict=True))
     ordered = (checks[id(rank)] for rank in ranks)
@@ -59,13 +59,13 @@ def check_flags(new: ComponentSpec, running: ComponentSpec | None) -> FlagCheck:
         stage = checks[0].stage
         if stage is Stage.FLAGS or (check.result is FlagResult.REJECTED and stage <= check.stage):
             detail = f"vLLM rejects the running command line: {checks[0].detail}"
-            check = RankCheck(FlagResult.NOT_CHECKED, Stage.FLAGS, detail)
+            check = CheckedRank(FlagResult.NOT_CHECKED, Stage.FLAGS, detail)
     if check.result is FlagResult.NOT_CHECKED and check.stage > Stage.FLAGS:
         return FlagCheck(FlagResult.ACCEPTED)
     return FlagCheck(check.result, shorten_text(check.detail, MAX_DETAIL_LENGTH))
 
 
-def _check_batch(ranks: Sequence[ComponentSpec]) -> list[RankCheck]:
+def _check_batch(ranks: Sequence[ComponentSpec]) -> list[CheckedRank]:
     """Check ranks of one installation in one process, which starts with the variables that they have in common."""
     first = ranks[0]
     common = {name: value for name, value in first.env.items() if all(r.env.get(name) == value for r in ranks)}
@@ -75,8 +75,8 @@ def _check_batch(ranks: Sequence[ComponentSpec]) -> list[RankCheck]:
         python, module, _ = find_python(first)
         results = run_probe(PROBE, python, replace(first, env=common), module=module, commands=commands, uid=uid)
     except (NoResult, UnknownProgram, OSError) as e:
-        return [RankCheck(FlagResult.NOT_CHECKED, Stage.FLAGS, str(e))] * len(ranks)
-    return [RankCheck(FlagResult(result), Stage[stage.upper()], detail) for result, stage, detail in results]
+        return [CheckedRank(FlagResult.NOT_CHECKED, Stage.FLAGS, str(e))] * len(ranks)
+    return [CheckedRank(FlagResult(result), Stage[stage.upper()], detail) for result, stage, detail in results]
 
 
 def _list_words(rank: ComponentSpec) -> list[str]:
