@@ -8,7 +8,7 @@ from pathlib import Path
 
 from tests.support.node_state import create_node_state
 from yrnode.api.status import build_status
-from yrnode.explain.incidents.fault_reports import MAX_REPORTS, MAX_TEXT_LENGTH
+from yrnode.explain.incidents.fault_reports import MAX_REPORTS
 from yrnode.explain.incidents.node_health import build_health
 from yrnode.explain.incidents.open_incidents import list_open_incidents
 from yrnode.model.cause import Cause, Reason
@@ -24,6 +24,7 @@ from yrnode.model.snapshot import Connection, NodeAbsence
 from yrnode.model.spec import CheckSpec, ComponentSpec
 from yrnode.node.decisions import decide_actions
 from yrnode.node.state import NodeState
+from yrnode.policy.cluster.published_cause import MAX_TEXT_LENGTH
 from yrnode.policy.components import phase
 from yrnode.policy.plan import get_next_deadline
 from yrnode.policy.published_health import MAX_PUBLISHED_PROBLEMS

@@ -12,24 +12,27 @@ from typing import Any
 
 import pytest
 
-from tests.policy.snapshots import record
+from tests.policy.snapshots import DEATH, record, view
 from tests.support.agent import until
 from yrnode.config.layout import list_group_backends
 from yrnode.model.cluster import PROTOCOL_VERSION, ClusterState, NodeRegistration, RestartRequest
 from yrnode.model.errors import RequestRejected, UsageError
 from yrnode.model.group import Phase, PhaseReport
 from yrnode.model.identity import DaemonIdentity, Requester
+from yrnode.model.remedy import Ladder, LadderReport, Remedy, Step
 from yrnode.model.routing import Desired
 from yrnode.node.coordination.group_coordinator import GroupCoordinator
 from yrnode.node.daemon.node_service import LocalNodeService
-from yrnode.node.persisted_state import PersistedState
+from yrnode.node.persisted_state import LADDER_FILE, PersistedState
 from yrnode.node.revisions.installation import follow_revisions, set_current_revision
 from yrnode.node.revisions.startup import create_library, find_local_config, load_revisions
+from yrnode.node.routing import remedies
 from yrnode.node.routing.draining import Draining
 from yrnode.node.routing.router_access import RouterAccess
 from yrnode.node.warning_events import WarningEvents
 from yrnode.policy.cluster import operator_requests as policy
 from yrnode.policy.routing.backends import evaluate_backends
+from yrnode.policy.routing.ladder import Change
 from yrnode.process import json_file
 from yrnode.programs.known_secrets import KnownSecrets
 from yrnode.telemetry.events import EventLog
@@ -171,6 +174,32 @@ async def test_a_request_that_cannot_be_saved_applies_and_is_saved_later(
     saved = json.loads((tmp_path / "state/operator-requests.json").read_text())
     assert target in {**saved["stopped_components"], **saved["operator_requests"]}
     assert (await lab.request("start", "worker"))["save_error"] == ""
+
+
+async def test_a_remedy_is_published_only_after_it_is_saved(
+    lab: Lab, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    step = Step(Remedy.ROUTER, DEATH)
+    changes = iter([Change(Ladder(steps=(step,)))])
+    reports: list[LadderReport] = []
+    monkeypatch.setattr(remedies, "decide_change", lambda snapshot: next(changes, None))
+    monkeypatch.setattr(lab.groups.registrar, "publish_ladder", reports.append, raising=False)
+    blocker = tmp_path / "state" / LADDER_FILE
+    blocker.mkdir(parents=True)
+    snapshot = replace(lab.node_state.create_snapshot(0.0), components={"router": view("router")}, groups={})
+    ladder = remedies.Remedies(lab.groups)
+
+    def publish() -> Step | None:
+        ladder.follow_test(snapshot)
+        return reports[-1].step
+
+    assert publish() is None
+    await until("the event", lambda: lab.list_events() == ["action-failed"])
+    assert publish() is None
+    blocker.rmdir()
+    lab.groups.retry_save(float("inf"))
+    await until("the step", lambda: publish() == step)
+    assert blocker.is_file()
 
 
 async def test_a_start_waits_until_it_is_saved(lab: Lab, monkeypatch: pytest.MonkeyPatch) -> None:
