@@ -114,7 +114,7 @@ def test_a_group_waits_for_redis_on_a_node_without_ranks():
         assert ask_redis(cluster, 1, "PING")[0] == "+PONG"
 
         run_command(second, "stop", NAME)
-        cluster.wait_for_status("n0", "SERVING", f"{NAME} on n1: stopped by an operator")
+        cluster.wait_for_status("n0", ": SERVING", f"{NAME} on n1: stopped by an operator")
         rank = first.pids()[RANK]
         os.kill(rank, signal.SIGKILL)
         cluster.wait_for_status("n0", f"{NAME} on n1 (stopped)")
@@ -122,7 +122,7 @@ def test_a_group_waits_for_redis_on_a_node_without_ranks():
         wait_for_new_process(first, RANK, rank)
 
         run_command(first, "stop", "etcd")
-        second.wait("the outage of etcd", lambda: not second.status()["etcd"]["available"])
+        second.wait("the outage of etcd", lambda: second.status().get("etcd", {}).get("available") is False)
         redis = second.pids()[NAME]
         os.kill(redis, signal.SIGKILL)
         wait_for_new_process(second, NAME, redis)

@@ -175,7 +175,9 @@ def _kill_daemon(
 def _list_restarted(before: dict[str, Any], after: dict[str, Any]) -> list[str]:
     old = before["components"]
     new = after["components"]
-    return [name for name in old if new[name]["instance"] != old[name]["instance"]]
+    # A service that no group needs may have been failing before the drill.
+    ready = (name for name in old if old[name]["state"] == "ready")
+    return [name for name in ready if new[name]["instance"] != old[name]["instance"]]
 
 
 def _format_delay(ms: float | None) -> str:

@@ -14,7 +14,7 @@ class Restarts(Model):
     """Restarts after failures. The first one is immediate. Then the delay is 1 s, and doubles with each failure."""
 
     max_delay: MaxDelay = Field(default="1m", validate_default=True)
-    """The longest delay for etcd, the worker and the router."""
+    """The longest delay for etcd, the worker, a service and the router."""
     group_max_delay: MaxDelay = Field(default="10m", validate_default=True)
     """The longest delay for a group of ranks. One that was ready waits for at most 10 s."""
     limit: Annotated[int, Field(ge=0)] | None = None
