@@ -112,6 +112,9 @@ class RevisionView:
     def get_layout(self, revision: str, group: str) -> GroupLayout | None:
         return self.rendered[revision].layouts.get(group) if revision in self.rendered else None
 
+    def describe_unavailable(self, revision: str) -> str:
+        return self.unavailable.get(revision, "not loaded yet")
+
     def is_outdated(self, target: str) -> bool:
         """Whether its components here have to stop before they get the assigned revision."""
         return self.installed.get(target) != self.assigned.get(target)

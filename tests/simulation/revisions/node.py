@@ -160,9 +160,9 @@ class RevisionNode(SimulatedNode):
     def restore_texts(self, needed: frozenset[str]) -> None:
         self.cluster.etcd.texts |= {key: revision for key, revision in self.loaded.items() if key in needed}
 
-    def _load(self, wanted: str, *, is_stored: bool = True) -> Task:
+    def _load(self, chosen: str, *, is_stored: bool = True) -> Task:
         before, loaded, unavailable = self.state.revisions, {}, {}
-        for key in sorted(policy.list_needed_revisions(self.create_snapshot()) | {wanted}):
+        for key in sorted(policy.list_needed_revisions(self.create_snapshot()) | {chosen}):
             if key not in self.loaded:
                 # Scripts of `env_from` may take long.
                 yield self.cluster.random.choice([IO_S, IO_S, 3.0])
@@ -170,16 +170,16 @@ class RevisionNode(SimulatedNode):
                 loaded[key] = revision
             else:
                 unavailable[key] = "its text is neither in etcd nor in this node's file"
-        current, rendered = wanted if wanted in loaded else before.current, before.rendered
+        current, rendered = chosen if chosen in loaded else before.current, before.rendered
         if current != before.current or loaded != self.loaded:
             yield IO_S
             rendered = self._render(loaded, current)
-        if current == wanted and policy.should_make_current(wanted, before, is_stored=is_stored):
+        if current == chosen and policy.should_make_current(chosen, before, is_stored=is_stored):
             self.texts[current], self._next_current = loaded[current], ""
             installation.set_current_revision(self.state, current, rendered)
             self.cluster.log(f"{self.name}: {current} is current")
             self.cluster.reach_step(Step.LOADED, self)
-        self.loaded, check = loaded, RevisionCheck(wanted, unavailable.get(wanted, ""))
+        self.loaded, check = loaded, RevisionCheck(chosen, unavailable.get(chosen, ""))
         self.state.revisions = replace(self.state.revisions, rendered=rendered, unavailable=unavailable, check=check)
         if self.state.revisions != before:
             self.wake()

@@ -51,18 +51,18 @@ class RevisionValidator:
     def follow_cluster(self, snapshot: Snapshot) -> None:
         """Begin to check a new revision, and end the checks of the previous one."""
         revisions = snapshot.revisions
-        wanted = choose_current(snapshot)
-        error = revisions.rendered[wanted].error if wanted == revisions.current else revisions.unavailable.get(wanted)
-        if error is None or self._subject == (wanted, error):
+        chosen = choose_current(snapshot)
+        error = revisions.rendered[chosen].error if chosen == revisions.current else revisions.unavailable.get(chosen)
+        if error is None or self._subject == (chosen, error):
             return
-        self._subject = wanted, error
+        self._subject = chosen, error
         if previous := self._tasks.pop("check", None):
             previous.cancel()
         if error:
-            self._record_check(RevisionCheck(wanted, error, is_unusable=True))
+            self._record_check(RevisionCheck(chosen, error, is_unusable=True))
         else:
             self._tasks["check"] = background.start_task(
-                "revision check", partial(self._check_revision, wanted), may_end=True
+                "revision check", partial(self._check_revision, chosen), may_end=True
             )
 
     async def _check_revision(self, revision: str) -> None:

@@ -21,7 +21,7 @@ def find_revision_blocker(component: ComponentView, snapshot: Snapshot) -> str:
     name = name_revision(revision)
     group = snapshot.groups.get(target)
     if revision not in revisions.rendered or revisions.is_outdated(target):
-        return f"{name} ({revisions.unavailable.get(revision, 'not loaded yet')})"
+        return f"{name} ({revisions.describe_unavailable(revision)})"
     rendered = revisions.rendered[revision]
     if rendered.error and rendered.targets[target].uses_scripts:
         return f"{name} ({rendered.error})"
@@ -42,7 +42,7 @@ def describe_first_revision(snapshot: Snapshot) -> str:
     revisions = snapshot.revisions
     stored = snapshot.cluster.current_revision
     if stored is not None:
-        return f"{name_revision(stored.id)} ({revisions.unavailable.get(stored.id, 'not loaded yet')})"
+        return f"{name_revision(stored.id)} ({revisions.describe_unavailable(stored.id)})"
     return f"the first revision (from {revisions.rendered[revisions.current].nodes[0]}, or from yrnode apply)"
 
 

@@ -83,7 +83,7 @@ def find_rejection(plan: RolloutPlan, snapshot: Snapshot) -> str:
     current = name_revision(revisions.current)
     names = (plan.target, *plan.joined)
     if (newer := choose_current(snapshot)) != revisions.current or revisions.is_provisional:
-        return f"this node cannot use {name_revision(newer)}: {revisions.unavailable.get(newer, 'not loaded yet')}"
+        return f"this node cannot use {name_revision(newer)}: {revisions.describe_unavailable(newer)}"
     for name in (ALL_TARGETS, *names):
         if is_paused(name, snapshot):
             return f"{name} is paused; first run: yrnode resume {name}"
