@@ -1,10 +1,12 @@
-"""Packages import only from lower layers, and the pure ones do no I/O."""
+"""Packages import only from lower layers, the pure ones do no I/O, and no files or folders form a cycle."""
 
 from __future__ import annotations
 
 import ast
 from collections import defaultdict
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
+from graphlib import CycleError, TopologicalSorter
+from itertools import pairwise
 from pathlib import Path
 
 import pytest
@@ -33,6 +35,8 @@ NEIGHBOURS = {
     ("cleanup", "process"),
     ("host", "process"),
 }
+POLICY_FOLDERS = ("group", "revisions", "routing", "components", "ranks", "cluster")
+"""From top to bottom, below the files of policy/ itself."""
 LEVEL = {package: at for at, packages in enumerate(LEVELS) for package in packages}
 PURE = {"model", "policy", "explain"}
 NO_IO = {
@@ -133,6 +137,74 @@ def test_imports_point_down() -> None:
 )
 def test_violations_are_detected(module: str, source: str) -> None:
     assert len(list_violations(module, source)) == 1
+
+
+def list_edges(sources: Mapping[str, str]) -> Iterator[tuple[str, str]]:
+    """(importing module, imported module), of the modules in `sources`."""
+    for module, source in sources.items():
+        for node in ast.walk(ast.parse(source)):
+            names = []
+            if isinstance(node, ast.Import):
+                names = [alias.name for alias in node.names]
+            elif isinstance(node, ast.ImportFrom):
+                members = (f"{node.module}.{alias.name}" for alias in node.names)
+                names = [name if name in sources else node.module or "" for name in members]
+            yield from ((module, name) for name in names if name in sources and name != module)
+
+
+def find_cycles(sources: Mapping[str, str]) -> list[str]:
+    """Within each folder: among its files and folders, and among its folders and all of its own files as one."""
+    graphs: dict[tuple[str, str], dict[str, dict[str, str]]] = defaultdict(lambda: defaultdict(dict))
+    for edge in list_edges(sources):
+        first, second = (module.split(".") for module in edge)
+        depth = next(at for at, (a, b) in enumerate(zip(first, second, strict=False)) if a != b)
+        folder = ".".join(first[:depth])
+        example = " imports ".join(edge)
+        graphs[folder, "parts"][first[depth]][second[depth]] = example
+        importing, imported = (path[depth] if len(path) > depth + 1 else "own files" for path in (first, second))
+        # The files of the top level are layers of their own.
+        if importing != imported and depth > 1:
+            graphs[folder, "folders"][importing][imported] = example
+    cycles = {}
+    for (folder, _), graph in graphs.items():
+        try:
+            TopologicalSorter(graph).prepare()
+        except CycleError as e:
+            cycles[folder] = "; ".join(graph[b][a] for a, b in pairwise(e.args[1]))
+    return list(cycles.values())
+
+
+def read_sources(*folders: Path) -> dict[str, str]:
+    files = (file for folder in folders for file in folder.rglob("*.py") if file.name != "__init__.py")
+    return {module_of(file): file.read_text("utf-8") for file in files}
+
+
+def test_no_files_or_folders_form_a_cycle() -> None:
+    sources = read_sources(ROOT, ROOT.parent / "bench")
+    # deprecated/ adapts the edges of all layers, so only its own files are compared with each other.
+    assert find_cycles({name: text for name, text in sources.items() if package_of(name) != "deprecated"}) == []
+    assert find_cycles(read_sources(ROOT / "deprecated")) == []
+
+
+@pytest.mark.parametrize(
+    "sources",
+    [
+        {"x.p.a": "from x.p import b", "x.p.b": "def f():\n    from x.p.a import A"},
+        {"x.p.a": "import x.p.b", "x.p.b": "import x.p.c", "x.p.c": "if TYPE_CHECKING:\n    import x.p.a"},
+        {"x.p.q.one.a": "import x.p.q.two.b", "x.p.q.two.b": "", "x.p.q.two.c": "import x.p.q.one.a"},
+        {"x.p.top": "import x.p.sub.a", "x.p.sub.a": "import x.p.bottom", "x.p.bottom": ""},
+    ],
+    ids=["two files", "three files", "two folders", "a folder and its parent"],
+)
+def test_cycles_are_detected(sources: dict[str, str]) -> None:
+    assert len(find_cycles(sources)) == 1
+    assert find_cycles(sources | {next(iter(sources)): ""}) == []
+
+
+def test_the_folders_of_policy_import_only_lower_ones() -> None:
+    sources = read_sources(ROOT / "policy")
+    level = {name: POLICY_FOLDERS.index(name.split(".")[2]) if name.count(".") > 2 else -1 for name in sources}
+    assert [(first, second) for first, second in list_edges(sources) if level[second] < level[first]] == []
 
 
 def test_a_class_name_is_used_once() -> None:

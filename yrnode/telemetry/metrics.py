@@ -24,7 +24,7 @@ from yrnode.threads import Lane
 
 FAILURES = (Reason.EXITED, Reason.KILLED, Reason.CHECK_FAILED, Reason.HUNG, Reason.START_TIMEOUT, Reason.START_FAILED)
 RESTART_REASONS = (*FAILURES, Reason.GROUP, Reason.OPERATOR)
-RECOVERY_BUCKETS = (0.01, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 10, 30, 60, 120, 300, 600, 1200, 1800)
+RESTART_BUCKETS = (0.01, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 10, 30, 60, 120, 300, 600, 1200, 1800)
 RECONCILE_BUCKETS = (0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.5, 1, 5)
 
 
@@ -52,7 +52,7 @@ class Metrics(Collector):
         text = "Time from the detection of a failure to each phase of the recovery of a group or a single component."
         labels = ("node", "group", "component", "tier", "phase")
         histogram = partial(Histogram, registry=registry)
-        self._restart_phases = histogram("yrnode_recovery_seconds", text, labels, buckets=RECOVERY_BUCKETS)
+        self._restart_phases = histogram("yrnode_recovery_seconds", text, labels, buckets=RESTART_BUCKETS)
         text = "Duration of one pass of the reconcile loop."
         reconciles = histogram("yrnode_reconcile_duration_seconds", text, ("node",), buckets=RECONCILE_BUCKETS)
         self._reconciles = reconciles.labels(node)

@@ -19,7 +19,7 @@ from yrnode.policy.cluster.writes import write_records
 from yrnode.policy.routing import route
 
 ROUTING_TIMEOUT_S = 10.0
-"""A group that has been ready for this long has recovered. If the router lacks it, that is another problem."""
+"""A group that has been ready for this long serves again. If the router lacks it, that is another problem."""
 
 
 def create_incident(group: GroupView, cause: Cause, snapshot: Snapshot) -> Incident | None:
@@ -65,7 +65,7 @@ def decide_close(group: GroupView, snapshot: Snapshot) -> WriteRecords | None:
     if incident is None:
         return None
     is_stopped = group.stop_cause is not None and group.stop_cause.reason is Reason.OPERATOR
-    if not (_has_recovered(group, snapshot) if is_running else is_stopped):
+    if not (_serves_again(group, snapshot) if is_running else is_stopped):
         return None
     if is_running and _is_needed_by_coupled_group(group, incident, snapshot):
         return None
@@ -81,7 +81,7 @@ def _is_needed_by_coupled_group(group: GroupView, incident: Incident, snapshot: 
     return incident.origin in records and records[incident.origin].needs_reports
 
 
-def _has_recovered(group: GroupView, snapshot: Snapshot) -> bool:
+def _serves_again(group: GroupView, snapshot: Snapshot) -> bool:
     if group.kind is GroupKind.CACHE:
         # The cache also works without the workers that are stopped or absent.
         final = {(group.record.generation, phase) for phase in (Phase.READY, Phase.STOPPED)}

@@ -13,7 +13,6 @@ from yrnode.model.snapshot import Snapshot
 from yrnode.policy import published_health
 from yrnode.policy.published_health import create_problem, list_blocked_names, sort_problems
 
-LOGS_CHECK = "logs"
 _DIRECTORY_CHECKS = ("state_dir", "run_dir", "log_dir", "etcd.data_dir")
 _IDENTITY_CHECKS = ("address", "name")
 

@@ -103,7 +103,7 @@ def _explain_error(advice: Advice, failure: Cause, is_retried: bool) -> Advice:
 
 
 def _choose_advice(usual: Advice, obstacle: Problem | None, for_repetition: Advice) -> Advice:
-    """What prevents the recovery is more urgent than what prevents the next incident."""
+    """What prevents the restart is more urgent than what prevents the next incident."""
     is_general = usual.kind is Reason.REPEATED_FAILURES or not (obstacle or usual.action_needed)
     return for_repetition if is_general and for_repetition.action_needed else usual
 
@@ -142,7 +142,7 @@ def advise_on_problem(problem: Problem, problems: Sequence[Problem], snapshot: S
 
 
 def create_advice(cause: Cause, snapshot: Snapshot, target: str) -> Advice:
-    """`target`: the group or component that has to recover."""
+    """`target`: the group or component that has to serve again."""
     # Only for a value in etcd, such as a kind of a later version: a test requires advice for the known ones.
     kind = cause.reason if cause.reason in ADVICE else Reason.INTERNAL_ERROR
     is_single = cause.component and not cause.component.startswith("rank/")

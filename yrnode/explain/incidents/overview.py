@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from yrnode.explain.incidents import node_health, service
 from yrnode.explain.incidents.open_incidents import list_open_incidents
 from yrnode.explain.incidents.problems import list_problems
-from yrnode.explain.incidents.service import Condition, Service, ServicePart, ServiceState
+from yrnode.explain.incidents.service import Condition, ServicePart, ServiceState, ServiceSummary
 from yrnode.model.cause import Reason
 from yrnode.model.group import GroupKind
 from yrnode.model.incident import IncidentSummary, Problem
@@ -24,7 +24,7 @@ _EXPECTED_AT_START = (Reason.ETCD_UNAVAILABLE, Reason.DAEMON_ABSENT)
 class Overview:
     """`groups`: with the cache. `router`: None if the cluster has none."""
 
-    service: Service
+    service: ServiceSummary
     groups: Mapping[str, ServicePart]
     router: ServicePart | None
     incidents: Sequence[IncidentSummary]

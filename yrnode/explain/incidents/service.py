@@ -76,7 +76,7 @@ class ServicePart:
 
 
 @dataclass(frozen=True)
-class Service:
+class ServiceSummary:
     """`parts`: those that are the reason for the state."""
 
     state: ServiceState
@@ -292,12 +292,12 @@ def list_required_groups(groups: Mapping[str, ServicePart], layout: RouterLayout
     return layout.groups
 
 
-def evaluate_service(parts: Mapping[str, ServicePart], snapshot: Snapshot) -> Service:
+def evaluate_service(parts: Mapping[str, ServicePart], snapshot: Snapshot) -> ServiceSummary:
     """`parts`: the serving groups and the router. Without a router, every group is required."""
     layout = snapshot.router_layout
     required = (*list_required_groups(parts, layout), ROUTER) if layout.node else tuple(parts)
     for state, conditions in _STATES.items():
         if found := {name: parts[name] for name in required if parts[name].condition in conditions}:
-            return Service(state, found)
+            return ServiceSummary(state, found)
     unready = {name: part for name, part in parts.items() if part.condition is not Condition.READY or part.detail}
-    return Service(ServiceState.REDUCED if unready else ServiceState.SERVING, unready)
+    return ServiceSummary(ServiceState.REDUCED if unready else ServiceState.SERVING, unready)

@@ -10,7 +10,6 @@ from collections.abc import Iterable
 from pathlib import Path
 
 from yrnode.checks import disk
-from yrnode.explain.incidents.node_health import LOGS_CHECK
 from yrnode.model.check_result import CheckResult, fail, ok
 from yrnode.model.spec import ComponentSpec
 from yrnode.node.node_checks import record_node_check
@@ -44,7 +43,7 @@ class LogMonitor:
     async def limit_logs(self) -> None:
         components = [(runner.view.spec, runner.instance) for runner in self._runners.values()]
         result = await asyncio.to_thread(self._check_logs, components)
-        record_node_check(self._node_state, self._events, LOGS_CHECK, result)
+        record_node_check(self._node_state, self._events, "logs", result)
 
     def _check_logs(self, components: list[tuple[ComponentSpec, Instance | None]]) -> CheckResult:
         """Rotate the logs and measure the growth of all files. Runs in a thread."""

@@ -9,7 +9,7 @@ from yrnode.model.flag_check import FlagResult
 from yrnode.model.redaction import shorten_text
 from yrnode.model.spec import ComponentSpec
 from yrnode.preflight.finding import Finding, PreflightContext
-from yrnode.programs.vllm.preflight.vllm_flags import PROBE, CheckedRank, Stage, check_ranks
+from yrnode.programs.vllm.preflight.vllm_flags import PROBE, CheckedRank, FlagStage, check_ranks
 from yrnode.programs.vllm.spec.vllm_python import VLLM_MODULE, find_module
 
 MAX_MESSAGE_LENGTH = 600
@@ -43,14 +43,14 @@ def evaluate_rank_check(name: str, group: Group, check: CheckedRank) -> Finding:
     stage = check.stage.name.lower()
     detail = shorten_text(check.detail, MAX_MESSAGE_LENGTH)
     if check.result is FlagResult.ACCEPTED:
-        accepted = "flags" if check.stage is Stage.FLAGS else "flags, configuration and connectors"
+        accepted = "flags" if check.stage is FlagStage.FLAGS else "flags, configuration and connectors"
         return Finding.ok(finding, f"vLLM accepts its {accepted}")
     if check.result is FlagResult.REJECTED:
         return Finding.blocker(
             finding, f"vLLM rejects the {stage} of {name}: {detail}", "", _advise(name, group, check)
         )
     message = f"vLLM could not check the {stage} of {name}: {detail}"
-    if check.stage is Stage.CONFIGURATION and not group.model.startswith("/"):
+    if check.stage is FlagStage.CONFIGURATION and not group.model.startswith("/"):
         return Finding.not_applicable(finding, message)
     return Finding.warning(finding, message, "", "watch its first start with yrnode status")
 

@@ -21,7 +21,7 @@ MAX_DETAIL_LENGTH = 200
 EXAMPLE_RPC_PORT = "29550"
 
 
-class Stage(IntEnum):
+class FlagStage(IntEnum):
     """The steps of the check, in their order."""
 
     FLAGS = 1
@@ -34,7 +34,7 @@ class CheckedRank:
     """`stage`: the step that has given the result. `detail`: one line without secrets."""
 
     result: FlagResult
-    stage: Stage
+    stage: FlagStage
     detail: str = ""
 
 
@@ -57,10 +57,10 @@ def check_flags(new: ComponentSpec, running: ComponentSpec | None) -> FlagCheck:
     check = checks[-1]
     if running and checks[0].result is FlagResult.REJECTED:
         stage = checks[0].stage
-        if stage is Stage.FLAGS or (check.result is FlagResult.REJECTED and stage <= check.stage):
+        if stage is FlagStage.FLAGS or (check.result is FlagResult.REJECTED and stage <= check.stage):
             detail = f"vLLM rejects the running command line: {checks[0].detail}"
-            check = CheckedRank(FlagResult.NOT_CHECKED, Stage.FLAGS, detail)
-    if check.result is FlagResult.NOT_CHECKED and check.stage > Stage.FLAGS:
+            check = CheckedRank(FlagResult.NOT_CHECKED, FlagStage.FLAGS, detail)
+    if check.result is FlagResult.NOT_CHECKED and check.stage > FlagStage.FLAGS:
         return FlagCheck(FlagResult.ACCEPTED)
     return FlagCheck(check.result, shorten_text(check.detail, MAX_DETAIL_LENGTH))
 
@@ -75,8 +75,8 @@ def _check_batch(ranks: Sequence[ComponentSpec]) -> list[CheckedRank]:
         python, module, _ = find_python(first)
         results = run_probe(PROBE, python, replace(first, env=common), module=module, commands=commands, uid=uid)
     except (NoResult, UnknownProgram, OSError) as e:
-        return [CheckedRank(FlagResult.NOT_CHECKED, Stage.FLAGS, str(e))] * len(ranks)
-    return [CheckedRank(FlagResult(result), Stage[stage.upper()], detail) for result, stage, detail in results]
+        return [CheckedRank(FlagResult.NOT_CHECKED, FlagStage.FLAGS, str(e))] * len(ranks)
+    return [CheckedRank(FlagResult(result), FlagStage[stage.upper()], detail) for result, stage, detail in results]
 
 
 def _list_words(rank: ComponentSpec) -> list[str]:
