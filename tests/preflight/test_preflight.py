@@ -197,7 +197,7 @@ def test_a_missing_address_is_one_finding(place: Place) -> None:
 
 def test_missing_programs(place: Place) -> None:
     place.edit("bin: {vllm: [python, -m, x]}", "bin: {vllm: no-vllm, dscli: ./no/dscli, etcd: /no/etcd}")
-    dscli, etcd, vllm = place.list_blockers()
+    etcd, dscli, vllm = place.list_blockers()
     for line, key, program in (
         (dscli, "dscli", f"{place.dir}/no/dscli"),
         (etcd, "etcd", "/no/etcd"),
