@@ -188,7 +188,7 @@ def test_without_landlock_the_user_is_excluded_from_npus(
     npu.chmod(mode)
     os.chown(npu, owner, owner)
     # A system call that does not exist, as in an old kernel.
-    sandbox.write_text(probe.SANDBOX.read_text().replace("= 444,", "= 9999,"))
+    sandbox.write_text(probe.SANDBOX.read_text().replace("_CREATE_RULESET = 444", "_CREATE_RULESET = 9999"))
     monkeypatch.setattr(probe, "SANDBOX", sandbox)
     monkeypatch.setattr(probe, "DEVICES", tmp_path)
     program = ("/usr/bin/env", "sh", "-c", "echo user $(id -u), groups $(id -G). >&2", *FAKE)
