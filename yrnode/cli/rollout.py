@@ -79,14 +79,15 @@ def _parse_tier(target: TargetJson) -> Tier:
 
 
 def _parse_statuses(config: ConfigJson) -> list[TargetStatus]:
-    """With the fields that the order of a rollout depends on."""
+    """With the fields that the order of a rollout depends on. A later daemon may report another progress."""
+    known = {progress.value: progress for progress in RolloutProgress}
     return [
         TargetStatus(
             name=target["name"],
             node=target["node"],
             tier=_parse_tier(target),
             rollout=RolloutState(attempt=target["attempt"]),
-            progress=RolloutProgress(target["progress"]),
+            progress=known.get(target["progress"], RolloutProgress.WAITING),
             is_pending=target["pending"],
             is_removed=target["removed"],
             has_returned=target["returned"] is not None,

@@ -6,7 +6,6 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from enum import Enum, auto
 
-from yrnode.model.formats import OpenEnum
 from yrnode.model.lifecycle import Tier
 from yrnode.model.revision import ConfigChange, RolloutState
 
@@ -39,7 +38,7 @@ class RolloutTarget:
     """The groups that start only when it is ready on all its nodes."""
 
 
-class RolloutProgress(OpenEnum):
+class RolloutProgress(str, Enum):
     """How far a target has come with the revision that it should run."""
 
     REQUESTED = "requested"  # a rollout waits for its drain
