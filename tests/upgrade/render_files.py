@@ -8,11 +8,16 @@ import sys
 from pathlib import Path
 
 from yrnode.config.load import parse_cluster_file
-from yrnode.host.host import Host
 from yrnode.model.errors import UsageError
 from yrnode.model.revision import Revision
 from yrnode.node.revisions.rendering import LoadedRevision, render_layouts
-from yrnode.programs.specs import build_specs
+
+try:
+    from yrnode.host.host import Host
+    from yrnode.programs.specs import build_specs
+except ModuleNotFoundError:  # 750b868
+    from yrnode.components.host import Host
+    from yrnode.components.specs import build_specs
 
 ENV = {"PATH": "/nonexistent", "HOME": "/home/someone"}
 
