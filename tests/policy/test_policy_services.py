@@ -20,6 +20,7 @@ from yrnode.model.rendered import RenderedRevision, RevisionView
 from yrnode.model.revision import ComponentRollout, RevisionReport, RolloutState
 from yrnode.model.rollout_target import RolloutTarget, StatePlace
 from yrnode.policy.components import component
+from yrnode.policy.components.services import describe_unready_services
 from yrnode.policy.group import prerequisites
 from yrnode.policy.plan import decide_actions
 
@@ -44,13 +45,21 @@ def cluster(*views, nodes=(ME,), needed_by=("serve",), state=GroupState.STOPPING
     return incident_snapshots.cluster(record(state), *views, revisions=revisions, **fields)
 
 
-def report(snapshot, node, state, should_run=True):
-    components = {KV: ComponentRollout(RolloutState("1-a"), state, should_run)}
+def report(snapshot, node, state, should_run=True, good=""):
+    components = {KV: ComponentRollout(RolloutState("1-a", good=good), state, should_run)}
     return add_health(snapshot, node, revisions=RevisionReport("1-a", components=components))
 
 
 def fence(snapshot, node):
     return change_cluster(snapshot, fences={node: Fence(ME)})
+
+
+def keep_earlier_revision(snapshot, good=""):
+    """The group still runs a revision without the service."""
+    rendered = {**snapshot.revisions.rendered, "0-a": RenderedRevision((), (ME,), {}, {})}
+    rollouts = {KV: RolloutState("1-a", good=good)}
+    revisions = replace(snapshot.revisions, rendered=rendered, assigned={"serve": "0-a"}, rollouts=rollouts)
+    return replace(snapshot, revisions=revisions)
 
 
 ON_A = cluster(nodes=("a",))
@@ -73,6 +82,19 @@ WAITS = {
     "one node fenced": (fence(report(ON_BOTH, "a", S.READY), "b"), ""),
     "the only node fenced": (fence(ON_A, "a"), "a (node fenced)"),
 }
+NEW_NEEDS = {
+    "never ready here": (keep_earlier_revision(cluster(service(S.BACKOFF))), ""),
+    "once ready here": (keep_earlier_revision(cluster(service(S.BACKOFF)), good="1-a"), "n0 (backoff)"),
+    "never ready there": (keep_earlier_revision(report(ON_A, "a", S.BACKOFF)), ""),
+    "not reported there": (keep_earlier_revision(add_health(ON_A, "a")), ""),
+    "once ready there": (keep_earlier_revision(report(ON_A, "a", S.BACKOFF, good="1-a")), "a (backoff)"),
+    "its node absent": (keep_earlier_revision(ON_A), "a (node absent)"),
+}
+
+
+@pytest.mark.parametrize(("snapshot", "awaited"), NEW_NEEDS.values(), ids=NEW_NEEDS)
+def test_an_applied_service_that_cannot_start_delays_no_restart(snapshot, awaited):
+    assert list(describe_unready_services("serve", snapshot)) == ([f"{KV} on {awaited}"] if awaited else [])
 
 
 @pytest.mark.parametrize(("snapshot", "awaited"), WAITS.values(), ids=WAITS)

@@ -29,6 +29,7 @@ REDIS = "service/redis"
 SERVICE = {"services.redis": {"argv": ["/bin/redis", "old"], "nodes": ["a", "b"], "needed_by": ["blue"]}}
 ARGV = {"services.redis.argv": ["/bin/redis", "new"]}
 MOVE = {"services.redis.nodes": ["b", "c"]}
+NEW_NEED = "takes effect now; a service that has never been ready delays no restart"
 REMOVAL = {"services.redis": None}
 FLAG = {"groups.blue.args.max-num-seqs": 16}
 BOTH = [f"{REDIS} on b", f"{REDIS} on a"]
@@ -102,7 +103,7 @@ def test_a_service_changes_before_the_groups_and_is_removed_after_them(edits: Ed
         (REMOVAL, {"services.redis": f"needs a rollout of {REDIS}"}),
         (MOVE, {"services.redis.nodes": f"needs a rollout of {REDIS} (starts now on c)"}),
         ({"services.redis.nodes": ["a", "b", "c"]}, {"services.redis.nodes": "starts now on c"}),
-        ({"services.redis.needed_by": []}, {"services.redis.needed_by": "takes effect now"}),
+        ({"services.redis.needed_by": []}, {"services.redis.needed_by": NEW_NEED}),
         ({"services.x": {"argv": "/bin/x", "nodes": ["b", "c"]}}, {"services.x": "starts now on b, c"}),
     ],
 )

@@ -2,6 +2,9 @@
 
 A service must be ready on each of its nodes. An absent node is waited for, because its service may be dead. A fenced
 node is not, unless the service has no other one.
+
+`apply` must not put a group at risk. So a group whose own revision does not need the service on a node waits for it
+only after it has been ready there.
 """
 
 from __future__ import annotations
@@ -26,10 +29,30 @@ def list_awaited_services(group: str | None, snapshot: Snapshot) -> dict[str, tu
         return {}
     awaited = {}
     for service, groups in current.needed_by.items():
-        if group in groups:
-            nodes = current.list_nodes(service)
+        if group is not None and group in groups:
+            nodes = tuple(n for n in current.list_nodes(service) if _is_needed(service, n, group, snapshot))
             awaited[service] = tuple(node for node in nodes if node not in snapshot.cluster.fences) or nodes
     return awaited
+
+
+def _is_needed(service: str, node: str, group: str, snapshot: Snapshot) -> bool:
+    revisions = snapshot.revisions
+    own = revisions.rendered.get(revisions.assigned.get(group, revisions.current))
+    if own is None or (group in own.needed_by.get(service, ()) and node in own.list_nodes(service)):
+        return True
+    return not _has_never_been_ready(service, node, snapshot)
+
+
+def _has_never_been_ready(service: str, node: str, snapshot: Snapshot) -> bool:
+    """The first revision with which a service becomes ready is good at once."""
+    if node == snapshot.node_name:
+        rollout = snapshot.revisions.rollouts.get(service)
+        return rollout is None or not rollout.good
+    registration = snapshot.cluster.nodes.get(node)
+    if registration is None:
+        return False
+    report = registration.health.revisions.components.get(service)
+    return report is None or not report.rollout.good
 
 
 def describe_unready_services(group: str | None, snapshot: Snapshot) -> Iterator[str]:

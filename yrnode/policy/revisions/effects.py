@@ -123,7 +123,9 @@ def _describe_other(change: ConfigChange, compared: str, snapshot: Snapshot) -> 
             return _describe_first_starts(name_service(key), compared, snapshot) or "changes no running process"
         case ["checks", *_]:
             return "takes effect now; a stricter limit when the check has passed with it"
-        case ["groups", _, "restart_with"] | ["services", _, "needed_by"] | ["restarts" | "network", *_]:
+        case ["services", _, "needed_by"]:
+            return "takes effect now; a service that has never been ready delays no restart"
+        case ["groups", _, "restart_with"] | ["restarts" | "network", *_]:
             return "takes effect now"
         case ["api", *_] | ["nodes", _, "api", *_]:
             return "takes effect when yrnode restarts, which stops nothing else"
