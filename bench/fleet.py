@@ -16,9 +16,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from bench import idle_children
-from yrnode.model.action import (
-    ComponentAction,
-)
+from yrnode.model.action import ComponentAction
 from yrnode.model.layout import ROUTER
 from yrnode.model.lifecycle import Tier
 from yrnode.model.rendered import RenderedRevision

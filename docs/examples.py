@@ -115,7 +115,8 @@ class Nodes:
         daemon = next(d for d in self._stack.daemons if d.node == node)
         pids = [c["pid"] for c in self.get_status(node)["components"].values() if c["pid"]]
         children = [p for pid in pids for p in (*psutil.Process(pid).children(recursive=True), psutil.Process(pid))]
-        daemon.kill()
+        daemon.process.kill()
+        daemon.process.wait()
         for process in children:
             if process.is_running():
                 process.kill()

@@ -15,9 +15,7 @@ import pytest
 
 from tests.policy.snapshots import DEATH, ME, TIERS, cluster_state, record, spec
 from tests.support.node_state import create_node_state
-from yrnode.model.action import (
-    ComponentAction,
-)
+from yrnode.model.action import ComponentAction
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.errors import RequestRejected, UsageError
 from yrnode.model.identity import Requester

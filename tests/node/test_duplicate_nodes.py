@@ -17,10 +17,7 @@ from tests.support.cluster import RunningCluster, cluster_of
 from tests.support.etcd import ETCD_35, start_etcd
 from tests.support.netns import NetNode, Switch, address, get_mac, networked
 from tests.support.node import BIN, RunningNode
-from yrnode.model.action import (
-    PublishPhase,
-    WriteRecords,
-)
+from yrnode.model.action import PublishPhase, WriteRecords
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.cluster import NodeRegistration
 from yrnode.model.group import GroupOperation, GroupRecord, GroupState, Phase, PhaseReport

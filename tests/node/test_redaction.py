@@ -11,9 +11,7 @@ import pytest
 
 from tests.policy.snapshots import spec
 from tests.support.node_state import create_node_state
-from yrnode.model.action import (
-    ComponentAction,
-)
+from yrnode.model.action import ComponentAction
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.check_result import CheckResult, fail, ok
 from yrnode.model.lifecycle import ComponentOperation, ComponentState

@@ -12,9 +12,7 @@ from tests.policy.incident_snapshots import NODES, change_group, cluster, fault,
 from tests.policy.snapshots import DEATH, ME, RANKS, record, view
 from tests.policy.test_policy_hang import NO_CPU, missed, stalled
 from tests.policy.test_policy_hang import create as checked
-from yrnode.model.action import (
-    ComponentAction,
-)
+from yrnode.model.action import ComponentAction
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.check_result import fail, ok
 from yrnode.model.cluster import OperatorRequest

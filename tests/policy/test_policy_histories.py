@@ -15,14 +15,7 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, precondition,
 
 from tests.policy.snapshots import RANKS, TIERS, spec
 from tests.support.node_state import create_node_state, record_action
-from yrnode.model.action import (
-    AcceptRequest,
-    Action,
-    ComponentAction,
-    PublishPhase,
-    PublishRequest,
-    WriteRecords,
-)
+from yrnode.model.action import AcceptRequest, Action, ComponentAction, PublishPhase, PublishRequest, WriteRecords
 from yrnode.model.cause import FAILURE_REASONS, Cause, Reason
 from yrnode.model.check_result import fail, ok
 from yrnode.model.cluster import ClusterOperation, ClusterState

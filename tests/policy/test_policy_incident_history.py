@@ -7,16 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.policy.incident_snapshots import (
-    NO_ETCD,
-    add_health,
-    cluster,
-    fault,
-    incident,
-    lose,
-    starting,
-    stopping,
-)
+from tests.policy.incident_snapshots import NO_ETCD, add_health, cluster, fault, incident, lose, starting, stopping
 from tests.policy.snapshots import ME, record, view
 from yrnode.api.incidents import list_incidents
 from yrnode.api.timestamps import WallClock

@@ -9,9 +9,7 @@ import pytest
 from tests.policy.snapshots import spec
 from tests.support.node_state import create_node_state
 from yrnode.explain.status.postponed_work import describe_postponed_work
-from yrnode.model.action import (
-    ComponentAction,
-)
+from yrnode.model.action import ComponentAction
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.lifecycle import ComponentOperation, ComponentState
 from yrnode.model.snapshot import ComponentView, Failure

@@ -9,9 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tests.policy.snapshots import DEATH, FAILING, snapshot, view
-from yrnode.model.action import (
-    ComponentAction,
-)
+from yrnode.model.action import ComponentAction
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.lifecycle import ComponentOperation, ComponentState
 from yrnode.model.rendered import RestartSettings

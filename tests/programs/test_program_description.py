@@ -29,6 +29,7 @@ from yrnode.programs import specs
 from yrnode.programs.base.exit_causes import explain_by_last_message
 from yrnode.programs.base.process_check import PROCESS, build_process_check
 from yrnode.programs.base.program import CheckDescription, Program, UnexpectedExit
+from yrnode.programs.base.rollout import RolloutRules
 from yrnode.programs.health_checks import create_check, list_checks
 from yrnode.programs.registry import PROGRAMS
 
@@ -56,6 +57,7 @@ def build_specs(host: Host) -> list[ComponentSpec]:
 BEACON = Program(
     kind="beacon",
     build_specs=build_specs,
+    rollout=RolloutRules(describe_targets=lambda *_: {}),
     explain_exit=explain_by_last_message,
     checks=(PROCESS, CheckDescription(name="blink", create=BlinkCheck, passes_if="it blinks", sends_requests=True)),
     list_newest_logs=lambda spec: [spec.working_dir / "own.log"],

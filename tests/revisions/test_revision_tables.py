@@ -11,10 +11,7 @@ import pytest
 from tests.revisions.two_revisions import Edits, TwoRevisions, load
 from yrnode.config.diff import diff_clusters
 from yrnode.config.fixed_keys import list_fixed_changes, merge_current_keys
-from yrnode.model.action import (
-    PublishRequest,
-    WriteRecords,
-)
+from yrnode.model.action import PublishRequest, WriteRecords
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.cluster import NodeRegistration
 from yrnode.model.errors import RequestRejected

@@ -9,10 +9,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from yrnode.model.action import (
-    SaveRollout,
-    WriteRecords,
-)
+from yrnode.model.action import SaveRollout, WriteRecords
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.cluster import ClusterState, NodeRegistration
 from yrnode.model.group import GroupRecord, GroupState, Phase, PhaseReport

@@ -20,13 +20,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from tests.simulation.processes import CACHE, get_group
-from yrnode.model.action import (
-    AcceptRequest,
-    Action,
-    PublishPhase,
-    SaveRecord,
-    WriteRecords,
-)
+from yrnode.model.action import AcceptRequest, Action, PublishPhase, SaveRecord, WriteRecords
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.cluster import ClusterState
 from yrnode.model.group import GroupOperation, GroupRecord, GroupState, Phase

@@ -11,11 +11,7 @@ from tests.simulation.faults import simulate
 from tests.simulation.scenarios import miss_a_pause, start_second_ring, use_outdated_fence
 from tests.simulation.simulated_cluster import SyncRules
 from tests.simulation.simulated_node import SimulatedNode
-from yrnode.model.action import (
-    AcceptRequest,
-    Action,
-    SaveRecord,
-)
+from yrnode.model.action import AcceptRequest, Action, SaveRecord
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.conditions import NoLaterRequest, SameData
 from yrnode.model.group import GroupRecord, GroupState

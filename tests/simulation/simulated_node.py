@@ -10,13 +10,7 @@ from tests.simulation import invariants
 from tests.simulation.processes import CACHE, GROUP, START_TIMEOUT_S, Process, create_spec
 from tests.support.node_state import create_node_state, record_action
 from yrnode.explain.incidents import fault_reports
-from yrnode.model.action import (
-    Action,
-    ComponentAction,
-    PublishPhase,
-    Write,
-    WriteRecords,
-)
+from yrnode.model.action import Action, ComponentAction, PublishPhase, Write, WriteRecords
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.check_result import fail, ok
 from yrnode.model.cluster import PROTOCOL_VERSION, ClusterState, NodeRegistration, OperatorRequest

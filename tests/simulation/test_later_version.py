@@ -9,10 +9,7 @@ from tests.simulation.faults import ALL_FAULTS, FAULTS_S, FaultInjection, run_fa
 from tests.simulation.invariants import InvariantViolation
 from tests.simulation.simulated_cluster import SimulatedCluster
 from tests.support import future
-from yrnode.model.action import (
-    PublishRequest,
-    WriteRecords,
-)
+from yrnode.model.action import PublishRequest, WriteRecords
 from yrnode.model.cause import Reason
 from yrnode.model.group import GroupOperation, GroupRecord
 from yrnode.store import codec

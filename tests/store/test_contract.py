@@ -21,17 +21,7 @@ from tests.store.conftest import (
 from tests.support.etcd import Etcd
 from tests.support.proxy import proxy_to
 from yrnode.store.errors import HistoryCompacted, LeaseExpired, StoreRejected, StoreUnavailable
-from yrnode.store.operations import (
-    Compare,
-    Delete,
-    Get,
-    KeyEvent,
-    Put,
-    absent,
-    mod_is,
-    not_put_since,
-    value_is,
-)
+from yrnode.store.operations import Compare, Delete, Get, KeyEvent, Put, absent, mod_is, not_put_since, value_is
 
 
 def list_values(events: list[KeyEvent] | tuple[KeyEvent, ...]) -> list[tuple[str, bytes | None]]:

@@ -11,13 +11,7 @@ from tests.node.test_values_fuzz import KEYS, NEW, RECORD, ROLLOUT, VALID, creat
 from tests.support import future
 from tests.support.node_state import record_action
 from tests.support.releases import FORMAT_2, build_release
-from yrnode.model.action import (
-    AcceptRequest,
-    ComponentAction,
-    PublishRequest,
-    SaveRecord,
-    WriteRecords,
-)
+from yrnode.model.action import AcceptRequest, ComponentAction, PublishRequest, SaveRecord, WriteRecords
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.cluster import Fence, NodeRegistration, OperatorRequest, RestartRequest
 from yrnode.model.engine_recovery import EngineRecovery, RankLoss

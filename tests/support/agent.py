@@ -21,10 +21,7 @@ from pathlib import Path
 
 from tests.support.node_state import create_node_state
 from yrnode.explain.incidents.node_health import build_health
-from yrnode.model.action import (
-    Action,
-    ComponentAction,
-)
+from yrnode.model.action import Action, ComponentAction
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.check_result import ok
 from yrnode.model.cluster import NodeRegistration

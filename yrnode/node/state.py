@@ -8,33 +8,17 @@ from contextlib import nullcontext
 from dataclasses import dataclass, field, replace
 
 from yrnode.explain.incidents import fault_reports
-from yrnode.model.action import (
-    Catch,
-    ComponentAction,
-    PublishPhase,
-    Write,
-    WriteRecords,
-)
+from yrnode.model.action import Catch, ComponentAction, PublishPhase, Write, WriteRecords
 from yrnode.model.cause import MAX_DETAIL_LENGTH, Cause, Reason
 from yrnode.model.check_result import CheckResult
-from yrnode.model.cluster import (
-    ClusterState,
-    OperatorRequest,
-)
+from yrnode.model.cluster import ClusterState, OperatorRequest
 from yrnode.model.group import GroupKind, GroupRecord
 from yrnode.model.incident import FaultReport
 from yrnode.model.lifecycle import ComponentOperation, ComponentState
 from yrnode.model.memory import MemoryStatus
 from yrnode.model.redaction import Redactor, shorten_text
 from yrnode.model.revision import RolloutState
-from yrnode.model.snapshot import (
-    ComponentView,
-    Connection,
-    GroupView,
-    MountOutage,
-    NodeAbsence,
-    NodeView,
-)
+from yrnode.model.snapshot import ComponentView, Connection, GroupView, MountOutage, NodeAbsence, NodeView
 from yrnode.node import transitions
 from yrnode.node.rejected_writes import RejectedWrites
 from yrnode.policy.cluster import operator_requests

@@ -6,11 +6,7 @@ import threading
 import time
 from collections.abc import Sequence
 
-from yrnode.preflight.finding import (
-    Finding,
-    HostCheck,
-    PreflightContext,
-)
+from yrnode.preflight.finding import Finding, HostCheck, PreflightContext
 
 QUICK_TIMEOUT_S = 2.0
 

@@ -9,15 +9,7 @@ from yrnode.host.host import Host
 from yrnode.host.inherited_variables import describe_dropped_variables
 from yrnode.model.spec import ComponentSpec
 from yrnode.preflight import accounts, clock_sync, directories, file_systems, network, oom_killer, ports, programs
-from yrnode.preflight.finding import (
-    Checks,
-    Executable,
-    Finding,
-    HostCheck,
-    PreflightContext,
-    Severity,
-    Stage,
-)
+from yrnode.preflight.finding import Checks, Executable, Finding, HostCheck, PreflightContext, Severity, Stage
 from yrnode.preflight.parallel import QUICK_TIMEOUT_S, NamedChecks, drop_wrong_summaries, run_concurrently
 from yrnode.programs.registry import PROGRAMS
 

@@ -16,9 +16,7 @@ from tests.simulation.processes import GROUP
 from tests.simulation.recovery.engines import SimulatedEngines
 from tests.simulation.simulated_cluster import SimulatedCluster
 from tests.simulation.simulated_node import SimulatedNode
-from yrnode.model.action import (
-    Write,
-)
+from yrnode.model.action import Write
 from yrnode.model.check_result import fail, ok
 from yrnode.model.cluster import ClusterState
 from yrnode.model.engine_recovery import EnginePoll, EngineRecovery, EngineState

@@ -11,13 +11,7 @@ from tests.simulation.revisions.node import RevisionNode, Task
 from tests.simulation.revisions.steps import Step
 from tests.simulation.simulated_cluster import SimulatedCluster
 from tests.simulation.simulated_node import SimulatedNode
-from yrnode.model.action import (
-    Action,
-    PublishPhase,
-    PublishRequest,
-    Write,
-    WriteRecords,
-)
+from yrnode.model.action import Action, PublishPhase, PublishRequest, Write, WriteRecords
 from yrnode.model.cluster import ClusterState
 from yrnode.model.group import GroupOperation, Phase
 from yrnode.model.revision import Revision, hash_text

@@ -5,9 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 from yrnode.explain.incidents import culprit
-from yrnode.model.action import (
-    WriteRecords,
-)
+from yrnode.model.action import WriteRecords
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.engine_recovery import EngineRecovery
 from yrnode.model.group import GroupKind, GroupOperation, GroupState, Phase

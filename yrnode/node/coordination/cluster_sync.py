@@ -13,14 +13,7 @@ from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future
 from dataclasses import dataclass, replace
 
-from yrnode.model.action import (
-    PublishPhase,
-    PublishRequest,
-    PublishVersion,
-    RemoveFence,
-    Write,
-    WriteRecords,
-)
+from yrnode.model.action import PublishPhase, PublishRequest, PublishVersion, RemoveFence, Write, WriteRecords
 from yrnode.model.cause import Reason
 from yrnode.model.cluster import ClusterState, Fence
 from yrnode.model.conditions import Condition, KeyKind, KeyUnchanged, NoLaterRequest, RingUnused, SameData
@@ -38,18 +31,7 @@ from yrnode.store.datasystem import DatasystemKeys
 from yrnode.store.errors import StoreError
 from yrnode.store.etcd import Store
 from yrnode.store.keys import ClusterKeys
-from yrnode.store.operations import (
-    Compare,
-    Delete,
-    Get,
-    KeyEvent,
-    Op,
-    Put,
-    absent,
-    mod_is,
-    not_put_since,
-    value_is,
-)
+from yrnode.store.operations import Compare, Delete, Get, KeyEvent, Op, Put, absent, mod_is, not_put_since, value_is
 from yrnode.store.watch import Watch
 from yrnode.telemetry.events import EventLog
 

@@ -10,19 +10,10 @@ from dataclasses import dataclass, field, replace
 from yrnode import threads
 from yrnode.cleanup.ports import find_free_port
 from yrnode.config.cluster import Cluster
-from yrnode.config.layout import (
-    get_head_node,
-)
+from yrnode.config.layout import get_head_node
 from yrnode.config.ports import list_node_ports
 from yrnode.explain.incidents.culprit import describe_culprits
-from yrnode.model.action import (
-    AcceptRequest,
-    AcceptVersion,
-    PublishPhase,
-    SaveRecord,
-    SaveRollout,
-    Write,
-)
+from yrnode.model.action import AcceptRequest, AcceptVersion, PublishPhase, SaveRecord, SaveRollout, Write
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.event import RECORD_EVENTS, EventType
 from yrnode.model.group import GroupRecord, GroupState, Phase

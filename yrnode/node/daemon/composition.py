@@ -28,10 +28,7 @@ from yrnode.node.coordination.address_monitor import AddressMonitor
 from yrnode.node.coordination.cluster_sync import ClusterSync
 from yrnode.node.coordination.engine_recovery import EngineMonitors
 from yrnode.node.coordination.etcd_monitor import ALARM_PERIOD_S, EtcdMonitor
-from yrnode.node.coordination.group_coordinator import (
-    GroupCoordinator,
-    choose_rpc_port,
-)
+from yrnode.node.coordination.group_coordinator import GroupCoordinator, choose_rpc_port
 from yrnode.node.coordination.node_registrar import NodeRegistrar, collect_facts, compute_owner_id
 from yrnode.node.coordination.prefill_servers import list_ready_prefill_servers, list_ready_servers
 from yrnode.node.daemon.node_service import LocalNodeService

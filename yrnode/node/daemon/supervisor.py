@@ -9,10 +9,7 @@ import time
 from dataclasses import dataclass, field
 
 from yrnode.explain.incidents.node_health import add_details
-from yrnode.model.action import (
-    Action,
-    ComponentAction,
-)
+from yrnode.model.action import Action, ComponentAction
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.event import COMPONENT_EVENTS, EventType
 from yrnode.model.lifecycle import ComponentOperation

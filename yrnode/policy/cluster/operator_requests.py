@@ -8,10 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 
-from yrnode.model.action import (
-    AcceptRequest,
-    Action,
-)
+from yrnode.model.action import AcceptRequest, Action
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.cluster import OperatorRequest, RestartRequest, is_later
 from yrnode.model.group import GroupRecord

@@ -8,10 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import replace
 
-from yrnode.model.action import (
-    AcceptVersion,
-    PublishVersion,
-)
+from yrnode.model.action import AcceptVersion, PublishVersion
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.snapshot import Snapshot
 from yrnode.model.versions import FIRST_VERSION, ClusterVersion, is_before, parse_version

@@ -23,11 +23,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from yrnode.model.action import (
-    PublishPhase,
-    SaveRecord,
-    WriteRecords,
-)
+from yrnode.model.action import PublishPhase, SaveRecord, WriteRecords
 from yrnode.model.cause import HOST_PROBLEMS, Cause, Reason
 from yrnode.model.cluster import StoredRecord
 from yrnode.model.engine_recovery import EngineRecovery

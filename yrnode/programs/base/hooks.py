@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from dataclasses import dataclass
-from typing import Protocol
+from dataclasses import dataclass, field
+from typing import Any, Protocol
 
 from yrnode.checks.check_context import CheckContext
 from yrnode.config.cluster import Cluster
@@ -43,6 +43,8 @@ class HookContext:
     node: str
     owner: InstanceOwner
     events: EventLog
+    shared: dict[type, Any] = field(default_factory=dict)
+    """What the hooks of one program share, by its class."""
 
 
 @dataclass(frozen=True)

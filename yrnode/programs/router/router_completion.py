@@ -21,11 +21,7 @@ from yrnode.policy.routing.ladder import CLIENT_WINDOW_S
 from yrnode.programs.vllm.checks.rank_check import RankContext
 from yrnode.programs.vllm.client import completion, handshake
 from yrnode.programs.vllm.client.completion import MIN_ONE_TOKEN, ModelServer
-from yrnode.programs.vllm.client.engine_metrics import (
-    READ_ERRORS,
-    count_unfinished_requests,
-    read_engines,
-)
+from yrnode.programs.vllm.client.engine_metrics import READ_ERRORS, count_unfinished_requests, read_engines
 from yrnode.timing import run_with_timeout
 
 ANSWER_WAIT_S = 0.5

@@ -16,12 +16,7 @@ from yrnode.policy.ranks.calibration import Outcome
 from yrnode.programs.vllm.checks.answer_probes import AnswerProbe, is_paraphrase_closer
 from yrnode.programs.vllm.checks.rank_check import PromptCheck
 from yrnode.programs.vllm.client import handshake
-from yrnode.programs.vllm.client.completion import (
-    ModelServer,
-    Prompt,
-    request_completion,
-    request_embedding,
-)
+from yrnode.programs.vllm.client.completion import ModelServer, Prompt, request_completion, request_embedding
 from yrnode.programs.vllm.client.server_kinds import FORM_ERRORS
 from yrnode.timing import run_with_timeout
 

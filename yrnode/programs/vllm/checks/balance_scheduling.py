@@ -11,11 +11,7 @@ from yrnode.checks.check_context import CheckContext
 from yrnode.policy.ranks.stall_limit import FULL_CACHE
 from yrnode.programs.vllm.checks.engine_activity import EngineActivity
 from yrnode.programs.vllm.checks.rank_check import RankContext
-from yrnode.programs.vllm.client.engine_metrics import (
-    READ_ERRORS,
-    EngineReading,
-    read_engines,
-)
+from yrnode.programs.vllm.client.engine_metrics import READ_ERRORS, EngineReading, read_engines
 
 SERVERS_AT_ONCE = 16
 READ_TIMEOUT_S = 2.0

@@ -19,10 +19,7 @@ from yrnode.model.spec import CheckSpec
 from yrnode.programs.vllm.checks.engine_activity import EngineActivity
 from yrnode.programs.vllm.checks.periodic_completion import PeriodicCompletionCheck
 from yrnode.programs.vllm.client.completion import Prompt, create_short_prompt
-from yrnode.programs.vllm.client.engine_metrics import (
-    READ_ERRORS,
-    read_engines,
-)
+from yrnode.programs.vllm.client.engine_metrics import READ_ERRORS, read_engines
 from yrnode.programs.vllm.logs.stack_dumps import describe_dumps
 from yrnode.timing import run_with_timeout
 

@@ -17,19 +17,17 @@ from yrnode.programs.vllm.spec.compiled_files import prepare_compile_dir
 from yrnode.programs.vllm.spec.lockstep import works_in_lockstep
 from yrnode.programs.vllm.spec.vllm_watchdog import prepare_stack_dumps
 
-_DEVICES = DeviceMonitor()
-"""All ranks share it, as they share the NPUs of the host."""
-
 
 class RankHooks(LifecycleHooks):
     def __init__(self, name: str, context: HookContext) -> None:
         super().__init__(name, context)
+        self._devices: DeviceMonitor = context.shared.setdefault(DeviceMonitor, DeviceMonitor())
         self._extra_arguments: tuple[str, ...] = ()
         self._extra_env: Mapping[str, str] = {}
         self._lockstep: Future[bool] = Future()
 
     def list_start_conditions(self) -> Sequence[StartCondition]:
-        return [StartCondition(lambda: _DEVICES.find_busy_device(self._view))]
+        return [StartCondition(lambda: self._devices.find_busy_device(self._view))]
 
     def prepare_files(self) -> None:
         self._extra_arguments = prepare_stack_dumps(self._view.spec)
