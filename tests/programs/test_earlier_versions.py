@@ -11,6 +11,7 @@ from yrnode import __version__
 from yrnode.config.newer_settings import find_newer_settings
 from yrnode.model.versions import FIRST_VERSION
 from yrnode.node.runner.start_times import compute_command_digest
+from yrnode.programs.health_checks import list_check_versions
 
 TEXT = """
 cluster: c
@@ -64,7 +65,14 @@ def test_a_rank_gets_the_command_of_the_lowest_version(create_host, tmp_path, mo
 def test_a_setting_is_new_if_the_first_version_rejects_it(create_host, tmp_path, old, new, setting):
     text = TEXT.replace(old, new)
     cluster = create_host(text).cluster
-    found = find_newer_settings(cluster, text, FIRST_VERSION)
+    found = find_newer_settings(cluster, text, FIRST_VERSION, list_check_versions())
     assert (render_as_first_version(tmp_path / "cluster.yaml").returncode != 0) == bool(found) == bool(setting)
     assert setting is None or any(name.startswith(setting) for name in found)
-    assert find_newer_settings(cluster, text, __version__) == {}
+    assert find_newer_settings(cluster, text, __version__, list_check_versions()) == {}
+
+
+def test_the_first_version_has_all_checks_that_name_no_later_one(create_host, tmp_path):
+    checks = {name: {"mode": "observe"} for name, added in list_check_versions().items() if added == FIRST_VERSION}
+    create_host(f"{TEXT}checks: {json.dumps(checks)}")
+    done = render_as_first_version(tmp_path / "cluster.yaml")
+    assert done.returncode == 0, done.stderr

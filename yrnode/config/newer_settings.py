@@ -19,8 +19,6 @@ def _list_second_version(cluster: Cluster, text: str) -> Iterator[str]:
     if "local" in (*cluster.nodes, *cluster.groups):
         yield "the name local"
     yield from (f"checks.{name}.mode: off" for name, check in cluster.checks.items() if check.mode == "off")
-    added_checks = ("rank.answers", "rank.sleep", "rank.speed", "rank.template", "service.process", "service.health")
-    yield from (f"checks.{name}" for name in added_checks if name in cluster.checks)
     connectors = {name: g.kv_connector.mooncake for name, g in cluster.groups.items() if g.kv_connector.mooncake}
     for name, own in connectors.items():
         peer = connectors.get(cluster.groups[name].peer or "")
@@ -32,10 +30,14 @@ _ADDED: Mapping[str, Callable[[Cluster, str], Iterator[str]]] = {SECOND_VERSION:
 """By the version that accepts them first."""
 
 
-def find_newer_settings(cluster: Cluster, text: str, version: str) -> dict[str, str]:
+def find_newer_settings(
+    cluster: Cluster, text: str, version: str, check_versions: Mapping[str, str]
+) -> dict[str, str]:
     """Return the settings that this version does not accept, each with the version that it needs.
 
-    `text`: the file from which `cluster` was read.
+    `text`: the file from which `cluster` was read. `check_versions`: by check, the first version that has it.
     """
     later = (added for added in _ADDED if is_before(version, added))
-    return {setting: added for added in later for setting in _ADDED[added](cluster, text)}
+    settings = {setting: added for added in later for setting in _ADDED[added](cluster, text)}
+    checks = {f"checks.{name}": added for name, added in check_versions.items() if name in cluster.checks}
+    return settings | {key: added for key, added in checks.items() if is_before(version, added)}

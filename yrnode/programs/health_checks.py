@@ -18,6 +18,10 @@ def list_checks() -> dict[str, CheckDescription]:
     return {f"{kind}.{check.name}": check for kind, program in PROGRAMS.items() for check in program.checks}
 
 
+def list_check_versions() -> dict[str, str]:
+    return {key: check.added_in for key, check in list_checks().items()}
+
+
 def create_check(kind: str, spec: CheckSpec, context: CheckContext) -> Check:
     """`kind`: of the component."""
     if spec.off_reason is not None:

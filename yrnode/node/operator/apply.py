@@ -30,6 +30,7 @@ from yrnode.node.revisions.revision_sync import RevisionSync, find_storage_probl
 from yrnode.policy.cluster.versions import list_awaited_nodes
 from yrnode.policy.revisions import current as policy
 from yrnode.policy.revisions.effects import describe_effects
+from yrnode.programs.health_checks import list_check_versions
 from yrnode.store.errors import StoreError
 from yrnode.store.revisions import RevisionStore
 
@@ -157,8 +158,9 @@ def _prepare_revision(library: RevisionLibrary, revision: Revision, file: str) -
 
 def _reject_newer_settings(new: LoadedRevision, current: LoadedRevision, file: str, snapshot: Snapshot) -> None:
     reached = snapshot.cluster_version.version
-    applied = find_newer_settings(current.cluster, current.revision.text, reached)
-    for setting, version in find_newer_settings(new.cluster, new.revision.text, reached).items():
+    checks = list_check_versions()
+    applied = find_newer_settings(current.cluster, current.revision.text, reached, checks)
+    for setting, version in find_newer_settings(new.cluster, new.revision.text, reached, checks).items():
         if setting not in applied and (nodes := list_awaited_nodes(version, snapshot)):
             advice = f"it does not run on node {nodes[0]}" + (f" and {len(nodes) - 1} more" if nodes[1:] else "")
             raise UsageError(f"{file}: {setting} needs yrnode {version} on all nodes; {advice}")

@@ -13,6 +13,7 @@ from yrnode.config.cluster import CheckSettings
 from yrnode.host.host import Host
 from yrnode.model.cause import Cause
 from yrnode.model.spec import CheckSpec, ComponentSpec
+from yrnode.model.versions import FIRST_VERSION
 from yrnode.preflight.finding import Checks, Executable, PreflightContext, Stage
 from yrnode.process.exit import ProcessExit
 from yrnode.programs.base.hooks import HookContext, LifecycleHooks
@@ -41,6 +42,8 @@ class CheckDescription:
     """Usually the class of the check."""
     passes_if: str
     """For the generated documentation."""
+    added_in: str = FIRST_VERSION
+    """The first version of yrnode that accepts its name in the cluster file."""
     sends_requests: bool = False
     """It sends requests as a client does, so the cluster file can switch it off."""
     off_with: str | None = None

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 from yrnode.model.layout import SERVICE
+from yrnode.model.versions import SECOND_VERSION
 from yrnode.programs.base.exit_causes import explain_by_last_message
 from yrnode.programs.base.process_check import PROCESS
 from yrnode.programs.base.program import CheckDescription, Program
@@ -10,9 +13,10 @@ from yrnode.programs.command import service_checks, service_spec
 from yrnode.programs.command.rollout import ROLLOUT
 
 CHECKS = (
-    PROCESS,
+    replace(PROCESS, added_in=SECOND_VERSION),
     CheckDescription(
         name="health",
+        added_in=SECOND_VERSION,
         create=service_checks.create_health_check,
         passes_if="the port or URL of its `check` answers; without one, the process has run for 1 s",
     ),

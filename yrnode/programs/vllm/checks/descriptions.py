@@ -9,6 +9,7 @@ from yrnode.checks.check_context import Check, CheckContext
 from yrnode.checks.http import HttpCheck
 from yrnode.config.cluster import CheckSettings
 from yrnode.model.spec import CheckSpec
+from yrnode.model.versions import SECOND_VERSION
 from yrnode.programs.base.process_check import PROCESS
 from yrnode.programs.base.program import CheckDescription
 from yrnode.programs.vllm.checks.answer_requests import STEP_TIMEOUT_FACTOR
@@ -87,6 +88,7 @@ CHECKS = (
     ),
     CheckDescription(
         name="sleep",
+        added_in=SECOND_VERSION,
         create=SleepCheck,
         passes_if="always. With sleep mode or `VLLM_SERVER_DEV_MODE`, it finds out whether the rank is asleep",
     ),
@@ -108,18 +110,21 @@ CHECKS = (
     ),
     _describe_prompts(
         name="answers",
+        added_in=SECOND_VERSION,
         create=partial(create_for_each_engine, AnswersCheck),
         passes_if="[probes](answers.md) that the model has passed before get right answers",
         configure=_configure_answers,
     ),
     _describe_prompts(
         name="speed",
+        added_in=SECOND_VERSION,
         create=partial(create_for_each_engine, SpeedCheck),
         passes_if="a test request is not [several times slower](answers.md#slow-answers) than usual",
         configure=_configure_without_urgency,
     ),
     _describe_prompts(
         name="template",
+        added_in=SECOND_VERSION,
         create=ChatTemplateCheck,
         passes_if="after a rollout, a chat has the same tokens as with the good revision",
         configure=_configure_without_urgency,
