@@ -9,13 +9,17 @@ import pytest
 
 from tests.revisions.two_revisions import Edits, TwoRevisions
 from tests.support.node_state import record_action
+from yrnode.api.config_status import build_config_status
+from yrnode.cli.rollout import _parse_statuses
 from yrnode.config.diff import diff_clusters
 from yrnode.model.action import SaveRollout
 from yrnode.model.cause import Cause, Reason
-from yrnode.model.errors import RequestRejected
+from yrnode.model.errors import RequestRejected, UsageError
+from yrnode.model.group import GroupState
 from yrnode.model.lifecycle import ComponentOperation, ComponentState
 from yrnode.model.rendered import RevisionView
 from yrnode.model.revision import ComponentRollout, RolloutState
+from yrnode.model.rollout_target import TargetStatus
 from yrnode.node.operator.rollout import RolloutStep, request_rollout
 from yrnode.node.revisions.installation import follow_revisions, install_saved_revisions
 from yrnode.node.state import NodeState
@@ -23,7 +27,8 @@ from yrnode.policy.components.component import decide_action
 from yrnode.policy.revisions.current import list_needed_revisions
 from yrnode.policy.revisions.effects import describe_effects
 from yrnode.policy.revisions.report import list_target_statuses
-from yrnode.policy.revisions.rollout_order import order_pending_targets
+from yrnode.policy.revisions.rollout_order import list_busy_targets, order_pending_targets
+from yrnode.policy.revisions.start_request import list_revision_notes
 
 REDIS = "service/redis"
 SERVICE = {"services.redis": {"argv": ["/bin/redis", "old"], "nodes": ["a", "b"], "needed_by": ["blue"]}}
@@ -208,3 +213,103 @@ def test_a_node_loads_the_revision_of_a_service_that_only_another_node_has() -> 
     node = TwoRevisions({})
     report(node, "b", RolloutState("7-00000000"), ComponentState.READY)
     assert "7-00000000" in list_needed_revisions(node.create_snapshot())
+
+
+def read_statuses(node: TwoRevisions) -> list[TargetStatus]:
+    """As `yrnode rollout` gets them."""
+    return _parse_statuses(build_config_status(node.create_snapshot()))
+
+
+@pytest.mark.parametrize(
+    ("group_state", "service_state", "busy"),
+    [
+        (GroupState.STOPPING, ComponentState.FAILED, []),
+        (GroupState.STOPPING, ComponentState.BACKOFF, []),
+        (GroupState.STOPPING, ComponentState.STARTING, ["green"]),
+        (GroupState.RUNNING, ComponentState.FAILED, ["green"]),
+    ],
+)
+def test_a_group_that_waits_for_a_broken_service_does_not_delay_the_repair(
+    group_state: GroupState, service_state: ComponentState, busy: list[str]
+) -> None:
+    node = run_service({**ARGV, "services.redis.needed_by": ["green"]})
+    node.run({"green": RolloutState(node.old, 1, node.old)})
+    record = replace(node.state.cluster.records["green"].record, generation=2, state=group_state)
+    node.state.update_cluster(node.state.cluster.with_record("green", record, 2), 0.0)
+    report(node, "b", RolloutState(node.old, good=node.old), service_state)
+    assert [status.label for status in list_busy_targets(read_statuses(node), ())] == busy
+
+
+@pytest.mark.parametrize(("needed_by", "busy"), [([], []), (["blue"], [f"{REDIS} on b"])])
+def test_a_rollout_waits_only_for_a_service_that_a_group_needs(needed_by: list[str], busy: list[str]) -> None:
+    node = run_service({**FLAG, "services.redis.needed_by": needed_by})
+    report(node, "b", RolloutState(node.old, 1, node.old), ComponentState.STARTING)
+    assert [status.label for status in list_busy_targets(read_statuses(node), ())] == busy
+
+
+@pytest.mark.parametrize("is_new", [False, True])
+@pytest.mark.parametrize(
+    ("state", "outcome"),
+    [
+        (ComponentState.READY, "requested"),
+        (ComponentState.STOPPED, "waits"),
+        (ComponentState.STARTING, "waits"),
+        (ComponentState.BACKOFF, "rejected"),
+        (ComponentState.FAILED, "rejected"),
+    ],
+)
+def test_a_rollout_stops_no_group_that_cannot_start_again(is_new: bool, state: ComponentState, outcome: str) -> None:
+    node = TwoRevisions({**SERVICE, **FLAG}) if is_new else run_service(FLAG)
+    report(node, "b", RolloutState(node.new) if is_new else RolloutState(node.old, good=node.old), state)
+
+    def request(**options: bool) -> dict[str, Any]:
+        return request_rollout(node.state, RolloutStep("blue", **options), Cause(Reason.OPERATOR, "rollout"), 1.0)
+
+    # An earlier step of the same rollout may repair the service.
+    assert not request(dry_run=True)["waiting_for"]
+    if outcome == "rejected":
+        with pytest.raises(RequestRejected, match=f"blue cannot start without {REDIS} on b"):
+            request()
+    else:
+        assert request()["waiting_for"] == ([f"{REDIS} on b ({state.value})"] if outcome == "waits" else [])
+    assert ("blue" in node.state.operator_requests) == (outcome == "requested")
+    assert request(force=True)["attempt"]
+
+
+@pytest.mark.parametrize(
+    ("group", "notes"), [("blue", [f"blue cannot start yet: it will wait for {REDIS} on b (failed)"]), ("green", [])]
+)
+def test_a_restart_names_the_service_that_it_will_wait_for(group: str, notes: list[str]) -> None:
+    node = run_service({})
+    report(node, "b", RolloutState(node.old, good=node.old), ComponentState.FAILED)
+    assert list_revision_notes("restart", {group}, node.create_snapshot()) == notes
+
+
+@pytest.mark.parametrize(("needed_by", "held"), [(["blue"], ["blue"]), (["green"], []), ([], [])])
+def test_a_service_that_has_returned_holds_the_groups_that_need_it(needed_by: list[str], held: list[str]) -> None:
+    node = run_service({**ARGV, **FLAG, "services.redis.needed_by": needed_by})
+    report(node, "b", RolloutState(node.new, 1, node.old).return_to_good("exited"), ComponentState.READY)
+    order = order_pending_targets(read_statuses(node), ())
+    assert (order.returned, order.held) == ([REDIS], held)
+    assert [step.label for step in order.steps] == ([] if held else ["blue"])
+
+
+def test_the_name_of_a_service_has_no_dot() -> None:
+    with pytest.raises(UsageError, match="cannot have a dot"):
+        TwoRevisions({"services": {"a.b": {"argv": "/bin/x", "nodes": ["a"]}}})
+
+
+@pytest.mark.parametrize(
+    ("key", "value", "shown"),
+    [
+        ("argv", ["/bin/y", "--requirepass", "hunter2"], ["/bin/y", "--requirepass", "***"]),
+        ("nodes", ["b"], ["b"]),
+        ("env.API_TOKEN", "hunter2", "***"),
+    ],
+)
+def test_the_name_of_a_service_makes_no_value_secret(key: str, value: object, shown: object) -> None:
+    service = {"services.key-store": {"argv": ["/bin/x"], "nodes": ["a"]}}
+    node = TwoRevisions({f"services.key-store.{key}": value}, service)
+    of_file = diff_clusters(*(loaded.cluster for loaded in node.loaded))
+    of_target = node.state.revisions.rendered[node.old].changes["service/key-store"]
+    assert [change.new_value for change in (*of_file, *of_target)] == [shown, shown]

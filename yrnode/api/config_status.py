@@ -63,6 +63,7 @@ def _build_target(status: TargetStatus, flags: FlagCheckJson | None, snapshot: S
         "name": status.name,
         "node": status.node,
         "tier": status.tier.value,
+        "needed_by": list(status.needed_by),
         "revision": get_number(state.revision),
         "good": get_number(state.good) or None,
         "attempt": state.attempt,

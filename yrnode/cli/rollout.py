@@ -91,6 +91,7 @@ def _parse_statuses(config: ConfigJson) -> list[TargetStatus]:
             is_pending=target["pending"],
             is_removed=target["removed"],
             has_returned=target["returned"] is not None,
+            needed_by=tuple(target.get("needed_by", ())),
         )
         for target in config["targets"]
     ]

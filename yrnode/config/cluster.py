@@ -119,7 +119,7 @@ class Cluster(Model):
     router: Router | None = None
     """The router. None when left out."""
     services: dict[Name, Service] = Field(default={})
-    """Programs of your own that yrnode runs too, by name."""
+    """Programs of your own that yrnode runs too, by name. A name has no dot."""
     restarts: Restarts = Restarts()
     """Restarts after failures."""
     network: Network = Network()

@@ -29,7 +29,9 @@ def _compare(key: str, old: Any, new: Any, *, is_secret: bool) -> Iterator[Confi
     if isinstance(old, Mapping) and isinstance(new, Mapping):
         for name in map(str, dict.fromkeys((*old, *new))):
             path = f"{key}.{name}" if key else name
-            yield from _compare(path, old.get(name), new.get(name), is_secret=is_secret or is_secret_name(name))
+            # The name of a service is arbitrary.
+            names_secret = is_secret_name(name) and path.rpartition(".")[0] != "services"
+            yield from _compare(path, old.get(name), new.get(name), is_secret=is_secret or names_secret)
         return
     yield ConfigChange(key, _redact(old, is_secret), _redact(new, is_secret))
 

@@ -338,6 +338,9 @@ def _collect_request_settings(cluster: Cluster, group: Group) -> dict[str, set[s
 
 def _check_services(cluster: Cluster) -> Iterator[KeyProblem]:
     for name, service in cluster.services.items():
+        # Dots separate the parts of a changed key.
+        if "." in name:
+            yield ("services", name), "the name of a service cannot have a dot; write - or _"
         yield from _check_node_list(("services", name, "nodes"), service.nodes, cluster)
         yield from _check_names_exist(("services", name, "needed_by"), "group", service.needed_by, cluster.groups)
         host = urlsplit(service.check or "").hostname

@@ -36,6 +36,7 @@ class TargetJson(TypedDict):
     name: Annotated[str, Doc("a group, `cache`, `router`, `etcd` or `service/<name>`")]
     node: Annotated[str, Doc("the node, for a member of etcd or a service")]
     tier: Annotated[str, Doc("its place in the order of a rollout", Tier)]
+    needed_by: Annotated[list[str], Doc("for a service, the groups that need it in the current revision")]
     revision: Annotated[int, Doc("the revision that it runs")]
     good: Annotated[int | None, Doc("the revision to which it returns if it fails")]
     attempt: Annotated[int, Doc("the number of its last rollout")]

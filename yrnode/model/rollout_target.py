@@ -66,6 +66,8 @@ class TargetStatus:
     has_returned: bool = False
     """A rollout of the current settings has failed."""
     changes: tuple[ConfigChange, ...] = ()
+    needed_by: tuple[str, ...] = ()
+    """The groups that need this service in the current revision."""
 
     @property
     def label(self) -> str:

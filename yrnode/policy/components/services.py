@@ -13,7 +13,8 @@ from collections import defaultdict
 from collections.abc import Iterator
 
 from yrnode.model.lifecycle import ComponentState
-from yrnode.model.snapshot import Snapshot
+from yrnode.model.revision import ComponentRollout
+from yrnode.model.snapshot import ComponentView, Snapshot
 
 
 def list_dependent_groups(service: str, snapshot: Snapshot) -> tuple[str, ...]:
@@ -22,15 +23,22 @@ def list_dependent_groups(service: str, snapshot: Snapshot) -> tuple[str, ...]:
     return current.needed_by.get(service, ()) if current else ()
 
 
-def list_awaited_services(group: str | None, snapshot: Snapshot) -> dict[str, tuple[str, ...]]:
-    """Return by service the nodes on which it must be ready before the group starts."""
+def list_awaited_services(
+    group: str | None, snapshot: Snapshot, *, takes_current: bool = False
+) -> dict[str, tuple[str, ...]]:
+    """Return by service the nodes on which it must be ready before the group starts.
+
+    `takes_current`: the group will start with the current revision instead of its own.
+    """
     current = snapshot.revisions.rendered.get(snapshot.revisions.current)
     if current is None:
         return {}
     awaited = {}
     for service, groups in current.needed_by.items():
         if group is not None and group in groups:
-            nodes = tuple(n for n in current.list_nodes(service) if _is_needed(service, n, group, snapshot))
+            nodes = current.list_nodes(service)
+            if not takes_current:
+                nodes = tuple(node for node in nodes if _is_needed(service, node, group, snapshot))
             awaited[service] = tuple(node for node in nodes if node not in snapshot.cluster.fences) or nodes
     return awaited
 
@@ -55,9 +63,31 @@ def _has_never_been_ready(service: str, node: str, snapshot: Snapshot) -> bool:
     return report is None or not report.rollout.good
 
 
-def describe_unready_services(group: str | None, snapshot: Snapshot) -> Iterator[str]:
+def find_broken_service(group: str, snapshot: Snapshot, *, takes_current: bool = False) -> str | None:
+    """Describe a service that the group waits for and that is not on its way to become ready."""
+    for service, nodes in list_awaited_services(group, snapshot, takes_current=takes_current).items():
+        for node in nodes:
+            if _is_broken(service, node, snapshot):
+                return f"{service} on {node} ({_describe_state(service, node, snapshot)})"
+    return None
+
+
+def _is_broken(service: str, node: str, snapshot: Snapshot) -> bool:
+    found: ComponentView | ComponentRollout | None
+    if node == snapshot.node_name:
+        found = snapshot.components.get(service)
+    elif registration := snapshot.cluster.nodes.get(node):
+        found = registration.health.revisions.components.get(service)
+    else:
+        return True
+    if found is None:
+        return False
+    return not found.should_run or found.state in (ComponentState.BACKOFF, ComponentState.FAILED)
+
+
+def describe_unready_services(group: str | None, snapshot: Snapshot, *, takes_current: bool = False) -> Iterator[str]:
     """Example: `service/redis on a, b (starting)`."""
-    for service, nodes in list_awaited_services(group, snapshot).items():
+    for service, nodes in list_awaited_services(group, snapshot, takes_current=takes_current).items():
         by_state = defaultdict(list)
         for node in nodes:
             by_state[_describe_state(service, node, snapshot)].append(node)

@@ -12,6 +12,7 @@ from yrnode.model.revision import ComponentRollout, RevisionReport
 from yrnode.model.rollout_target import RolloutProgress, RolloutTarget, StatePlace, TargetStatus
 from yrnode.model.snapshot import Snapshot
 from yrnode.policy.cluster import operator_requests
+from yrnode.policy.components.services import find_broken_service, list_dependent_groups
 from yrnode.policy.revisions.current import list_component_rollouts
 from yrnode.policy.revisions.withdrawal import is_serving
 from yrnode.policy.routing import route
@@ -89,6 +90,8 @@ def _evaluate_group(name: str, record: GroupRecord, snapshot: Snapshot) -> Rollo
         return RolloutProgress.STARTING if is_waiting else RolloutProgress.READY
     if record.state is GroupState.FAILED or record.failures:
         return RolloutProgress.FAILING
+    if record.state is not GroupState.RUNNING and find_broken_service(name, snapshot):
+        return RolloutProgress.WAITING
     nodes = snapshot.group_layouts[name].nodes
     lacks_node = any(node in snapshot.absent_nodes or operator_requests.is_stopped(node, snapshot) for node in nodes)
     return RolloutProgress.WAITING if lacks_node or record.rollout.follows_current else RolloutProgress.STARTING
@@ -123,6 +126,7 @@ def _list_components(
             rollout=component.rollout,
             progress=_evaluate_component(name, node, component, snapshot),
             is_removed=target.state_place is StatePlace.OWN_NODES and node not in current_nodes,
+            needed_by=list_dependent_groups(name, snapshot),
         )
         yield _compare_with_current(status, revisions)
 

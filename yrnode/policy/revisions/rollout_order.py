@@ -52,6 +52,8 @@ def _is_busy(status: TargetStatus, *, is_needed: bool) -> bool:
     """`is_needed`: it has to serve while another group restarts."""
     if status.progress is not RolloutProgress.STARTING:
         return status.progress is RolloutProgress.REQUESTED
+    if status.tier is Tier.SERVICE and not status.needed_by:
+        return False
     if status.is_pending:
         return is_needed and status.has_returned
     return is_needed or status.rollout.attempt > 0
@@ -59,7 +61,7 @@ def _is_busy(status: TargetStatus, *, is_needed: bool) -> bool:
 
 def _holds(failed: TargetStatus, status: TargetStatus, replicas: Collection[str]) -> bool:
     if failed.tier is not Tier.ENGINE:
-        return False
+        return status.name in failed.needed_by
     are_replicas = failed.name in replicas and status.name in replicas
     return are_replicas or status.tier is Tier.ROUTER or status.is_removed
 

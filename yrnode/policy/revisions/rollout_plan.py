@@ -13,6 +13,7 @@ from yrnode.model.revision import name_revision
 from yrnode.model.rollout_target import RolloutProgress, TargetStatus
 from yrnode.model.snapshot import Snapshot
 from yrnode.policy.cluster.operator_requests import ALL_TARGETS, find_requested_rollouts, get_group_record, is_paused
+from yrnode.policy.components.services import describe_unready_services, find_broken_service
 from yrnode.policy.ranks.lost_ranks import find_restart_blocker
 from yrnode.policy.revisions.current import choose_current
 from yrnode.policy.revisions.joined_groups import find_joined_groups
@@ -165,7 +166,19 @@ def evaluate_earlier_steps(plan: RolloutPlan, snapshot: Snapshot) -> tuple[list[
     """Return the other steps of the rollout that have failed or are missing, and those that have not ended yet."""
     if snapshot.revisions.has_tier(plan.target, Tier.ROUTER):
         return _evaluate_backends(snapshot)
-    return _evaluate_other_nodes(plan, snapshot) if plan.member else ([], [])
+    return _evaluate_other_nodes(plan, snapshot) if plan.member else _evaluate_services(plan, snapshot)
+
+
+def _evaluate_services(plan: RolloutPlan, snapshot: Snapshot) -> tuple[list[str], list[str]]:
+    """A serving group stops only when the services that it needs for its next start are ready."""
+    problems = []
+    awaited = list[str]()
+    for name in plan.interrupted:
+        takes_current = name in (plan.target, *plan.joined)
+        if broken := find_broken_service(name, snapshot, takes_current=takes_current):
+            problems.append(f"{name} cannot start without {broken}; it was not restarted (--force skips this check)")
+        awaited += describe_unready_services(name, snapshot, takes_current=takes_current)
+    return problems, awaited
 
 
 def _evaluate_backends(snapshot: Snapshot) -> tuple[list[str], list[str]]:

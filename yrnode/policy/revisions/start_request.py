@@ -10,6 +10,7 @@ from yrnode.model.revision import RolloutRequest, name_revision
 from yrnode.model.rollout_target import RolloutProgress
 from yrnode.model.snapshot import Snapshot
 from yrnode.policy.cluster.operator_requests import is_stopped
+from yrnode.policy.components.services import describe_unready_services
 from yrnode.policy.revisions.group_revision import get_last_attempt
 from yrnode.policy.revisions.joined_groups import (
     describe_block_change,
@@ -55,7 +56,7 @@ def _was_emptied(old: GroupLayout | None, new: GroupLayout, active: Collection[G
 
 
 def list_revision_notes(verb: str, targets: Collection[str], snapshot: Snapshot) -> list[str]:
-    """Return what an operator should know about revisions before a start or a restart of these targets."""
+    """Return what an operator should know about revisions and services before these targets start or restart."""
     notes = []
     current = name_revision(snapshot.revisions.current)
     for status in list_target_statuses(snapshot):
@@ -66,6 +67,10 @@ def list_revision_notes(verb: str, targets: Collection[str], snapshot: Snapshot)
             notes.append(f"{status.name} changes from {running} to {current}")
         else:
             notes.append(f"{status.name} keeps {running}; for {current}, run: yrnode rollout {status.name}")
+    for name in sorted(targets):
+        takes_current = verb == "start" and is_stopped(name, snapshot)
+        if unready := ", ".join(describe_unready_services(name, snapshot, takes_current=takes_current)):
+            notes.append(f"{name} cannot start yet: it will wait for {unready}")
     return notes + list_unapplied_notes(snapshot)
 
 
