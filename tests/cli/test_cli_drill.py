@@ -141,3 +141,10 @@ async def test_a_daemon_is_killed_only_after_it_has_recorded_the_drill(
     requests = [(verb, target, reason) for verb, target, _, reason in node.asked]
     assert requests == [("drill-daemon-kill", "yrnode", "test")]
     assert "not restarted" in json.loads(out)["reason"]
+
+
+def test_a_lost_rank_that_returns_counts_as_restarted_and_a_failing_service_does_not() -> None:
+    states = {"rank/serve/0": "ready", "rank/serve/1": "stopped", "service/exporter": "backoff"}
+    before = {"components": {name: {"state": state, "instance": "old"} for name, state in states.items()}}
+    after = {"components": {name: {"state": "ready", "instance": "new"} for name in states}}
+    assert drill._list_restarted(before, after) == ["rank/serve/0", "rank/serve/1"]

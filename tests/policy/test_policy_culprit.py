@@ -26,7 +26,7 @@ from tests.policy.incident_snapshots import (
 from tests.policy.snapshots import ME, RANKS, view
 from yrnode.explain.incidents import fault_reports, group_incident
 from yrnode.model.cause import Cause, Reason
-from yrnode.model.group import GroupRecord
+from yrnode.model.group import GroupRecord, GroupState
 from yrnode.model.incident import ComponentIncident, FaultReport, NodeTime
 from yrnode.model.lifecycle import ComponentState
 from yrnode.model.snapshot import Connection, Snapshot
@@ -171,6 +171,14 @@ ENDS = {
 @pytest.mark.parametrize(("s", "expected"), ENDS.values(), ids=ENDS)
 def test_the_end_of_an_incident(s: Snapshot, expected: bool) -> None:
     assert (group_incident.decide_close(s.groups["serve"], s) is not None) == expected
+
+
+@pytest.mark.parametrize(("state", "closes"), [(GroupState.STOPPING, False), (GroupState.RUNNING, True)])
+def test_a_coupled_group_waits_for_the_culprit_only_until_the_origin_starts(state: GroupState, closes: bool) -> None:
+    own = starting(KILL)
+    own = replace(own, incident=replace(own.incident, name="decode/2", is_final=False))
+    s = add_group(change_group(cluster(own), ready_since=99.0), "decode", replace(own, state=state))
+    assert (group_incident.decide_close(s.groups["serve"], s) is not None) is closes
 
 
 def test_coupled_groups_have_one_incident_with_the_final_culprit() -> None:

@@ -176,8 +176,8 @@ def _list_restarted(before: dict[str, Any], after: dict[str, Any]) -> list[str]:
     old = before["components"]
     new = after["components"]
     # A service that no group needs may have been failing before the drill.
-    ready = (name for name in old if old[name]["state"] == "ready")
-    return [name for name in ready if new[name]["instance"] != old[name]["instance"]]
+    counted = (name for name in old if old[name]["state"] == "ready" or not name.startswith(f"{SERVICE}/"))
+    return [name for name in counted if new[name]["instance"] != old[name]["instance"]]
 
 
 def _format_delay(ms: float | None) -> str:

@@ -76,7 +76,9 @@ def _is_needed_by_coupled_group(group: GroupView, incident: Incident, snapshot: 
     records = culprit.list_records(incident, snapshot)
     if incident.origin == group.name:
         return len(records) > 1
-    return incident.origin in records and records[incident.origin].needs_reports
+    origin = records.get(incident.origin)
+    # After an error in finding the culprit, the origin has started without a final one.
+    return origin is not None and origin.needs_reports and origin.state is not GroupState.RUNNING
 
 
 def _serves_again(group: GroupView, snapshot: Snapshot) -> bool:
