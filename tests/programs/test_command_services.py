@@ -6,6 +6,8 @@ import asyncio
 import json
 import re
 import socket
+from dataclasses import replace
+from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
@@ -13,11 +15,22 @@ import pytest
 from tests.programs.conftest import ROOT, by_name
 from tests.support.node import cluster_text, yrnode
 from yrnode.checks.check_context import CheckSubject
+from yrnode.cli import daemon
 from yrnode.cli.render import render_node
+from yrnode.config.diff import diff_clusters
 from yrnode.model.check_result import CheckStatus
 from yrnode.model.errors import UsageError
+from yrnode.model.rendered import RevisionView
+from yrnode.model.revision import Revision, RolloutState
 from yrnode.model.spec import RequiredPort
-from yrnode.preflight.accounts import get_user_key
+from yrnode.node.revisions.files import SavedRevisions
+from yrnode.node.revisions.rendering import Renderer
+from yrnode.node.revisions.startup import find_local_config
+from yrnode.node.revisions.validation import list_proven_services
+from yrnode.preflight.accounts import get_user_key, list_required_paths
+from yrnode.preflight.finding import PreflightContext
+from yrnode.process.launch import InstanceOwner
+from yrnode.programs import host_checks
 from yrnode.programs.command import service_checks
 from yrnode.programs.known_secrets import create_redactor, find_secret_key
 from yrnode.programs.rollout_targets import select_revision_settings
@@ -142,6 +155,95 @@ def test_secrets_are_redacted_but_not_the_name_of_a_service(create_host):
     assert find_secret_key(host.cluster.model_dump(mode="json")) == "services.key-store.argv"
     harmless = create_host(write_service("key-store", argv="[redis-server]")).cluster
     assert not find_secret_key(harmless.model_dump(mode="json"))
+
+
+@pytest.mark.parametrize(
+    "keys", ["argv: [no-such-program], nodes: [n0]", "argv: [sleep, 600], nodes: [n0], user: no-such-user"]
+)
+def test_a_service_that_cannot_start_keeps_only_a_new_node_down(keys):
+    with yrnode(cluster_text(more=f"services: {{kv: {{{keys}}}}}"), start=False) as node:
+        first = find_local_config(str(node.config), None)
+        owner = InstanceOwner("c/n0", first.renderer.state_dir, first.renderer.state_dir)
+        with pytest.raises(UsageError, match=r"services\.kv"):
+            daemon._check_start(first, owner)
+        _, warnings = daemon._check_start(replace(first, saved=SavedRevisions(first.current.id)), owner)
+    assert any("services.kv" in line for line in warnings)
+
+
+def test_a_revision_is_rejected_only_for_a_service_that_has_not_run_with_its_settings(tmp_path):
+    renderer = Renderer(str(tmp_path / "cluster.yaml"), "n1", tmp_path / "state", {"PATH": "/usr/bin:/bin"})
+    text = write_service(argv="[gone]", nodes="[n1]")
+    texts = (text, f"{text}# edited\n", text.replace("gone", "typo"))
+    loaded = [renderer.load_revision(Revision(number, text, "test", 0.0)) for number, text in enumerate(texts, 1)]
+
+    def find_problem(new, good):
+        rendered = {each.revision.id: renderer.render_revision(each, new) for each in loaded}
+        rollouts = {"service/kv": RolloutState(loaded[0].revision.id, good=good)}
+        view = RevisionView(new.revision.id, rendered=rendered, rollouts=rollouts)
+        context = PreflightContext(renderer.create_host(new, new.cluster), rendered[view.current].specs, True)
+        return host_checks.find_revision_problem(context, None, (), list_proven_services(view, view.current))
+
+    assert find_problem(loaded[1], good=loaded[0].revision.id) == ""
+    assert "there is no program gone" in find_problem(loaded[1], good="")
+    assert "there is no program typo" in find_problem(loaded[2], good=loaded[0].revision.id)
+
+
+def test_the_paths_in_the_arguments_of_a_service_need_not_be_readable(create_host):
+    spec = by_name(create_host(write_service(argv="[sleep, --path.procfs=/proc]")))["service/kv"]
+    paths = list(list_required_paths(spec))
+    assert Path(spec.argv[0]) in paths
+    assert not any(path.is_relative_to("/proc") for path in paths)
+
+
+def test_long_socket_paths_are_reported_beside_an_unusable_directory(create_host, tmp_path):
+    (tmp_path / "log").touch()
+    host = create_host(HEAD.replace("./run", "/" + "r" * 90))
+    found = host_checks.run_start_checks(PreflightContext(host, list(by_name(host).values())))
+    assert any("is a file" in finding.line for finding in found)
+    assert any("sockets of rank/serve/0" in finding.line for finding in found)
+
+
+def test_variables_are_replaced_in_argv_and_their_secrets_are_redacted(create_host, tmp_path):
+    (tmp_path / "env.sh").write_text("export A='hunter2 one' API_TOKEN=hunter2two")
+    argv = '["${BIN}", --requirepass, "${A}", -a, "${API_TOKEN}", -b, "${UNSET} $A", --key-prefix, cache]'
+    host = create_host(write_service(argv=argv, env="{BIN: /bin/sleep}") + "env_from: [./env.sh]\n")
+    spec = by_name(host)["service/kv"]
+    assert spec.argv[:7] == ("/bin/sleep", "--requirepass", "hunter2 one", "-a", "hunter2two", "-b", "${UNSET} $A")
+    assert ("/bin/sleep",) in [executable.argv[:1] for executable in host_checks.list_executables(host)]
+    assert "hunter2" not in str(render_node(host.cluster, "n0", [spec])["components"][0]["argv"])
+    assert not find_secret_key(host.cluster.model_dump(mode="json"))
+
+
+@pytest.mark.parametrize(
+    "keys",
+    [
+        {"argv": '[sh, -c, "redis-server --requirepass hunter2 --port 1"]'},
+        {"argv": """[sh, -c, "PGPASSWORD='a hunter2' exec psql"]"""},
+        {"argv": "[env, API_TOKEN=a hunter2, sleep]"},
+        {"env": "{PGPASSWORD: hunter2}"},
+        {"env": "{REDISCLI_AUTH: hunter2}"},
+    ],
+)
+def test_a_secret_of_a_service_is_not_shown_and_not_stored(create_host, keys):
+    before = [create_host(text).cluster for text in (HEAD, write_service())]
+    text = write_service(**keys)
+    host = create_host(text)
+    assert "hunter2" not in str(render_node(host.cluster, "n0", list(by_name(host).values())))
+    assert "hunter2" not in str([diff_clusters(old, host.cluster) for old in before])
+    assert "hunter2" not in create_redactor(host.cluster, "c.yaml", ())(text)
+    assert find_secret_key(host.cluster.model_dump(mode="json")).startswith(f"services.kv.{next(iter(keys))}")
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        HEAD.replace("FOR_RANKS: 1", "PGPASSWORD: hunter2, REDISCLI_AUTH: hunter2"),
+        write_service(argv="""[sh, -c, 'API_TOKEN=${A} redis-server --requirepass "$A" --key-prefix cache']"""),
+        write_service(argv='[env, "PGPASSWORD=${A}", psql, --auth, trust]', env="{USE_AUTH: true}"),
+    ],
+)
+def test_references_and_files_without_services_may_be_stored(create_host, text):
+    assert not find_secret_key(create_host(text).cluster.model_dump(mode="json"))
 
 
 def test_the_example_of_the_documentation_is_valid(create_host):

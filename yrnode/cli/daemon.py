@@ -132,7 +132,10 @@ def _check_start(local: LocalConfig, owner: InstanceOwner) -> tuple[dict[str, Lo
         (warnings if is_running() else errors).append(current.error)
     elif renderer.node in current.cluster.nodes:
         host = renderer.create_host(current, current.cluster)
-        errors, warnings = preflight.evaluate_start(host, components.build_specs(host))
+        specs = components.build_specs(host)
+        # Only the very first start fails for a service: later, the ranks must come back after a reboot.
+        optional = [spec.name for spec in specs if spec.tier is Tier.SERVICE and local.saved.current]
+        errors, warnings = preflight.evaluate_start(host, specs, optional)
     if errors and local.is_in_use:
         hint = f" (in revision {local.current.number}; after an edit of the file, run: yrnode apply --local)"
         raise UsageError(errors[0] + (hint if local.saved.current else ""), *errors[1:])

@@ -7,6 +7,7 @@ import os
 import shlex
 import sys
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from yrnode.cli.running_config import describe_file_difference
@@ -15,11 +16,13 @@ from yrnode.config.cluster import Cluster
 from yrnode.config.layout import get_node_directories
 from yrnode.config.load import load_cluster_to_run
 from yrnode.config.local_node import identify_node
-from yrnode.model.layout import name_service
+from yrnode.model.layout import SERVICE, name_service
+from yrnode.model.redaction import Redactor, redact_service
 from yrnode.model.secrets import redact_argv, redact_env, redact_text
 from yrnode.model.spec import NIC_PLACEHOLDER, RPC_PORT_PLACEHOLDER, ComponentSpec
 from yrnode.process.process_table import InstanceMarks
 from yrnode.programs import specs as components
+from yrnode.programs.base.spec_secrets import list_spec_secrets
 from yrnode.programs.vllm.spec.compiled_files import choose_compile_variables
 from yrnode.programs.vllm.spec.vllm_watchdog import choose_watchdog_arguments
 
@@ -68,9 +71,18 @@ def render_node(cluster: Cluster, node: str, specs: Sequence[ComponentSpec]) -> 
             "files": {str(path): redact_text(content) for path, content in spec.files.items()},
             "after": [other.name for other in specs if spec.starts_after(other)] + _list_services(cluster, spec),
         }
-        for spec in specs
+        for spec in map(_hide_service_secrets, specs)
     ]
     return {"node": node, "components": components}
+
+
+def _hide_service_secrets(spec: ComponentSpec) -> ComponentSpec:
+    if spec.kind != SERVICE:
+        return spec
+    # `${NAME}` may have put a secret anywhere.
+    redact = Redactor(list_spec_secrets([spec]))
+    env = {name: redact(value) for name, value in redact_service(spec.env).items()}
+    return replace(spec, argv=tuple(map(redact, redact_service(spec.argv))), env=env)
 
 
 def _list_services(cluster: Cluster, spec: ComponentSpec) -> list[str]:

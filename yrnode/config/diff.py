@@ -6,7 +6,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 from yrnode.config.cluster import Cluster
-from yrnode.model.redaction import Redactor
+from yrnode.model.redaction import Redactor, redact_service
 from yrnode.model.revision import ConfigChange
 from yrnode.model.secrets import REDACTED, is_secret_name, redact_argv
 
@@ -33,6 +33,9 @@ def _compare(key: str, old: Any, new: Any, *, is_secret: bool) -> Iterator[Confi
             names_secret = is_secret_name(name) and path.rpartition(".")[0] != "services"
             yield from _compare(path, old.get(name), new.get(name), is_secret=is_secret or names_secret)
         return
+    if key.partition(".")[0] == "services":
+        old = redact_service(old, key.rpartition(".")[2])
+        new = redact_service(new, key.rpartition(".")[2])
     yield ConfigChange(key, _redact(old, is_secret), _redact(new, is_secret))
 
 

@@ -52,6 +52,11 @@ def expand_variables(values: Mapping[str, str], env: Mapping[str, str]) -> dict[
     return result
 
 
+def expand_words(words: Sequence[str], env: Mapping[str, str]) -> tuple[str, ...]:
+    """Replace `${NAME}`. An unset one stays: a shell may set it, and an empty password often means none."""
+    return tuple(_VARIABLE.sub(lambda match: env.get(match[1], match[0]), word) for word in words)
+
+
 def source_scripts(scripts: Sequence[Path], env: Mapping[str, str]) -> dict[str, str]:
     """The variables after bash has sourced the scripts in order. UsageError if one fails."""
     _reject_misleading_values(env)

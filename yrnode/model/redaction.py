@@ -9,9 +9,10 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Iterable, Mapping, Sequence
+from typing import Any
 from urllib.parse import quote, quote_plus, unquote
 
-from yrnode.model.secrets import REDACTED, SECRET_NAMES, is_secret_name
+from yrnode.model.secrets import REDACTED, SECRET_NAMES, is_secret_name, redact_text
 
 MIN_SECRET_LENGTH = 4
 """A shorter known value is redacted only after its name: it may be part of any word."""
@@ -21,7 +22,11 @@ _HARMLESS = re.compile(r"true|false|none|null|\d{1,5}", re.IGNORECASE)
 
 # Names of files with secrets are not secret themselves, and neither is the shell's variable PWD.
 _NAME = rf"(?<![a-z0-9])(?!(?<![\w-])(?-i:PWD)=){SECRET_NAMES}(?:[-_.](?!(?:file|path|dir)\b)[\w.-]*)?"
-_PATH_NAME = re.compile(r"[-_.](?:file|path|dir)$", re.IGNORECASE)
+_HARMLESS_NAME = re.compile(r"[-_.](?:file|path|dir)$|key[-_.]prefix$", re.IGNORECASE)
+_SERVICE_SECRET_NAME = re.compile(r"(?i:passw(?:or)?d)$|(?:^|_)(?:AUTH|PASS|PW)$")
+"""Further names, such as PGPASSWORD. Only for services: elsewhere, they would make valid files invalid."""
+_SHELL_NAME = re.compile(r"(?<![\w.${-])(?:([\w.-]+)=|(-[\w.-]+)[ \t]+(?!-))")
+_SHELL_VALUE = re.compile(r""""([^"]*)"|'([^']*)'|([^\s;&|"']+)""")
 _VALUE = (
     r"(?:\[[^\]\n]*\]?"
     r"|\"(?:[^\"\\\n]|\\.)*\"?|'(?:[^'\\\n]|\\.)*'?"
@@ -80,7 +85,8 @@ def find_secret_values(data: object, name: str = "") -> list[str]:
     if isinstance(data, Mapping):
         if name == "services":
             # A service may be called `key-store`.
-            return find_secret_values(list(data.values()))
+            services = list(data.values())
+            return find_secret_values(services) + find_service_secrets(services)
         # Below the name of a secret, the names of its parts do not matter.
         below = {key: name if _holds_secret(name) else f"{key}" for key in data}
         return [secret for key, value in data.items() for secret in find_secret_values(value, below[key])]
@@ -94,7 +100,63 @@ def find_secret_values(data: object, name: str = "") -> list[str]:
 
 
 def _holds_secret(name: str) -> bool:
-    return is_secret_name(name) and _PATH_NAME.search(name) is None
+    return is_secret_name(name) and _HARMLESS_NAME.search(name) is None
+
+
+def find_service_secrets(data: object, name: str = "") -> list[str]:
+    """List the values that `redact_service` hides by their name."""
+    found: list[str] = []
+    redact_service(data, name, found)
+    return found
+
+
+def redact_service(data: Any, name: str = "", found: list[str] | None = None) -> Any:
+    """Redact a service's settings or a part of them, also inside shell commands. `found` receives the secrets."""
+    found = [] if found is None else found
+    if isinstance(data, Mapping):
+        return {key: redact_service(value, f"{key}", found) for key, value in data.items()}
+    if isinstance(data, str):
+        if not _holds_service_secret(name):
+            return _redact_shell_text(data, found)
+        found.append(data)
+        return REDACTED
+    if not isinstance(data, list | tuple):
+        return data
+    words = []
+    flag = ""
+    for word in data:
+        is_flag = isinstance(word, str) and word.startswith("-")
+        key, equals, value = word.partition("=") if isinstance(word, str) else ("", "", "")
+        # The word after `sh -c` may begin with an assignment, and go on with a command.
+        if (
+            equals
+            and re.fullmatch(r"[\w.-]+", key)
+            and not re.fullmatch(r"-[a-z]*c", flag)
+            and (is_flag or not _holds_service_secret(flag))
+        ):
+            words.append(f"{key}={redact_service(value, key, found)}")
+        else:
+            words.append(redact_service(word, "" if is_flag else flag, found))
+        if is_flag:
+            flag = "" if equals else word
+    return words
+
+
+def _redact_shell_text(text: str, found: list[str]) -> str:
+    for match in reversed(list(_SHELL_NAME.finditer(text))):
+        value = _SHELL_VALUE.match(text, match.end())
+        if value is None or not _holds_service_secret(match[1] or match[2]):
+            continue
+        start, end = value.span(value.lastindex or 0)
+        # The shell reads such a value from a variable or a command.
+        if not re.match(r'"?(?:\$[A-Za-z_{(]|`)', value[0]):
+            found.append(text[start:end])
+            text = text[:start] + REDACTED + text[end:]
+    return redact_text(text)
+
+
+def _holds_service_secret(name: str) -> bool:
+    return _holds_secret(name) or _SERVICE_SECRET_NAME.search(name) is not None
 
 
 def _find_flag_values(argv: Sequence[str]) -> list[str]:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import subprocess
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from yrnode.host.account import list_missing_capabilities
@@ -39,7 +39,8 @@ def evaluate_account_setup(specs: Sequence[ComponentSpec]) -> list[Finding]:
     """Return the users that are missing, or that yrnode cannot start processes as."""
     missing = list_missing_capabilities() if any(spec.account for spec in specs) else []
     found = []
-    for key, account in dict.fromkeys((get_user_key(spec), spec.account) for spec in specs if spec.account):
+    users = {(get_user_key(spec), spec.account): spec.name for spec in specs if spec.account}
+    for (key, account), name in users.items():
         if account.uid < 0:
             message = f"this host has no user {account.name}"
             advice = "create it or correct the name"
@@ -48,7 +49,7 @@ def evaluate_account_setup(specs: Sequence[ComponentSpec]) -> list[Finding]:
             advice = f"run yrnode as root with these capabilities, or remove {key}"
         else:
             continue
-        found.append(Finding.start_blocker("accounts", f"{key}: {message}", "", advice))
+        found.append(replace(Finding.start_blocker("accounts", f"{key}: {message}", "", advice), component=name))
     return found
 
 
@@ -80,6 +81,9 @@ def list_required_paths(spec: ComponentSpec) -> Iterator[Path]:
     """The program, its interpreter, the files that its command line names (all of a model), and a rank's NPUs."""
     yield Path(spec.argv[0])
     yield Path(find_script_python(spec.argv[:1]))
+    if spec.kind == SERVICE:
+        # What it does with a path in its arguments is unknown.
+        return
     for argument in spec.argv[1:]:
         path = Path(argument.partition("=")[2] if argument.startswith("--") and "=" in argument else argument)
         if not path.is_absolute() or path in (spec.data_dir, *spec.created_dirs):
@@ -149,4 +153,4 @@ def _check_paths(key: str, spec: ComponentSpec, paths: Sequence[Path]) -> Iterat
         yield Finding.warning(key, message, "", "test them by hand")
         return
     if denied is not None:
-        yield evaluate_accounts(key, spec.account.name, denied)
+        yield replace(evaluate_accounts(key, spec.account.name, denied), component=spec.name)

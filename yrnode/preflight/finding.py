@@ -42,6 +42,8 @@ class Finding:
     """For a shell: the command with which the advice ends, if it is complete and safe to repeat."""
     is_summary: bool = False
     """It states that all is well, so it is left out if a program reports a problem under the same name."""
+    component: str = ""
+    """The component that cannot start, if the others may run without it."""
 
     @classmethod
     def summary(cls, name: str, message: str) -> Finding:
@@ -125,3 +127,5 @@ class Executable:
     """Its PATH is searched."""
     must_be_protected: bool = True
     """If root runs it and every user can change it, yrnode does not start."""
+    component: str = ""
+    """See `Finding.component`."""

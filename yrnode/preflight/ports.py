@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 from collections.abc import Iterable, Sequence
+from dataclasses import replace
 
 from yrnode.cleanup import inventory, ports
 from yrnode.config.layout import get_api_settings
@@ -32,13 +33,14 @@ def check_ports(context: PreflightContext) -> list[Finding]:
                 advice = f"{conflict.format_advice(port.purpose)}; {spec.name} waits until the port is free"
                 # A client's connection ends by itself.
                 create = Finding.warning if conflict.holder.peer else Finding.blocker
-                found.append(create(NAME, message, "", advice))
+                found.append(replace(create(NAME, message, "", advice), component=spec.name))
             elif conflict.error.errno == errno.EADDRNOTAVAIL:
                 message = f"nodes.{host.node}.address: this host has no address {port.host}"
                 advice = "correct it, or name the node with --node"
                 found.append(Finding.start_blocker(NAME, message, "", advice))
             else:
-                found.append(Finding.start_blocker(NAME, message, "", f"change {port.purpose}"))
+                blocker = Finding.start_blocker(NAME, message, "", f"change {port.purpose}")
+                found.append(replace(blocker, component=spec.name))
     api = get_api_settings(host.cluster, host.node)
     conflict = ports.find_port_conflict(api.host, api.port) if api.port else None
     if conflict is not None and conflict.in_use:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterable
+from dataclasses import replace
 from pathlib import Path
 
 from yrnode.config.file_permissions import find_world_writable_files
@@ -28,7 +29,7 @@ def check_programs(executables: Iterable[Executable]) -> list[Finding]:
             place = "under bin: " if executable.key.startswith("bin.") else ""
             advice = f"install it, or correct its path {place}in the cluster file"
             message = f"{executable.key}: there is no program {program}{where}"
-            found.append(Finding.start_blocker(NAME, message, "", advice))
+            found.append(replace(Finding.start_blocker(NAME, message, "", advice), component=executable.component))
     return found or [Finding.summary(NAME, "all found")]
 
 

@@ -55,44 +55,61 @@ def describe_variables(host: Host, specs: Collection[ComponentSpec]) -> list[str
 
 def run_start_checks(context: PreflightContext) -> list[Finding]:
     found = directories.check_directories(context)
-    # The other checks need usable directories.
-    if not any(finding.blocks_start for finding in found):
-        found += [finding for _, check in list_checks(Stage.START) for finding in check(context)]
+    is_usable = not any(finding.blocks_start for finding in found)
+    for name, check in list_checks(Stage.START):
+        # The other checks need usable directories.
+        if is_usable or name == directories.NAME:
+            found += check(context)
     return drop_wrong_summaries(found)
 
 
-def evaluate_start(host: Host, specs: Sequence[ComponentSpec]) -> tuple[list[str], list[str]]:
-    """Return the reasons for `yrnode run` not to start, and the warnings, blockers first."""
+def evaluate_start(
+    host: Host, specs: Sequence[ComponentSpec], optional: Collection[str] = ()
+) -> tuple[list[str], list[str]]:
+    """Return the reasons for `yrnode run` not to start, and the warnings, blockers first.
+
+    `optional`: the components without which the node starts.
+    """
     context = PreflightContext(host, specs, directories.is_node_running(host))
     found = run_start_checks(context)
-    # Running components must be adopted, whatever is wrong with the host by now.
-    if not context.node_running and (reasons := [finding.line for finding in found if finding.blocks_start]):
+
+    def list_reasons() -> list[str]:
+        # Running components must be adopted, whatever is wrong with the host by now.
+        return [f.line for f in found if f.blocks_start and f.component not in optional and not context.node_running]
+
+    if reasons := list_reasons():
         return reasons, []
     found += run_concurrently(list_checks(Stage.QUICK), context, QUICK_TIMEOUT_S)
     if not context.node_running:
         found += run_concurrently(list_checks(Stage.LAUNCH), context, FULL_TIMEOUT_S)
     problems = [f for severity in (Severity.BLOCKER, Severity.WARNING) for f in found if f.severity is severity]
-    reasons = [finding.line for finding in problems if finding.blocks_start and not context.node_running]
+    reasons = list_reasons()
     return reasons, [finding.line for finding in problems if finding.line not in reasons]
 
 
 def find_revision_problem(
-    context: PreflightContext, running: PreflightContext | None, own_ports: Collection[int]
+    context: PreflightContext,
+    running: PreflightContext | None,
+    own_ports: Collection[int],
+    optional: Collection[str] = (),
 ) -> str:
     """Return why this node cannot run a new revision, or an empty string.
 
     A blocker that does not certainly prevent a start counts only if the `running` revision does not have it too.
-    `own_ports`: those of the running revisions, which count as free.
+    `own_ports`: those of the running revisions, which count as free. `optional`: the components whose
+    problems do not count.
     """
     # A process of this node that is just ending cannot be identified as the holder of its port.
     specs = [
         replace(s, required_ports=tuple(p for p in s.required_ports if p.port not in own_ports))
         for s in context.specs
     ]
-    blockers = _find_blockers(replace(context, specs=specs))
+    blockers = [f for f in _find_blockers(replace(context, specs=specs)) if f.component not in optional]
     if certain := [finding for finding in blockers if finding.blocks_start]:
         return certain[0].line
-    known = {finding.name for finding in _find_blockers(running)} if blockers and running else set()
+    known = (
+        {f.name for f in _find_blockers(running) if f.component not in optional} if blockers and running else set()
+    )
     return next((finding.line for finding in blockers if running and finding.name not in known), "")
 
 

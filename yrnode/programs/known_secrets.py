@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from yrnode.config.cluster import Cluster
-from yrnode.model.redaction import Redactor, find_secret_values
+from yrnode.model.redaction import Redactor, find_secret_values, find_service_secrets
 from yrnode.model.secrets import redact_text
 from yrnode.model.spec import ComponentSpec
 from yrnode.process import instance_record, json_file, process_table
@@ -46,7 +46,9 @@ def find_secret_key(data: Any, key: str = "") -> str:
         if path in ("groups", "nodes", "services", "etcd") or key in ("groups", "nodes", "services"):
             if found := find_secret_key(value, path):
                 return found
-        elif path != "etcd.tls" and _has_secret(str(name), value):
+        elif (path != "etcd.tls" and _has_secret(str(name), value)) or (
+            key.startswith("services.") and any(map(_is_literal_secret, find_service_secrets(value, str(name))))
+        ):
             return find_secret_key(value, path) or path
     return ""
 

@@ -13,6 +13,8 @@ from yrnode.model.cause import Cause, Reason
 from yrnode.model.errors import UsageError
 from yrnode.model.event import CONFIG, EventType
 from yrnode.model.flag_check import FlagCheck, FlagResult
+from yrnode.model.lifecycle import Tier
+from yrnode.model.rendered import RevisionView
 from yrnode.model.revision import RevisionCheck, get_number, hash_text, name_revision
 from yrnode.model.snapshot import Snapshot
 from yrnode.model.spec import ComponentSpec
@@ -29,6 +31,17 @@ from yrnode.timing import run_with_timeout
 FILE_PERIOD_S = 5.0
 RETRY_DELAY_S = 5.0
 FILE_TIMEOUT_S = 1.0
+
+
+def list_proven_services(revisions: RevisionView, revision: str) -> list[str]:
+    """Those that have run here with the settings of `revision`. If one cannot start now, the host is at fault."""
+    return [
+        name
+        for name, rollout in revisions.rollouts.items()
+        if revisions.has_tier(name, Tier.SERVICE)
+        and rollout.good in revisions.rendered
+        and not revisions.is_different(name, rollout.good, revision)
+    ]
 
 
 class RevisionValidator:
@@ -71,8 +84,9 @@ class RevisionValidator:
         context = await asyncio.to_thread(self.create_context, revision)
         previous = await asyncio.to_thread(self.create_context, running[-1]) if running else None
         ports = {port.port for view in self._state.components.values() for port in view.spec.required_ports}
+        optional = list_proven_services(self._state.revisions, revision)
         while context is not None and (
-            problem := await asyncio.to_thread(find_revision_problem, context, previous, ports)
+            problem := await asyncio.to_thread(find_revision_problem, context, previous, ports, optional)
         ):
             self._record_check(RevisionCheck(revision, self._state.redact(problem)))
             await asyncio.sleep(RETRY_DELAY_S)

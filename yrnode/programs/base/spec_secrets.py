@@ -4,10 +4,16 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from yrnode.model.redaction import find_secret_values
+from yrnode.model.layout import SERVICE
+from yrnode.model.redaction import find_secret_values, find_service_secrets
 from yrnode.model.spec import ComponentSpec
 
 
 def list_spec_secrets(specs: Iterable[ComponentSpec]) -> list[str]:
     """Includes the secrets from `env_from`, which are not in the cluster file."""
-    return [value for spec in specs for data in (spec.argv, spec.env) for value in find_secret_values(data)]
+    found = []
+    for spec in specs:
+        for data in (spec.argv, spec.env):
+            found += find_secret_values(data)
+            found += find_service_secrets(data) if spec.kind == SERVICE else []
+    return found

@@ -21,8 +21,10 @@ def list_node_services(host: Host) -> dict[str, Service]:
 
 
 def list_executables(host: Host) -> list[Executable]:
-    services = list_node_services(host).items()
-    return [Executable(f"services.{key}.argv", service.argv, host.engine_env) for key, service in services]
+    return [
+        Executable(f"services.{key}.argv", spec.argv, host.engine_env, component=spec.name)
+        for key, spec in zip(list_node_services(host), build_specs(host), strict=True)
+    ]
 
 
 def build_specs(host: Host) -> list[ComponentSpec]:
@@ -31,13 +33,14 @@ def build_specs(host: Host) -> list[ComponentSpec]:
 
 def _build_spec(host: Host, key: str, service: Service) -> ComponentSpec:
     name = name_service(key)
-    words = tuple(_fill_address(host, word) for word in service.argv)
-    argv = environment.find_program(words, host.engine_env)
     account = find_account(service.user)
     login = build_login_variables(account, host.get_working_dir(name))
+    own = {variable: _fill_address(host, value) for variable, value in service.env.items()}
+    variables = environment.expand_variables(own, {**host.engine_env, **login})
+    words = environment.expand_words([_fill_address(host, word) for word in service.argv], variables)
+    argv = environment.find_program(words, host.engine_env)
     # Otherwise Python's setproctitle overwrites the environment, which contains yrnode's mark.
     inherited = environment.prepend_program_dir({**host.engine_env, **login, "SPT_NOENV": "1"}, argv)
-    own = {variable: _fill_address(host, value) for variable, value in service.env.items()}
     url = _fill_address(host, service.check or "")
     address = urlsplit(url).hostname or ""
     return ComponentSpec(
