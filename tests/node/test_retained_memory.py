@@ -18,7 +18,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.node import RunningNode, cluster_text, yrnode
+from tests.support.node import RARE_TESTS, RunningNode, cluster_text, yrnode
 from tests.support.rank_client import ask, url
 from yrnode.process import process_table
 
@@ -84,7 +84,7 @@ def limited(extra_args: str) -> Iterator[tuple[RunningNode, FakeMeminfo]]:
     """A ready node, and its memory information."""
     if os.geteuid() != 0:
         pytest.skip("another /proc/meminfo needs root")
-    with yrnode(cluster_text(extra_args=extra_args), start=False) as node:
+    with yrnode(cluster_text(extra_args=extra_args, more=RARE_TESTS), start=False) as node:
         account = FakeMeminfo(node)
         prefix = ["unshare", "-m", "--propagation", "private", "sh", "-c", OVERLAY, str(account.path)]
         try:
