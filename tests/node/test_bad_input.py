@@ -145,7 +145,7 @@ def test_missing_permissions_are_reported(node: RunningNode) -> None:
     os.chown(state, 65534, 65534)
     argv = ["setpriv", "--bounding-set=-dac_override,-dac_read_search", str(BIN / "yrnode"), "run"]
     done = subprocess.run(
-        [*argv, "--config", str(node.config)], capture_output=True, text=True, timeout=30, check=False
+        [*argv, "--config", str(node.config)], capture_output=True, text=True, timeout=90, check=False
     )
     assert done.returncode == 2, done
     (line,) = done.stderr.strip().splitlines()

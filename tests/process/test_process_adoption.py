@@ -20,7 +20,7 @@ from yrnode.process.adoption import adopt_instance, find_marked_record
 from yrnode.process.exit import ProcessExit
 from yrnode.process.instance_record import InstanceRecord, ProcessId
 
-LIVE = "touch up; exec sleep 60"
+LIVE = ": >up; exec sleep 60"
 # Overwrites its own environment, as programs do that set a process title.
 ERASE = """
 import ctypes, os, pathlib, time

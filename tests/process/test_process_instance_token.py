@@ -15,7 +15,7 @@ from yrnode.process import instance_token, process_table
 from yrnode.process.adoption import find_marked_record
 from yrnode.process.instance_record import ProcessId
 
-UP = "touch up; exec sleep 60"
+UP = ": >up; exec sleep 60"
 
 
 def start(lab: ProcessLab, env: dict[str, str], *prefix: str) -> int:
@@ -63,7 +63,7 @@ async def test_a_process_without_the_right_token_is_foreign(process_lab: Process
 
 async def test_a_session_is_removed_from_the_record_when_its_leader_has_exited(process_lab: ProcessLab) -> None:
     """A foreign process can get its pid."""
-    instance = await process_lab.start_until_up("setsid sleep 0.5 & touch up; exec sleep 60")
+    instance = await process_lab.start_until_up("setsid sleep 0.5 & : >up; exec sleep 60")
     await instance.record_leftovers()
     assert len(instance.record.sessions) == 1
     await until(lambda: len(instance.list_processes()) == 1)
@@ -92,7 +92,7 @@ async def test_key_and_records_are_private(process_lab: ProcessLab) -> None:
 
 
 async def test_a_recorded_instance_is_found_without_the_key(process_lab: ProcessLab) -> None:
-    instance = await process_lab.start_until_up("setsid sleep 60 & exec sleep 60 & touch up; wait")
+    instance = await process_lab.start_until_up("setsid sleep 60 & exec sleep 60 & : >up; wait")
     members = {p.pid for p in instance.list_processes()}
     (process_lab.home / instance_token.KEY_FILE).unlink()
     assert {p.pid for p in instance.list_processes()} == members

@@ -18,7 +18,7 @@ from yrnode.process.exit import ProcessExit
 from yrnode.process.instance_output import MAX_OUTPUT_BYTES, format_header, read_instance_output
 from yrnode.process.launch import LaunchError
 
-UP = "touch up; exec sleep 60"
+UP = ": >up; exec sleep 60"
 
 
 def fds() -> int:

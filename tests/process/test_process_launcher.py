@@ -10,7 +10,7 @@ import signal
 from tests.process.process_lab import ProcessLab, gone, read_pid, until
 from yrnode.process.exit import ProcessExit
 
-LAUNCHER = "setsid sh -c 'echo $$ > real; {real}' & while ! test -s real; do sleep 0.01; done; touch up; {then}"
+LAUNCHER = "setsid sh -c 'echo $$ > real; {real}' & while ! test -s real; do sleep 0.01; done; : >up; {then}"
 SLEEP = "exec sleep 60"
 
 

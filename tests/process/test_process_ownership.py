@@ -53,7 +53,7 @@ class Operator:
 
 @pytest_asyncio.fixture
 async def operator(process_lab: ProcessLab, tmp_path: Path) -> AsyncIterator[Operator]:
-    instance = await process_lab.start_until_up("touch up; sleep 60 & exec sleep 60")
+    instance = await process_lab.start_until_up(": >up; sleep 60 & exec sleep 60")
     found = Operator(instance.pid or 0, instance.spec.working_dir, tmp_path)
     await until(lambda: all(process_table.read_marks(p)[0] == instance.record.mark for p in found.pids.values()))
     yield found
@@ -96,7 +96,7 @@ async def test_a_process_in_its_own_session_is_found_by_a_later_daemon(
     process_lab: ProcessLab, tmp_path: Path
 ) -> None:
     """It changes its directory and closes its output, as daemons do. Later only the record proves that it is own."""
-    script = "setsid sh -c 'cd /; exec >/dev/null; sleep 60 & echo $! > \"$0/far\"; wait' $PWD & until [ -s far ]; do :; done; touch up; wait"  # noqa: E501
+    script = "setsid sh -c 'cd /; exec >/dev/null; sleep 60 & echo $! > \"$0/far\"; wait' $PWD & until [ -s far ]; do :; done; : >up; wait"  # noqa: E501
     instance = await process_lab.start_until_up(script)
     far = int((instance.spec.working_dir / "far").read_text())
     await instance.record_leftovers()
@@ -116,7 +116,7 @@ async def test_a_process_in_its_own_session_is_found_by_a_later_daemon(
 
 async def test_a_stop_does_not_wait_for_a_zombie_in_the_session(process_lab: ProcessLab) -> None:
     """Its parent does not reap it."""
-    script = "setsid -f sleep 60; (sleep 60 & echo $! > zombie; touch up; exec sleep 60) & wait"
+    script = "setsid -f sleep 60; (sleep 60 & echo $! > zombie; : >up; exec sleep 60) & wait"
     instance = await process_lab.start_until_up(script)
     zombie = int((instance.spec.working_dir / "zombie").read_text())
     os.kill(zombie, 9)

@@ -22,9 +22,9 @@ from yrnode.process.exit import ProcessExit
 from yrnode.process.shared_memory import SharedMemorySegment, list_mapped_memory
 from yrnode.process.termination import signal_processes
 
-UP = "touch up; exec sleep 60"
+UP = ": >up; exec sleep 60"
 # SIGTERM ends `sleep`, and the shell, which ignores it, starts the next one.
-IGNORE_TERM = "trap '' TERM; touch up; while :; do sleep 60; done"
+IGNORE_TERM = "trap '' TERM; : >up; while :; do sleep 60; done"
 
 
 async def test_an_instance_ends_after_sigterm(process_lab: ProcessLab) -> None:
@@ -37,7 +37,7 @@ async def test_an_instance_ends_after_sigterm(process_lab: ProcessLab) -> None:
 
 async def test_a_stop_waits_for_a_process_that_handles_sigterm(process_lab: ProcessLab) -> None:
     instance = await process_lab.start_until_up(
-        "trap 'sleep 0.3; echo bye; exit 5' TERM; touch up; while :; do sleep 0.05; done"
+        "trap 'sleep 0.3; echo bye; exit 5' TERM; : >up; while :; do sleep 0.05; done"
     )
     assert await instance.stop(grace_s=10.0) == []
     await until(lambda: process_lab.exits)
@@ -85,7 +85,7 @@ async def test_a_stopped_process_is_killed(process_lab: ProcessLab) -> None:
     assert process_lab.exits == [ProcessExit(signal=9)]
 
 
-DAEMON = "(setsid sh -c 'echo $$ > daemon; {body}' &) ; touch up; exec sleep 60"
+DAEMON = "(setsid sh -c 'echo $$ > daemon; {body}' &) ; : >up; exec sleep 60"
 
 
 async def daemon_of(lab: ProcessLab) -> int:
@@ -114,7 +114,7 @@ MEMBER = "sh -c 'trap \"echo asked; exit 0\" TERM; echo $$ > member; while :; do
 
 
 async def test_children_of_an_exited_leader_get_sigterm(process_lab: ProcessLab) -> None:
-    instance = await process_lab.start_until_up(MEMBER + "touch up; wait")
+    instance = await process_lab.start_until_up(MEMBER + ": >up; wait")
     member = process_lab.kill_later(await until(lambda: read_pid(process_lab.home / "worker/member")))
     assert instance.pid is not None
     os.kill(instance.pid, signal.SIGKILL)
