@@ -41,7 +41,7 @@ _ONLY_FOR_POST = (403, 408, 413)
 
 @dataclass(frozen=True)
 class Route:
-    """What the document says about one route."""
+    """The description of one route in the document."""
 
     summary: str
     answer: Any = None

@@ -127,7 +127,7 @@ def redact_service(data: Any, name: str = "", found: list[str] | None = None) ->
     for word in data:
         is_flag = isinstance(word, str) and word.startswith("-")
         key, equals, value = word.partition("=") if isinstance(word, str) else ("", "", "")
-        # The word after `sh -c` may begin with an assignment, and go on with a command.
+        # The argument after `sh -c` may begin with an assignment, followed by a command.
         if (
             equals
             and re.fullmatch(r"[\w.-]+", key)

@@ -170,7 +170,7 @@ class ComponentSpec:
         return self if earlier is None else replace(self, argv=earlier.argv, env=earlier.env)
 
     def starts_after(self, other: ComponentSpec) -> bool:
-        """Whether the tiers order the two. Services are outside of that order: `needed_by` says what waits."""
+        """Whether the tiers order the two. Services are outside of that order: `needed_by` lists what waits."""
         return other.tier.order < self.tier.order and Tier.SERVICE not in (self.tier, other.tier)
 
     @property
