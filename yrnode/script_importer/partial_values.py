@@ -18,6 +18,8 @@ VARIABLE = "v"
 PARAMETER = "n"
 OUTPUT = "s"
 _FORMATS = {PLACEHOLDER: "<{}>", VARIABLE: "${{{}}}", PARAMETER: "${}", OUTPUT: "{}"}
+OWN_ADDRESS = f"{UNKNOWN_START}{PLACEHOLDER}address{UNKNOWN_END}"
+"""The address of the node that runs the script."""
 
 _PART = re.compile(f"{UNKNOWN_START}([a-z])([^{UNKNOWN_START}{UNKNOWN_END}]*){UNKNOWN_END}")
 _WORD = re.compile(f"(?:{UNKNOWN_START}[^{UNKNOWN_END}]*{UNKNOWN_END}|[^ \\t\\n])+")
