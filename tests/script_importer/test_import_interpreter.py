@@ -11,9 +11,9 @@ from hypothesis import strategies as st
 
 from yrnode.model.errors import UsageError
 from yrnode.script_importer import syntax_tree
-from yrnode.script_importer.import_notes import ImportNotes
 from yrnode.script_importer.interpreter import MAX_BYTES, Script, interpret_script
-from yrnode.script_importer.partial_values import fill_parameters, format_unknown
+from yrnode.script_importer.model.import_notes import ImportNotes
+from yrnode.script_importer.model.partial_values import fill_parameters, format_unknown
 from yrnode.script_importer.script_reader import read_script_file
 
 

@@ -27,10 +27,10 @@ from yrnode.config.load import validate_cluster
 from yrnode.config.yaml import KeyPath, parse_yaml
 from yrnode.model.errors import UsageError
 from yrnode.programs.vllm.preflight.ascend_versions import CANN_SCRIPTS
-from yrnode.script_importer import partial_values
 from yrnode.script_importer.cluster_services import ServiceSections
 from yrnode.script_importer.groups import GroupEntry, YamlTable, compare_connector_sizes, group_servers
-from yrnode.script_importer.import_notes import ALL_SCRIPTS, ImportNotes
+from yrnode.script_importer.model import partial_values
+from yrnode.script_importer.model.import_notes import ALL_SCRIPTS, ImportNotes
 from yrnode.script_importer.next_steps import list_next_steps
 from yrnode.script_importer.nodes import NodeDrafts, assign_nodes
 from yrnode.script_importer.rank_placement import list_launched_servers

@@ -5,11 +5,11 @@ from dataclasses import dataclass
 
 from yrnode.config.etcd import CERTS_DIR
 from yrnode.config.yaml import KeyPath
-from yrnode.script_importer import partial_values
 from yrnode.script_importer.etcd_and_worker import EtcdCommand
 from yrnode.script_importer.flags import HostPort, format_flag_value, parse_host_port
 from yrnode.script_importer.groups import YamlTable
-from yrnode.script_importer.import_notes import ALL_SCRIPTS, ImportNotes
+from yrnode.script_importer.model import partial_values
+from yrnode.script_importer.model.import_notes import ALL_SCRIPTS, ImportNotes
 from yrnode.script_importer.next_steps import SEVERAL_MEMBERS
 from yrnode.script_importer.nodes import NodeDrafts
 from yrnode.script_importer.proxy import ProxyCommand

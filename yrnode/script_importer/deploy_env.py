@@ -9,7 +9,7 @@ The file can describe two deployments. `merged` runs prefill and decode in one v
 
 from collections.abc import Iterator
 
-from yrnode.script_importer.import_notes import ImportNotes, ScriptLine
+from yrnode.script_importer.model.import_notes import ImportNotes, ScriptLine
 from yrnode.script_importer.shell_script import Script, ShellCommand
 
 MERGED = "merged"

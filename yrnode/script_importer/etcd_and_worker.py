@@ -10,9 +10,9 @@ import re
 from dataclasses import dataclass, field
 from typing import Any
 
-from yrnode.script_importer import partial_values
 from yrnode.script_importer.flags import HostPort, ParsedFlags, format_flag, parse_host_port
-from yrnode.script_importer.import_notes import ImportNotes, ScriptLine
+from yrnode.script_importer.model import partial_values
+from yrnode.script_importer.model.import_notes import ImportNotes, ScriptLine
 from yrnode.script_importer.shell_script import ShellCommand
 
 _OWN_DIRECTORY = "yrnode keeps it in state_dir"

@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import TypeAlias
 
 from yrnode.model.errors import UsageError
-from yrnode.script_importer import partial_values
+from yrnode.script_importer.model import partial_values
 from yrnode.script_importer.shell_script import Script
 from yrnode.script_importer.syntax_tree import SyntaxNode
 

@@ -4,8 +4,8 @@ import re
 from collections.abc import Mapping, Sequence
 from typing import TypeAlias
 
-from yrnode.script_importer import partial_values
-from yrnode.script_importer.import_notes import ImportNotes, ScriptLine
+from yrnode.script_importer.model import partial_values
+from yrnode.script_importer.model.import_notes import ImportNotes, ScriptLine
 
 FlagValue: TypeAlias = bool | str | tuple[str, ...]
 """True for a flag without a value, a tuple for several values. Parts of them may be unknown."""

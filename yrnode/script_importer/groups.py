@@ -10,9 +10,9 @@ Two commands with `--data-parallel-size 2`, the same `--data-parallel-address` a
 from collections.abc import Mapping, Sequence
 from typing import Any, TypeAlias, TypeVar
 
-from yrnode.script_importer import partial_values
 from yrnode.script_importer.flags import format_flag_value, get_flag_words, parse_number
-from yrnode.script_importer.import_notes import ImportNotes
+from yrnode.script_importer.model import partial_values
+from yrnode.script_importer.model.import_notes import ImportNotes
 from yrnode.script_importer.nodes import NodeDrafts
 from yrnode.script_importer.rank_settings import (
     count_rank_devices,

@@ -12,9 +12,9 @@ commands are not; each gets a note.
 from collections.abc import Iterable, Mapping, Sequence
 
 from yrnode.model.errors import UsageError
-from yrnode.script_importer import partial_values
 from yrnode.script_importer.expansion import WordExpander
-from yrnode.script_importer.import_notes import ImportNotes, NoteList, ScriptLine
+from yrnode.script_importer.model import partial_values
+from yrnode.script_importer.model.import_notes import ImportNotes, NoteList, ScriptLine
 from yrnode.script_importer.shell_script import Script, ShellCommand
 from yrnode.script_importer.syntax_tree import SyntaxNode, parse_syntax_tree
 

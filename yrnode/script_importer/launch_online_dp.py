@@ -12,7 +12,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 
 from yrnode.script_importer.flags import ParsedFlags
-from yrnode.script_importer.import_notes import ImportNotes, ScriptLine
+from yrnode.script_importer.model.import_notes import ImportNotes, ScriptLine
 from yrnode.script_importer.shell_script import ShellCommand
 from yrnode.script_importer.vllm import is_address
 

@@ -4,7 +4,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 from ipaddress import IPv4Address
 
-from yrnode.script_importer.import_notes import ImportNotes, ScriptLine
+from yrnode.script_importer.model.import_notes import ImportNotes, ScriptLine
 from yrnode.script_importer.script_reader import ScriptContents
 from yrnode.script_importer.vllm import ServeCommand, is_address
 

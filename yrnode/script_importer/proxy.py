@@ -4,7 +4,7 @@ import os
 from dataclasses import dataclass
 
 from yrnode.script_importer.flags import HostPort, ParsedFlags, parse_number
-from yrnode.script_importer.import_notes import ImportNotes, ScriptLine
+from yrnode.script_importer.model.import_notes import ImportNotes, ScriptLine
 from yrnode.script_importer.shell_script import ShellCommand
 
 

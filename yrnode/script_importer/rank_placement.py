@@ -3,11 +3,12 @@
 import os
 from collections.abc import Sequence
 
-from yrnode.script_importer import partial_values, vllm
+from yrnode.script_importer import vllm
 from yrnode.script_importer.flags import HostPort, strip_wrappers
-from yrnode.script_importer.import_notes import ImportNotes
 from yrnode.script_importer.interpreter import interpret_script
 from yrnode.script_importer.launch_online_dp import LAUNCHER, RankLaunch
+from yrnode.script_importer.model import partial_values
+from yrnode.script_importer.model.import_notes import ImportNotes
 from yrnode.script_importer.script_reader import RankTemplate, ScriptContents
 
 _ADDRESS = "address"

@@ -5,9 +5,9 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from yrnode.config.npu_copy import REMOTE_H2D
-from yrnode.script_importer import partial_values
 from yrnode.script_importer.flags import parse_host_port, parse_number
-from yrnode.script_importer.import_notes import ImportNotes
+from yrnode.script_importer.model import partial_values
+from yrnode.script_importer.model.import_notes import ImportNotes
 from yrnode.script_importer.nodes import NodeDraft
 from yrnode.script_importer.vllm import NIC_VARIABLES, ServeCommand, VllmArgs, is_address
 

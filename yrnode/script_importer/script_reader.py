@@ -10,9 +10,9 @@ from yrnode.config.characters import reject_misleading_characters
 from yrnode.model.errors import UsageError
 from yrnode.script_importer import deploy_env, etcd_and_worker, launch_online_dp, proxy, vllm
 from yrnode.script_importer.flags import strip_wrappers
-from yrnode.script_importer.import_notes import ImportNotes, ScriptLine
 from yrnode.script_importer.interpreter import MAX_BYTES, interpret_script
-from yrnode.script_importer.partial_values import has_parameters, is_known
+from yrnode.script_importer.model.import_notes import ImportNotes, ScriptLine
+from yrnode.script_importer.model.partial_values import has_parameters, is_known
 from yrnode.script_importer.shell_script import ShellCommand
 
 _SUPPORTED_SCRIPTS = (

@@ -3,7 +3,7 @@
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
-from yrnode.script_importer.import_notes import ImportNote, ScriptLine
+from yrnode.script_importer.model.import_notes import ImportNote, ScriptLine
 
 
 @dataclass(frozen=True)

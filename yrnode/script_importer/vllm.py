@@ -6,9 +6,10 @@ from dataclasses import dataclass, field
 from ipaddress import IPv4Address
 from typing import Any, TypeAlias
 
-from yrnode.script_importer import kv_connectors, partial_values
+from yrnode.script_importer import kv_connectors
 from yrnode.script_importer.flags import FlagValue, ParsedFlags, format_flag, get_flag_words, parse_host_port
-from yrnode.script_importer.import_notes import ImportNotes, ScriptLine
+from yrnode.script_importer.model import partial_values
+from yrnode.script_importer.model.import_notes import ImportNotes, ScriptLine
 from yrnode.script_importer.shell_script import Script, ShellCommand
 
 _SHORT_NAMES = {

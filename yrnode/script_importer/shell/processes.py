@@ -6,11 +6,11 @@ from dataclasses import fields, replace
 
 from yrnode.script_importer import deploy_env, launch_online_dp, vllm
 from yrnode.script_importer.flags import strip_wrappers
-from yrnode.script_importer.import_notes import ImportNotes, ScriptLine
 from yrnode.script_importer.interpreter import interpret_script
-from yrnode.script_importer.partial_values import OWN_ADDRESS, has_parameters
+from yrnode.script_importer.model.import_notes import ImportNotes, ScriptLine
+from yrnode.script_importer.model.partial_values import OWN_ADDRESS, has_parameters
+from yrnode.script_importer.model.started_process import ADDRESS_VARIABLES, RankLaunch, StartedProcess
 from yrnode.script_importer.shell_script import Script, ShellCommand
-from yrnode.script_importer.started_process import ADDRESS_VARIABLES, RankLaunch, StartedProcess
 
 _NOT_NEEDED = "echo printf sleep wait curl nc rm mkdir kill pkill killall cd pushd popd set shopt true : exit return"
 

@@ -12,7 +12,7 @@ from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 
 from yrnode.model.secrets import REDACTED, is_secret_name, redact_argv
-from yrnode.script_importer.partial_values import format_unknown
+from yrnode.script_importer.model.partial_values import format_unknown
 
 MAX_TEXT_LENGTH = 120
 

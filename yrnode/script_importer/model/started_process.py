@@ -5,8 +5,8 @@ import re
 from collections.abc import Mapping, Set
 from dataclasses import dataclass, field, replace
 
-from yrnode.script_importer.import_notes import ImportNote, ScriptLine
-from yrnode.script_importer.partial_values import OWN_ADDRESS
+from yrnode.script_importer.model.import_notes import ImportNote, ScriptLine
+from yrnode.script_importer.model.partial_values import OWN_ADDRESS
 
 ADDRESS_VARIABLES = ("local_ip", "LOCAL_IP", "HOST_IP", "host_ip", "NODE_IP", "node_ip")
 """Variables that contain the node's own address in the guides' scripts."""
