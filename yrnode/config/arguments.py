@@ -51,8 +51,12 @@ def list_env_layers(cluster: Cluster, name: str, node: str) -> list[tuple[KeyPat
 
 def list_env_tables(cluster: Cluster) -> list[tuple[KeyPath, Mapping[str, str]]]:
     """List every table of variables for ranks in the file once, with its key."""
-    places = [(name, node) for name in cluster.groups for node in cluster.nodes]
-    return list({path: (path, env) for place in places for path, env in list_env_layers(cluster, *place)}.values())
+    tables: list[tuple[KeyPath, Mapping[str, str]]] = [(("env",), cluster.env)]
+    tables += ((("nodes", name, "env"), node.env) for name, node in cluster.nodes.items())
+    for name, group in cluster.groups.items():
+        tables.append((("groups", name, "env"), group.env))
+        tables += ((("groups", name, "nodes", node, "env"), part.env) for node, part in group.nodes.items())
+    return tables
 
 
 def merge_node_env(cluster: Cluster, group: Group, node: str) -> dict[str, str]:
@@ -61,4 +65,6 @@ def merge_node_env(cluster: Cluster, group: Group, node: str) -> dict[str, str]:
     Tables override each other in this order: cluster, node, group, node of the group. `${NAME}` is not yet replaced.
     """
     env = {**cluster.env, **cluster.nodes[node].env, **group.env, **group.nodes.get(node, GroupNode()).env}
-    return {name: value for name, value in env.items() if name not in group.unset}
+    for name in group.unset:
+        env.pop(name, None)
+    return env

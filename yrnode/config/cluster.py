@@ -1,5 +1,6 @@
 """The cluster file as a frozen model. The docstrings of its keys become docs/cluster-file.md."""
 
+from itertools import islice
 from pathlib import Path
 from typing import Annotated, Literal
 
@@ -155,9 +156,10 @@ class Cluster(Model):
     @property
     def active_nodes(self) -> tuple[str, ...]:
         """The nodes that are no spares."""
-        return tuple(node for node in self.nodes if node not in self.spares.nodes)
+        spares = set(self.spares.nodes)
+        return tuple(node for node in self.nodes if node not in spares)
 
     @property
     def senders(self) -> tuple[str, ...]:
         """The nodes that may send notifications."""
-        return () if self.notify is None else self.notify.nodes or tuple(self.nodes)[:MAX_SENDERS]
+        return () if self.notify is None else self.notify.nodes or tuple(islice(self.nodes, MAX_SENDERS))

@@ -1,11 +1,13 @@
 """Choose the host ports of HCCL, at which the devices of a group connect. Groups on one node need separate ranges."""
 
+from collections import Counter, defaultdict
 from dataclasses import dataclass
 from ipaddress import IPv4Address
 
 from yrnode.config import layout
 from yrnode.config.arguments import list_env_layers
 from yrnode.config.cluster import Cluster
+from yrnode.config.derived import derive_once
 from yrnode.config.yaml import KeyPath
 
 BASE_PORT = "HCCL_IF_BASE_PORT"
@@ -18,6 +20,7 @@ LOWEST = 1024
 HIGHEST = 65520
 _FIRST_DERIVED_PORT = 61000
 """Above the ephemeral ports of Linux."""
+_DERIVED_BASES = range(_FIRST_DERIVED_PORT, 2**16 - PORTS_PER_GROUP + 1, PORTS_PER_GROUP)
 
 
 @dataclass(frozen=True)
@@ -40,10 +43,41 @@ def uses_hccl(cluster: Cluster, name: str, node: str) -> bool:
 
 def get_derived_base(cluster: Cluster, name: str) -> int | None:
     """Return the base port for a group that shares a node with another group. Other groups use HCCL's default."""
-    users = [{group for group in cluster.groups if uses_hccl(cluster, group, node)} for node in cluster.nodes]
-    shared = {group for groups in users if len(groups) > 1 for group in groups}
-    sharing = [group for group in cluster.groups if group in shared]
-    return _FIRST_DERIVED_PORT + PORTS_PER_GROUP * sharing.index(name) if name in shared else None
+    return _assign_bases(cluster).get(name)
+
+
+def reuses_ranges(cluster: Cluster) -> bool:
+    """Return whether groups on different nodes have the same derived range."""
+    bases = _assign_bases(cluster).values()
+    return len(set(bases)) < len(bases)
+
+
+@derive_once
+def _assign_bases(cluster: Cluster) -> dict[str, int]:
+    """Each group gets the next range. When the ports have run out, it gets the first that is free on its nodes."""
+    bases: dict[str, int] = {}
+    taken: defaultdict[str, set[int]] = defaultdict(set)
+    users = Counter(node for name in cluster.groups for node in _list_hccl_nodes(cluster, name))
+    for name in cluster.groups:
+        nodes = _list_hccl_nodes(cluster, name)
+        if all(users[node] == 1 for node in nodes):
+            continue
+        base = _FIRST_DERIVED_PORT + PORTS_PER_GROUP * len(bases)
+        # An unused base stays as it is, because it is part of the group's digest.
+        if base not in _DERIVED_BASES and not all(_has_configured_ports(cluster, name, node) for node in nodes):
+            base = min(set(_DERIVED_BASES).difference(*(taken[node] for node in nodes)), default=base)
+        bases[name] = base
+        for node in nodes:
+            taken[node].add(base)
+    return bases
+
+
+def _list_hccl_nodes(cluster: Cluster, name: str) -> list[str]:
+    return [node for node in cluster.groups[name].ranks if node in cluster.nodes and uses_hccl(cluster, name, node)]
+
+
+def _has_configured_ports(cluster: Cluster, name: str, node: str) -> bool:
+    return any(find_configured_port(cluster, name, node, variable) for variable in (BASE_PORT, PORT_RANGE))
 
 
 def find_configured_port(cluster: Cluster, name: str, node: str, variable: str) -> tuple[KeyPath, str] | None:

@@ -6,13 +6,16 @@ import shlex
 from collections.abc import Mapping
 from dataclasses import dataclass
 from ipaddress import IPv4Address, ip_address
+from itertools import accumulate
 from math import prod
 from pathlib import Path
 
 from yrnode.config.arguments import merge_node_args
 from yrnode.config.cluster import Api, Cluster
+from yrnode.config.derived import derive_once
 from yrnode.config.group import FAULT_TOLERANCE_FLAGS, Group
 from yrnode.config.router import Router
+from yrnode.config.service import Service
 from yrnode.model.layout import RouterLayout
 from yrnode.model.routing import Backend, Role
 
@@ -55,11 +58,13 @@ class NodeDirectories:
         return self.state_dir / component.replace("/", "-")
 
 
+@derive_once
 def get_data_parallel_size(group: Group) -> int:
     """Return the number of ranks on all nodes."""
     return sum(group.ranks.values())
 
 
+@derive_once
 def list_group_nodes(group: Group) -> tuple[str, ...]:
     """List the nodes that run a rank of the group, in rank order."""
     return tuple(node for node, count in group.ranks.items() if count)
@@ -67,17 +72,45 @@ def list_group_nodes(group: Group) -> tuple[str, ...]:
 
 def list_node_groups(cluster: Cluster, node: str) -> dict[str, Group]:
     """Return the groups that have a rank on the node, by name."""
-    return {name: group for name, group in cluster.groups.items() if group.ranks.get(node)}
+    return _index_groups(cluster).get(node, {})
+
+
+@derive_once
+def _index_groups(cluster: Cluster) -> dict[str, dict[str, Group]]:
+    by_node: dict[str, dict[str, Group]] = {}
+    for name, group in cluster.groups.items():
+        for node in list_group_nodes(group):
+            by_node.setdefault(node, {})[name] = group
+    return by_node
+
+
+def list_node_services(cluster: Cluster, node: str) -> dict[str, Service]:
+    """Return the services that the node runs, by their key under `services`."""
+    return _index_services(cluster).get(node, {})
+
+
+@derive_once
+def _index_services(cluster: Cluster) -> dict[str, dict[str, Service]]:
+    by_node: dict[str, dict[str, Service]] = {}
+    for key, service in cluster.services.items():
+        for node in service.nodes:
+            by_node.setdefault(node, {})[key] = service
+    return by_node
 
 
 def get_first_rank(group: Group, node: str) -> int:
     """Return the number of a node's first rank in the whole group."""
-    return sum(list(group.ranks.values())[: list(group.ranks).index(node)])
+    return _index_first_ranks(group)[node]
+
+
+@derive_once
+def _index_first_ranks(group: Group) -> dict[str, int]:
+    return dict(zip(group.ranks, accumulate(group.ranks.values(), initial=0), strict=False))
 
 
 def get_head_node(group: Group) -> str:
     """Return the node of rank 0, to which the other ranks connect."""
-    return next(node for node, count in group.ranks.items() if count)
+    return list_group_nodes(group)[0]
 
 
 def get_head_address(cluster: Cluster, group: Group) -> str:
@@ -110,12 +143,11 @@ def list_group_servers(name: str, group: Group, node: str | None = None) -> tupl
     """List every `vllm serve` of the group, or those of one node, in rank order."""
     servers: list[Server] = []
     width = get_devices_per_rank(group)
-    end = 0
-    for place, count in group.ranks.items():
-        first = end
-        end = end + count
-        if not count or node not in (None, place):
+    for place in list_group_nodes(group) if node is None else (node,):
+        count = group.ranks.get(place)
+        if not count:
             continue
+        first = get_first_rank(group, place)
         devices = list_node_devices(group, place)
         # CANN finds no NPU unless the numbers that a server gets are ascending.
         if group.mode == "headless":
@@ -130,7 +162,8 @@ def list_group_servers(name: str, group: Group, node: str | None = None) -> tupl
 
 def list_node_servers(cluster: Cluster, node: str) -> tuple[Server, ...]:
     """List every `vllm serve` on a node, group by group."""
-    return tuple(server for name, group in cluster.groups.items() for server in list_group_servers(name, group, node))
+    groups = list_node_groups(cluster, node).items()
+    return tuple(server for name, group in groups for server in list_group_servers(name, group, node))
 
 
 def list_etcd_nodes(cluster: Cluster) -> tuple[str, ...]:
@@ -192,6 +225,7 @@ def get_worker_address(cluster: Cluster, node: str) -> str:
     return f"{cluster.nodes[node].address}:{cluster.datasystem.port}"
 
 
+@derive_once
 def list_router_groups(cluster: Cluster) -> tuple[str, ...]:
     """List the groups behind the router: prefill and decode, or interchangeable ones."""
     router = cluster.router
@@ -201,6 +235,7 @@ def list_router_groups(cluster: Cluster) -> tuple[str, ...]:
     return named or tuple(cluster.groups)[:1]
 
 
+@derive_once
 def build_router_layout(cluster: Cluster) -> RouterLayout:
     """Return the router's nodes and groups, or an empty layout if there is no router."""
     router = cluster.router
@@ -252,6 +287,7 @@ def _select_server_args(cluster: Cluster, server: Server) -> dict[str, object]:
     return {flag: value for flag, value in args.items() if value is not False}
 
 
+@derive_once
 def list_backends(cluster: Cluster) -> tuple[Backend, ...]:
     """List every server behind the router, group by group in rank order."""
     router = cluster.router
@@ -268,6 +304,7 @@ def list_group_backends(cluster: Cluster, name: str, role: Role = Role.REGULAR) 
     return tuple(Backend(s.name, name, s.node, role, get_server_url(cluster, s), nodes) for s in servers if s.port)
 
 
+@derive_once
 def list_router_urls(cluster: Cluster) -> dict[str, str]:
     """Return the URL of each router, by node."""
     router = cluster.router

@@ -10,6 +10,7 @@ from dataclasses import dataclass
 
 from yrnode.config.arguments import list_env_layers
 from yrnode.config.cluster import Cluster
+from yrnode.config.layout import list_group_nodes
 from yrnode.config.yaml import KeyProblem
 
 CopyNote = tuple[str, str, str]
@@ -61,15 +62,16 @@ _NUMBERS = {
     **COPY_SETTINGS["D2H"],
     **{HOST_POOL: CopySetting(0), DEVICE_POOL: CopySetting(0), REMOTE_H2D: CopySetting(0, 1)},
 }
+_VARIABLES = dict.fromkeys((*_POLICY_NAMES, *_NUMBERS)).keys()
 
 
 def find_copy_problems(cluster: Cluster) -> Iterator[KeyProblem]:
     """Find contradictions between the variables of a group on a node. Their values are valid."""
     found: dict[KeyProblem, None] = {}
     for name, group in cluster.groups.items():
-        for node in (node for node in cluster.nodes if group.ranks.get(node)):
+        for node in (node for node in list_group_nodes(group) if node in cluster.nodes):
             layers = list_env_layers(cluster, name, node)
-            merged = {variable: (path, value) for path, env in layers for variable, value in env.items()}
+            merged = {variable: (path, env[variable]) for path, env in layers for variable in env.keys() & _VARIABLES}
             # The values of other variables are known only on the host.
             env = {v: value for v, (_, value) in merged.items() if v not in group.unset and "${" not in value}
             for variable, text in _find_contradictions(cluster, env):

@@ -2,7 +2,6 @@
 
 from collections.abc import Iterator
 from dataclasses import dataclass
-from itertools import combinations
 
 from yrnode.config import hccl, layout
 from yrnode.config.cluster import Cluster
@@ -36,7 +35,7 @@ def list_node_ports(cluster: Cluster, node: str) -> list[PortUsage]:
         uses.append(PortUsage(first, first, what, path))
 
     # HCCL comes first, because an overlap is reported at the later one: HCCL's ports often have no key.
-    for name in cluster.groups:
+    for name in layout.list_node_groups(cluster, node):
         ports = hccl.get_port_range(cluster, name, node)
         if ports is not None:
             last = ports.first + ports.count - 1
@@ -46,7 +45,7 @@ def list_node_ports(cluster: Cluster, node: str) -> list[PortUsage]:
         add(cluster.etcd.peer_port, "etcd's peer port", "etcd", "peer_port")
     if cluster.datasystem.enabled:
         add(cluster.datasystem.port, "the datasystem worker", "datasystem", "port")
-    for name in cluster.groups:
+    for name in layout.list_node_groups(cluster, node):
         uses += list_group_port_usages(cluster, name, node)
     if cluster.router and node in cluster.router.all_nodes:
         add(cluster.router.port, "the router", "router", "port")
@@ -55,8 +54,8 @@ def list_node_ports(cluster: Cluster, node: str) -> list[PortUsage]:
     add(api.port, "yrnode's HTTP interface", *api_path, "listen")
     if cluster.notify and node in cluster.senders and len(cluster.senders) > 1:
         add(cluster.notify.port, "the senders of notifications", "notify", "port")
-    for name, service in cluster.services.items():
-        if service.port and node in service.nodes:
+    for name, service in layout.list_node_services(cluster, node).items():
+        if service.port:
             add(service.port, f"service {name}", "services", name, "check")
     # A file of an earlier version may have the default port for something else.
     is_free = not any(use.first <= api.peer_port <= use.last for use in uses)
@@ -99,7 +98,8 @@ def find_port_overlaps(cluster: Cluster) -> Iterator[KeyProblem]:
     for node in cluster.nodes:
         uses = list_node_ports(cluster, node)
         for use in uses:
-            if use.last > LAST_PORT:
+            if use.last > LAST_PORT and (use.path, use.path) not in reported:
+                reported.add((use.path, use.path))
                 yield use.path, f"it reaches port {use.last} on {node}; write a lower port"
         for other, use, port, is_certain in _list_overlaps(uses):
             if is_certain and (other.path, use.path) not in reported:
@@ -117,9 +117,13 @@ def find_possible_overlaps(cluster: Cluster, node: str) -> Iterator[tuple[PortUs
 
 def _list_overlaps(uses: list[PortUsage]) -> Iterator[tuple[PortUsage, PortUsage, int, bool]]:
     """List the pairs of programs with the first common port, and whether both certainly use it."""
-    for one, two in combinations(uses, 2):
-        port = max(one.first, two.first)
-        if port <= min(one.last, two.last):
-            # With the same base port, the devices of two groups may still have different ports.
-            same_base = one.hccl and two.hccl and one.first == two.first
-            yield one, two, port, not (one.implied or two.implied or same_base)
+    pairs: list[tuple[int, int]] = []
+    unfinished: list[int] = []
+    for index in sorted(range(len(uses)), key=lambda index: uses[index].first):
+        unfinished = [other for other in unfinished if uses[other].last >= uses[index].first]
+        pairs += ((min(other, index), max(other, index)) for other in unfinished)
+        unfinished.append(index)
+    for one, two in ((uses[earlier], uses[later]) for earlier, later in sorted(pairs)):
+        # With the same base port, the devices of two groups may still have different ports.
+        same_base = one.hccl and two.hccl and one.first == two.first
+        yield one, two, max(one.first, two.first), not (one.implied or two.implied or same_base)

@@ -86,7 +86,7 @@ def _check_names(cluster: Cluster) -> Iterator[KeyProblem]:
 
 def _check_nodes(cluster: Cluster) -> Iterator[KeyProblem]:
     owners: dict[str, str] = {}
-    loopback = [name for name, node in cluster.nodes.items() if IPv4Address(node.address).is_loopback]
+    loopback = {name for name, node in cluster.nodes.items() if IPv4Address(node.address).is_loopback}
     run_dirs: dict[KeyPath, Path | None] = {("run_dir",): cluster.run_dir}
     for name, node in cluster.nodes.items():
         run_dirs["nodes", name, "run_dir"] = node.run_dir
@@ -215,8 +215,9 @@ def _check_group(cluster: Cluster, name: str, group: Group) -> Iterator[KeyProbl
     yield from _check_names_exist((*path, "restart_with"), "group", group.restart_with, cluster.groups)
     if name in group.restart_with:
         yield (*path, "restart_with", group.restart_with.index(name)), "the group names itself; remove it"
+    variables = set(group.env).union(*(node.env for node in group.nodes.values()))
     for index, variable in enumerate(group.unset):
-        if variable in group.env or any(variable in node.env for node in group.nodes.values()):
+        if variable in variables:
             yield (*path, "unset", index), f"{variable} is set in this group's env too; keep one of the two"
     yield from _check_args(path, group)
 
@@ -379,14 +380,14 @@ def _check_services(cluster: Cluster) -> Iterator[KeyProblem]:
 def _find_device_overlaps(cluster: Cluster) -> Iterator[KeyProblem]:
     for node in cluster.nodes:
         owners: dict[int, str] = {}
-        for name, group in cluster.groups.items():
-            devices = layout.list_node_devices(group, node) if group.ranks.get(node) else ()
+        for name, group in layout.list_node_groups(cluster, node).items():
+            devices = layout.list_node_devices(group, node)
             shared = min(owners.keys() & devices, default=None)
             if shared is not None:
                 owner = f"group {owners[shared]} (groups.{owners[shared]}.devices.{node})"
                 text = f"device {shared} of {node} is used by {owner} too; write devices for both groups"
                 yield ("groups", name, "devices", node), text
-            owners = {**dict.fromkeys(devices, name), **owners}
+            owners |= {device: name for device in devices if device not in owners}
 
 
 def _check_node_list(path: KeyPath, nodes: tuple[str, ...], cluster: Cluster) -> Iterator[KeyProblem]:
