@@ -25,9 +25,6 @@ groups:
   a: {ranks: {n0: 1}, model: m, tensor_parallel: 2}
   b: {ranks: {n0: 1}, model: m, tensor_parallel: 2, port: 7000, devices: {n0: [2, 3]}}
 """
-ROLES = (
-    "{kv_role: kv_producer, kv_connector_extra_config: {connectors: [{kv_role: kv_producer}, {kv_role: kv_both}]}}"
-)
 
 
 def group(text: str) -> str:
@@ -311,8 +308,6 @@ CONTRADICTIONS = {
     "JSON; write a mapping, {kv_connector: …}",
     group("ranks: {n0: 1}\n    args: {kv-transfer-config: '[1]'}"): "7: groups.serve.args.kv-transfer-config: it is "
     "no mapping; write one, {kv_connector: …}",
-    group(f"ranks: {{n0: 1}}\n    args: {{kv-transfer-config: {ROLES}}}"): "7: groups.serve.args.kv-transfer-config: "
-    "connectors[1].kv_role is kv_both, and kv-transfer-config.kv_role kv_producer; write one role in all places",
     group('ranks: {n0: 1}\n    role: producer\n    args: {kv-transfer-config: \'{"kv_role": "kv_both"}\'}'): "8: "
     "groups.serve.args.kv-transfer-config: kv-transfer-config.kv_role is kv_both, and groups.serve.role kv_producer; "
     "write one role in all places",
@@ -341,8 +336,8 @@ CONTRADICTIONS = {
     FILE + "router: {node: n0, kind: command}\n": "4: router: kind: command needs argv; write the command's words",
     FILE
     + "router: {node: n0, kind: vllm-router, argv: [x]}\n": "4: router.argv: only kind: command has it; remove it",
-    FILE + "router: {node: n0, kind: vllm-router, script: x}\n": "4: router.script: only kind: ascend-proxy has it; "
-    "remove it",
+    FILE + "router: {node: n0, kind: vllm-router, script: x}\n": "4: router.script: only the kinds ascend-proxy "
+    "and layerwise-proxy have it; remove it",
     HEAD + PAIR + "router: {node: n0, kind: vllm-router}\n": "6: router: it is open which groups are behind it; "
     "write prefill and decode, or groups",
     HEAD + PAIR + "router: {node: n0, kind: vllm-router, prefill: p}\n": "6: router: prefill and decode belong "

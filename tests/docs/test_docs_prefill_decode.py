@@ -31,8 +31,8 @@ def test_the_file_has_the_ranks_and_the_router_that_the_page_names() -> None:
     assert ranks == set(re.findall(r"rank/\w+/\d", TEXT))
     router = cluster.router
     assert router is not None
-    assert cluster.groups[router.prefill].role == "producer"
-    assert cluster.groups[router.decode].role == "consumer"
+    assert cluster.groups[router.prefill_groups[0]].role == "producer"
+    assert cluster.groups[router.decode_groups[0]].role == "consumer"
     assert f"curl -s http://{cluster.nodes[router.all_nodes[0]].address}:{router.port}/" in TEXT
 
 

@@ -197,8 +197,8 @@ OTHER_GROUP = {
         ({"kv_targets": ("other",)}, "has returned", held(539), WAITS),
         ({"kv_targets": ("other",)}, "stops", held(540), HUNG),
         ({"kv_targets": ("other",)}, "stops", stalled(180), HUNG),
-        ({"kv_source": "other"}, "starts", stalled(539), WAITS),
-        ({"kv_source": "other"}, "has returned", stalled(180), HUNG),
+        ({"kv_sources": ("other",)}, "starts", stalled(539), WAITS),
+        ({"kv_sources": ("other",)}, "has returned", stalled(180), HUNG),
         ({}, "stops", held(180), HUNG),
     ],
 )

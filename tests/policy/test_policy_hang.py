@@ -32,7 +32,7 @@ CHECKS = {
     "router": ("process", "health"),
 }
 REAL_CHECKS = reference.list_checks()
-PARAMS = {"stall_timeout_s": 180.0, "abort_timeout_s": 480.0, "kv_source": None, "kv_targets": ()}
+PARAMS = {"stall_timeout_s": 180.0, "abort_timeout_s": 480.0, "kv_sources": (), "kv_targets": ()}
 PASSED = CheckHistory(ok("fine"), consecutive_successes=1, passed=True)
 FROZEN = fail("frozen: core (pid 9, state T) for 3 s")
 STALE = fail("liveness has not changed for 3.2 s", stale_s=3.2)

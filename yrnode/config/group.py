@@ -72,7 +72,7 @@ class Group(Model):
     """producer: a prefill group, which writes KV blocks. consumer: a decode group, which reads them. both: reads and
     writes."""
     peer: str | None = None
-    """The other group of a pair for prefill and decode."""
+    """The other group of a pair for prefill and decode. Not needed in `router.prefill` and `router.decode`."""
     port: Port = 6600
     """Port of the first rank on each node. The next rank has the next port."""
     rpc_port: Port | None = None

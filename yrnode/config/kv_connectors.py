@@ -1,12 +1,12 @@
 """Find settings of vLLM's KV connectors that contradict each other or the rest of the cluster file."""
 
 import json
-from collections.abc import Iterator, Mapping
-from typing import Any
+from collections.abc import Iterator
 
 from yrnode.config.arguments import list_arg_tables
 from yrnode.config.cluster import Cluster
 from yrnode.config.group import Group, Mooncake
+from yrnode.config.peers import find_peer, list_peers
 from yrnode.config.yaml import KeyPath, KeyProblem
 
 KV_TRANSFER_KEY = "kv-transfer-config"
@@ -30,7 +30,7 @@ def find_connector_problems(cluster: Cluster, name: str, group: Group) -> Iterat
             text = f"it follows from groups.{name}.{_DERIVED_KEYS[key]}; remove it, and write that"
             yield (*path, connector, "extra", key), text
     if mooncake is not None:
-        yield from _check_mooncake(cluster, (*path, "mooncake"), group, mooncake)
+        yield from _check_mooncake(cluster, name, mooncake)
     crowded = next((node for node, count in group.ranks.items() if count > 1), None)
     if store is not None and "lookup_rpc_port" in store.extra and crowded and group.mode == "external":
         text = f"all ranks on {crowded} would have the same; remove it: each then gets its own number"
@@ -42,46 +42,34 @@ def find_connector_problems(cluster: Cluster, name: str, group: Group) -> Iterat
                 yield (*table, KV_TRANSFER_KEY), text
 
 
-def _check_mooncake(cluster: Cluster, path: KeyPath, group: Group, own: Mooncake) -> Iterator[KeyProblem]:
+def _check_mooncake(cluster: Cluster, name: str, own: Mooncake) -> Iterator[KeyProblem]:
+    path = ("groups", name, "kv_connector", "mooncake")
+    group = cluster.groups[name]
     for key in own.extra.keys() & {"prefill", "decode"}:
         yield (*path, "extra", key), "it follows from ranks and tensor_parallel of the two groups; remove it"
-    peer = cluster.groups.get(group.peer or "")
-    if peer is None:
-        return
-    other = peer.kv_connector.mooncake
-    other_path = f"groups.{group.peer}.kv_connector"
-    if other is None:
-        yield path, f"{other_path} has none, and one group transfers to the other; write it there too"
-    elif group.role == "consumer":
-        shared = [node for node, count in group.ranks.items() if count and peer.ranks.get(node)]
-        if shared and own.kv_port == other.kv_port:
-            text = f"{own.kv_port} is {other_path}.mooncake.kv_port too, and both groups are on {shared[0]}"
-            yield (*path, "kv_port"), f"{text}; write another port for each"
+    for peer_name in list_peers(cluster, name):
+        peer = cluster.groups[peer_name]
+        other = peer.kv_connector.mooncake
+        other_path = f"groups.{peer_name}.kv_connector"
+        if other is None:
+            if peer_name == find_peer(cluster, name):
+                yield path, f"{other_path} has none, and one group transfers to the other; write it there too"
+        elif group.role == "consumer":
+            shared = [node for node, count in group.ranks.items() if count and peer.ranks.get(node)]
+            if shared and own.kv_port == other.kv_port:
+                text = f"{own.kv_port} is {other_path}.mooncake.kv_port too, and both groups are on {shared[0]}"
+                yield (*path, "kv_port"), f"{text}; write another port for each"
 
 
 def _find_config_problem(name: str, group: Group, value: object) -> str:
-    """Check a configuration in `args`: all its levels must have the same role, which is the group's if that is
-    set."""
+    """Check a configuration in `args`. The connectors inside a MultiConnector may have any role."""
     try:
         config = json.loads(value) if isinstance(value, str) else value
     except ValueError:
         return "it is no JSON; write a mapping, {kv_connector: …}"
     if not isinstance(config, dict):
         return "it is no mapping; write one, {kv_connector: …}"
-    roles = list(_list_roles(config, KV_TRANSFER_KEY))
-    if "role" in group.model_fields_set:
-        roles.insert(0, (f"groups.{name}.role", f"kv_{group.role}"))
-    for place, role in roles[1:]:
-        if role != roles[0][1]:
-            return f"{place} is {role}, and {roles[0][0]} {roles[0][1]}; write one role in all places"
+    own = f"kv_{group.role}"
+    if "role" in group.model_fields_set and (role := config.get("kv_role", own)) != own:
+        return f"{KV_TRANSFER_KEY}.kv_role is {role}, and groups.{name}.role {own}; write one role in all places"
     return ""
-
-
-def _list_roles(config: Mapping[str, Any], place: str) -> Iterator[tuple[str, str]]:
-    if "kv_role" in config:
-        yield f"{place}.kv_role", str(config["kv_role"])
-    extra = config.get("kv_connector_extra_config")
-    connectors = extra.get("connectors") if isinstance(extra, dict) else None
-    for index, connector in enumerate(connectors if isinstance(connectors, list) else ()):
-        if isinstance(connector, dict):
-            yield from _list_roles(connector, f"connectors[{index}]")

@@ -231,7 +231,7 @@ def list_router_groups(cluster: Cluster) -> tuple[str, ...]:
     router = cluster.router
     if router is None:
         return ()
-    named = tuple(name for name in (router.prefill, router.decode, *router.groups) if name)
+    named = (*router.prefill_groups, *router.decode_groups, *router.groups)
     return named or tuple(cluster.groups)[:1]
 
 
@@ -242,14 +242,13 @@ def build_router_layout(cluster: Cluster) -> RouterLayout:
     if router is None:
         return RouterLayout()
     replicas = router.groups if len(router.groups) > 1 else ()
-    return RouterLayout(
-        router.all_nodes, list_router_groups(cluster), replicas, router.decode or "", router.address or ""
-    )
+    decode = next(iter(router.decode_groups), "")
+    return RouterLayout(router.all_nodes, list_router_groups(cluster), replicas, decode, router.address or "")
 
 
 def get_router_health(router: Router) -> str:
     """Return the path of the router's health URL."""
-    return router.health or ("/healthcheck" if router.kind == "ascend-proxy" else "/health")
+    return router.health or ("/healthcheck" if router.is_sample_proxy else "/health")
 
 
 def get_server_url(cluster: Cluster, server: Server) -> str:
@@ -291,7 +290,9 @@ def _select_server_args(cluster: Cluster, server: Server) -> dict[str, object]:
 def list_backends(cluster: Cluster) -> tuple[Backend, ...]:
     """List every server behind the router, group by group in rank order."""
     router = cluster.router
-    roles = {router.prefill: Role.PREFILL, router.decode: Role.DECODE} if router else {}
+    if router is None:
+        return ()
+    roles = dict.fromkeys(router.prefill_groups, Role.PREFILL) | dict.fromkeys(router.decode_groups, Role.DECODE)
     groups = ((name, roles.get(name, Role.REGULAR)) for name in list_router_groups(cluster))
     return tuple(backend for name, role in groups for backend in list_group_backends(cluster, name, role))
 

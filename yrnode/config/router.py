@@ -2,11 +2,30 @@
 
 from typing import Annotated, Literal
 
-from pydantic import Field
+from pydantic import Field, PlainValidator, WithJsonSchema
 
 from yrnode.config.fields import Address, Args, Argv, Env, FilePath, Model, Port, Seq, User
 
 URL_PATH_PATTERN = r"^/[!-~]*$"
+
+
+def _parse_group_names(value: object) -> str | tuple[str, ...]:
+    """A list of one becomes its name, so that the two spellings need no rollout."""
+    names = value if isinstance(value, list | tuple) else [value]
+    if not names or not all(isinstance(name, str) for name in names):
+        raise ValueError("it names no group; write a name, or a list such as [a, b]")
+    return names[0] if len(names) == 1 else tuple(names)
+
+
+def _list_group_names(value: str | tuple[str, ...] | None) -> tuple[str, ...]:
+    return (value,) if isinstance(value, str) else value or ()
+
+
+_GroupNames = Annotated[
+    str | tuple[str, ...],
+    PlainValidator(_parse_group_names),
+    WithJsonSchema({"anyOf": [{"type": "string"}, {"type": "array", "items": {"type": "string"}, "minItems": 1}]}),
+]
 
 
 class Router(Model):
@@ -21,22 +40,23 @@ class Router(Model):
     on a node whose router serves."""
     port: Port = 8000
     """Port for requests."""
-    kind: Literal["ascend-proxy", "vllm-router", "command"] = "ascend-proxy"
-    """ascend-proxy: the sample proxy of vllm-ascend. vllm-router: the router of vLLM. command: the program in
-    `argv`."""
+    kind: Literal["ascend-proxy", "layerwise-proxy", "vllm-router", "command"] = "ascend-proxy"
+    """ascend-proxy: the sample proxy of vllm-ascend. layerwise-proxy: its proxy for MooncakeLayerwiseConnector.
+    vllm-router: the router of vLLM. command: the program in `argv`."""
     script: FilePath | None = None
-    """For ascend-proxy: load_balance_proxy_server_example.py."""
+    """For ascend-proxy: load_balance_proxy_server_example.py. For layerwise-proxy:
+    load_balance_proxy_layerwise_server_example.py."""
     argv: Argv | None = None
     """For command: a name, a path, or a list of words."""
     health: Annotated[str, Field(pattern=URL_PATH_PATTERN)] | None = None
-    """Path of the health URL. When left out: /healthcheck for ascend-proxy, /health for the others."""
-    prefill: str | None = None
-    """The prefill group."""
-    decode: str | None = None
-    """The decode group."""
+    """Path of the health URL. When left out: /healthcheck for the two proxies, /health for the others."""
+    prefill: _GroupNames | None = None
+    """The prefill group, or a list of them. Any one of them is enough."""
+    decode: _GroupNames | None = None
+    """The decode group, or a list of them. Any one of them is enough."""
     groups: Seq[str] = ()
-    """The groups that serve the requests, if there are no prefill and decode groups. Any one of them is enough, so
-    they need the same served model names and API keys. The only group when left out."""
+    """The groups that serve the requests, if there are no prefill and decode groups. Of those with the same served
+    model names, any one is enough. For command also the encoders. The only group when left out."""
     user: User | None = None
     """The user that the router runs as. When left out: `yrnode-router` if that user exists and yrnode runs as root,
     otherwise the user that runs yrnode."""
@@ -49,3 +69,16 @@ class Router(Model):
     def all_nodes(self) -> tuple[str, ...]:
         """The nodes that run a router, from `node` or `nodes`."""
         return self.nodes if self.node is None else (self.node,)
+
+    @property
+    def prefill_groups(self) -> tuple[str, ...]:
+        return _list_group_names(self.prefill)
+
+    @property
+    def decode_groups(self) -> tuple[str, ...]:
+        return _list_group_names(self.decode)
+
+    @property
+    def is_sample_proxy(self) -> bool:
+        """Whether it is a script of vllm-ascend, which gets all backends as flags."""
+        return self.kind in ("ascend-proxy", "layerwise-proxy")

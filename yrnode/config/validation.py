@@ -7,12 +7,14 @@ from pathlib import Path
 from urllib.parse import urlsplit
 
 from yrnode.config import hccl, kv_connectors, layout, npu_copy, ports
-from yrnode.config.arguments import list_arg_tables, list_env_tables, merge_node_args, merge_node_env
+from yrnode.config.arguments import list_arg_tables, list_env_tables
 from yrnode.config.cluster import Cluster
 from yrnode.config.datasystem import ETCD_TABLES
 from yrnode.config.error_messages import suggest_word
 from yrnode.config.group import FAULT_TOLERANCE_FLAGS, Group
 from yrnode.config.notify import find_receiver_problems
+from yrnode.config.peers import find_peer_problems
+from yrnode.config.router_problems import find_router_problems
 from yrnode.config.service import ADDRESS_PLACEHOLDER
 from yrnode.config.spare_problems import find_spare_problems
 from yrnode.config.yaml import KeyPath, KeyProblem
@@ -210,7 +212,7 @@ def _check_group(cluster: Cluster, name: str, group: Group) -> Iterator[KeyProbl
         if count and len(devices) != count:
             sizes = f"groups.{name}.ranks.{node} times {width} each (tensor_parallel) is {count}"
             yield (*path, "devices", node), f"it names {len(devices)}, and {sizes}; write as many"
-    yield from _check_peer(cluster, name, group)
+    yield from find_peer_problems(cluster, name, group)
     yield from kv_connectors.find_connector_problems(cluster, name, group)
     yield from _check_names_exist((*path, "restart_with"), "group", group.restart_with, cluster.groups)
     if name in group.restart_with:
@@ -220,26 +222,6 @@ def _check_group(cluster: Cluster, name: str, group: Group) -> Iterator[KeyProbl
         if variable in variables:
             yield (*path, "unset", index), f"{variable} is set in this group's env too; keep one of the two"
     yield from _check_args(path, group)
-
-
-def _check_peer(cluster: Cluster, name: str, group: Group) -> Iterator[KeyProblem]:
-    path = ("groups", name, "peer")
-    peer = cluster.groups.get(group.peer or "")
-    if group.peer is None:
-        if group.kv_connector.mooncake:
-            yield (
-                ("groups", name, "kv_connector", "mooncake"),
-                "Mooncake needs the other group's sizes; write peer: …",
-            )
-    elif group.peer == name:
-        yield path, "the group names itself; name the other group of the pair"
-    elif peer is None:
-        yield path, f"there is no group {group.peer}; {suggest_word(group.peer, cluster.groups)}"
-    elif peer.peer not in (None, name):
-        yield path, f"{group.peer} names {peer.peer} as its peer; let the two name each other"
-    elif {group.role, peer.role} != {"producer", "consumer"}:
-        text = f"one of {name} and {group.peer} prefills and one decodes; write role: producer and role: consumer"
-        yield path, text
 
 
 def _check_args(path: KeyPath, group: Group) -> Iterator[KeyProblem]:
@@ -284,82 +266,9 @@ def _check_router(cluster: Cluster) -> Iterator[KeyProblem]:
     if (router.node is None) == (not router.nodes):
         yield ("router",), "it is open where it runs; write either node or nodes"
     yield from _check_node_list(("router", "nodes"), router.nodes, cluster)
-    if router.address is not None:
-        yield from _check_router_address(router.address, router.nodes, cluster)
     if router.node is not None and router.node not in cluster.nodes:
         yield ("router", "node"), f"there is no node {router.node}; {suggest_word(router.node, cluster.nodes)}"
-    for key, wrong_role in (("prefill", "consumer"), ("decode", "producer")):
-        name = getattr(router, key)
-        if name is not None and name not in cluster.groups:
-            yield ("router", key), f"there is no group {name}; {suggest_word(name, cluster.groups)}"
-        elif name is not None and cluster.groups[name].role == wrong_role:
-            text = f"groups.{name}.role is {wrong_role}; name the other group, or correct its role"
-            yield ("router", key), text
-    if bool(router.prefill) != bool(router.decode):
-        yield ("router",), "prefill and decode belong together; write both, or groups"
-    elif router.prefill and router.groups:
-        yield ("router", "groups"), "the router has prefill and decode already; remove one of the two"
-    elif router.prefill and router.prefill == router.decode:
-        yield ("router", "decode"), "it is the prefill group; name the decode group, or write groups"
-    elif not router.prefill and not router.groups and len(cluster.groups) > 1:
-        yield ("router",), "it is open which groups are behind it; write prefill and decode, or groups"
-    if router.kind == "ascend-proxy":
-        if router.script is None:
-            yield ("router",), "ascend-proxy needs script; write the path of vllm-ascend's proxy"
-        if not router.prefill and len(router.groups) < 2:
-            text = "ascend-proxy needs prefill and decode, or several groups; write them, or kind: vllm-router"
-            yield ("router",), text
-    elif router.script is not None:
-        yield ("router", "script"), "only kind: ascend-proxy has it; remove it"
-    if router.kind == "command" and router.argv is None:
-        yield ("router",), "kind: command needs argv; write the command's words"
-    if router.kind != "command" and router.argv is not None:
-        yield ("router", "argv"), "only kind: command has it; remove it"
-    yield from _check_names_exist(("router", "groups"), "group", router.groups, cluster.groups)
-    if len(router.groups) > 1 and cluster.groups.keys() >= set(router.groups):
-        yield from _check_replicas(cluster, router.groups)
-
-
-def _check_router_address(address: str, nodes: tuple[str, ...], cluster: Cluster) -> Iterator[KeyProblem]:
-    path = ("router", "address")
-    owner = next((name for name, node in cluster.nodes.items() if node.address == address), None)
-    if not nodes:
-        yield path, "it moves between routers; write nodes instead of node, or remove it"
-    elif len({node.address for node in cluster.nodes.values()}) < 2:
-        yield path, "it moves between machines, and there is only one; remove it"
-    elif owner is not None:
-        yield path, f"it is the address of node {owner}; write an unused one of the same subnet"
-    elif address.startswith("127."):
-        yield path, "a loopback address cannot move between machines; write an unused one of their subnet"
-
-
-def _check_replicas(cluster: Cluster, names: tuple[str, ...]) -> Iterator[KeyProblem]:
-    """Each of the groups must be able to answer every request, also while the others restart."""
-    expected = _collect_request_settings(cluster, cluster.groups[names[0]])
-    for index, name in enumerate(names):
-        path = ("router", "groups", index)
-        group = cluster.groups[name]
-        if name in names[:index]:
-            yield path, f"{name} is listed twice; remove one"
-        if group.kv_connector.mooncake is not None:
-            yield path, f"{name} has kv_connector.mooncake and cannot serve alone; write prefill and decode"
-        if coupled := next((other for other in group.restart_with if other in names), None):
-            yield path, f"{name} cannot serve while {coupled} restarts; remove it from groups.{name}.restart_with"
-        for flag, values in _collect_request_settings(cluster, group).items():
-            if values != expected[flag]:
-                yield path, f"{name} and {names[0]} differ in {flag}; write the same in the args of both groups"
-
-
-def _collect_request_settings(cluster: Cluster, group: Group) -> dict[str, set[str]]:
-    """Return by flag the model names and the keys that the group's servers accept."""
-    settings: dict[str, set[str]] = {"served-model-name": set(), "api-key": set()}
-    for node in cluster.nodes.keys() & layout.list_group_nodes(group)[: 1 if group.mode == "headless" else None]:
-        args = merge_node_args(group, node)
-        env = merge_node_env(cluster, group, node)
-        for flag, default in (("served-model-name", group.model), ("api-key", env.get("VLLM_API_KEY", ""))):
-            value = args.get(flag) or default
-            settings[flag].update(map(str, value if isinstance(value, tuple) else (value,)))
-    return settings
+    yield from find_router_problems(cluster, router)
 
 
 def _check_services(cluster: Cluster) -> Iterator[KeyProblem]:

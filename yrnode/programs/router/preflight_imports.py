@@ -23,7 +23,7 @@ def check_router_imports(context: PreflightContext) -> list[Finding]:
         return []
     key, command = router_component.find_program(context.host, router)
     program = find_program(command, context.host.engine_env)
-    if router.kind == "ascend-proxy":
+    if router.is_sample_proxy:
         program = (*program, str(router.script))
     python = () if router.kind == "command" else find_python_command(program, spec.env)
     script = locate_word(program[-1], program, spec.env)

@@ -17,6 +17,7 @@ from yrnode.config.arguments import format_arguments, merge_node_args
 from yrnode.config.cluster import Cluster
 from yrnode.config.layout import get_router_health, get_router_url, list_backends, list_router_groups
 from yrnode.config.router import Router
+from yrnode.config.vllm_arguments import is_encoder_group
 from yrnode.host import environment, proxy_variables
 from yrnode.host.account import build_login_variables, find_account_or_default
 from yrnode.host.host import Host
@@ -50,7 +51,7 @@ PROMETHEUS_PORT = 29000
 def find_program(host: Host, router: Router) -> tuple[str, tuple[str, ...]]:
     """The key of the cluster file that names the router's program, and its command."""
     programs = host.cluster.bin
-    if router.kind == "ascend-proxy":
+    if router.is_sample_proxy:
         return "bin.python", programs.python or (_choose_python(host, router),)
     if router.kind == "vllm-router":
         return "bin.vllm_router", programs.vllm_router
@@ -85,7 +86,7 @@ def build_spec(host: Host) -> ComponentSpec:
     account = find_account_or_default(router.user, DEFAULT_USER, host.directories.state_dir)
     login = build_login_variables(account, host.get_working_dir(NAME))
     env = environment.prepend_program_dir({**host.engine_env, **login, **_build_variables(host, router)}, program)
-    script = [str(router.script)] if router.kind == "ascend-proxy" else []
+    script = [str(router.script)] if router.is_sample_proxy else []
     url = get_router_url(cluster, host.node)
     return ComponentSpec(
         NAME,
@@ -95,7 +96,7 @@ def build_spec(host: Host) -> ComponentSpec:
         proxy_variables.bypass_proxies(cluster, environment.expand_variables(router.env, env)),
         host.get_working_dir(NAME),
         host.get_log_file(NAME),
-        start_timeout_s=PROXY_START_TIMEOUT_S if router.kind == "ascend-proxy" else ComponentSpec.start_timeout_s,
+        start_timeout_s=PROXY_START_TIMEOUT_S if router.is_sample_proxy else ComponentSpec.start_timeout_s,
         checks=_build_checks(host, router, url),
         required_ports=tuple(_list_required_ports(host, router)),
         url=url,
@@ -126,7 +127,7 @@ def find_prompt_hazard(cluster: Cluster) -> str:
     router = cluster.router
     if router is None or router.kind == "command":
         return ""
-    prompted = (router.prefill,) if router.prefill else list_router_groups(cluster)
+    prompted = router.prefill_groups or list_router_groups(cluster)
     name = next((name for name in prompted if is_decode_group(cluster.groups[name])), None)
     return (
         f"the router sends prompts to decode group {name}; correct router.prefill and router.decode" if name else ""
@@ -144,19 +145,20 @@ def _list_required_ports(host: Host, router: Router) -> Iterable[RequiredPort]:
 def _derive_arguments(host: Host, router: Router) -> dict[str, Any]:
     """The arguments that follow from the cluster file. The `args` of the router override them."""
     address = {"host": host.address, "port": str(router.port)}
-    if router.kind == "ascend-proxy":
-        return {**address, **_list_initial_backends(host), "waiting-retry-interval": str(BACKEND_POLL_PERIOD_S)}
+    if router.is_sample_proxy:
+        poll = {"waiting-retry-interval": str(BACKEND_POLL_PERIOD_S)} if router.kind == "ascend-proxy" else {}
+        return {**address, **_list_initial_backends(host, router), **poll}
     if router.kind == "vllm-router":
         # It starts without backends. Only with --enable-igw can prefill and decode servers be added later.
         return {**address, "enable-igw": True} if router.prefill else address
     return {}
 
 
-def _list_initial_backends(host: Host) -> dict[str, Any]:
+def _list_initial_backends(host: Host, router: Router) -> dict[str, Any]:
     """All backends, because the sample proxy cannot start without any. Those that are not ready are removed then."""
     backends = [(backend.role, urlsplit(backend.url)) for backend in list_backends(host.cluster)]
     if any(url.scheme != "http" or url.path for _, url in backends):
-        raise UsageError("router.kind: ascend-proxy reaches servers by plain http without a path; use vllm-router")
+        raise UsageError(f"router.kind: {router.kind} reaches servers by plain http without a path; use vllm-router")
     args: dict[str, Any] = {}
     for role, flag in ((Role.PREFILL, "prefiller"), (Role.DECODE, "decoder")):
         urls = [url for backend_role, url in backends if backend_role in (role, Role.REGULAR)]
@@ -168,19 +170,21 @@ def _list_initial_backends(host: Host) -> dict[str, Any]:
 def _build_variables(host: Host, router: Router) -> dict[str, str]:
     # Otherwise the process title overwrites the environment, which contains yrnode's mark.
     env = {"SPT_NOENV": "1"}
+    if router.kind == "command":
+        return env
     # The sample proxy sends its key to all servers. vllm-router sends it to prefill servers, others get the client's.
-    groups = list_router_groups(host.cluster) if router.kind == "ascend-proxy" else (router.prefill,)
-    keys = {rank_spec.get_request_settings(host, host.cluster.groups[name])[1] for name in groups if name} - {""}
+    groups = list_router_groups(host.cluster) if router.is_sample_proxy else router.prefill_groups
+    keys = {rank_spec.get_request_settings(host, host.cluster.groups[name])[1] for name in groups} - {""}
     if len(keys) > 1:
-        raise UsageError("router.kind: ascend-proxy has one key for all its servers; give both groups the same")
-    return {**env, "OPENAI_API_KEY": keys.pop()} if keys and router.kind != "command" else env
+        raise UsageError(f"router.kind: {router.kind} has one key for all its servers; give both groups the same")
+    return {**env, "OPENAI_API_KEY": keys.pop()} if keys else env
 
 
 def create_client(cluster: Cluster, http: aiohttp.ClientSession, node: str) -> RouterClient | None:
-    """For the API of this node's router. None without a router, and for a custom command, whose API is not known."""
+    """For the API of this node's router. None without a router, and for one without a known API."""
     router = cluster.router
     url = get_router_url(cluster, node)
-    if router is None or router.kind == "command":
+    if router is None or router.kind in ("command", "layerwise-proxy"):
         return None
     if router.kind == "ascend-proxy":
         return AscendProxy(http, url) if router.prefill else ReplicaAscendProxy(http, url)
@@ -195,7 +199,9 @@ def get_completion_params(host: Host, url: str) -> dict[str, Any]:
     """The parameters of a completion through the router, as the ranks behind it expect them."""
     cluster = host.cluster
     router = host.cluster.router
-    groups = [router.decode, router.prefill, *router.groups] if router is not None else []
-    group = next(filter(None, groups), next(iter(cluster.groups)))
-    model, key = rank_spec.get_request_settings(host, cluster.groups[group])
-    return {"url": url, "model": model, "key": key, "is_encoder": rank_spec.is_encoder_group(cluster.groups[group])}
+    names = (*router.decode_groups, *router.groups) if router is not None else ()
+    groups = [cluster.groups[name] for name in names or cluster.groups]
+    # An encoder gives no answers, unless the router has nothing else.
+    group = min(groups, key=is_encoder_group)
+    model, key = rank_spec.get_request_settings(host, group)
+    return {"url": url, "model": model, "key": key, "is_encoder": is_encoder_group(group)}

@@ -6,6 +6,7 @@ from yrnode.config import hccl, layout
 from yrnode.config.arguments import merge_node_args, merge_node_env
 from yrnode.config.cluster import Cluster
 from yrnode.config.group import Group
+from yrnode.config.peers import find_peer
 from yrnode.config.ports import list_group_port_usages
 from yrnode.model.flag_check import FlagCheck
 from yrnode.model.layout import GroupLayout
@@ -45,8 +46,8 @@ def _select_group(cluster: Cluster, name: str) -> Settings:
     }
     if group.kv_connector.ascend_store is not None:
         settings[f"Remote H2D of {name}"] = bool(cluster.datasystem.remote_h2d)
-    if group.kv_connector.mooncake is not None and group.peer is not None:
-        peer = cluster.groups[group.peer]
+    if group.kv_connector.mooncake is not None:
+        peer = cluster.groups[find_peer(cluster, name) or ""]
         settings[f"sizes of the peer of {name}"] = [layout.get_data_parallel_size(peer), peer.tensor_parallel]
     return settings
 

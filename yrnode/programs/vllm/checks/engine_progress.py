@@ -40,8 +40,8 @@ WAIT_SHARE = 0.8
 
 class EngineProgressCheck(RankCheck):
     """params: `url`, `group`, `load` (whether the server counts its load), `stall_timeout_s`, `seats` (see
-    `FullRanks`), `ranks` (only with several engines, which are then evaluated separately), `kv_source` (only for
-    decode ranks: the prefill group), `router_period_s` (only behind a router). The policy decides by its
+    `FullRanks`), `ranks` (only with several engines, which are then evaluated separately), `kv_sources` (only for
+    decode ranks: the prefill groups), `router_period_s` (only behind a router). The policy decides by its
     measurements.
     """
 
@@ -141,7 +141,7 @@ class EngineProgressCheck(RankCheck):
             return fail(f"all requests of clients have failed for {errors_s:.0f} s", **facts)
         if (backlog_s := activity.get_backlog_s(now)) >= threshold_s:
             facts["backlog_s"] = backlog_s
-        source = self.params.get("kv_source")
+        source = " or ".join(self.params.get("kv_sources", ()))
         waited_s = activity.overtaken.waited_s
         advice = f"; check the KV transfer from group {source}" if source else ""
         if stuck_s >= threshold_s:

@@ -11,10 +11,10 @@ from yrnode.config import layout
 from yrnode.config.arguments import merge_node_args
 from yrnode.config.cluster import Cluster
 from yrnode.config.layout import Server
+from yrnode.config.vllm_arguments import parse_flags
 from yrnode.preflight.directories import MAX_SOCKET_PATH_BYTES, check_socket_path
 from yrnode.preflight.finding import Finding, PreflightContext
-from yrnode.programs.vllm.spec.decode_ranks import find_prefill_group
-from yrnode.programs.vllm.spec.vllm_arguments import parse_flags
+from yrnode.programs.vllm.spec.decode_ranks import list_handshake_groups
 
 _ENGINE_SOCKET = "00000000-0000-0000-0000-000000000000"
 ADDRESS = "listen address"
@@ -64,7 +64,7 @@ def _find_excluded_client(cluster: Cluster, server: Server) -> str:
     flag, place = ("uds", "a Unix socket") if socket else ("host", address)
     router = cluster.router
     reason = ""
-    decode_groups = [name for name in cluster.groups if find_prefill_group(cluster, name) == server.group]
+    decode_groups = [name for name in cluster.groups if server.group in list_handshake_groups(cluster, name)]
     nodes = {n for name in (server.group, *decode_groups) for n in layout.list_group_nodes(cluster.groups[name])}
     if router is not None and server.group in layout.list_router_groups(cluster):
         nodes.update(router.all_nodes)

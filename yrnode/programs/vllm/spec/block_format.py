@@ -11,13 +11,13 @@ from yrnode.config.arguments import merge_node_args, merge_node_env
 from yrnode.config.cluster import Cluster
 from yrnode.config.group import Group
 from yrnode.config.kv_connectors import KV_TRANSFER_KEY
+from yrnode.config.vllm_arguments import parse_flags
 from yrnode.host.environment import expand_variables
 from yrnode.model.layout import BlockFormat
 from yrnode.model.limits import MAX_NAME_LENGTH
 from yrnode.programs.vllm.spec import block_settings
 from yrnode.programs.vllm.spec.kv_connectors import build_transfer_config
 from yrnode.programs.vllm.spec.rank_spec import HASH_SEED
-from yrnode.programs.vllm.spec.vllm_arguments import parse_flags
 
 _STORE = "ascend_store"
 _STORE_CONNECTORS = ("AscendStoreConnector", "MooncakeConnectorStoreV1")
@@ -48,7 +48,7 @@ def stores_in_workers(cluster: Cluster, block_format: BlockFormat) -> bool:
 
 def _select_settings(cluster: Cluster, group: Group, node: str) -> dict[str, str]:
     flags = parse_flags(merge_node_args(group, node))
-    transfer = flags.pop(KV_TRANSFER_KEY, None) or build_transfer_config(cluster, group, 0)
+    transfer = flags.pop(KV_TRANSFER_KEY, None) or build_transfer_config(group, None, 0)
     stores = list(_list_store_settings(transfer))
     may_have_store_in_file = "config" in flags and not transfer and cluster.datasystem.enabled
     if not stores and not may_have_store_in_file:

@@ -9,9 +9,10 @@ from yrnode.config.cluster import Cluster
 from yrnode.config.group import Group
 from yrnode.config.kv_connectors import KV_TRANSFER_KEY
 from yrnode.config.layout import list_group_backends, list_group_nodes
+from yrnode.config.peers import list_peers
+from yrnode.config.vllm_arguments import parse_flags
 from yrnode.model.routing import Backend, Role
 from yrnode.policy.ranks.kv_connectors import list_connectors
-from yrnode.programs.vllm.spec.vllm_arguments import parse_flags
 
 HANDSHAKE_CONNECTORS = ("MooncakeConnectorV1", "MooncakeHybridConnector", "NixlConnector")
 """Decode fetches the blocks that prefill names in its answer. Other connectors need a router between the two."""
@@ -22,36 +23,39 @@ def is_decode_group(group: Group) -> bool:
     return group.role == "consumer" or any(config.get("kv_role") == "kv_consumer" for config in _list_configs(group))
 
 
-def find_prefill_group(cluster: Cluster, name: str) -> str | None:
-    """The prefill group of a decode group. Either one may name the other, or the router both."""
-    own = cluster.groups[name]
-    router = cluster.router
-    if not is_decode_group(own):
-        return None
-    peers = (other for other, group in cluster.groups.items() if other == own.peer or group.peer == name)
-    return next(peers, router.prefill if router is not None and router.decode == name else None)
+def is_prefill_group(group: Group) -> bool:
+    """Whether its ranks may be unable to generate more than one token."""
+    return group.role == "producer" or any(config.get("kv_role") == "kv_producer" for config in _list_configs(group))
+
+
+def list_prefill_groups(cluster: Cluster, name: str) -> tuple[str, ...]:
+    """The groups that compute the prompts of a decode group."""
+    is_routed = cluster.router is not None and name in cluster.router.decode_groups
+    return list_peers(cluster, name) if is_routed or is_decode_group(cluster.groups[name]) else ()
 
 
 def list_decode_groups(cluster: Cluster, name: str) -> tuple[str, ...]:
     """The groups that fetch the blocks of a prefill group."""
-    if cluster.groups[name].role != "producer" and not (cluster.router and cluster.router.prefill == name):
+    is_routed = cluster.router is not None and name in cluster.router.prefill_groups
+    return list_peers(cluster, name) if is_routed or cluster.groups[name].role == "producer" else ()
+
+
+def list_handshake_groups(cluster: Cluster, name: str) -> tuple[str, ...]:
+    """The prefill groups through which a decode group is tested: the connectors of both have the handshake."""
+    if not is_decode_group(cluster.groups[name]) or not _has_handshake(cluster.groups[name]):
         return ()
-    return tuple(other for other in cluster.groups if find_prefill_group(cluster, other) == name)
-
-
-def find_handshake_group(cluster: Cluster, name: str) -> str | None:
-    """The prefill group of a decode group, if the connectors of both have the handshake."""
-    prefill = find_prefill_group(cluster, name)
-    if prefill is None or is_decode_group(cluster.groups[prefill]):
-        return None
-    configs = _list_configs(cluster.groups[name]) + _list_configs(cluster.groups[prefill])
-    return prefill if all(map(_names_handshake_connector, configs)) else None
+    peers = {other: cluster.groups[other] for other in list_peers(cluster, name)}
+    return tuple(other for other, group in peers.items() if _has_handshake(group) and not is_decode_group(group))
 
 
 def list_prefill_backends(cluster: Cluster, name: str) -> tuple[Backend, ...]:
-    """The servers through which a decode group can be tested."""
-    prefill = find_handshake_group(cluster, name)
-    return list_group_backends(cluster, prefill, Role.PREFILL) if prefill else ()
+    """The servers of these groups."""
+    groups = list_handshake_groups(cluster, name)
+    return tuple(backend for group in groups for backend in list_group_backends(cluster, group, Role.PREFILL))
+
+
+def _has_handshake(group: Group) -> bool:
+    return all(map(_names_handshake_connector, _list_configs(group)))
 
 
 def _list_configs(group: Group) -> list[dict[str, Any]]:

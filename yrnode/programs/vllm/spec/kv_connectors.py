@@ -4,15 +4,15 @@ from __future__ import annotations
 
 from typing import Any
 
-from yrnode.config.cluster import Cluster
 from yrnode.config.group import Group, Mooncake
 from yrnode.config.layout import get_data_parallel_size
 
 
 def build_transfer_config(
-    cluster: Cluster, group: Group, rank: int, default_module: str | None = None
+    group: Group, peer: Group | None, rank: int, default_module: str | None = None
 ) -> dict[str, Any] | None:
-    """The value for the server whose first global rank is `rank`, or None without a connector.
+    """The value for the server whose first global rank is `rank`, or None without a connector. `peer`: the
+    group whose sizes Mooncake gets for the other role, or None if they do not matter.
 
     Two connectors are nested in a MultiConnector, which queries them in this order: first the blocks that prefill
     transfers, then the external cache.
@@ -21,7 +21,7 @@ def build_transfer_config(
     store = group.kv_connector.ascend_store
     connectors = []
     if mooncake is not None:
-        connectors.append(_build_mooncake(cluster, group, mooncake, default_module))
+        connectors.append(_build_mooncake(group, peer or group, mooncake, default_module))
     if store is not None:
         extra = {"lookup_rpc_port": str(rank), "backend": store.backend, **store.extra}
         connectors.append(_build_connector("AscendStoreConnector", group, extra))
@@ -38,8 +38,7 @@ def _build_connector(name: str, group: Group, extra: dict[str, Any]) -> dict[str
     return {"kv_connector": name, "kv_role": f"kv_{group.role}", "kv_connector_extra_config": extra}
 
 
-def _build_mooncake(cluster: Cluster, group: Group, settings: Mooncake, default_module: str | None) -> dict[str, Any]:
-    peer = cluster.groups[group.peer or ""]
+def _build_mooncake(group: Group, peer: Group, settings: Mooncake, default_module: str | None) -> dict[str, Any]:
     prefill, decode = (peer, group) if group.role == "consumer" else (group, peer)
     extra = {
         "use_ascend_direct": settings.use_ascend_direct,

@@ -15,6 +15,8 @@ from yrnode.config.fields import to_json
 from yrnode.config.first_defaults import FIRST_MODULE_PATH
 from yrnode.config.group import Group
 from yrnode.config.layout import Server
+from yrnode.config.peers import find_peer
+from yrnode.config.vllm_arguments import is_encoder_group
 from yrnode.host import environment, proxy_variables
 from yrnode.host.account import build_login_variables, find_account
 from yrnode.host.host import Host
@@ -37,7 +39,6 @@ from yrnode.programs.vllm.spec import datasystem_client, decode_ranks, kv_connec
 from yrnode.programs.vllm.spec.answer_checks import build_answer_checks
 from yrnode.programs.vllm.spec.misplaced_variables import reject_service_link
 from yrnode.programs.vllm.spec.network import build_network_variables
-from yrnode.programs.vllm.spec.vllm_arguments import parse_flags
 
 SHUTDOWN_TIMEOUT_S = 10
 DEFAULT_MEMORY_SHARE = 0.9
@@ -185,7 +186,8 @@ def _derive_arguments(host: Host, server: Server, group: Group) -> dict[str, Any
             is_head = server.port is not None
             args |= {"api-server-count": "1"} if is_head else {"data-parallel-start-rank": str(server.first_rank)}
     module_path = FIRST_MODULE_PATH if SECOND_VERSION in host.left_out else None
-    transfer = kv_connectors.build_transfer_config(host.cluster, group, server.first_rank, module_path)
+    peer = host.cluster.groups.get(find_peer(host.cluster, server.group) or "")
+    transfer = kv_connectors.build_transfer_config(group, peer, server.first_rank, module_path)
     return args if transfer is None else {**args, "kv-transfer-config": to_json(transfer)}
 
 
@@ -208,7 +210,7 @@ def _build_checks(
     has_one_server = str(args.get("api-server-count", 0 if ranks else 1)) == "1"
     tracks_load = has_one_server and "enable-server-load-tracking" in args
     load = {"url": url, "load": tracks_load, "stall_timeout_s": STALL_TIMEOUT_S, **by_rank}
-    load |= {"group": server.group, "kv_source": decode_ranks.find_prefill_group(host.cluster, server.group)}
+    load |= {"group": server.group, "kv_sources": decode_ranks.list_prefill_groups(host.cluster, server.group)}
     load["kv_targets"] = decode_ranks.list_decode_groups(host.cluster, server.group)
     # Each request to a prefill rank has a single token, as the router's test has.
     if server.group in layout.list_router_groups(host.cluster) and not load["kv_targets"]:
@@ -244,7 +246,7 @@ def _build_checks(
         yield CheckSpec(
             "sleep", period_s=1.0, timeout_s=5.0, triggers_restart=False, depends_on=("health",), params=sleep
         )
-    can_be_tested = not is_decode or decode_ranks.find_handshake_group(host.cluster, server.group)
+    can_be_tested = not is_decode or decode_ranks.list_handshake_groups(host.cluster, server.group)
     canary = test(
         "canary",
         period_s=min(max(MIN_CANARY_PERIOD_S, size), MAX_CANARY_PERIOD_S),
@@ -300,13 +302,6 @@ def create_model_server(cluster: Cluster, backend: Backend) -> ModelServer:
     env = merge_node_env(cluster, group, backend.node)
     key = get_api_key(args, {name: value for name, value in env.items() if "$" not in value})
     return ModelServer(backend.url, get_served_name(group, args), key, is_encoder=is_encoder_group(group))
-
-
-def is_encoder_group(group: Group) -> bool:
-    """Whether its ranks run only the encoder of a multimodal model."""
-    flags = parse_flags(merge_node_args(group, layout.get_head_node(group)))
-    transfer = flags.get("ec-transfer-config")
-    return "mm-encoder-only" in flags or (isinstance(transfer, dict) and transfer.get("ec_role") == "ec_producer")
 
 
 def get_request_settings(host: Host, group: Group) -> tuple[str, str]:

@@ -7,8 +7,10 @@ import re
 from collections.abc import Mapping
 from typing import Any
 
-from yrnode.config.arguments import format_arguments
+from yrnode.config.arguments import format_arguments, merge_node_args
+from yrnode.config.group import Group
 from yrnode.config.kv_connectors import KV_TRANSFER_KEY
+from yrnode.config.layout import list_group_nodes
 
 _FLAG = re.compile(r"--?(?P<name>[A-Za-z][^.=\s]*)(?P<keys>(?:\.[^.=\s]+)*)(?:=(?P<value>.*))?", re.DOTALL)
 
@@ -30,6 +32,13 @@ def parse_flags(args: Mapping[str, Any]) -> dict[str, Any]:
         _set_value(dotted if keys else whole, [name, *keys], _parse_value(values))
     # Dotted keys replace the whole value of their flag.
     return whole | dotted
+
+
+def is_encoder_group(group: Group) -> bool:
+    """Whether its ranks run only the encoder of a multimodal model."""
+    flags = parse_flags(merge_node_args(group, next(iter(list_group_nodes(group)), "")))
+    transfer = flags.get("ec-transfer-config")
+    return "mm-encoder-only" in flags or (isinstance(transfer, dict) and transfer.get("ec_role") == "ec_producer")
 
 
 def _parse_value(words: list[str]) -> Any:

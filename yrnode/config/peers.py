@@ -1,0 +1,50 @@
+"""Which prefill and decode groups work together: those that `peer` or the router connects."""
+
+from collections.abc import Iterator
+
+from yrnode.config.cluster import Cluster
+from yrnode.config.error_messages import suggest_word
+from yrnode.config.group import Group
+from yrnode.config.yaml import KeyProblem
+
+
+def find_peer(cluster: Cluster, name: str) -> str | None:
+    """Return the group whose sizes Mooncake gets as those of the other role."""
+    return cluster.groups[name].peer or next(iter(_list_routed_peers(cluster, name)), None)
+
+
+def list_peers(cluster: Cluster, name: str) -> tuple[str, ...]:
+    """List the decode groups of a prefill group, or the prefill groups of a decode group."""
+    own = cluster.groups[name].peer
+    routed = _list_routed_peers(cluster, name)
+    return tuple(
+        other for other, group in cluster.groups.items() if other == own or group.peer == name or other in routed
+    )
+
+
+def _list_routed_peers(cluster: Cluster, name: str) -> tuple[str, ...]:
+    router = cluster.router
+    if router is None:
+        return ()
+    if name in router.prefill_groups:
+        return router.decode_groups
+    return router.prefill_groups if name in router.decode_groups else ()
+
+
+def find_peer_problems(cluster: Cluster, name: str, group: Group) -> Iterator[KeyProblem]:
+    path = ("groups", name, "peer") if group.peer else ("groups", name, "kv_connector", "mooncake")
+    other = find_peer(cluster, name)
+    peer = cluster.groups.get(other or "")
+    if group.peer is None and group.kv_connector.mooncake is None:
+        return
+    if other is None:
+        yield path, "Mooncake needs the other group's sizes; write peer: …"
+    elif group.peer == name:
+        yield path, "the group names itself; name the other group of the pair"
+    elif peer is None:
+        if group.peer is not None:
+            yield path, f"there is no group {other}; {suggest_word(other, cluster.groups)}"
+    elif peer.peer not in (None, name) and name not in _list_routed_peers(cluster, other):
+        yield path, f"{other} names {peer.peer} as its peer; let the two name each other"
+    elif {group.role, peer.role} != {"producer", "consumer"}:
+        yield path, f"one of {name} and {other} prefills and one decodes; write role: producer and role: consumer"

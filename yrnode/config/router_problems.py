@@ -1,0 +1,126 @@
+"""Find settings of the router that contradict each other or the groups behind it."""
+
+from collections.abc import Iterator
+from itertools import combinations
+
+from yrnode.config.cluster import Cluster
+from yrnode.config.error_messages import suggest_word
+from yrnode.config.routed_groups import collect_api_keys, collect_served_names
+from yrnode.config.router import Router
+from yrnode.config.vllm_arguments import is_encoder_group
+from yrnode.config.yaml import KeyPath, KeyProblem
+
+_WRONG_ROLES = {"prefill": "consumer", "decode": "producer"}
+_CANNOT_SERVE = "cannot serve while {1} restarts; remove it from groups.{0}.restart_with"
+
+
+def find_router_problems(cluster: Cluster, router: Router) -> Iterator[KeyProblem]:
+    if router.address is not None:
+        yield from _check_address(router.address, router.nodes, cluster)
+    places = _locate_groups(router)
+    problems = [*_check_names(cluster, places), *_check_roles(cluster, router), *_check_program(router)]
+    yield from problems
+    if not problems and len(places) > 1:
+        yield from _check_groups(cluster, router, places)
+
+
+def _check_address(address: str, nodes: tuple[str, ...], cluster: Cluster) -> Iterator[KeyProblem]:
+    path = ("router", "address")
+    owner = next((name for name, node in cluster.nodes.items() if node.address == address), None)
+    if not nodes:
+        yield path, "it moves between routers; write nodes instead of node, or remove it"
+    elif len({node.address for node in cluster.nodes.values()}) < 2:
+        yield path, "it moves between machines, and there is only one; remove it"
+    elif owner is not None:
+        yield path, f"it is the address of node {owner}; write an unused one of the same subnet"
+    elif address.startswith("127."):
+        yield path, "a loopback address cannot move between machines; write an unused one of their subnet"
+
+
+def _locate_groups(router: Router) -> dict[KeyPath, str]:
+    """Return the names of groups by their place in the file."""
+    places: dict[KeyPath, str] = {}
+    for key, value in (("prefill", router.prefill), ("decode", router.decode), ("groups", router.groups)):
+        if isinstance(value, str):
+            places["router", key] = value
+        else:
+            places |= {("router", key, index): name for index, name in enumerate(value or ())}
+    return places
+
+
+def _check_names(cluster: Cluster, places: dict[KeyPath, str]) -> Iterator[KeyProblem]:
+    first_places: dict[str, KeyPath] = {}
+    for path, name in places.items():
+        first = first_places.setdefault(name, path)
+        group = cluster.groups.get(name)
+        if group is None:
+            yield path, f"there is no group {name}; {suggest_word(name, cluster.groups)}"
+        elif group.role == _WRONG_ROLES.get(str(path[1])):
+            yield path, f"groups.{name}.role is {group.role}; name the other group, or correct its role"
+        elif (first[1], path[1]) == ("prefill", "decode"):
+            yield path, "it is the prefill group; name the decode group, or write groups"
+        elif first != path:
+            yield path, f"{name} is listed twice; remove one"
+
+
+def _check_roles(cluster: Cluster, router: Router) -> Iterator[KeyProblem]:
+    groups = (cluster.groups[name] for name in router.groups if name in cluster.groups)
+    if bool(router.prefill) != bool(router.decode):
+        yield ("router",), "prefill and decode belong together; write both, or groups"
+    elif router.prefill and router.groups and not (router.kind == "command" and all(map(is_encoder_group, groups))):
+        yield ("router", "groups"), "the router has prefill and decode already; remove one of the two"
+    elif not router.prefill and not router.groups and len(cluster.groups) > 1:
+        yield ("router",), "it is open which groups are behind it; write prefill and decode, or groups"
+
+
+def _check_program(router: Router) -> Iterator[KeyProblem]:
+    if router.is_sample_proxy and router.script is None:
+        yield ("router",), f"{router.kind} needs script; write the path of vllm-ascend's proxy"
+    if not router.is_sample_proxy and router.script is not None:
+        yield ("router", "script"), "only the kinds ascend-proxy and layerwise-proxy have it; remove it"
+    if router.kind == "ascend-proxy" and not router.prefill and len(router.groups) < 2:
+        text = "ascend-proxy needs prefill and decode, or several groups; write them, or kind: vllm-router"
+        yield ("router",), text
+    if router.kind == "layerwise-proxy" and not router.prefill:
+        yield ("router",), "layerwise-proxy needs prefill and decode; write them, or kind: vllm-router"
+    if router.kind == "command" and router.argv is None:
+        yield ("router",), "kind: command needs argv; write the command's words"
+    if router.kind != "command" and router.argv is not None:
+        yield ("router", "argv"), "only kind: command has it; remove it"
+
+
+def _check_groups(cluster: Cluster, router: Router, places: dict[KeyPath, str]) -> Iterator[KeyProblem]:
+    """A group must be able to answer the requests of the others with its role, also while these restart."""
+    for path, name in places.items():
+        if path[1] == "groups" and cluster.groups[name].kv_connector.mooncake is not None:
+            yield path, f"{name} has kv_connector.mooncake and cannot serve alone; write prefill and decode"
+    paths = {name: path for path, name in places.items()}
+    encoders = {name for name in router.groups if router.kind == "command" and is_encoder_group(cluster.groups[name])}
+    for names in (router.prefill_groups, router.decode_groups, [n for n in router.groups if n not in encoders]):
+        problems: dict[KeyPath, str] = {}
+        for name, text in _compare_groups(cluster, router, list(names)):
+            problems.setdefault(paths[name], text)
+        yield from problems.items()
+
+
+def _compare_groups(cluster: Cluster, router: Router, names: list[str]) -> Iterator[tuple[str, str]]:
+    """Yield the groups of one role that do not fit the others, each with its problem."""
+    groups = {name: cluster.groups[name] for name in names}
+    models = {name: collect_served_names(group) for name, group in groups.items()}
+    keys = {name: collect_api_keys(cluster, group) for name, group in groups.items()}
+    routes_by_model = router.kind == "command" or (router.kind == "vllm-router" and not router.prefill)
+    for first, name in combinations(names, 2):
+        differ = f"{name} and {first} differ in"
+        if models[name] == models[first]:
+            for one, other in ((name, first), (first, name)):
+                if other in groups[one].restart_with:
+                    yield one, f"{one} {_CANNOT_SERVE.format(one, other)}"
+        elif models[name] & models[first]:
+            yield name, f"{differ} served-model-name; write the same in the args of both groups"
+        elif not routes_by_model:
+            router_name = "vllm-router with prefill and decode" if router.kind == "vllm-router" else router.kind
+            yield name, f"{differ} served-model-name, and {router_name} serves one model; write the same in both"
+        if keys[name] != keys[first]:
+            yield name, f"{differ} api-key; write the same in the args of both groups"
+        if groups[name].kv_connector.mooncake and groups[name].tensor_parallel != groups[first].tensor_parallel:
+            yield name, f"{differ} tensor_parallel, and Mooncake takes one size for each role; write the same"
