@@ -87,6 +87,8 @@ groups:
     standby: true
     restart_with: [decode]
     nodes: {p1: {args: {seed: 1}, env: {A: b}}}
+    nodes_per_rank: 1
+    per_rank: {2: {args: {seed: 2}, env: {A: c}, port: 6700}}
   decode:
     ranks: {d0: 2, d1: 2, d2: 2, d3: 2}
     tensor_parallel: 4
@@ -146,7 +148,7 @@ def test_the_example_with_all_keys_uses_every_key(full: Cluster) -> None:
         for key in type(part).model_fields.keys() - part.model_fields_set
     }
     # These are set for another node or check, or exclude `nodes`.
-    assert left == {"Node.nic", "Etcd.external", "CheckSettings.stall_timeout"}
+    assert left == {"Node.nic", "Etcd.external", "CheckSettings.stall_timeout", "Service.part_of"}
 
 
 def test_values_are_converted(full: Cluster) -> None:

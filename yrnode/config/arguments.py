@@ -5,8 +5,10 @@ from typing import Any
 
 from yrnode.config.cluster import Cluster
 from yrnode.config.fields import to_json
-from yrnode.config.group import Group, GroupNode
+from yrnode.config.group import Group, GroupNode, RankSettings
 from yrnode.config.yaml import KeyPath
+
+_NO_SETTINGS = RankSettings()
 
 
 def format_arguments(args: Mapping[str, Any]) -> list[str]:
@@ -31,9 +33,19 @@ def merge_node_args(group: Group, node: str) -> dict[str, Any]:
     return {**group.args, **group.nodes.get(node, GroupNode()).args}
 
 
+def merge_rank_args(group: Group, node: str, rank: int) -> dict[str, Any]:
+    """Return the `args` for the server of a rank on a node. The rank's own ones override the node's."""
+    return merge_node_args(group, node) | get_rank_settings(group, rank).args
+
+
+def get_rank_settings(group: Group, rank: int) -> RankSettings:
+    return group.per_rank.get(str(rank), _NO_SETTINGS)
+
+
 def list_arg_tables(path: KeyPath, group: Group) -> list[tuple[KeyPath, Mapping[str, Any]]]:
     """List the group's tables of `args` with their keys. `path` is the group's."""
     tables = [((*path, "nodes", node, "args"), part.args) for node, part in group.nodes.items()]
+    tables += [((*path, "per_rank", rank, "args"), part.args) for rank, part in group.per_rank.items()]
     return [((*path, "args"), group.args), *tables]
 
 
@@ -56,6 +68,7 @@ def list_env_tables(cluster: Cluster) -> list[tuple[KeyPath, Mapping[str, str]]]
     for name, group in cluster.groups.items():
         tables.append((("groups", name, "env"), group.env))
         tables += ((("groups", name, "nodes", node, "env"), part.env) for node, part in group.nodes.items())
+        tables += ((("groups", name, "per_rank", rank, "env"), part.env) for rank, part in group.per_rank.items())
     return tables
 
 
@@ -68,3 +81,8 @@ def merge_node_env(cluster: Cluster, group: Group, node: str) -> dict[str, str]:
     for name in group.unset:
         env.pop(name, None)
     return env
+
+
+def merge_rank_env(cluster: Cluster, group: Group, node: str, rank: int) -> dict[str, str]:
+    """Return the variables for the server of a rank on a node. The rank's own ones override all others."""
+    return merge_node_env(cluster, group, node) | get_rank_settings(group, rank).env

@@ -1,10 +1,24 @@
 """The `groups` part of the cluster file. The ranks of a group start, stop and restart together."""
 
+import re
 from typing import Annotated, Any, Literal
 
 from pydantic import Field
 
-from yrnode.config.fields import Args, Devices, Env, EnvName, Model, ModelRef, Port, PositiveDuration, Seq, Text, User
+from yrnode.config.fields import (
+    Args,
+    Devices,
+    Env,
+    EnvName,
+    Model,
+    ModelRef,
+    Port,
+    PositiveDuration,
+    Seq,
+    Text,
+    User,
+    require,
+)
 
 FAULT_TOLERANCE_FLAGS = ("enable-fault-tolerance", "fault-tolerance-config")
 """In vLLM, each of them alone enables fault tolerance."""
@@ -54,6 +68,22 @@ class GroupNode(Model):
     """Environment variables on this node."""
 
 
+class RankSettings(Model):
+    """Settings for one rank of a group."""
+
+    args: Args = Field(default={})
+    """Flags of `vllm serve` for this rank. They replace those of the group and of the node."""
+    env: Env = Field(default={})
+    """Environment variables of this rank."""
+    port: Port | None = None
+    """Its HTTP port. When left out, it follows from the group's `port`."""
+
+
+_RankNumber = Annotated[
+    str, require(re.compile(r"0|[1-9][0-9]{0,8}").fullmatch, '"{}" is no number of a rank; write one such as 0 or 1')
+]
+
+
 class Group(Model):
     """A data-parallel group of `vllm serve`."""
 
@@ -63,11 +93,14 @@ class Group(Model):
     """Directory of the model (absolute, or `./` relative to this file), or its name."""
     tensor_parallel: int = Field(default=1, ge=1)
     """Number of NPUs of one rank."""
+    nodes_per_rank: int = Field(default=1, ge=1)
+    """Number of nodes that share the NPUs of one rank. Each of them has 1 in `ranks`, and the first one of a rank
+    runs its engine."""
     devices: dict[str, Devices] = Field(default={})
     """NPU IDs on each node, in rank order. 0, 1, … when left out. Each server gets its own in ascending order."""
-    mode: Literal["external", "headless"] = "external"
+    mode: Literal["external", "headless", "hybrid"] = "external"
     """external: one server for each rank. headless: one server for each node, and the first one distributes the
-    requests."""
+    requests. hybrid: one server for each node, which distributes requests to its own ranks."""
     role: Literal["both", "producer", "consumer"] = "both"
     """producer: a prefill group, which writes KV blocks. consumer: a decode group, which reads them. both: reads and
     writes."""
@@ -97,3 +130,6 @@ class Group(Model):
     """Groups that restart together with this one, and this one with them."""
     nodes: dict[str, GroupNode] = Field(default={})
     """Settings for single nodes."""
+    per_rank: dict[_RankNumber, RankSettings] = Field(default={})
+    """Settings for single ranks, by their number in the group, from 0. A server with several ranks has the number of
+    its first one."""

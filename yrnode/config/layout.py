@@ -3,14 +3,15 @@
 import contextlib
 import re
 import shlex
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from ipaddress import IPv4Address, ip_address
 from itertools import accumulate
 from math import prod
 from pathlib import Path
+from typing import Any
 
-from yrnode.config.arguments import merge_node_args
+from yrnode.config.arguments import get_rank_settings, merge_rank_args
 from yrnode.config.cluster import Api, Cluster
 from yrnode.config.derived import derive_once
 from yrnode.config.group import FAULT_TOLERANCE_FLAGS, Group
@@ -22,11 +23,12 @@ from yrnode.model.routing import Backend, Role
 LOOPBACK = "127.0.0.1"
 PARALLEL_FLAGS = ("pipeline-parallel-size", "prefill-context-parallel-size")
 """Flags of `vllm serve` that multiply the devices of a rank, like tensor_parallel."""
+EXECUTOR_FLAG = "distributed-executor-backend"
 
 
 @dataclass(frozen=True)
 class Server:
-    """One `vllm serve`: one rank, or with `mode: headless` all ranks of a node."""
+    """One `vllm serve`: one rank, a part of one, or with `mode: headless` and `hybrid` all ranks of a node."""
 
     group: str
     node: str
@@ -38,11 +40,13 @@ class Server:
     """Its HTTP port. None if it is headless."""
     devices: tuple[int, ...]
     """NPU IDs, in rank order."""
+    part: int = 0
+    """Its position among the nodes of its rank. Only part 0 has an engine."""
 
     @property
     def name(self) -> str:
         """The name of the component."""
-        return f"rank/{self.group}/{self.first_rank}"
+        return f"rank/{self.group}/{self.first_rank}" + (f".{self.part}" if self.part else "")
 
 
 @dataclass(frozen=True)
@@ -61,7 +65,7 @@ class NodeDirectories:
 @derive_once
 def get_data_parallel_size(group: Group) -> int:
     """Return the number of ranks on all nodes."""
-    return sum(group.ranks.values())
+    return sum(group.ranks.values()) // group.nodes_per_rank
 
 
 @derive_once
@@ -99,7 +103,7 @@ def _index_services(cluster: Cluster) -> dict[str, dict[str, Service]]:
 
 
 def get_first_rank(group: Group, node: str) -> int:
-    """Return the number of a node's first rank in the whole group."""
+    """Return the number of a node's first rank in the whole group. With `nodes_per_rank`, each part counts as one."""
     return _index_first_ranks(group)[node]
 
 
@@ -123,6 +127,21 @@ def get_devices_per_rank(group: Group) -> int:
     return count_devices(group, group.args)
 
 
+def get_devices_per_part(group: Group) -> int:
+    """Return the number of NPUs that one rank has on one node."""
+    return get_devices_per_rank(group) // group.nodes_per_rank
+
+
+def is_spread_by_ray(group: Group) -> bool:
+    """Whether Ray runs the other parts of each rank, so that they have no server."""
+    return group.nodes_per_rank > 1 and group.args.get(EXECUTOR_FLAG) == "ray"
+
+
+def list_group_services(cluster: Cluster, name: str) -> dict[str, Service]:
+    """Return the services that are a part of the group, by their key."""
+    return {key: service for key, service in cluster.services.items() if service.part_of == name}
+
+
 def count_devices(group: Group, args: Mapping[str, object]) -> int:
     """Return the number of NPUs that a rank of the group uses with these flags."""
     sizes = (str(args.get(flag, "1")) for flag in PARALLEL_FLAGS)
@@ -131,33 +150,51 @@ def count_devices(group: Group, args: Mapping[str, object]) -> int:
 
 def list_node_devices(group: Group, node: str) -> tuple[int, ...]:
     """List the NPU IDs of the group on a node, in rank order."""
-    return group.devices.get(node) or tuple(range(group.ranks.get(node, 0) * get_devices_per_rank(group)))
+    return group.devices.get(node) or tuple(range(group.ranks.get(node, 0) * get_devices_per_part(group)))
 
 
 def has_fault_tolerance(group: Group) -> bool:
-    node_args = (merge_node_args(group, node) for node in list_group_nodes(group))
-    return all(any(map(args.get, FAULT_TOLERANCE_FLAGS)) for args in node_args)
+    return all(any(map(args.get, FAULT_TOLERANCE_FLAGS)) for args in list_server_args(group))
+
+
+def list_server_args(group: Group) -> list[dict[str, Any]]:
+    """List the `args` of each server of the group, in rank order."""
+    return [merge_rank_args(group, server.node, server.first_rank) for server in list_group_servers("", group)]
 
 
 def list_group_servers(name: str, group: Group, node: str | None = None) -> tuple[Server, ...]:
     """List every `vllm serve` of the group, or those of one node, in rank order."""
     servers: list[Server] = []
-    width = get_devices_per_rank(group)
     for place in list_group_nodes(group) if node is None else (node,):
-        count = group.ranks.get(place)
-        if not count:
+        if not group.ranks.get(place):
             continue
-        first = get_first_rank(group, place)
-        devices = list_node_devices(group, place)
-        # CANN finds no NPU unless the numbers that a server gets are ascending.
-        if group.mode == "headless":
-            port = group.port if place == get_head_node(group) else None
-            servers.append(Server(name, place, first, count, port, tuple(sorted(devices))))
-            continue
-        for index in range(count):
-            own = tuple(sorted(devices[index * width : (index + 1) * width]))
-            servers.append(Server(name, place, first + index, 1, group.port + index, own))
+        first, part = divmod(get_first_rank(group, place), group.nodes_per_rank)
+        if not (part and is_spread_by_ray(group)):
+            servers += _list_servers_from(name, group, place, first, part)
     return tuple(servers)
+
+
+def _list_servers_from(name: str, group: Group, node: str, first_rank: int, part: int) -> Iterator[Server]:
+    """List the servers of the node that begins with this part of this rank."""
+    rank_count = 1 if group.mode == "external" else group.ranks[node]
+    width = rank_count * get_devices_per_part(group)
+    devices = list_node_devices(group, node)
+    for index in range(group.ranks[node] // rank_count):
+        rank = first_rank + index
+        is_headless = part > 0 or (group.mode == "headless" and rank > 0)
+        port = None if is_headless else get_rank_settings(group, rank).port or group.port + index
+        # CANN finds no NPU unless the numbers that a server gets are ascending.
+        own = tuple(sorted(devices[index * width : (index + 1) * width]))
+        yield Server(name, node, rank, rank_count, port, own, part)
+
+
+def find_api_server(group: Group, server: Server) -> Server:
+    """Return the server that answers requests for this one's ranks. That is another one if it is headless."""
+    if server.port is not None:
+        return server
+    rank = 0 if group.mode == "headless" else server.first_rank
+    node = list_group_nodes(group)[rank * group.nodes_per_rank]
+    return next(_list_servers_from(server.group, group, node, rank, 0))
 
 
 def list_node_servers(cluster: Cluster, node: str) -> tuple[Server, ...]:
@@ -282,7 +319,7 @@ def get_server_address(cluster: Cluster, server: Server) -> str:
 
 
 def _select_server_args(cluster: Cluster, server: Server) -> dict[str, object]:
-    args = merge_node_args(cluster.groups[server.group], server.node)
+    args = merge_rank_args(cluster.groups[server.group], server.node, server.first_rank)
     return {flag: value for flag, value in args.items() if value is not False}
 
 

@@ -31,6 +31,10 @@ def _list_second_version(cluster: Cluster, text: str) -> Iterator[str]:
     if "local" in (*cluster.nodes, *cluster.groups):
         yield "the name local"
     yield from (f"checks.{name}.mode: off" for name, check in cluster.checks.items() if check.mode == "off")
+    for name, group in cluster.groups.items():
+        yield from (f"groups.{name}.{key}" for key in ("nodes_per_rank", "per_rank") if key in group.model_fields_set)
+        if group.mode == "hybrid":
+            yield f"groups.{name}.mode: hybrid"
     connectors = {name: g.kv_connector.mooncake for name, g in cluster.groups.items() if g.kv_connector.mooncake}
     for name, own in connectors.items():
         peer = connectors.get(cluster.groups[name].peer or "")

@@ -50,6 +50,9 @@ class Service(Model):
     When left out, the service is ready as long as its process runs."""
     needed_by: Seq[str] = ()
     """The groups that start only when it is ready on all its nodes."""
+    part_of: str | None = None
+    """The group with which it starts, stops and restarts, as Ray's daemons must. It gets the variables and the NPUs
+    that the group has on its node."""
     start_timeout: PositiveDuration = Field(default="60s", validate_default=True)
     """The longest time that it may take to become ready."""
 

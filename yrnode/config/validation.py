@@ -6,7 +6,7 @@ from ipaddress import IPv4Address
 from pathlib import Path
 from urllib.parse import urlsplit
 
-from yrnode.config import hccl, kv_connectors, layout, npu_copy, ports
+from yrnode.config import group_problems, hccl, kv_connectors, layout, npu_copy, ports
 from yrnode.config.arguments import list_arg_tables, list_env_tables
 from yrnode.config.cluster import Cluster
 from yrnode.config.datasystem import ETCD_TABLES
@@ -66,6 +66,7 @@ def find_problems(cluster: Cluster) -> list[KeyProblem]:
         problems += find_receiver_problems(cluster.notify)
         problems += _check_names_exist(("notify", "nodes"), "node", cluster.notify.nodes, cluster.nodes)
     problems += find_spare_problems(cluster)
+    problems += group_problems.find_member_problems(cluster)
     for name, group in cluster.groups.items():
         problems += _check_group(cluster, name, group)
     problems += list(_check_variables(cluster)) or list(npu_copy.find_copy_problems(cluster))
@@ -203,10 +204,14 @@ def _check_group(cluster: Cluster, name: str, group: Group) -> Iterator[KeyProbl
                 yield (*path, key, node), f"there is no node {node}; {suggest_word(node, cluster.nodes)}"
             elif node not in group.ranks:
                 yield (*path, key, node), f"{node} has no rank of this group; add it to ranks or remove it"
-    if not layout.get_data_parallel_size(group):
+    if not any(group.ranks.values()):
         yield (*path, "ranks"), "the group has no rank; write a node and its number of ranks, n0: 1"
         return
-    width = layout.get_devices_per_rank(group)
+    if part_problems := list(group_problems.find_part_problems(name, group)):
+        yield from part_problems
+        return
+    yield from group_problems.find_per_rank_problems(name, group)
+    width = layout.get_devices_per_part(group)
     for node, devices in group.devices.items():
         count = group.ranks.get(node, 0) * width
         if count and len(devices) != count:
@@ -217,7 +222,7 @@ def _check_group(cluster: Cluster, name: str, group: Group) -> Iterator[KeyProbl
     yield from _check_names_exist((*path, "restart_with"), "group", group.restart_with, cluster.groups)
     if name in group.restart_with:
         yield (*path, "restart_with", group.restart_with.index(name)), "the group names itself; remove it"
-    variables = set(group.env).union(*(node.env for node in group.nodes.values()))
+    variables = set(group.env).union(*(own.env for own in (*group.nodes.values(), *group.per_rank.values())))
     for index, variable in enumerate(group.unset):
         if variable in variables:
             yield (*path, "unset", index), f"{variable} is set in this group's env too; keep one of the two"
@@ -245,17 +250,22 @@ def _check_args(path: KeyPath, group: Group) -> Iterator[KeyProblem]:
                 yield (*table, flag), f"{_OWN_KEY} {key} of the group"
             if has_connector and flag.partition(".")[0] == kv_connectors.KV_TRANSFER_KEY:
                 yield (*table, flag), "kv_connector writes it; keep one of the two"
-        if group.mode == "headless":
+        if group.mode != "external":
             yield from _check_headless_args(table, group, args)
 
 
 def _check_headless_args(path: KeyPath, group: Group, args: Mapping[str, object]) -> Iterator[KeyProblem]:
     for flag in _NOT_HEADLESS:
-        if args.get(flag, False) is not False:
+        if args.get(flag, False) is False:
+            continue
+        if flag == "data-parallel-hybrid-lb":
+            yield (*path, flag), f"{_OWN_KEY} mode: hybrid, and remove it"
+        else:
             yield (*path, flag), "it needs a server for each rank; remove it, or write mode: external"
     if args.get("data-parallel-backend") == "ray":
         yield (*path, "data-parallel-backend"), "ray starts the other ranks itself; remove it"
-    if "api-server-count" in args and path[2] == "nodes" and path[3] != layout.get_head_node(group):
+    is_headless = group.mode == "headless" and path[2] == "nodes" and path[3] != layout.get_head_node(group)
+    if "api-server-count" in args and is_headless:
         yield (*path, "api-server-count"), f"the server on {path[3]} is headless; remove it"
 
 

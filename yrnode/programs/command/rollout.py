@@ -23,7 +23,7 @@ def _describe_service(key: str, service: Service) -> TargetSettings:
         uses_scripts=True,
         needed_by=service.needed_by,
     )
-    values = service.model_dump(mode="json", exclude={"needed_by"})
+    values = service.model_dump(mode="json", exclude={"needed_by", "part_of"})
     # Its process on one node does not depend on the other nodes.
     return TargetSettings(target, {f"services.{key}": values}, resolved={f"services.{key}": values | {"nodes": None}})
 

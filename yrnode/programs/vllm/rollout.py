@@ -36,8 +36,10 @@ def _describe_group(cluster: Cluster, name: str) -> TargetSettings:
 def _select_group(cluster: Cluster, name: str) -> Settings:
     group = cluster.groups[name]
     nodes = layout.list_group_nodes(group)
+    # The digest of a group without the later keys must stay the one that 0.1.0 computes.
+    unused = [key for key in ("nodes_per_rank", "per_rank") if getattr(group, key) == Group.model_fields[key].default]
     settings: dict[str, object] = {
-        f"groups.{name}": group.model_dump(mode="json", exclude={"restart_with"}),
+        f"groups.{name}": group.model_dump(mode="json", exclude={"restart_with", *unused}),
         "env": cluster.env,
         "nodes": {node: {"env": cluster.nodes[node].env, "nic": cluster.nodes[node].nic} for node in nodes},
         "bin.vllm": cluster.bin.vllm,

@@ -9,7 +9,7 @@ from functools import partial
 from typing import Any
 
 from yrnode.config import layout
-from yrnode.config.arguments import format_arguments, merge_node_args, merge_node_env
+from yrnode.config.arguments import format_arguments, merge_node_args, merge_node_env, merge_rank_args, merge_rank_env
 from yrnode.config.cluster import CheckSettings, Cluster
 from yrnode.config.fields import to_json
 from yrnode.config.first_defaults import FIRST_MODULE_PATH
@@ -77,8 +77,7 @@ def _build_spec(host: Host, server: Server, group: Group) -> ComponentSpec:
     args = {flag: value for flag, value in args.items() if value is not False}
     env = _build_environment(host, server, group, program)
     run_dir = host.get_run_dir(name)
-    # A headless server has no port. The head of its group answers for it.
-    head = server if server.port is not None else layout.list_group_servers(server.group, group)[0]
+    head = layout.find_api_server(group, server)
     reads_ahead = cluster.restarts.read_ahead and group.model.startswith("/")
     spec = ComponentSpec(
         name,
@@ -124,7 +123,7 @@ def _build_earlier_commands(
 
 
 def _merge_arguments(host: Host, server: Server, group: Group) -> dict[str, Any]:
-    args = {**_derive_arguments(host, server, group), **merge_node_args(group, host.node)}
+    args = {**_derive_arguments(host, server, group), **merge_rank_args(group, host.node, server.first_rank)}
     if server.port is None:
         # The setting is for the head of the group. vLLM rejects it together with --headless.
         args.pop("api-server-count", None)
@@ -144,7 +143,7 @@ def _build_environment(host: Host, server: Server, group: Group, program: tuple[
         **(datasystem_client.build_client_variables(host, server.name) if group.kv_connector.ascend_store else {}),
     }
     env = environment.prepend_program_dir(env, program)
-    env = environment.expand_variables(merge_node_env(host.cluster, group, host.node), env)
+    env = environment.expand_variables(merge_rank_env(host.cluster, group, host.node, server.first_rank), env)
     env = proxy_variables.bypass_proxies(host.cluster, env)
     env = {name: value for name, value in env.items() if name not in group.unset}
     reject_service_link(host, server.group, env)
@@ -183,8 +182,18 @@ def _derive_arguments(host: Host, server: Server, group: Group) -> dict[str, Any
             args["data-parallel-rank"] = str(server.first_rank)
         else:
             args["data-parallel-size-local"] = str(server.rank_count)
-            is_head = server.port is not None
-            args |= {"api-server-count": "1"} if is_head else {"data-parallel-start-rank": str(server.first_rank)}
+            if server.port is not None:
+                args["api-server-count"] = "1"
+            if server.port is None or group.mode == "hybrid":
+                args["data-parallel-start-rank"] = str(server.first_rank)
+            if group.mode == "hybrid":
+                args["data-parallel-hybrid-lb"] = True
+    if group.nodes_per_rank > 1 and not layout.is_spread_by_ray(group):
+        args |= {
+            "nnodes": str(size * group.nodes_per_rank),
+            "node-rank": str(server.first_rank * group.nodes_per_rank + server.part),
+            "master-addr": layout.get_head_address(host.cluster, group),
+        }
     module_path = FIRST_MODULE_PATH if SECOND_VERSION in host.left_out else None
     peer = host.cluster.groups.get(find_peer(host.cluster, server.group) or "")
     transfer = kv_connectors.build_transfer_config(group, peer, server.first_rank, module_path)
