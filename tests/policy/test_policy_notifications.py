@@ -9,6 +9,7 @@ import pytest
 
 from tests.policy.incident_snapshots import NO_ETCD, add_health, add_problem, cluster, fault, lose, starting
 from tests.policy.snapshots import record
+from tests.policy.test_policy_replicas import fail_probes
 from yrnode.explain.incidents.overview import build_overview
 from yrnode.explain.incidents.situation import SituationWatch, read_situation, update_watch
 from yrnode.model.cause import Cause, Reason
@@ -159,6 +160,7 @@ STARTS = cluster(record(GroupState.STOPPING, cause=Cause(Reason.START, "first st
 WITHOUT_ETCD = cluster(**NO_ETCD)
 WITHOUT_DAEMON = lose(SERVES, "n1", Connection.ACCEPTED)
 WITHOUT_MACHINE = lose(SERVES, "n1")
+UNROUTED = fail_probes(SERVES)
 LOST = Situation("not-serving", ("node-absent on n1",))
 SERVED = DeliveryLog(has_served=True)
 
@@ -185,9 +187,19 @@ def list_messages(steps, log=SERVED, grace_s=0.0):
         ([(WITHOUT_DAEMON, 9), (SERVES, 20)], []),
         ([(WITHOUT_ETCD, 20), (SERVES, 20)], [(10, UNKNOWN), (25, ALL_CLEAR)]),
         ([(WITHOUT_DAEMON, 2), (WITHOUT_MACHINE, 30)], [(7, LOST)]),
+        ([(UNROUTED, 7), (WITHOUT_MACHINE, 30)], [(12, LOST)]),
         ([(RESTARTS, 3), (WITHOUT_ETCD, 2)] * 3, [(12, DOWN)]),
     ],
-    ids=["crash", "start after it", "election", "daemon restarts", "etcd is dead", "machine is dead", "flapping"],
+    ids=[
+        "crash",
+        "start after it",
+        "election",
+        "daemon restarts",
+        "etcd is dead",
+        "machine is dead",
+        "probes fail first",
+        "flapping",
+    ],
 )
 def test_messages_of_a_running_cluster(steps, messages):
     assert list_messages([(SERVES, 10), *steps]) == [(second + 10, situation) for second, situation in messages]

@@ -70,6 +70,11 @@ HEADLINES = [
         False,
         "NOT SERVING for 7 s: router is unreachable",
     ),
+    (
+        add_router(cluster(router_connections={"r": Connection.REFUSED}, **NO_ETCD)),
+        False,
+        "NOT SERVING: router is unreachable",
+    ),
     (cluster(record(GroupState.STOPPING)), False, "STARTING: serve"),
     (add_router(cluster(unrouted_since={"r": 99.0})), False, "STARTING: router"),
     (request(cluster(), "serve", should_run=False), False, "STOPPED for 1 min: serve is stopped (by root)"),

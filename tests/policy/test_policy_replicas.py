@@ -22,8 +22,10 @@ from yrnode.model.cluster import OperatorRequest, RestartRequest
 from yrnode.model.group import GroupState, Phase, PhaseReport
 from yrnode.model.layout import RouterLayout
 from yrnode.model.lifecycle import ComponentState
-from yrnode.model.snapshot import Snapshot
+from yrnode.model.routing import Backend, BackendStatus, Desired, DesiredBackend, Role, RouterStatus
+from yrnode.model.snapshot import Connection, ReplicaFailure, Snapshot
 from yrnode.policy.components.component import find_unready_dependencies
+from yrnode.policy.published_health import build_health
 
 BOTH = ("serve", "green")
 UP, DOWN = cluster(), cluster(stopping(fault("n1")))
@@ -38,6 +40,11 @@ def add_green(s: Snapshot, phase: Phase, *routed: str) -> Snapshot:
     return add_health(replace(s, router_layout=RouterLayout(("r",), BOTH, BOTH)), "r", routed_groups=routed)
 
 
+def fail_probes(s: Snapshot) -> Snapshot:
+    """The node of green has just lost its power, and is still registered."""
+    return add_health(add_green(s, Phase.READY), "r", routed_groups=("serve",), unreachable_replicas=("green",))
+
+
 LATE = cluster(unrouted_since={"r": 70.0})
 CASES = [
     (add_green(UP, Phase.READY, *BOTH), "SERVING", True),
@@ -46,6 +53,8 @@ CASES = [
     (add_green(DRAINING, Phase.READY, "serve"), "REDUCED: green is draining (update)", True),
     (add_green(UP, Phase.READY, "serve"), "REDUCED: green is starting (not in the router)", True),
     (add_green(LATE, Phase.READY, "serve"), "REDUCED for 30 s: green is unhealthy (not in the router)", True),
+    (fail_probes(UP), "REDUCED: green is unreachable (not in the router)", True),
+    (fail_probes(LATE), "REDUCED for 30 s: green is unreachable (not in the router)", True),
     (add_green(UP, Phase.READY, "green"), "REDUCED: serve is starting (not in the router)", False),
     (add_green(DOWN, Phase.READY, "green"), "REDUCED for 12 s: serve is restarting", False),
     (add_green(DOWN, Phase.CLEAN), "NOT SERVING for 12 s: serve is restarting, green has failed", False),
@@ -59,6 +68,20 @@ CASES = [
 def test_the_headline_and_the_readiness_of_this_node(s: Snapshot, headline: str, is_ready: bool) -> None:
     status = get_status(s)
     assert (status["service"]["headline"], status["ready"]) == (headline, is_ready)
+
+
+@pytest.mark.parametrize(("listed", "published"), [(("serve",), ("green",)), (BOTH, ()), ((), ())])
+def test_a_router_publishes_which_replica_it_lacks_because_of_its_probes(
+    listed: tuple[str, ...], published: tuple[str, ...]
+) -> None:
+    desired = DesiredBackend(Desired.UNCHANGED, "")
+    backends = {g: BackendStatus(Backend(g, g, ME, Role.REGULAR, g), desired, g in listed) for g in BOTH}
+    s = snapshot(
+        router=RouterStatus("vllm-router", "", backends),
+        router_layout=RouterLayout((ME,), BOTH, BOTH),
+        replica_failures=(ReplicaFailure("green", "n2", Connection.NO_ANSWER),),
+    )
+    assert build_health(s).unreachable_replicas == published
 
 
 def test_the_router_has_to_add_each_ready_replica_unless_it_is_drained() -> None:

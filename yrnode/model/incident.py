@@ -86,6 +86,8 @@ class NodeHealth:
     routed_groups: tuple[Name, ...] | None = None
     revisions: RevisionReport = field(default_factory=RevisionReport)
     holds_router_address: bool = False
+    unreachable_replicas: tuple[Name, ...] = ()
+    """Those that its router lacks because they fail this node's probes."""
 
 
 @dataclass(frozen=True)

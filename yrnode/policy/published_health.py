@@ -22,6 +22,7 @@ from yrnode.policy.ranks.engine_recovery import find_engine_fault
 from yrnode.policy.ranks.excuses import is_explained_by_recovery
 from yrnode.policy.revisions.report import build_revision_report
 from yrnode.policy.routing import ladder
+from yrnode.policy.routing.backends import find_failed_replicas
 from yrnode.policy.routing.route import find_route
 
 MAX_PUBLISHED_PROBLEMS = 5
@@ -42,11 +43,13 @@ def build_health(snapshot: Snapshot) -> NodeHealth:
         problems += [problem] if problem else _find_warnings(component, snapshot)
     problems += _find_waiting_engines(snapshot)
     problems += _find_failed_service(snapshot)
+    routed = list_routed_groups(snapshot)
     return NodeHealth(
         problems=sort_problems(problems),
-        routed_groups=list_routed_groups(snapshot),
+        routed_groups=routed,
         revisions=build_revision_report(snapshot),
         holds_router_address=snapshot.holds_router_address,
+        unreachable_replicas=tuple(name for name in find_failed_replicas(snapshot) if routed and name not in routed),
     )
 
 
@@ -58,7 +61,7 @@ def sort_problems(problems: list[Problem]) -> tuple[Problem, ...]:
 def get_outline(health: NodeHealth) -> object:
     """Return all but the texts of the problems, which may change with every check."""
     problems = [(p.cause.reason, p.cause.component, p.blocks, p.interrupts) for p in health.problems]
-    return health.incidents, health.routed_groups, health.revisions, health.holds_router_address, problems
+    return replace(health, problems=()), problems
 
 
 def may_wait_for_next_write(published: NodeHealth, health: NodeHealth) -> bool:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from enum import Enum
 
 from yrnode.model.cause import Cause, Reason
@@ -18,6 +18,7 @@ from yrnode.policy.routing.route import find_service_failure
 
 ROUTER_START_S = 20.0
 """A router starts and receives its backends within this time."""
+NOT_IN_ROUTER = "not in the router"
 
 
 class Condition(str, Enum):
@@ -219,14 +220,18 @@ def evaluate_router(
     layout = snapshot.router_layout
     connection = snapshot.router_connections.get(node)
     ready = [name for name in layout.groups if groups[name].condition is Condition.READY]
+    # No router starts before the cluster has a revision.
+    is_first_start = snapshot.revisions.is_provisional and snapshot.cluster.current_revision is None
     if health is None or health.routed_groups is None:
         unknown = _create_unknown(node, snapshot)
         # Without an answer from etcd either, this node may be the one that is cut off.
         is_lost = connection is Connection.REFUSED or (connection is Connection.NO_ANSWER and snapshot.cluster_synced)
-        is_needed = layout.can_serve_with(
+        is_needed = not is_first_start and layout.can_serve_with(
             [name for name in layout.groups if groups[name].condition not in (Condition.STARTING, Condition.STOPPED)]
         )
-        return ServicePart(Condition.UNREACHABLE, unknown.since) if is_lost and is_needed and not health else unknown
+        # The router may have outlived etcd for a long time.
+        lost_at = unknown.since if snapshot.cluster_synced else None
+        return ServicePart(Condition.UNREACHABLE, lost_at) if is_lost and is_needed and not health else unknown
     reported = health.revisions.components.get(ROUTER)
     if reported and not reported.should_run and (stop := _find_requested_stop(node, (), snapshot)):
         return stop
@@ -240,6 +245,8 @@ def evaluate_router(
             since = snapshot.to_monotonic(problem.since)
             if problem.cause.reason is Reason.OPERATOR:
                 return ServicePart(Condition.STOPPED, since, problem.cause.detail)
+            if is_first_start and problem.cause.reason is Reason.REVISION_BLOCKED:
+                return ServicePart(Condition.STARTING)
             return ServicePart(Condition.UNHEALTHY, since)
     if set(ready) <= set(health.routed_groups):
         return ServicePart(Condition.READY)
@@ -251,14 +258,21 @@ def evaluate_router(
 def find_unrouted_replicas(
     router: ServicePart, health: NodeHealth | None, groups: Mapping[str, ServicePart], layout: RouterLayout
 ) -> dict[str, ServicePart]:
-    """Return the ready replicas that the router lacks while it serves with another. They get its condition."""
+    """Return the ready replicas that the router lacks while it serves with another.
+
+    They get its condition, unless they fail its probes. That is the first sign of a lost node.
+    """
     if health is None or router.condition not in (Condition.STARTING, Condition.UNHEALTHY):
         return {}
     routed = health.routed_groups or ()
     if not any(name in routed and groups[name].condition in WORKING for name in layout.replicas):
         return {}
     ready = (name for name in layout.replicas if groups[name].condition is Condition.READY)
-    return {name: replace(router, detail="not in the router") for name in ready if name not in routed}
+    conditions = dict.fromkeys(health.unreachable_replicas, Condition.UNREACHABLE)
+    unrouted = (name for name in ready if name not in routed)
+    return {
+        name: ServicePart(conditions.get(name, router.condition), router.since, NOT_IN_ROUTER) for name in unrouted
+    }
 
 
 def list_unrouted_nodes(snapshot: Snapshot) -> list[str]:

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 
 from yrnode.explain.incidents import outlook
 from yrnode.explain.incidents.overview import Overview
-from yrnode.explain.incidents.service import Condition, ServiceState
+from yrnode.explain.incidents.service import NOT_IN_ROUTER, Condition, ServiceState
 from yrnode.model.cause import Reason
 from yrnode.model.notification import ALL_CLEAR, DeliveryLog, Situation
 from yrnode.model.snapshot import Snapshot
@@ -66,7 +66,9 @@ def update_watch(watch: SituationWatch, overview: Overview, snapshot: Snapshot, 
     since = watch.since if present == watch.present else now
     unsettled_since = now if watch.unsettled_since is None else watch.unsettled_since
     is_uncertain = Condition.UNKNOWN in conditions or any(a.kind is Reason.DAEMON_ABSENT for a in needed)
-    settle_s = UNCERTAIN_SETTLE_S if is_uncertain else SETTLE_S
+    # The probes of a router notice a lost node before its lease expires.
+    is_early = any(part.detail == NOT_IN_ROUTER for part in overview.service.parts.values())
+    settle_s = UNCERTAIN_SETTLE_S if is_uncertain or is_early else SETTLE_S
     if present == watch.settled or now - since >= settle_s or now - unsettled_since >= MAX_UNSETTLED_S:
         return SituationWatch(grace_until, present, since, present)
     return SituationWatch(grace_until, present, since, watch.settled, unsettled_since)

@@ -56,7 +56,7 @@ def evaluate_backends(backends: Collection[Backend], snapshot: Snapshot) -> dict
     groups = {backend.group: backend for backend in backends}
     readiness = {name: _evaluate_group(backend, snapshot) for name, backend in groups.items()}
     desired = {backend.url: _evaluate_backend(backend, readiness[backend.group], snapshot) for backend in backends}
-    failed = _find_failed_replicas(snapshot)
+    failed = find_failed_replicas(snapshot)
     wanted = (
         [b for b in backends if _is_wanted(b.url, desired[b.url].state, snapshot.known_backends)] if failed else []
     )
@@ -71,7 +71,7 @@ def _is_wanted(url: str, desired: Desired, known: Collection[str]) -> bool:
     return desired is Desired.PRESENT or (desired is Desired.UNCHANGED and url in known)
 
 
-def _find_failed_replicas(snapshot: Snapshot) -> dict[str, str]:
+def find_failed_replicas(snapshot: Snapshot) -> dict[str, str]:
     """Return by replica why it cannot answer. A node that reports through etcd names its own failed ranks."""
     failed: dict[str, str] = {}
     for failure in snapshot.replica_failures:
