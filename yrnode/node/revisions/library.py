@@ -107,15 +107,20 @@ class RevisionLibrary:
         return replace(prepared, unavailable=unavailable)
 
     async def use_replacements(self, replacements: Replacements) -> str:
-        """Read all revisions again with these. Return why that is not possible, or an empty string."""
+        """Read all revisions again with these. Return why that is not possible, or an empty string.
+
+        A revision that fails becomes unavailable, unless it is the current one or that of a component here.
+        """
         renderer = replace(self.renderer, replacements=replacements)
         prepared = await asyncio.to_thread(self._read_again, renderer)
-        if prepared.unavailable:
-            return next(iter(prepared.unavailable.values()))
         view = self.node_state.revisions
+        targets = (component.spec.rollout_target for component in self.node_state.components.values())
+        for revision in (view.current, *(view.installed.get(target, "") for target in targets)):
+            if revision in prepared.unavailable:
+                return prepared.unavailable[revision]
         self.renderer = renderer
         self.node_state.revisions = replace(view, replacements=replacements)
-        self.use_revisions(replace(prepared, unavailable=view.unavailable))
+        self.use_revisions(replace(prepared, unavailable={**view.unavailable, **prepared.unavailable}))
         return ""
 
     def _read_again(self, renderer: Renderer) -> RevisionSet:
