@@ -58,6 +58,7 @@ def grow_to_three(c: EtcdMachines) -> None:
     client.assert_nothing_lost()
     print(f"{client.sent} requests")
     assert "n1 and n2 join now, one at a time; the workers read them only at their start" in output
+    assert "etcd on n0 is 3.5.1: several members of it can lose committed data" in output
     assert output.index("waiting until etcd on") < output.index("cache: restarting")
     c.wait_for_members("n0", "n1", "n2")
     assert list_changes(c, "n1") == list_changes(c, "n2") == JOINING
@@ -94,6 +95,22 @@ def exchange_running_member(c: EtcdMachines) -> None:
     (stop,) = (event for event in c["n2"].find_events("stopping") if event["target"] == "etcd")
     assert "etcd.nodes no longer has this node" in stop["message"]
     assert list((c["n0"].home / "etcd").glob("member.aside-*"))
+
+
+def test_a_node_that_was_off_while_spares_replaced_all_members_finds_them() -> None:
+    members = {"n0": "n4", "n1": "n5", "n2": "n6"}
+    more = f"\nspares: {{nodes: [{', '.join(members.values())}], automatic: false}}\n"
+    with etcd_machines(7, {"serve": "n3"}, tls=True, datasystem=False, members=tuple(members), more=more) as c:
+        power_off(c, "n3")
+        for old, new in list(members.items()):
+            c.wait_for_config()
+            run_command(c["n6"], "replace", old, new)
+            members[new] = members.pop(old)
+            c.wait_for_members(*members)
+        c.power_on("n3")
+        c.wait_for_event("n3", "has later replacements of nodes; this node follows it")
+        c.wait_for_target()
+        assert get_config(c["n3"])["revision"] == 1
 
 
 def test_the_only_member_is_replaced_after_the_death_of_its_machine() -> None:

@@ -191,7 +191,24 @@ def test_a_member_of_the_own_etcd_is_no_successor(
 ) -> None:
     cluster = ClusterState(current_revision=CurrentRevision(stored))
     own = create_snapshot("abc", **{"cluster": cluster, "cluster_synced": True, **fields})
-    assert etcd_recovery.is_successor("c", found, own) is is_successor
+    assert etcd_recovery.is_successor("c", found, 0, own) is is_successor
+
+
+@pytest.mark.parametrize(
+    ("found", "replacements", "fields", "is_successor"),
+    [
+        (OWN, 3, {}, True),
+        (OWN, 0, {}, False),
+        ("6-bbbbbbbb", 3, {}, False),
+        (OWN, 3, {"cluster_synced": True}, False),
+        (OWN, 3, {"cluster_synced": True, "etcd_search": EtcdSearch(successor="c")}, True),
+    ],
+)
+def test_a_spare_with_more_replacements_is_a_successor(
+    found: str, replacements: int, fields: dict[str, Any], is_successor: bool
+) -> None:
+    own = create_snapshot("bde", **{"cluster_synced": False, **fields})
+    assert etcd_recovery.is_successor("c", found, replacements, own) is is_successor
 
 
 @pytest.mark.parametrize(

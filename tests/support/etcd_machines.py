@@ -95,12 +95,22 @@ class EtcdMachines(ChangingCluster):
 
 @contextlib.contextmanager
 def etcd_machines(
-    nodes: int, groups: dict[str, str], *, tls: bool, datasystem: bool, etcd: Path = ETCD_35
+    nodes: int,
+    groups: dict[str, str],
+    *,
+    tls: bool,
+    datasystem: bool,
+    etcd: Path = ETCD_35,
+    members: tuple[str, ...] = ("n0",),
+    more: str = "",
 ) -> Iterator[EtcdMachines]:
-    """All groups and workers are ready."""
+    """All groups and workers are ready. `more`: further lines of the cluster file."""
     netns.require_namespaces()
     cluster = EtcdMachines(nodes, groups, tls=tls, datasystem=datasystem, etcd=etcd)
     try:
+        cluster.set_members(*members)
+        cluster.text += more
+        cluster.distribute_file()
         run_command(cluster["n0"], "certs", "--shared")
         cluster.start()
         for name in groups:

@@ -65,7 +65,7 @@ class Reason(OpenEnum):
     REVISION_BLOCKED = "revision-blocked"  # a start waits, because a node cannot run the revision now
     ETCD_UNAVAILABLE = "etcd-unavailable"  # this node cannot read the shared state
     ETCD_MEMBERS_LOST = "etcd-members-lost"  # the machines of so many members are silent that etcd has no quorum
-    ETCD_MOVED = "etcd-moved"  # a node outside of this node's `etcd.nodes` runs an etcd with a later revision
+    ETCD_MOVED = "etcd-moved"  # a node outside of this node's `etcd.nodes` runs a later etcd than it uses
     ETCD_FULL = "etcd-full"  # etcd rejects writes
     NOT_ROUTED = "not-routed"  # the router does not pass requests to a ready group
     NO_REMEDY = "no-remedy"  # requests through the router fail, and no further remedy is tried

@@ -142,6 +142,7 @@ class EtcdSearch:
     lost_members: tuple[str, ...] = ()
     """Their machines do not answer, and the other members have no quorum."""
     successor: str = ""
-    """A node with another etcd, which has a later `revision` than this node."""
+    """A node with an etcd that has a later `revision` than this node, or the same one and more `replacements`."""
     revision: str = ""
+    replacements: int = 0
     is_followed: bool = False

@@ -16,6 +16,7 @@ from typing import TypeVar
 import aiohttp
 
 from yrnode.model.etcd_member import ActiveEtcdCluster, EtcdMemberEntry, MembershipNotice, SavedMembership
+from yrnode.model.replacement import Replacements
 from yrnode.model.revision import CurrentRevision
 from yrnode.store import codec, wire
 from yrnode.store.credentials import NO_CREDENTIALS, Credentials, ReloadingContext
@@ -103,6 +104,22 @@ class EtcdMemberClient:
             return ""
         except StoreError:
             return None
+
+    async def count_replacements(self, url: str, key: str) -> int:
+        """Read from `key` at this client URL how many nodes were replaced. 0 without a quorum."""
+        try:
+            kv = await self._transport.call_endpoint(url, wire.get(key), timeout_s=CHANGE_TIMEOUT_S)
+            return codec.decode_as(Replacements, kv.value).count if kv else 0
+        except (codec.InvalidValueError, StoreError):
+            return 0
+
+    async def read_version(self, url: str) -> str:
+        """Read the version of the member at this client URL. Empty if it does not answer, or requires a role."""
+        request = Request("maintenance/status", {}, lambda r: str(r["version"]))
+        try:
+            return await self._transport.call_endpoint(url, request)
+        except StoreError:
+            return ""
 
     async def add_learner(self, url: str, peer_url: str) -> int:
         """Add a member without a vote through the member at `url`. Return the new member's ID."""

@@ -1,8 +1,8 @@
 """Keep the daemon's client at the endpoints of the running cluster, and find an etcd that has replaced them.
 
-A node with an outdated revision or file may know no member that still exists. It then asks etcd's port on the other
-nodes for their current revision. It follows a later one only if a certificate of the cluster's CA proves the node's
-address, or if an operator has named the node: a revision can run programs as root.
+A node with an outdated revision or file, or one that has missed replacements, may have no member that still exists.
+It then reads both at etcd's port on the other nodes. It follows later ones only if a certificate of the cluster's CA
+proves the node's address, or if an operator has named the node: a revision can run programs as root.
 """
 
 from __future__ import annotations
@@ -55,7 +55,7 @@ class EtcdFinder:
         self._get_cluster = get_cluster
         # Without TLS, a password would go to whatever listens on the port.
         self._client = EtcdMemberClient(credentials if cluster.etcd.tls else NO_CREDENTIALS)
-        self._key = ClusterKeys(cluster.cluster).current_revision
+        self._keys = ClusterKeys(cluster.cluster)
         self._trusted_node = ""
         self._lock = asyncio.Lock()
         self._next_search_at = self._successor_seen_at = 0.0
@@ -75,13 +75,18 @@ class EtcdFinder:
         state = self._state
         cluster = self._get_cluster()
         search = state.etcd_search
-        if search.successor and not policy.is_later_revision(search.revision, state.create_snapshot(0.0)):
+        if search.successor and not self._is_ahead(search):
             search = state.etcd_search = EtcdSearch()
             self._trusted_node = ""
         if search.is_followed and search.successor in cluster.nodes:
             self._store.set_endpoints([layout.get_etcd_client_url(cluster, search.successor)])
         else:
             self._store.set_endpoints(layout.list_etcd_endpoints(cluster))
+
+    def _is_ahead(self, search: EtcdSearch) -> bool:
+        snapshot = self._state.create_snapshot(0.0)
+        has_replacements = policy.has_later_replacements(search.revision, search.replacements, snapshot)
+        return has_replacements or policy.is_later_revision(search.revision, snapshot)
 
     async def search_nodes(self) -> dict[str, Connection]:
         """Probe the other nodes, and record what was found. Return the connections to etcd's port by node."""
@@ -97,25 +102,30 @@ class EtcdFinder:
             probes = (probe_port(cluster.nodes[node].address, cluster.etcd.client_port) for node in nodes)
             connections = dict(zip(nodes, await asyncio.gather(*probes), strict=True))
             listening = [node for node in nodes if connections[node] is Connection.ACCEPTED and node not in members]
-            self._record_search(await self._read_revisions(listening, cluster), connections)
+            found = await asyncio.gather(*(self._read_etcd(node, cluster) for node in listening))
+            self._record_search([each for each in found if each.revision], connections)
             pause_s = AVAILABLE_PAUSE_S if state.etcd_available else PAUSE_PER_NODE_S * len(nodes)
             self._next_search_at = time.monotonic() + pause_s
             return connections
 
-    async def _read_revisions(self, nodes: Iterable[str], cluster: Cluster) -> dict[str, str]:
-        urls = {node: layout.get_etcd_client_url(cluster, node) for node in nodes}
-        found = await asyncio.gather(*(self._client.read_current_revision(url, self._key) for url in urls.values()))
-        return {node: revision for node, revision in zip(urls, found, strict=True) if revision}
+    async def _read_etcd(self, node: str, cluster: Cluster) -> EtcdSearch:
+        """Return what the search results in if the etcd on `node` is the successor."""
+        url = layout.get_etcd_client_url(cluster, node)
+        revision = await self._client.read_current_revision(url, self._keys.current_revision) or ""
+        is_same = revision == self._state.revisions.current
+        replacements = await self._client.count_replacements(url, self._keys.replacements) if is_same else 0
+        is_followed = bool(cluster.etcd.tls) or node in (self._trusted_node, *layout.list_etcd_nodes(cluster))
+        return EtcdSearch(successor=node, revision=revision, replacements=replacements, is_followed=is_followed)
 
-    def _record_search(self, revisions: dict[str, str], connections: dict[str, Connection]) -> None:
+    def _rank_successor(self, found: EtcdSearch) -> tuple[bool, int, str, int]:
+        return found.successor == self._trusted_node, get_number(found.revision), found.revision, found.replacements
+
+    def _record_search(self, found: Iterable[EtcdSearch], connections: dict[str, Connection]) -> None:
         state = self._state
         snapshot = state.create_snapshot(0.0)
-        later = [node for node, revision in revisions.items() if policy.is_successor(node, revision, snapshot)]
+        later = [f for f in found if policy.is_successor(f.successor, f.revision, f.replacements, snapshot)]
         if later:
-            node = max(later, key=lambda n: (n == self._trusted_node, get_number(revisions[n]), revisions[n]))
-            cluster = self._get_cluster()
-            is_followed = bool(cluster.etcd.tls) or node in (self._trusted_node, *layout.list_etcd_nodes(cluster))
-            search = EtcdSearch(successor=node, revision=revisions[node], is_followed=is_followed)
+            search = max(later, key=self._rank_successor)
             self._successor_seen_at = time.monotonic()
         elif state.etcd_search.successor and time.monotonic() - self._successor_seen_at < SUCCESSOR_TIMEOUT_S:
             search = state.etcd_search
@@ -149,4 +159,5 @@ class EtcdFinder:
 
 def _describe_successor(search: EtcdSearch) -> Cause:
     effect = "this node follows it" if search.is_followed else "without certificates, this node does not follow it"
-    return Cause(Reason.ETCD_MOVED, f"{search.successor} has {name_revision(search.revision)}; {effect}")
+    found = "later replacements of nodes" if search.replacements else name_revision(search.revision)
+    return Cause(Reason.ETCD_MOVED, f"{search.successor} has {found}; {effect}")

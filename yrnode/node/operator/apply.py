@@ -27,7 +27,7 @@ from yrnode.model.replacement import find_successors
 from yrnode.model.revision import CurrentRevision, Revision, get_number, name_revision
 from yrnode.model.secrets import REDACTED
 from yrnode.model.snapshot import Snapshot
-from yrnode.node.operator.etcd_nodes import reject_unsafe_members
+from yrnode.node.operator.etcd_nodes import list_version_warnings, reject_unsafe_members
 from yrnode.node.revisions.history import find_revision, list_revisions
 from yrnode.node.revisions.library import RevisionLibrary
 from yrnode.node.revisions.rendering import LoadedRevision, render_layouts
@@ -101,6 +101,7 @@ async def apply_revision(
         if is_changed:
             changes, warnings = await asyncio.to_thread(_preview_changes, sync.library, new, snapshot)
         await reject_unsafe_members(current.cluster, new.cluster, request.file, snapshot)
+        warnings += await list_version_warnings(current.cluster, new.cluster)
         answer: ComparisonJson = {
             "file": request.file,
             "changed": is_changed,

@@ -5,12 +5,13 @@ from __future__ import annotations
 import asyncio
 
 from yrnode.config.cluster import Cluster
-from yrnode.config.layout import get_etcd_peer_urls, list_etcd_nodes
+from yrnode.config.layout import get_etcd_client_urls, get_etcd_peer_urls, list_etcd_nodes
 from yrnode.model.errors import RequestRejected, UsageError
 from yrnode.model.snapshot import Snapshot
 from yrnode.model.versions import SECOND_VERSION
 from yrnode.policy.cluster.versions import list_awaited_nodes
 from yrnode.policy.components import etcd_nodes as policy
+from yrnode.programs.etcd.preflight_version import LAST_LOSSY, can_lose_data
 from yrnode.store.connect import load_credentials
 from yrnode.store.etcd_member import EtcdMemberClient
 
@@ -28,6 +29,21 @@ async def reject_unsafe_members(old: Cluster, new: Cluster, file: str, snapshot:
         problem = policy.find_unsafe_change(await _list_voters(old, snapshot), nodes, snapshot)
     if problem:
         raise UsageError(f"{file}: etcd.nodes: {problem}")
+
+
+async def list_version_warnings(old: Cluster, new: Cluster) -> list[str]:
+    """Such a version is no reason to reject more members: `yrnode run` accepts them too."""
+    if len(list_etcd_nodes(new)) <= len(list_etcd_nodes(old)):
+        return []
+    urls = get_etcd_client_urls(old)
+    client = EtcdMemberClient(await asyncio.to_thread(load_credentials, old))
+    try:
+        versions = await asyncio.gather(*map(client.read_version, urls.values()))
+    finally:
+        await client.close()
+    risk = f"several members of it can lose committed data when they are killed; use one after {LAST_LOSSY}"
+    found = ((node, version) for node, version in zip(urls, versions, strict=True) if can_lose_data(version))
+    return [f"etcd on {node} is {version}: {risk}" for node, version in found][:1]
 
 
 async def _list_voters(cluster: Cluster, snapshot: Snapshot) -> list[str]:

@@ -27,10 +27,18 @@ def is_later_revision(found: str, snapshot: Snapshot) -> bool:
     return ahead > 0 or found > own or (snapshot.revisions.is_provisional and found != own)
 
 
-def is_successor(node: str, found: str, snapshot: Snapshot) -> bool:
-    """Whether the etcd on `node`, with this current revision, has replaced the one that this node uses."""
+def has_later_replacements(found: str, replacements: int, snapshot: Snapshot) -> bool:
+    """Spares become members without a new revision."""
+    return found == snapshot.revisions.current and replacements > snapshot.revisions.replacements.count
+
+
+def is_successor(node: str, found: str, replacements: int, snapshot: Snapshot) -> bool:
+    """Whether the etcd on `node` has replaced the one that this node uses. `found`: its current revision."""
     stored = snapshot.cluster.current_revision
     is_known = node == snapshot.etcd_search.successor
+    if has_later_replacements(found, replacements, snapshot):
+        # A node that reads its own etcd is about to get them there.
+        return is_known or not snapshot.cluster_synced
     # While this node lags behind its own etcd, each member of that has a later revision too.
     is_lagging = stored is not None and snapshot.cluster_synced and is_later_revision(stored.id, snapshot)
     if stored and is_lagging and not is_known and (get_number(found), found) <= (get_number(stored.id), stored.id):
@@ -55,7 +63,7 @@ def find_recovery_blocker(connections: Mapping[str, Connection], snapshot: Snaps
     members = list_members(snapshot)
     if successor := snapshot.etcd_search.successor:
         advice = f"if you have started it there, run: yrnode recover-etcd --follow {successor}"
-        return f"an etcd with a later revision already runs on {successor}; {advice}"
+        return f"a later etcd already runs on {successor}; {advice}"
     if snapshot.etcd_available:
         return "etcd works; to move a member, change etcd.nodes and apply the file"
     if snapshot.revisions.is_provisional:

@@ -28,13 +28,18 @@ def check_etcd_version(context: PreflightContext) -> list[Finding]:
     return check_version(NAME, list_executables(context.host), lambda result: evaluate_etcd_version(result, members))
 
 
+def can_lose_data(version: str) -> bool:
+    is_known = parse_version(version) is not None
+    return is_known and is_at_least(version, FIRST_LOSSY) and is_at_least(LAST_LOSSY, version)
+
+
 def evaluate_etcd_version(result: CommandResult, members: int) -> Finding:
     match = VERSION_LINE.search(result.output)
     version = match[1] if match else ""
     if parse_version(version) is None:
         return create_unknown(NAME, "etcd", result)
     needed = f"any but {FIRST_LOSSY} to {LAST_LOSSY}"
-    if is_at_least(version, FIRST_LOSSY) and is_at_least(LAST_LOSSY, version):
+    if can_lose_data(version):
         message = f"{version}, which can lose committed data"
         advice = "install a later etcd, or name it as bin.etcd"
         return (Finding.blocker if members > 1 else Finding.warning)(NAME, message, needed, advice)
