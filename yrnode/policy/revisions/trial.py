@@ -1,8 +1,9 @@
 """Decide whether a new revision has failed, or has become the good one.
 
 It has failed with wrong answers, with the first failure before it is ready, or with the third one. Only failures that
-count against the restart limit matter. It is good after 10 minutes ready, or at once if none is good yet. One that
-has been ready also becomes good with the next rollout, which therefore returns to what served just before it.
+count against the restart limit matter, and a problem of the host that prevents its first two starts. It is good after
+10 minutes ready, or at once if none is good yet. One that has been ready also becomes good with the next rollout,
+which therefore returns to what served just before it.
 """
 
 from __future__ import annotations
@@ -10,7 +11,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 from yrnode.model.action import WriteRecords
-from yrnode.model.cause import COUNTED_REASONS, Cause, Reason
+from yrnode.model.cause import COUNTED_REASONS, HOST_PROBLEMS, Cause, Reason
 from yrnode.model.group import GroupKind, GroupState
 from yrnode.model.lifecycle import FAILURE_RESET_S, ComponentState
 from yrnode.model.revision import RolloutState
@@ -40,6 +41,10 @@ def find_group_failure(group: GroupView, update: WriteRecords | None, snapshot: 
     if update is not None:
         cause = update.cause
         record = update.record
+        if cause.reason in HOST_PROBLEMS:
+            # A revision that requests more memory than a device has looks like a busy device.
+            is_repeated = cause.reason is group.record.cause.reason
+            return cause if is_repeated and not group.record.rollout.has_served else None
         is_counted = record.failures > group.record.failures or cause.reason is Reason.CONFIGURATION
         is_early = cause.reason in _START_FAILURES or any(member.ready_at is None for member in members)
         is_last = record.failures >= MAX_FAILURES or record.state is GroupState.FAILED
