@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import argparse
+import functools
+import json
 import os
 import shlex
 import sys
@@ -16,6 +18,9 @@ from yrnode.config.cluster import Cluster
 from yrnode.config.layout import get_node_directories
 from yrnode.config.load import load_cluster_to_run
 from yrnode.config.local_node import identify_node
+from yrnode.deprecated.json_keys import add_deprecated_keys
+from yrnode.host.proxy_variables import NO_PROXY_VARIABLES
+from yrnode.model.derived import derive_once
 from yrnode.model.layout import SERVICE, name_service
 from yrnode.model.redaction import Redactor, redact_service
 from yrnode.model.secrets import redact_argv, redact_env, redact_text
@@ -32,6 +37,7 @@ if TYPE_CHECKING:
 NEW_AT_EACH_START = "<new at each start>"
 RUNTIME_PLACEHOLDERS = {RPC_PORT_PLACEHOLDER: "<found on {node}>", NIC_PLACEHOLDER: "<found on {node}>"}
 """Values that only the node itself knows, when it starts."""
+_quote = functools.lru_cache(shlex.quote)
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -47,17 +53,31 @@ def run(args: argparse.Namespace) -> int:
     for script in cluster.env_from:
         if script not in scripts:
             print(f"env_from: {script} is not on this host: its variables are not shown", file=sys.stderr)
-    hosts = [components.create_host(cluster, node, os.environ, scripts) for node in nodes]
+    hosts = components.create_hosts(cluster, nodes, os.environ, scripts)
     rendered = [render_node(cluster, host.node, components.build_specs(host)) for host in hosts]
-    lines = [line for node in rendered for line in format_text(node)]
-    print_result(args, rendered if args.all else rendered[0], lines)
+    if args.all:
+        _print_nodes(args, rendered)
+    else:
+        print_result(args, rendered[0], format_text(rendered[0]))
     return 0
+
+
+def _print_nodes(args: argparse.Namespace, rendered: Sequence[RenderedNodeJson]) -> None:
+    """One by one: the `no_proxy` of each component names all nodes, so the whole text may not fit into memory."""
+    if args.output != "json":
+        for line in (line for node in rendered for line in format_text(node)):
+            print(line)
+        return
+    for at, node in enumerate(rendered):
+        print(", " if at else "[", json.dumps(add_deprecated_keys(args.verb, node)), sep="", end="")
+    print("]")
 
 
 def render_node(cluster: Cluster, node: str, specs: Sequence[ComponentSpec]) -> RenderedNodeJson:
     def replace_placeholder(value: str) -> str:
         return RUNTIME_PLACEHOLDERS.get(value, "").format(node=node) or value
 
+    services = _index_needed_services(cluster)
     components: list[RenderedComponentJson] = [
         {
             "name": spec.name,
@@ -69,7 +89,7 @@ def render_node(cluster: Cluster, node: str, specs: Sequence[ComponentSpec]) -> 
             "directory": str(spec.working_dir),
             "unset": list(spec.unset_env),
             "files": {str(path): redact_text(content) for path, content in spec.files.items()},
-            "after": [other.name for other in specs if spec.starts_after(other)] + _list_services(cluster, spec),
+            "after": [other.name for other in specs if spec.starts_after(other)] + services.get(spec.group, []),
         }
         for spec in map(_hide_service_secrets, specs)
     ]
@@ -79,14 +99,21 @@ def render_node(cluster: Cluster, node: str, specs: Sequence[ComponentSpec]) -> 
 def _hide_service_secrets(spec: ComponentSpec) -> ComponentSpec:
     if spec.kind != SERVICE:
         return spec
-    # `${NAME}` may have put a secret anywhere.
-    redact = Redactor(list_spec_secrets([spec]))
-    env = {name: redact(value) for name, value in redact_service(spec.env).items()}
-    return replace(spec, argv=tuple(map(redact, redact_service(spec.argv))), env=env)
+    # `${NAME}` may have put a secret anywhere. The lists of all nodes are too long to search them for each one.
+    searched = {name: value for name, value in spec.env.items() if name not in NO_PROXY_VARIABLES}
+    redact = Redactor(list_spec_secrets([replace(spec, env=searched)]))
+    env = {name: redact(value) for name, value in redact_service(searched).items()}
+    return replace(spec, argv=tuple(map(redact, redact_service(spec.argv))), env={**spec.env, **env})
 
 
-def _list_services(cluster: Cluster, spec: ComponentSpec) -> list[str]:
-    return [name_service(key) for key, service in cluster.services.items() if spec.group in service.needed_by]
+@derive_once
+def _index_needed_services(cluster: Cluster) -> dict[str | None, list[str]]:
+    """By group."""
+    by_group: dict[str | None, list[str]] = {}
+    for key, service in cluster.services.items():
+        for group in set(service.needed_by):
+            by_group.setdefault(group, []).append(name_service(key))
+    return by_group
 
 
 def _render_additions(cluster: Cluster, node: str, spec: ComponentSpec) -> AdditionsJson:
@@ -122,4 +149,4 @@ def format_text(rendered: RenderedNodeJson) -> list[str]:
 
 
 def _format_exports(env: Mapping[str, str]) -> list[str]:
-    return [f"export {name}={shlex.quote(value)}" for name, value in sorted(env.items())]
+    return [f"export {name}={_quote(value)}" for name, value in sorted(env.items())]

@@ -6,6 +6,7 @@ from collections.abc import Iterable, Mapping
 
 from yrnode.config.cluster import Cluster
 from yrnode.host.host import Host
+from yrnode.model.derived import derive_once
 from yrnode.model.spec import ComponentSpec
 
 PROXY_VARIABLES = ("http_proxy", "https_proxy", "all_proxy", "grpc_proxy")
@@ -16,11 +17,14 @@ NO_PROXY_VARIABLES = ("no_proxy", "NO_PROXY")
 def bypass_proxies(cluster: Cluster, env: Mapping[str, str]) -> dict[str, str]:
     """`env` with all nodes of the cluster and this host added to its no_proxy lists."""
     hosts = [host.strip() for name in NO_PROXY_VARIABLES for host in env.get(name, "").split(",")]
-    if "*" not in hosts:
-        # A star has an effect only if it is alone in the list.
-        nodes = (node.address for node in cluster.nodes.values())
-        hosts = list(dict.fromkeys([*filter(None, hosts), "127.0.0.1", "localhost", "::1", *nodes]))
-    return {**env, **dict.fromkeys(NO_PROXY_VARIABLES, "*" if "*" in hosts else ",".join(hosts))}
+    # A star has an effect only if it is alone in the list.
+    return {**env, **dict.fromkeys(NO_PROXY_VARIABLES, "*" if "*" in hosts else _add_nodes(cluster, *hosts))}
+
+
+@derive_once
+def _add_nodes(cluster: Cluster, *hosts: str) -> str:
+    nodes = (node.address for node in cluster.nodes.values())
+    return ",".join(dict.fromkeys([*filter(None, hosts), "127.0.0.1", "localhost", "::1", *nodes]))
 
 
 def find_proxy_variables(env: Iterable[str]) -> list[str]:

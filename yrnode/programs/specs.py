@@ -21,10 +21,17 @@ def create_host(
     cluster: Cluster, node: str, caller_env: Mapping[str, str], scripts: Sequence[Path] | None = None
 ) -> Host:
     """`caller_env`: yrnode's own environment. `scripts`: default `env_from`. UsageError if a script fails."""
+    return create_hosts(cluster, [node], caller_env, scripts)[0]
+
+
+def create_hosts(
+    cluster: Cluster, nodes: Sequence[str], caller_env: Mapping[str, str], scripts: Sequence[Path] | None = None
+) -> list[Host]:
+    """The same for several nodes. The scripts run once."""
     env = environment.filter_environment(caller_env, engine=True)
     engine_env = environment.source_scripts(cluster.env_from if scripts is None else scripts, env)
-    config = cluster.nodes[node]
-    return Host(cluster, node, caller_env, engine_env, config.nic or find_interface(config.address))
+    nics = {name: cluster.nodes[name].nic or find_interface(cluster.nodes[name].address) for name in nodes}
+    return [Host(cluster, name, caller_env, engine_env, nic) for name, nic in nics.items()]
 
 
 def build_specs(host: Host, programs: Sequence[Program] = ()) -> list[ComponentSpec]:

@@ -11,6 +11,7 @@ from dataclasses import dataclass, replace
 
 from yrnode.model.action import WriteRecords
 from yrnode.model.blocks import BlockKind
+from yrnode.model.derived import derive_once
 from yrnode.model.group import GroupRecord, GroupState
 from yrnode.model.layout import find_cache
 from yrnode.model.snapshot import Snapshot
@@ -31,7 +32,7 @@ class Collision:
 def find_collision(name: str, revision: str, snapshot: Snapshot) -> Collision | None:
     """Return blocks that the group could take for its own if it began to run the revision."""
     changed_at = _get_weights_time(name, revision, snapshot)
-    found = (*_list_written_kinds(name, snapshot), *_list_left_kinds(snapshot))
+    found = (*_list_running_kinds(snapshot), *_list_requested_kinds(name, snapshot), *_list_left_kinds(snapshot))
     return next((c for c in found if collides(name, revision, c.kind, snapshot, changed_at)), None)
 
 
@@ -97,10 +98,13 @@ def _list_writers(snapshot: Snapshot) -> dict[str, GroupRecord]:
     }
 
 
-def _list_written_kinds(reader: str, snapshot: Snapshot) -> Iterator[Collision]:
-    for name, record in _list_writers(snapshot).items():
-        if kind := _get_running_kind(name, record, snapshot):
-            yield Collision(kind, name)
+@derive_once
+def _list_running_kinds(snapshot: Snapshot) -> list[Collision]:
+    writers = _list_writers(snapshot).items()
+    return [Collision(kind, name) for name, record in writers if (kind := _get_running_kind(name, record, snapshot))]
+
+
+def _list_requested_kinds(reader: str, snapshot: Snapshot) -> Iterator[Collision]:
     now = snapshot.to_node_time(snapshot.now).wall
     for first, rollout in find_requested_rollouts(snapshot).items():
         # A new request for the reader replaces its present one.
@@ -109,11 +113,12 @@ def _list_written_kinds(reader: str, snapshot: Snapshot) -> Iterator[Collision]:
                 yield Collision(kind, name)
 
 
-def _list_left_kinds(snapshot: Snapshot) -> Iterator[Collision]:
+@derive_once
+def _list_left_kinds(snapshot: Snapshot) -> list[Collision]:
     """Also those of groups that no longer exist."""
-    for name in sorted({*snapshot.cluster.records, *snapshot.groups}):
-        record = get_group_record(name, snapshot)
-        yield from (Collision(kind) for kind in (record.left_blocks if record else ()) if _is_cached(kind, snapshot))
+    records = (get_group_record(name, snapshot) for name in sorted({*snapshot.cluster.records, *snapshot.groups}))
+    kinds = (kind for record in records if record for kind in record.left_blocks)
+    return [Collision(kind) for kind in kinds if _is_cached(kind, snapshot)]
 
 
 def _get_running_kind(name: str, record: GroupRecord, snapshot: Snapshot) -> BlockKind | None:
@@ -135,6 +140,7 @@ def _is_cached(kind: BlockKind, snapshot: Snapshot) -> bool:
     return not 0 < kind.cache_generation < _get_cache_generation(snapshot)
 
 
+@derive_once
 def _get_cache_generation(snapshot: Snapshot) -> int:
     record = get_group_record(find_cache(snapshot.group_layouts), snapshot)
     return record.generation if record else 0
@@ -142,5 +148,12 @@ def _get_cache_generation(snapshot: Snapshot) -> int:
 
 def _get_weights_time(name: str, revision: str, snapshot: Snapshot) -> float:
     """When a file of the model was last changed, as the node of rank 0 reports it."""
+    return _collect_weights_times(snapshot, revision).get(name, 0.0)
+
+
+@derive_once
+def _collect_weights_times(snapshot: Snapshot, revision: str) -> dict[str, float]:
+    """By group, the latest."""
     checks = (snapshot.revisions.check, *(node.health.revisions.check for node in snapshot.cluster.nodes.values()))
-    return max((check.weights_changed_at.get(name, 0.0) for check in checks if check.revision == revision), default=0)
+    times = (time for check in checks if check.revision == revision for time in check.weights_changed_at.items())
+    return dict(sorted(times))

@@ -60,6 +60,9 @@ def resolve_coupled_groups(restart_with: Mapping[str, Iterable[str]]) -> dict[st
     """Return for each group all groups that are coupled with it, in either direction and through other groups."""
     coupled = {name: {name} for name in restart_with}
     for name, others in restart_with.items():
-        merged = coupled[name].union(*(coupled[other] for other in others if other in coupled))
-        coupled.update(dict.fromkeys(merged, merged))
-    return {name: tuple(n for n in restart_with if n in merged and n != name) for name, merged in coupled.items()}
+        for other in others:
+            if other in coupled and other not in coupled[name]:
+                merged = coupled[name] | coupled[other]
+                coupled.update(dict.fromkeys(merged, merged))
+    order = {name: position for position, name in enumerate(restart_with)}
+    return {name: tuple(sorted(merged - {name}, key=order.__getitem__)) for name, merged in coupled.items()}

@@ -5,6 +5,7 @@ The highest number counts. For equal numbers the one in etcd counts, and so does
 
 from __future__ import annotations
 
+from yrnode.model.derived import derive_once
 from yrnode.model.rendered import RevisionView
 from yrnode.model.revision import ComponentRollout, get_number
 from yrnode.model.rollout_target import StatePlace
@@ -61,10 +62,18 @@ def list_component_rollouts(name: str, snapshot: Snapshot) -> dict[str, Componen
     nodes = snapshot.cluster.nodes
     if snapshot.revisions.targets[name].state_place is StatePlace.OWN_NODES:
         # Only its own node has recorded that it runs there.
-        present = sorted(nodes)
-    else:
-        present = [node for node in snapshot.names.component_nodes.get(name, ()) if node in nodes]
+        return dict(_index_component_rollouts(snapshot).get(name, {}))
+    present = [node for node in snapshot.names.component_nodes.get(name, ()) if node in nodes]
     return {node: found for node in present if (found := nodes[node].health.revisions.components.get(name))}
+
+
+@derive_once
+def _index_component_rollouts(snapshot: Snapshot) -> dict[str, dict[str, ComponentRollout]]:
+    by_target: dict[str, dict[str, ComponentRollout]] = {}
+    for node in sorted(snapshot.cluster.nodes):
+        for name, rollout in snapshot.cluster.nodes[node].health.revisions.components.items():
+            by_target.setdefault(name, {})[node] = rollout
+    return by_target
 
 
 def find_change_blocker(snapshot: Snapshot) -> str:

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections import defaultdict
+from collections.abc import Iterable, Sequence
 
 from yrnode.model.layout import KEEPALIVED, ROUTER, find_cache, name_service
 from yrnode.model.lifecycle import Tier
@@ -13,7 +14,7 @@ from yrnode.model.units import format_time_span
 from yrnode.policy.cluster.operator_requests import is_stopped
 from yrnode.policy.components import etcd_nodes
 from yrnode.policy.revisions.current import list_component_rollouts
-from yrnode.policy.revisions.joined_groups import describe_block_change, list_active_groups
+from yrnode.policy.revisions.joined_groups import describe_block_change, list_active_groups, list_groups_on
 from yrnode.policy.revisions.report import list_target_statuses
 from yrnode.policy.revisions.rollout_plan import RolloutPlan, plan_rollout
 
@@ -26,39 +27,50 @@ def describe_effects(
     `snapshot`: as if the new revision were the current one. `compared`: the revision that it replaces.
     """
     revisions = snapshot.revisions
-    by_target = {
-        # A change back to the running value needs no rollout.
-        status.name: [
-            change
-            for change in revisions.rendered[compared].changes.get(status.name, ())
-            if any(_overlap(change.key, pending.key) for pending in status.changes)
-        ]
+    pending = {
+        status.name: status.changes
         for status in list_target_statuses(snapshot)
         if status.is_pending
         and (status.is_removed or revisions.is_different(status.name, compared, revisions.current))
     }
-    rollouts = {target: _describe_rollout(target, compared, snapshot) for target in by_target}
-    derived = {
-        own.key: own
-        for found in by_target.values()
-        for own in found
-        if not any(_overlap(own.key, change.key) for change in changes)
-    }
+    by_target = {}
+    for name, from_running in pending.items():
+        # A change back to the running value needs no rollout.
+        differing = _KeyIndex([from_running])
+        by_target[name] = [c for c in revisions.rendered[compared].changes.get(name, ()) if differing.find(c.key)]
+    rollouts = [_describe_rollout(target, compared, snapshot) for target in by_target]
+    written = _KeyIndex([changes])
+    derived = {own.key: own for found in by_target.values() for own in found if not written.find(own.key)}
+    affected = _KeyIndex(by_target.values())
+    workers = _describe_workers(snapshot)
     effects = []
     for change in (*changes, *derived.values()):
-        targets = [
-            rollouts[target]
-            for target, found in by_target.items()
-            if any(_overlap(own.key, change.key) for own in found)
-        ]
+        targets = [rollouts[position] for position in sorted(affected.find(change.key))]
         rollout = f"needs a rollout of {', '.join(targets)}" if targets else ""
-        effect = "; ".join(filter(None, (rollout, _describe_workers(change, snapshot))))
+        effect = "; ".join(filter(None, (rollout, workers.get(change.key))))
         effects.append((change, effect or _describe_other(change, compared, snapshot)))
     return effects
 
 
-def _overlap(one: str, other: str) -> bool:
-    return f"{one}.".startswith(f"{other}.") or f"{other}.".startswith(f"{one}.")
+class _KeyIndex:
+    """Finds the lists of changes that have a key, a part of it, or a key that contains it."""
+
+    def __init__(self, lists: Iterable[Sequence[ConfigChange]]) -> None:
+        self._by_key: defaultdict[str, set[int]] = defaultdict(set)
+        self._by_parent: defaultdict[str, set[int]] = defaultdict(set)
+        for position, changes in enumerate(lists):
+            for change in changes:
+                self._by_key[change.key].add(position)
+                for parent in _list_parents(change.key):
+                    self._by_parent[parent].add(position)
+
+    def find(self, key: str) -> set[int]:
+        """Return their positions."""
+        return self._by_parent[key].union(*(self._by_key[each] for each in (*_list_parents(key), key)))
+
+
+def _list_parents(key: str) -> list[str]:
+    return [key[:at] for at, character in enumerate(key) if character == "."]
 
 
 def _describe_rollout(target: str, compared: str, snapshot: Snapshot) -> str:
@@ -105,26 +117,26 @@ def _describe_new_group(name: str, snapshot: Snapshot) -> str:
         return f"stays stopped until: yrnode start {name}"
     if name in active or layout is None:
         return "changes no running process"
-    for other, theirs in active.items():
-        if overlap := layout.find_overlap(theirs):
+    for other in list_groups_on(layout.nodes, snapshot):
+        if other in active and (overlap := layout.find_overlap(active[other])):
             return f"starts when {other} no longer uses {overlap}"
     return "starts now"
 
 
-def _describe_workers(change: ConfigChange, snapshot: Snapshot) -> str:
-    """Describe the workers that join or leave the running cache because of the change."""
+def _describe_workers(snapshot: Snapshot) -> dict[str, str]:
+    """Describe by key the workers that join or leave the running cache if it changes."""
     cache = find_cache(snapshot.group_layouts)
     layouts = snapshot.group_layouts
     new = snapshot.revisions.get_layout(snapshot.revisions.current, cache)
     if new is None:
-        return ""
+        return {}
     effects = {name: "joins the running cache" for name in new.node_set - layouts[cache].node_set}
     for name in layouts[cache].node_set - new.node_set:
-        users = " and ".join(group for group in layouts if group != cache and name in layouts[group].node_set)
+        users = " and ".join(group for group in list_groups_on([name], snapshot) if group != cache)
         when = f"when {name} has left {users}" if users else "now"
         effects[name] = f"leaves the cache {when}: its blocks are lost, and requests can wait until the ring drops it"
-    names = (name for name in sorted(effects) if change.key in (f"nodes.{name}", "spares", "spares.nodes"))
-    return "; ".join(f"the worker of {name} {effects[name]}" for name in names)
+    by_key = {f"nodes.{name}": f"the worker of {name} {effects[name]}" for name in sorted(effects)}
+    return by_key | dict.fromkeys(("spares", "spares.nodes"), "; ".join(by_key.values()))
 
 
 def _describe_etcd_nodes(compared: str, snapshot: Snapshot) -> str:

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Mapping
 
+from yrnode.model.derived import derive_once
 from yrnode.model.layout import GroupLayout
 from yrnode.model.revision import RolloutState
 from yrnode.model.snapshot import Snapshot
@@ -17,6 +18,7 @@ def get_group_rollout(name: str, snapshot: Snapshot) -> RolloutState:
     return record.rollout if record else RolloutState()
 
 
+@derive_once
 def list_active_groups(snapshot: Snapshot) -> dict[str, GroupLayout]:
     """Return the groups that hold their ports and devices: they have started, and were not stopped since."""
     return {
@@ -28,38 +30,62 @@ def list_active_groups(snapshot: Snapshot) -> dict[str, GroupLayout]:
     }
 
 
+def list_groups_on(nodes: Iterable[str], snapshot: Snapshot) -> list[str]:
+    """Return the groups that have one of these nodes, in the order of their layouts."""
+    by_node = _index_groups(snapshot)
+    return sorted(
+        {name for node in nodes for name in by_node.get(node, ())}, key=_number_groups(snapshot).__getitem__
+    )
+
+
+@derive_once
+def _index_groups(snapshot: Snapshot) -> dict[str, list[str]]:
+    by_node: dict[str, list[str]] = {}
+    for name, layout in snapshot.group_layouts.items():
+        for node in layout.nodes:
+            by_node.setdefault(node, []).append(name)
+    return by_node
+
+
+@derive_once
+def _number_groups(snapshot: Snapshot) -> dict[str, int]:
+    return {name: number for number, name in enumerate(snapshot.group_layouts)}
+
+
 def find_joined_groups(first: str, get_next: Callable[[str], str], snapshot: Snapshot) -> dict[str, str]:
     """Return the groups that change together with the first one, and why. `get_next`: the revision for a group."""
-    joined = {first: ""}
+    joined: dict[str, str] = {}
+    others = dict(list_active_groups(snapshot))
+    others.pop(first, None)
     unvisited = [first]
-    while unvisited:
-        name = unvisited.pop()
-        for other in list_active_groups(snapshot):
-            if other not in joined and (reason := _find_reason(name, other, get_next, snapshot)):
-                joined[other] = reason
-                unvisited.append(other)
-    del joined[first]
+    while unvisited and others:
+        reasons = _find_reasons(unvisited.pop(), others, get_next, snapshot)
+        for other in sorted(reasons, key=_number_groups(snapshot).__getitem__):
+            joined[other] = reasons[other]
+            unvisited.append(other)
+            del others[other]
     return joined
 
 
-def _find_reason(name: str, other: str, get_next: Callable[[str], str], snapshot: Snapshot) -> str:
-    """Return why the other group cannot go on as it is when this one changes, or an empty string."""
-    revisions = snapshot.revisions
-    theirs = snapshot.group_layouts[other]
+def _find_reasons(
+    name: str, others: Mapping[str, GroupLayout], get_next: Callable[[str], str], snapshot: Snapshot
+) -> dict[str, str]:
+    """Return why some of the others cannot go on as they are when this group changes. Later reasons override."""
     old = snapshot.group_layouts[name]
-    new = revisions.get_layout(get_next(name), name)
+    new = snapshot.revisions.get_layout(get_next(name), name)
     if new is None:
-        return ""
-    if other in old.coupled_groups:
-        return f"it restarts with {name}"
-    if other in (*old.peers, *new.peers) and all(_changes(group, get_next, snapshot) for group in (name, other)):
-        return f"it is the peer of {name}"
-    if overlap := new.find_overlap(theirs):
-        return f"{name} needs its {overlap}"
-    has_blocks = theirs.is_cache or theirs.block_format
-    if has_blocks and (settings := describe_block_change(name, old, get_next(name), snapshot)):
-        return f"the cached blocks are not valid after {name} changes {settings}"
-    return ""
+        return {}
+    reasons = {}
+    if settings := describe_block_change(name, old, get_next(name), snapshot):
+        users = (other for other, theirs in others.items() if theirs.is_cache or theirs.block_format)
+        reasons = dict.fromkeys(users, f"the cached blocks are not valid after {name} changes {settings}")
+    for other in list_groups_on(new.nodes, snapshot):
+        if other in others and (overlap := new.find_overlap(others[other])):
+            reasons[other] = f"{name} needs its {overlap}"
+    for other in (*old.peers, *new.peers):
+        if other in others and all(_changes(group, get_next, snapshot) for group in (name, other)):
+            reasons[other] = f"it is the peer of {name}"
+    return reasons | {other: f"it restarts with {name}" for other in old.coupled_groups if other in others}
 
 
 def _changes(name: str, get_next: Callable[[str], str], snapshot: Snapshot) -> bool:
@@ -112,5 +138,6 @@ def find_shared_keys(name: str, snapshot: Snapshot) -> dict[str, list[str]]:
         for other, theirs in layouts.items()
         if other not in own.peers
         and theirs.key_name == own.key_name
+        and theirs.block_kind.digest != own.block_kind.digest
         and (settings := list_block_changes(own, theirs))
     }

@@ -132,7 +132,7 @@ def _list_components(
     name: str, target: RolloutTarget, own: ComponentRollout | None, snapshot: Snapshot
 ) -> Iterator[TargetStatus]:
     revisions = snapshot.revisions
-    current_nodes = revisions.rendered[revisions.current].list_nodes(name)
+    current_nodes = dict.fromkeys(revisions.rendered[revisions.current].list_nodes(name))
     reported = list_component_rollouts(name, snapshot) if snapshot.cluster_synced else {}
     if own is not None:
         reported[snapshot.node_name] = own

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
+from yrnode.model.derived import derive_once
 from yrnode.model.flag_check import FlagResult
 from yrnode.model.group import GroupState, Phase
 from yrnode.model.layout import ROUTER, find_cache
@@ -53,10 +54,11 @@ def plan_rollout(target: str, snapshot: Snapshot, member: str = "") -> RolloutPl
     cache = find_cache(snapshot.group_layouts)
     if cache in names and any(spec.restarts_groups for spec in revisions.rendered[revisions.current].specs):
         names = list(snapshot.group_layouts)
-    interrupted = tuple(name for name in names if name != cache and may_serve(name, snapshot))
+    serving = _list_maybe_serving(snapshot)
+    interrupted = tuple(name for name in names if name != cache and name in serving)
     is_replaceable = interrupted and set(interrupted) <= set(snapshot.router_layout.replicas)
     substitutes = tuple(list_substitutes(names, snapshot)) if is_replaceable else ()
-    times = {name: s for report in collect_revision_reports(snapshot).values() for name, s in report.start_s.items()}
+    times = _collect_start_times(snapshot)
     known = [times[name] for name in interrupted if name in times]
     cache_s = times.get(cache, 0) if cache in names else 0
     return RolloutPlan(
@@ -67,6 +69,16 @@ def plan_rollout(target: str, snapshot: Snapshot, member: str = "") -> RolloutPl
         has_outage=bool(interrupted) and not substitutes,
         typical_s=max(known) + cache_s if known else None,
     )
+
+
+@derive_once
+def _collect_start_times(snapshot: Snapshot) -> dict[str, int]:
+    return {name: s for report in collect_revision_reports(snapshot).values() for name, s in report.start_s.items()}
+
+
+@derive_once
+def _list_maybe_serving(snapshot: Snapshot) -> set[str]:
+    return {name for name in snapshot.group_layouts if may_serve(name, snapshot)}
 
 
 def _stops_last_router(member: str, snapshot: Snapshot) -> bool:

@@ -34,7 +34,8 @@ def list_warnings(plan: RolloutPlan, snapshot: Snapshot) -> list[str]:
 
 def list_pending_warnings(snapshot: Snapshot) -> list[str]:
     """For `apply`: those about the models of all pending groups."""
-    plans = (plan_rollout(status.name, snapshot) for status in list_target_statuses(snapshot) if status.is_pending)
+    pending = dict.fromkeys(status.name for status in list_target_statuses(snapshot) if status.is_pending)
+    plans = (plan_rollout(name, snapshot) for name in pending)
     return list(dict.fromkeys(warning for plan in plans for warning in _list_model_warnings(plan, snapshot)))
 
 

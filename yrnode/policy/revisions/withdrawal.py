@@ -6,6 +6,7 @@ from collections.abc import Collection, Iterator
 from dataclasses import replace
 
 from yrnode.model.action import Catch, PublishRequest
+from yrnode.model.derived import derive_once
 from yrnode.model.group import GroupState, Phase
 from yrnode.model.limits import END
 from yrnode.model.revision import RolloutRequest
@@ -30,9 +31,15 @@ def is_serving(name: str, snapshot: Snapshot) -> bool:
 
 def list_substitutes(groups: Collection[str], snapshot: Snapshot) -> list[str]:
     """Return the groups behind the router that serve while these restart."""
+    leaving = set(groups)
+    return [name for name in _list_staying_replicas(snapshot) if name not in leaving]
+
+
+@derive_once
+def _list_staying_replicas(snapshot: Snapshot) -> list[str]:
     restarts = operator_requests.find_requested_restarts(snapshot)
     requests = snapshot.operator_requests
-    leaving = {*groups, *restarts, *(name for restart in restarts.values() for name in restart.coupled_groups)}
+    leaving = {*restarts, *(name for restart in restarts.values() for name in restart.coupled_groups)}
     return [
         name
         for name in snapshot.router_layout.replicas

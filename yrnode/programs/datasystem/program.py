@@ -18,7 +18,7 @@ from yrnode.programs.datasystem.worker_sockets import WorkerSocketsCheck
 
 
 def _build_specs(host: Host) -> list[ComponentSpec]:
-    has_worker = host.cluster.datasystem.enabled and host.node in host.cluster.active_nodes
+    has_worker = host.cluster.datasystem.enabled and host.node not in host.cluster.spares.nodes
     return [worker_spec.build_spec(host)] if has_worker else []
 
 

@@ -13,13 +13,15 @@ from itertools import pairwise
 from pathlib import Path
 
 from yrnode.config.arguments import format_arguments
+from yrnode.config.cluster import Cluster
 from yrnode.config.etcd import CERTIFICATE_DNS_NAME, Tls
-from yrnode.config.layout import get_worker_address, list_etcd_endpoints, list_group_servers
+from yrnode.config.layout import get_worker_address, list_etcd_endpoints, list_node_groups
 from yrnode.host import environment, proxy_variables
 from yrnode.host.account import find_account
 from yrnode.host.host import Host
 from yrnode.host.python_programs import find_script_python
 from yrnode.model.cause import Cause, Reason
+from yrnode.model.derived import derive_once
 from yrnode.model.layout import CACHE_GROUP
 from yrnode.model.lifecycle import Tier
 from yrnode.model.memory import MemoryRequirement
@@ -110,7 +112,8 @@ def _build_checks(host: Host, python: str, env: dict[str, str], liveness_file: P
         "env": {**env, "DATASYSTEM_CLIENT_LOG_DIR": str(logs / "datasystem-probe")},
         "log": str(logs / "datasystem-probe.log"),
     }
-    others = {get_worker_address(host.cluster, node): node for node in host.cluster.nodes if node != host.node}
+    others = dict(_index_workers(host.cluster))
+    del others[address]
     yield build_process_check()
     yield CheckSpec(
         "liveness",
@@ -155,10 +158,16 @@ def _build_checks(host: Host, python: str, env: dict[str, str], liveness_file: P
         )
 
 
+@derive_once
+def _index_workers(cluster: Cluster) -> dict[str, str]:
+    """The nodes, by the addresses of their workers."""
+    return {get_worker_address(cluster, node): node for node in cluster.nodes}
+
+
 def _list_client_users(host: Host) -> tuple[int, ...]:
     """The other users that this node's ranks run as. One that cannot connect to the worker's sockets gets copies of
     the data instead of shared memory."""
-    groups = (group for name, group in host.cluster.groups.items() if list_group_servers(name, group, host.node))
+    groups = list_node_groups(host.cluster, host.node).values()
     users = {account.uid for group in groups if (account := find_account(group.user)) and account.uid >= 0}
     return tuple(sorted(users))
 
