@@ -163,19 +163,20 @@ def test_missing_ranks_are_unresolved(import_texts: ImportTexts) -> None:
         files=pd(d__server=(text, text.split("\n\n")[0] + "\n\n" + text.split("\n\n")[1].split("\n")[0] + "\n"))
     )
     assert has_note(found, "unresolved", "ranks 2 to 7 of 8")
-    assert has_note(found, "unresolved", "--decoder-hosts", "8", "2")
+    assert has_note(found, "unresolved", "decode server 10.0.0.6:6600")
 
 
 def test_a_wrong_group_size_for_mooncake_is_unresolved(import_texts: ImportTexts) -> None:
-    found = import_texts(files=pd(p__run_dp_template=('"dp_size": 8', '"dp_size": 16')))
+    found = import_texts(files=pd(p__run_dp_template=('"tp_size": 4', '"tp_size": 16')))
     assert has_note(found, "unresolved", "p/run_dp_template.sh", "Mooncake", "consumer")
+    assert "kv_connector" not in group(found)
 
 
 def test_an_unknown_server_of_the_proxy_is_unresolved(import_texts: ImportTexts) -> None:
     found = import_texts(
         files=pd(proxy=("6600 6601 \\\n        6600 6601 \\\n", "6600 6601 \\\n        6600 6609 \\\n"))
     )
-    assert has_note(found, "unresolved", "--decoder-hosts[3] 10.0.0.6:6609")
+    assert has_note(found, "unresolved", "decode server 10.0.0.6:6609")
 
 
 def test_a_variable_that_follows_from_remote_h2d_is_removed(import_texts: ImportTexts) -> None:
@@ -204,9 +205,10 @@ def test_values_of_single_nodes_are_written_per_node(import_texts: ImportTexts) 
     assert found.notes.not_read == []
 
 
-def test_a_difference_between_ranks_of_one_node_is_reported(import_texts: ImportTexts) -> None:
+def test_ranks_of_one_node_keep_their_own_values(import_texts: ImportTexts) -> None:
     found = import_texts(files=pd(d__run_dp_template=("--seed 1024", "--seed $4")))
-    assert has_note(found, "not_read", "--seed", "d0")
+    assert data(found)["groups"]["decode"]["per_rank"] == {n: {"args": {"seed": n}} for n in range(8)}
+    assert is_complete(found)
 
 
 def test_an_unknown_connector_stays_a_flag(import_texts: ImportTexts) -> None:
@@ -278,7 +280,7 @@ def test_other_ways_to_write_a_setting(import_texts: ImportTexts, script: str, k
         ("dscli stop --worker_address 10.0.0.1:1\n", "dropped", ("x.sh:1", "dscli stop")),
         ("etcdctl user add root\n", "not_read", ("x.sh:1", "etcdctl user add root")),
         ("./other.sh\n", "not_read", ("x.sh:1", "./other.sh")),
-        ("vllm serve /m\n", "unresolved", ("x.sh:1", "--port")),
+        ("vllm serve /m --port $P\n", "unresolved", ("x.sh:1", "--port")),
         ("vllm serve ./m --port 1\n", "unresolved", ("x.sh:1", "./m", "cluster file")),
         ("taskset -c 0-3 vllm serve /m --port 1\n", "not_read", ("x.sh:1", "taskset -c 0-3")),
         ("A=1 dscli start -w --worker_address 10.0.0.1:1\n", "not_read", ("x.sh:1", "A=1")),

@@ -12,12 +12,13 @@ becomes
     groups:
       serve: {ranks: {n0: 1}, tensor_parallel: 2, port: 8000, model: /models/a}
 
-script_reader.py collects the commands of all scripts, groups.py combines those of one group, and this module writes
-the sections of the file.
+shell/ lists the processes that the scripts start, rank_placement.py finds their nodes, script_reader.py sorts them,
+grouping.py combines the servers of one group, and this module writes the sections of the file.
 """
 
 import re
-from collections.abc import Sequence
+from collections import Counter
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -28,17 +29,26 @@ from yrnode.config.yaml import KeyPath, parse_yaml
 from yrnode.model.errors import UsageError
 from yrnode.programs.vllm.preflight.ascend_versions import CANN_SCRIPTS
 from yrnode.script_importer.cluster_services import ServiceSections
-from yrnode.script_importer.groups import GroupEntry, YamlTable, compare_connector_sizes, group_servers
+from yrnode.script_importer.group_connectors import convert_group_connectors
+from yrnode.script_importer.grouping import group_servers
+from yrnode.script_importer.groups import GroupEntry, YamlTable
 from yrnode.script_importer.model import partial_values
 from yrnode.script_importer.model.import_notes import ALL_SCRIPTS, ImportNotes
+from yrnode.script_importer.model.started_process import StartedProcess
 from yrnode.script_importer.next_steps import list_next_steps
 from yrnode.script_importer.nodes import NodeDrafts, assign_nodes
-from yrnode.script_importer.rank_placement import list_launched_servers
-from yrnode.script_importer.script_reader import ScriptContents, read_scripts
+from yrnode.script_importer.proxy import DECODE, PREFILL, ProxyCommand
+from yrnode.script_importer.rank_placement import place_processes
+from yrnode.script_importer.ray_clusters import find_ray_clusters
+from yrnode.script_importer.router_entry import RouterEntry, find_proxied_groups, is_replica
+from yrnode.script_importer.script_reader import ScriptContents, classify_processes
+from yrnode.script_importer.service_entries import ServiceEntries
+from yrnode.script_importer.services import RAY_HEAD, RAY_WORKER, name_service
+from yrnode.script_importer.shell.processes import list_started_processes
 from yrnode.script_importer.vllm import ServeCommand
 from yrnode.script_importer.yaml_writer import write_yaml
 
-_GROUP_NAMES = {"producer": "prefill", "consumer": "decode", "both": "serve"}
+_GROUP_NAMES = {"producer": PREFILL, "consumer": DECODE}
 _TOOLKIT_SCRIPT = re.compile(r"/(Ascend|ascend-toolkit|cann[^/]*)/(latest/)?set_env\.sh$")
 _EXAMPLE_NETWORK = "192.0.2."
 """Addresses that no host has (RFC 5737). They stand for unknown ones."""
@@ -50,6 +60,8 @@ class ImportResult:
     """The cluster file."""
     notes: ImportNotes
     next_steps: list[str]
+    processes: list[StartedProcess]
+    """All that the scripts start, each with the address of its node if that is known."""
 
 
 def import_scripts(files: Sequence[str], deployment: str | None = None) -> ImportResult:
@@ -58,51 +70,65 @@ def import_scripts(files: Sequence[str], deployment: str | None = None) -> Impor
     `deployment`: which one to take from deploy_env.sh, merged or separated.
     """
     notes = ImportNotes()
-    contents = read_scripts(files, notes, deployment)
-    servers = [*contents.servers, *list_launched_servers(contents, notes)]
-    if not servers:
-        problem = notes.not_read[-1] if contents.templates or contents.launches else "none of the files starts vLLM"
+    processes = place_processes(list_started_processes(files, notes, deployment), notes)
+    contents = classify_processes(processes, notes)
+    if not contents.servers:
+        problem = f"{files[0]}: does not start vLLM" if len(files) == 1 else "none of the files starts vLLM"
         raise UsageError(f"{problem}; add the script with vllm serve, or run_dp_template.sh and its server.sh")
-    data, comments = _build_sections(contents, group_servers(servers, notes), notes)
+    data, comments = _build_sections(contents, notes)
     text = write_yaml(data, comments)
     try:
         validate_cluster(parse_yaml(text.encode(), "cluster.yaml"), Path.cwd())
     except UsageError as error:
         for line in error.lines:
             notes.unresolved.add(ALL_SCRIPTS, "", f"yrnode check will reject the file: {line}")
-    return ImportResult(text, notes, list_next_steps(data["etcd"]))
+    return ImportResult(text, notes, list_next_steps(data["etcd"]), processes)
 
 
-def _build_sections(
-    contents: ScriptContents, groups: list[list[ServeCommand]], notes: ImportNotes
-) -> tuple[YamlTable, dict[KeyPath, str]]:
+def _build_sections(contents: ScriptContents, notes: ImportNotes) -> tuple[YamlTable, dict[KeyPath, str]]:
     """Build all sections of the cluster file, and comments for some of its keys."""
     comments: dict[KeyPath, str] = {}
-    by_name = _name_groups(groups)
+    groups = group_servers(contents.servers, notes)
+    ray_clusters = find_ray_clusters(contents.services, groups, notes)
     nodes = assign_nodes(groups, contents)
-    services = ServiceSections(contents, by_name, nodes, notes, comments)
+    routers = contents.proxies[:1] + [p for p in contents.proxies[1:] if is_replica(p, contents.proxies[0])]
+    proxied = find_proxied_groups(routers[0], groups, nodes, notes) if routers else {}
+    names = _name_groups(groups, proxied)
+    by_name = dict(zip(names, groups, strict=True))
     # These sections can add nodes, so they come before `nodes`.
-    datasystem = services.build_datasystem()
-    etcd = services.build_etcd()
-    router = services.build_router()
-    entries = _build_groups(by_name, nodes, datasystem, notes)
-    sections: YamlTable = {
+    sections = ServiceSections(contents, nodes, notes, comments)
+    datasystem = sections.build_datasystem()
+    etcd = sections.build_etcd()
+    behind = {key: [names[at] for at in positions] for key, positions in proxied.items()}
+    router = RouterEntry(nodes, notes, comments).build(routers, behind) if routers else {}
+    services = ServiceEntries(by_name, nodes, notes, comments)
+    for cluster in ray_clusters:
+        services.add_ray(cluster)
+    # The file has one router, so further proxies become services.
+    for process in (*contents.services, *(proxy.process for proxy in contents.proxies if proxy not in routers)):
+        if name_service(process.argv) not in (RAY_HEAD, RAY_WORKER):
+            services.add_service(process)
+    entries = _build_groups(by_name, nodes, datasystem if isinstance(datasystem, dict) else {}, notes)
+    _add_peers(entries, {*behind.get(PREFILL, ()), *behind.get(DECODE, ())})
+    data: YamlTable = {
         "cluster": _choose_name(groups),
         "nodes": _build_nodes(nodes, notes, comments),
-        "bin": _list_programs(contents, groups, notes),
-        "env_from": _list_env_scripts(groups, comments),
+        "bin": _list_programs(contents, routers, notes),
+        "env_from": _list_env_scripts(contents, comments),
         "env": _move_common_env(entries) if len(entries) > 1 else {},
-        "etcd": services.protect_etcd(etcd),
+        "etcd": sections.protect_etcd(etcd),
         "datasystem": datasystem,
-        "groups": entries,
+        "services": services.entries,
+        "groups": {name: {key: e[key] for key in Group.model_fields if key in e} for name, e in entries.items()},
         "router": router,
     }
-    return {key: value for key, value in sections.items() if value}, comments
+    return {key: value for key, value in data.items() if value or value is False}, comments
 
 
-def _list_env_scripts(groups: list[list[ServeCommand]], comments: dict[KeyPath, str]) -> list[str]:
+def _list_env_scripts(contents: ScriptContents, comments: dict[KeyPath, str]) -> list[str]:
     """List the sourced scripts. The guides rely on .bashrc for those of CANN, which a daemon does not read."""
-    sourced = dict.fromkeys(path for group in groups for server in group for path in server.sourced)
+    processes = [command.process for command in (*contents.servers, *contents.proxies)] + contents.services
+    sourced = dict.fromkeys(path for process in processes for path in process.sourced)
     scripts = [path for path in sourced if partial_values.is_known(path) and path.startswith("/")]
     if any(_TOOLKIT_SCRIPT.search(path) for path in scripts):
         return scripts
@@ -110,14 +136,16 @@ def _list_env_scripts(groups: list[list[ServeCommand]], comments: dict[KeyPath, 
     return list(dict.fromkeys([*CANN_SCRIPTS, *scripts]))
 
 
-def _name_groups(groups: list[list[ServeCommand]]) -> dict[str, list[ServeCommand]]:
-    """Name the groups prefill, prefill2, decode and so on."""
-    by_name: dict[str, list[ServeCommand]] = {}
-    for group in groups:
-        name = _GROUP_NAMES[group[0].role]
-        number = sum(other[0].role == group[0].role for other in by_name.values()) + 1
-        by_name[name if number == 1 else f"{name}{number}"] = group
-    return by_name
+def _name_groups(groups: list[list[ServeCommand]], proxied: Mapping[str, list[int]]) -> list[str]:
+    """Name the groups prefill, prefill2, decode and so on, by their roles or by the lists of the proxy."""
+    sides = {at: key for key in (PREFILL, DECODE) for at in proxied.get(key, ())}
+    counts: Counter[str] = Counter()
+    names = []
+    for at, (head, *_) in enumerate(groups):
+        name = _GROUP_NAMES.get(head.role) or sides.get(at) or ("encoder" if head.is_encoder else "serve")
+        counts[name] += 1
+        names.append(name if counts[name] == 1 else f"{name}{counts[name]}")
+    return names
 
 
 def _choose_name(groups: list[list[ServeCommand]]) -> str:
@@ -137,31 +165,37 @@ def _build_nodes(nodes: NodeDrafts, notes: ImportNotes, comments: dict[KeyPath, 
         if not node.address:
             comments["nodes", node.name] = "replace this address, the scripts do not have it"
             reason = "the scripts do not have it; replace the example address in the cluster file"
-            notes.unresolved.add(node.servers[0].source, f"nodes.{node.name}.address", reason)
+            notes.unresolved.add(node.source, f"nodes.{node.name}.address", reason)
     return table
 
 
 def _build_groups(
     groups: dict[str, list[ServeCommand]], nodes: NodeDrafts, datasystem: YamlTable, notes: ImportNotes
 ) -> YamlTable:
-    compare_connector_sizes([*groups.values()], notes)
-    entries = {name: GroupEntry(group, nodes, notes).build(datasystem) for name, group in groups.items()}
-    prefill = [name for name, group in groups.items() if group[0].role == "producer"]
-    decode = [name for name, group in groups.items() if group[0].role == "consumer"]
-    if len(prefill) == len(decode) == 1:
-        entries[prefill[0]]["peer"] = decode[0]
-        entries[decode[0]]["peer"] = prefill[0]
-    return {name: {key: entry[key] for key in Group.model_fields if key in entry} for name, entry in entries.items()}
+    connectors = convert_group_connectors(groups, notes)
+    return {
+        name: GroupEntry(servers, nodes, notes).build(datasystem, connectors.get(name, {}))
+        for name, servers in groups.items()
+    }
 
 
-def _list_programs(contents: ScriptContents, groups: list[list[ServeCommand]], notes: ImportNotes) -> dict[str, str]:
+def _add_peers(entries: YamlTable, behind_router: set[str]) -> None:
+    """Pair the prefill and decode groups that the router does not pair."""
+    for name, entry in entries.items():
+        peer = {"producer": DECODE, "consumer": PREFILL}.get(entry.get("role"))
+        if peer in entries and name not in behind_router:
+            entry["peer"] = peer
+
+
+def _list_programs(contents: ScriptContents, routers: list[ProxyCommand], notes: ImportNotes) -> dict[str, str]:
     """List the programs that are started by their paths."""
     programs: dict[str, str] = {}
     for name, commands in (
-        ("vllm", [server for group in groups for server in group]),
+        ("vllm", contents.servers),
         ("etcd", contents.etcds),
         ("dscli", contents.workers),
-        ("python", contents.proxies),
+        ("python", [router for router in routers if router.kind.endswith("-proxy")]),
+        ("vllm_router", [router for router in routers if router.kind == "vllm-router"]),
     ):
         for command in commands:
             if "/" in command.program and programs.setdefault(name, command.program) != command.program:

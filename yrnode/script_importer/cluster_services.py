@@ -1,47 +1,44 @@
-"""Build the sections `etcd`, `datasystem` and `router` of the cluster file, each of which exists once."""
+"""Build the sections `etcd` and `datasystem` of the cluster file, each of which exists once."""
 
-from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from yrnode.config.etcd import CERTS_DIR
 from yrnode.config.yaml import KeyPath
+from yrnode.script_importer.addresses import is_address
 from yrnode.script_importer.etcd_and_worker import EtcdCommand
-from yrnode.script_importer.flags import HostPort, format_flag_value, parse_host_port
+from yrnode.script_importer.flags import parse_host_port
 from yrnode.script_importer.groups import YamlTable
 from yrnode.script_importer.model import partial_values
 from yrnode.script_importer.model.import_notes import ALL_SCRIPTS, ImportNotes
 from yrnode.script_importer.next_steps import SEVERAL_MEMBERS
 from yrnode.script_importer.nodes import NodeDrafts
-from yrnode.script_importer.proxy import ProxyCommand
 from yrnode.script_importer.rank_settings import WORKER_PORT
 from yrnode.script_importer.script_reader import ScriptContents
-from yrnode.script_importer.vllm import ServeCommand, is_address
+from yrnode.script_importer.vllm import ServeCommand
 
 CLIENT_PORT = 2379
 PEER_PORT = 2380
-ROUTER_PORT = 8000
 ETCD_MEMBERS = 3
 
 
 @dataclass
 class ServiceSections:
-    """Builds the three sections. That may add nodes, notes and comments."""
+    """Builds both sections. That may add nodes, notes and comments."""
 
     contents: ScriptContents
-    groups: Mapping[str, Sequence[ServeCommand]]
     nodes: NodeDrafts
     notes: ImportNotes
     comments: dict[KeyPath, str]
 
-    def build_datasystem(self) -> YamlTable:
+    def build_datasystem(self) -> YamlTable | bool:
         """Build the settings of the datasystem workers, which are the same on all nodes."""
         workers = self.contents.workers
         if not workers:
-            reason = "no script runs dscli start; all workers get yrnode's default values"
-            self.notes.unresolved.add(ALL_SCRIPTS, "datasystem", reason)
-            servers = (server for group in self.groups.values() for server in group)
-            ports = (parse_host_port(server.env.get("DS_WORKER_ADDR", ""))[1] for server in servers)
-            return _port_entry("port", next((port for port in ports if port is not None), None), WORKER_PORT)
+            if not any(map(_uses_datasystem, self.contents.servers)):
+                return False
+            self.comments["datasystem",] = "no script runs dscli start, so the workers get yrnode's default values"
+            ports = (parse_host_port(server.env.get("DS_WORKER_ADDR", ""))[1] for server in self.contents.servers)
+            return _port_entry("port", next((port for port in ports if port is not None), None), WORKER_PORT) or True
         first = workers[0]
         port = next((worker.port for worker in workers if worker.port is not None), None)
         expected = {**first.keys, "args": first.args, "port": port}
@@ -80,11 +77,9 @@ class ServiceSections:
         ]
         if not names:
             names = [self.nodes[0].name]
-            if len(self.nodes) > 1 or first is None:
-                problem = "its address is not known" if first else "no script starts it"
-                self.notes.unresolved.add(
-                    source, "etcd", f"{problem}; its first member runs on {names[0]}, see etcd.nodes"
-                )
+            if len(self.nodes) > 1 and first is not None:
+                reason = f"its address is not known; its first member runs on {names[0]}, see etcd.nodes"
+                self.notes.unresolved.add(source, "etcd", reason)
         client_port = first.client_port if first else next((port for _, port in used if port is not None), None)
         section: YamlTable = {"nodes": names, **_port_entry("client_port", client_port, CLIENT_PORT)}
         if first is None:
@@ -121,60 +116,11 @@ class ServiceSections:
             self.notes.not_read.add(member.source, f"etcd on {member.host}", reason)
         return selected
 
-    def build_router(self) -> YamlTable:
-        if not self.contents.proxies:
-            return {}
-        proxy, *others = self.contents.proxies
-        for other in others:
-            self.notes.not_read.add(other.source, "another proxy", "the cluster file has one router")
-        script = partial_values.format_unknown(proxy.script) or "load_balance_proxy_server_example.py"
-        if not script.startswith("/"):
-            self.comments["router", "script"] = "relative to this file; or write an absolute path"
-        if not proxy.script or not partial_values.is_known(proxy.script):
-            reason = "the path of the proxy's script is not known; write it into the cluster file"
-            self.notes.unresolved.add(proxy.source, "router.script", reason)
-        self._compare_backends(proxy)
-        args = {name: format_flag_value(value) for name, value in proxy.args.items()}
-        if proxy.host and partial_values.is_known(proxy.host) and not is_address(proxy.host):
-            args["host"] = proxy.host
-        section = {
-            "node": self._find_router_node(proxy),
-            **_port_entry("port", proxy.port, ROUTER_PORT),
-            "script": script,
-            **{name: name for name in ("prefill", "decode") if name in self.groups},
-            "args": args,
-            "env": {name: partial_values.format_unknown(value) for name, value in proxy.env.items()},
-        }
-        return {key: value for key, value in section.items() if value}
 
-    def _find_router_node(self, proxy: ProxyCommand) -> str:
-        if is_address(proxy.host):
-            return self.nodes.get_or_add(proxy.host, proxy.source, self.notes).name
-        name = self.nodes[0].name
-        if len(self.nodes) > 1:
-            reason = f"not the address of a node, so the router runs on {name}; to change it, set router.node"
-            self.notes.unresolved.add(proxy.source, f"--host {proxy.host}", reason)
-        return name
-
-    def _compare_backends(self, proxy: ProxyCommand) -> None:
-        """Compare the proxy's lists with the servers that the scripts start, which yrnode uses instead."""
-        for role, flag, listed in (
-            ("producer", "--prefiller-hosts", proxy.prefill),
-            ("consumer", "--decoder-hosts", proxy.decode),
-        ):
-            started: list[HostPort] = [
-                (self.nodes.get_by_server(server).address, server.port)
-                for group in self.groups.values()
-                for server in group
-                if server.role == role and not server.headless
-            ]
-            for position, (host, port) in enumerate(listed):
-                if is_address(host) and (host, port) not in started:
-                    reason = "left out, because no script starts a server there"
-                    self.notes.unresolved.add(proxy.source, f"{flag}[{position}] {host}:{port}", reason)
-            if len(listed) != len(started):
-                reason = f"lists {len(listed)} servers, but the scripts start {len(started)}, which yrnode uses"
-                self.notes.unresolved.add(proxy.source, flag, reason)
+def _uses_datasystem(server: ServeCommand) -> bool:
+    """Its backend and its connector are both named yuanrong."""
+    has_variables = bool(server.env.keys() & {"DS_WORKER_ADDR", "YR_CONFIG_PATH"})
+    return has_variables or any("yuanrong" in str(v).lower() for k, v in server.args.items() if k.startswith("kv-"))
 
 
 def _port_entry(key: str, port: int | None, default: int) -> YamlTable:

@@ -7,13 +7,14 @@ becomes `datasystem: {start_timeout: 600s, shared_memory: 1024MB, numa: {cpunode
 
 import os
 import re
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
 from yrnode.script_importer.flags import HostPort, ParsedFlags, format_flag, parse_host_port
 from yrnode.script_importer.model import partial_values
 from yrnode.script_importer.model.import_notes import ImportNotes, ScriptLine
-from yrnode.script_importer.shell_script import ShellCommand
+from yrnode.script_importer.model.started_process import StartedProcess
 
 _OWN_DIRECTORY = "yrnode keeps it in state_dir"
 _WORKER_DIRECTORIES = (
@@ -36,6 +37,7 @@ _LONG_OPTIONS |= {short: f"--{name}" for name, short in _NUMA_OPTIONS.items()}
 class EtcdCommand:
     """One etcd member."""
 
+    process: StartedProcess
     source: ScriptLine
     program: str
     host: str
@@ -52,6 +54,7 @@ class EtcdCommand:
 class WorkerCommand:
     """One worker of the datasystem."""
 
+    process: StartedProcess
     source: ScriptLine
     program: str
     host: str
@@ -62,19 +65,20 @@ class WorkerCommand:
     args: dict[str, str] = field(default_factory=dict)
 
 
-def is_etcd_command(words: list[str]) -> bool:
+def is_etcd_command(words: Sequence[str]) -> bool:
     """Return whether a command starts etcd, unlike `etcd --version`."""
     flags = {word.partition("=")[0].lstrip("-") for word in words[1:] if word.startswith("-")}
     return os.path.basename(words[0]) == "etcd" and bool(flags & {*_URL_FLAGS, "initial-cluster", "data-dir", "name"})
 
 
-def is_worker_command(words: list[str]) -> bool:
+def is_worker_command(words: Sequence[str]) -> bool:
     """Return whether a command is `dscli start`, with or without numactl."""
     return "start" in words and any(os.path.basename(word) == "dscli" for word in words[: words.index("start")])
 
 
-def parse_etcd_command(command: ShellCommand, words: list[str], notes: ImportNotes) -> EtcdCommand:
-    source = command.source
+def parse_etcd_command(process: StartedProcess, notes: ImportNotes) -> EtcdCommand:
+    source = process.source
+    words = process.argv
     # etcd accepts its flags with one dash, too.
     flags = ParsedFlags([f"-{word}" if re.match(r"-[a-z]", word) else word for word in words[1:]])
     flags.report_unexpected(source, notes)
@@ -90,6 +94,7 @@ def parse_etcd_command(command: ShellCommand, words: list[str], notes: ImportNot
         if host and host != parse_host_port(client_url)[0]:
             notes.dropped.add(source, url, "etcd listens on the address of its node")
     return EtcdCommand(
+        process=process,
         source=source,
         program=words[0],
         host=parse_host_port(client_url or peer_url)[0],
@@ -110,11 +115,12 @@ def _find_port(source: ScriptLine, urls: tuple[str, str], notes: ImportNotes) ->
     return ports[0] if ports else None
 
 
-def parse_worker_command(command: ShellCommand, words: list[str], notes: ImportNotes) -> WorkerCommand:
-    source = command.source
+def parse_worker_command(process: StartedProcess, notes: ImportNotes) -> WorkerCommand:
+    source = process.source
+    words = process.argv
     start = words.index("start")
     launcher_options = words[start + 1 :]
-    worker_flags = []
+    worker_flags: Sequence[str] = ()
     for option in ("-w", "--worker_args"):
         if option in launcher_options:
             at = launcher_options.index(option)
@@ -125,13 +131,14 @@ def parse_worker_command(command: ShellCommand, words: list[str], notes: ImportN
     flags.report_unexpected(source, notes)
     host, port = parse_host_port(flags.pop_text("worker_address"))
     worker = WorkerCommand(
+        process=process,
         source=source,
         program=next(word for word in words[:start] if os.path.basename(word) == "dscli"),
         host=host,
         port=port,
         etcd=[parse_host_port(part) for part in flags.pop_text("etcd_address").split(",") if part],
     )
-    _read_launcher_options(worker, [*words[:start], *launcher_options], notes)
+    _read_launcher_options(worker, [*process.wrappers, *words[:start], *launcher_options], notes)
     for name, value in flags.items():
         text = value if isinstance(value, str) else "true"
         if name in _WORKER_DIRECTORIES:

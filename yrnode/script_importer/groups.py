@@ -1,4 +1,4 @@
-"""Build the `groups` of the cluster file from the `vllm serve` commands that belong together.
+"""Build an entry of `groups` from the `vllm serve` commands that belong together.
 
 Two commands with `--data-parallel-size 2`, the same `--data-parallel-address` and the ranks 0 and 1 become
 
@@ -7,46 +7,27 @@ Two commands with `--data-parallel-size 2`, the same `--data-parallel-address` a
       model: /models/a
 """
 
+from collections import Counter, defaultdict
 from collections.abc import Mapping, Sequence
-from typing import Any, TypeAlias, TypeVar
+from typing import Any, TypeAlias
 
+from yrnode.config.kv_connectors import KV_TRANSFER_KEY
+from yrnode.script_importer.addresses import ALL_ADDRESSES
 from yrnode.script_importer.flags import format_flag_value, get_flag_words, parse_number
 from yrnode.script_importer.model import partial_values
 from yrnode.script_importer.model.import_notes import ImportNotes
 from yrnode.script_importer.nodes import NodeDrafts
 from yrnode.script_importer.rank_settings import (
-    count_rank_devices,
     format_env,
     list_unset_variables,
     remove_derived_args,
     remove_derived_env,
 )
-from yrnode.script_importer.vllm import ServeCommand
+from yrnode.script_importer.vllm import API_SERVERS, DEVICES, ServeCommand, VllmArgs
 
-V = TypeVar("V")
 YamlTable: TypeAlias = dict[str, Any]
 
 DEFAULT_START_TIMEOUT_S = 1800
-_ROLE_ORDER = ("producer", "consumer", "both")
-
-
-def group_servers(servers: Sequence[ServeCommand], notes: ImportNotes) -> list[list[ServeCommand]]:
-    """Group the servers that connect to the same rank 0. Prefill groups come first, each in the order of ranks."""
-    groups: dict[str, list[ServeCommand]] = {}
-    for number, server in enumerate(servers):
-        key = server.group_key or f"single {number}"
-        if not server.group_key and server.group_size > 1:
-            key = f"{server.head_address} {server.rpc_port} {server.group_size} {server.role}"
-        group = groups.setdefault(key, [])
-        if any(other.first_rank == server.first_rank for other in group):
-            reason = "left out, because another script starts the same rank of the same group"
-            notes.not_read.add(server.source, f"rank {server.first_rank}", reason)
-        else:
-            group.append(server)
-    return [
-        sorted(group, key=lambda server: server.first_rank)
-        for group in sorted(groups.values(), key=lambda group: _ROLE_ORDER.index(group[0].role))
-    ]
 
 
 class GroupEntry:
@@ -58,117 +39,117 @@ class GroupEntry:
         self._notes = notes
         self._by_node: dict[str, list[ServeCommand]] = {}
         for server in servers:
-            self._by_node.setdefault(nodes.get_by_server(server).name, []).append(server)
+            self._by_node.setdefault(nodes.assign(server.process).name, []).append(server)
 
-    def build(self, datasystem: YamlTable) -> YamlTable:
-        """Build the entry. `datasystem`: that section of the cluster file."""
+    def build(self, datasystem: Mapping[str, Any], connectors: YamlTable) -> YamlTable:
+        """`datasystem`: that section of the file. `connectors`: `kv_connector`, which replaces vLLM's flag."""
         head = self._servers[0]
-        servers = self._servers
-        nodes = self._nodes
-        notes = self._notes
         self._check_consistency()
-        devices = self._list_devices()
-        if head.model.startswith("."):
-            reason = "was relative to where the script was run, and is now relative to the cluster file; check it"
-            notes.unresolved.add(head.source, head.model, reason)
-        head_address = nodes.get_by_server(head).address
-        args = [remove_derived_args(s, nodes.get_by_server(s), head_address, notes) for s in servers]
-        env = [remove_derived_env(s, nodes.get_by_server(s), datasystem, devices is not None, notes) for s in servers]
-        common_args, node_args = self._separate_common(args, "--")
-        common_env, node_env = self._separate_common(env, "")
+        args = {server: self._list_args(server, bool(connectors)) for server in self._servers}
+        store = datasystem if "ascend_store" in connectors else None
+        env = {server: self._list_env(server, store) for server in self._servers}
         entry: YamlTable = {
-            "ranks": {name: sum(s.rank_count for s in group) for name, group in self._by_node.items()},
+            "ranks": {name: sum(s.rank_count for s in servers) for name, servers in self._by_node.items()},
+            "nodes_per_rank": head.nodes_per_rank if head.nodes_per_rank > 1 else None,
             "tensor_parallel": head.tensor_parallel,
-            "devices": devices,
-            "mode": "headless" if head.in_headless_group else None,
+            "devices": self._list_devices(),
+            "mode": self._choose_mode(),
             "role": head.role if head.role != "both" else None,
-            "port": self._find_port(),
+            "port": head.port,
             "rpc_port": head.rpc_port if head.group_size > 1 else None,
-            "model": self._format_arg(head, "model", head.model or "unknown"),
-            "args": {name: self._format_arg(head, name, value) for name, value in common_args.items()},
-            "env": format_env(head, common_env, notes),
-            "unset": list_unset_variables(servers, env, notes),
-            "kv_connector": self._get_connectors(),
+            "model": self._format_model(),
+            "unset": list_unset_variables(self._servers, list(env.values()), self._notes),
+            "kv_connector": connectors,
+            "nodes": defaultdict(dict),
+            "per_rank": defaultdict(dict),
         }
-        ready_timeout_s = parse_number(common_env.get("VLLM_ENGINE_READY_TIMEOUT_S")) or 0
+        self._distribute(entry, "args", args)
+        self._distribute(entry, "env", env)
+        for servers in self._by_node.values():
+            for number, server in enumerate(server for server in servers if server.port and head.port):
+                if server.port != entry["port"] + number:
+                    entry["per_rank"][server.first_rank]["port"] = server.port
+        entry["per_rank"] = dict(sorted(entry["per_rank"].items()))
+        entry["nodes"] = {name: entry["nodes"][name] for name in self._by_node if name in entry["nodes"]}
+        ready_timeout_s = parse_number(head.env.get("VLLM_ENGINE_READY_TIMEOUT_S")) or 0
         if ready_timeout_s > DEFAULT_START_TIMEOUT_S:
             entry["start_timeout"] = f"{ready_timeout_s}s"
-        own: YamlTable = {}
-        for name, (server, *_) in self._by_node.items():
-            own_args = {key: self._format_arg(server, key, value) for key, value in node_args[name].items()}
-            own_env = format_env(server, node_env[name], notes)
-            own[name] = {key: value for key, value in (("args", own_args), ("env", own_env)) if value}
-        entry["nodes"] = {name: settings for name, settings in own.items() if settings}
-        return {key: value for key, value in entry.items() if value or key == "tensor_parallel"}
+        return {key: value for key, value in entry.items() if value}
 
     def _check_consistency(self) -> None:
-        """Add notes for missing ranks, and for settings that must be the same for the whole group."""
+        """Add notes for settings that must be the same for the whole group."""
         head = self._servers[0]
-        next_rank = 0
         for server in self._servers:
-            if server.first_rank != next_rank:
-                self._report_missing_ranks(server, next_rank, server.first_rank - 1)
-            next_rank = server.first_rank + server.rank_count
-            for name, expected, value in (
-                ("--tensor-parallel-size", head.tensor_parallel, server.tensor_parallel),
-                ("the model", head.model, server.model),
-                ("--headless", head.in_headless_group, server.in_headless_group),
-                ("the KV connectors", _get_connector_keys(head), _get_connector_keys(server)),
+            for text, differs in (
+                (f"--tensor-parallel-size {server.tensor_parallel}", server.tensor_parallel != head.tensor_parallel),
+                ("the model", server.model != head.model),
+                ("--data-parallel-rank", (server.mode == "external") != (head.mode == "external")),
             ):
-                if value != expected:
-                    text = f"{name} {value}" if name == "--tensor-parallel-size" else name
+                if differs:
                     reason = f"differs from {head.source}, whose value is used for the whole group"
                     self._notes.not_read.add(server.source, text, reason)
-        if next_rank != head.group_size:
-            self._report_missing_ranks(self._servers[-1], next_rank, head.group_size - 1)
 
-    def _report_missing_ranks(self, server: ServeCommand, first: int, last: int) -> None:
-        text = f"{f'rank {first}' if first == last else f'ranks {first} to {last}'} of {server.group_size}"
-        reason = "no script starts them; import the scripts of all nodes together"
-        self._notes.unresolved.add(server.source, text, reason)
+    def _choose_mode(self) -> str | None:
+        if self._servers[0].mode == "external":
+            return None
+        return "hybrid" if any(server.mode == "hybrid" for server in self._servers) else "headless"
 
-    def _list_devices(self) -> dict[str, list[int]] | None:
-        """List the devices of each node that does not use 0, 1 and so on. None if they do not fit the ranks."""
+    def _format_model(self) -> str:
+        head = self._servers[0]
+        if head.model.startswith("."):
+            reason = "was relative to where the script was run, and is now relative to the cluster file; check it"
+            self._notes.unresolved.add(head.source, head.model, reason)
+        elif not head.model or not partial_values.is_known(head.model):
+            self._notes.unresolved.add(
+                head.source, f"--model {head.model}", "not known; write it into the cluster file"
+            )
+        return partial_values.format_unknown(head.model) or "unknown"
+
+    def _list_devices(self) -> dict[str, list[int]]:
+        """List the devices of each node that does not use 0, 1 and so on. A server takes the first that it sees."""
         found = {}
         for name, servers in self._by_node.items():
-            devices = [device for server in servers for device in server.devices]
-            count = sum(server.rank_count * count_rank_devices(server) for server in servers)
-            if len(devices) != count:
-                return None
-            if devices != list(range(count)):
+            devices = [device for server in servers for device in server.devices[: server.device_count]]
+            count = sum(server.device_count for server in servers)
+            if len(set(devices)) == count and devices != list(range(count)):
                 found[name] = devices
         return found
 
-    def _find_port(self) -> int | None:
-        """Return the port of the first rank of each node. The other ranks of the node use the next ones."""
-        port = None
-        for servers in self._by_node.values():
-            for number, server in enumerate(server for server in servers if not server.headless):
-                if server.port is None:
-                    reason = "not known, so yrnode uses 6600, not 8000 as vLLM does; to change it, set port"
-                    self._notes.unresolved.add(server.source, "--port", reason)
-                    continue
-                port = server.port - number if port is None else port
-                if server.port != port + number:
-                    reason = f"becomes {port + number}, because ports count up from {port} on every node of the group"
-                    self._notes.unresolved.add(server.source, f"--port {server.port}", reason)
-        return port
+    def _list_args(self, server: ServeCommand, has_connector_key: bool) -> YamlTable:
+        nodes = self._nodes
+        head = self._servers[0]
+        node = nodes.assign(server.process)
+        args: VllmArgs = dict(server.args)
+        if server.port is None and API_SERVERS in head.args:
+            # So it becomes a flag of the group. yrnode leaves it out for a headless server.
+            args[API_SERVERS] = head.args[API_SERVERS]
+        elif server.port is not None and len(nodes) == 1 and node.has_loopback_address:
+            # yrnode would let it listen only on that address.
+            args.setdefault("host", ALL_ADDRESSES)
+        if has_connector_key:
+            del args[KV_TRANSFER_KEY]
+        args = remove_derived_args(server, args, node, nodes.assign(head.process).address, self._notes)
+        return {name: self._format_arg(server, name, value) for name, value in args.items()}
 
-    def _separate_common(
-        self, tables: Sequence[Mapping[str, V]], prefix: str
-    ) -> tuple[dict[str, V], dict[str, dict[str, V]]]:
-        """Separate the values of all servers from those of single nodes. `prefix`: that of the names in notes."""
-        common = {k: v for k, v in tables[0].items() if all(k in table and table[k] == v for table in tables)}
-        by_node: dict[str, dict[str, V]] = {}
-        for server, table in zip(self._servers, tables, strict=True):
-            name = self._nodes.get_by_server(server).name
-            own = {key: value for key, value in table.items() if key not in common}
-            expected = by_node.setdefault(name, own)
-            for key in {**own, **expected}:
-                if key not in own or key not in expected or own[key] != expected[key]:
-                    reason = f"differs between the ranks of {name}; the cluster file has one value for all of them"
-                    self._notes.not_read.add(server.source, f"{prefix}{key}", reason)
-        return common, by_node
+    def _list_env(self, server: ServeCommand, datasystem: Mapping[str, Any] | None) -> dict[str, str]:
+        node = self._nodes.assign(server.process)
+        env = remove_derived_env(server.process, server.env, node, datasystem, self._notes)
+        devices = [device for other in self._by_node[node.name] for device in other.devices]
+        fits = all(len(other.devices) == other.device_count for other in self._by_node[node.name])
+        if fits and len(set(devices)) == len(devices):
+            env.pop(DEVICES, None)
+        return format_env(server.process, env, self._notes)
+
+    def _distribute(self, entry: YamlTable, key: str, tables: Mapping[ServeCommand, YamlTable]) -> None:
+        """Write each value once: for the group, else for a node, else for a rank."""
+        entry[key] = _find_usual_values(list(tables.values()))
+        for name, servers in self._by_node.items():
+            of_node = _find_usual_values([tables[server] for server in servers])
+            if own := _subtract(of_node, entry[key]):
+                entry["nodes"][name][key] = own
+            for server in servers:
+                if own := _subtract(tables[server], entry[key] | of_node):
+                    entry["per_rank"][server.first_rank][key] = own
 
     def _format_arg(self, server: ServeCommand, name: str, value: Any) -> Any:
         if isinstance(value, dict):
@@ -179,28 +160,16 @@ class GroupEntry:
                 self._notes.unresolved.add(server.source, f"--{name} {word}", reason)
         return format_flag_value(value)
 
-    def _get_connectors(self) -> YamlTable | None:
-        for server in self._servers:
-            port = server.connectors.lookup_port if server.connectors else ""
-            if port and port != str(server.first_rank):
-                reason = f"becomes {server.first_rank}, because each rank of a node needs its own number"
-                self._notes.dropped.add(server.source, f'"lookup_rpc_port": "{port}"', reason)
-                break
-        return _get_connector_keys(self._servers[0])
+
+def _find_usual_values(tables: Sequence[YamlTable]) -> YamlTable:
+    """Return the keys that all tables have, with the value that most of them have."""
+    found = {}
+    for key in (key for key in tables[0] if all(key in table for table in tables)):
+        ((usual, count),) = Counter(repr(table[key]) for table in tables).most_common(1)
+        if 2 * count > len(tables):
+            found[key] = next(table[key] for table in tables if repr(table[key]) == usual)
+    return found
 
 
-def _get_connector_keys(server: ServeCommand) -> YamlTable | None:
-    return server.connectors.keys if server.connectors else None
-
-
-def compare_connector_sizes(groups: Sequence[Sequence[ServeCommand]], notes: ImportNotes) -> None:
-    """Compare the sizes in Mooncake's configuration with those of the groups, which yrnode uses."""
-    for server, *_ in groups:
-        if server.connectors is None or "mooncake" not in server.connectors.keys:
-            continue
-        for role, sizes in zip(("producer", "consumer"), server.connectors.sizes, strict=True):
-            heads = [group[0] for group in groups if group[0].role == role]
-            actual = [{"dp_size": head.group_size, "tp_size": head.tensor_parallel} for head in heads]
-            if sizes not in actual:
-                reason = "not the size of the group that the scripts start, which yrnode uses instead"
-                notes.unresolved.add(server.source, f"Mooncake's size of the {role}: {sizes}", reason)
+def _subtract(table: YamlTable, inherited: YamlTable) -> YamlTable:
+    return {key: value for key, value in table.items() if key not in inherited or repr(inherited[key]) != repr(value)}

@@ -7,8 +7,12 @@ becomes `kv_connector: {ascend_store: {backend: yuanrong}}`. What `kv_connector`
 """
 
 import json
+import re
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any
+
+from yrnode.script_importer.flags import parse_number
 
 MAX_DEPTH = 20
 _COMMON_KEYS = {"kv_connector", "kv_role", "kv_connector_extra_config", "engine_id"}
@@ -29,8 +33,6 @@ class ConnectorSettings:
     """`lookup_rpc_port`, which yrnode sets itself."""
     sizes: tuple[Any, Any] = (None, None)
     """Mooncake's sizes of the prefill and the decode group, which yrnode derives from the groups."""
-    removed_module: str = ""
-    """A `kv_connector_module_path` that is left out, because it does not exist any more."""
 
 
 def parse_json_mapping(text: str) -> dict[str, Any] | None:
@@ -56,13 +58,40 @@ def _get_depth(value: Any) -> int:
     return 1 + max(map(_get_depth, items), default=0)
 
 
-def get_kv_role(config: dict[str, Any]) -> str | None:
+def find_role(flags: Mapping[str, object]) -> str:
+    """Find the role of a server, also in a configuration with unknown parts."""
+    text = str(flags.get("kv-transfer-config", ""))
+    if config := parse_json_mapping(text):
+        return _get_kv_role(config) or "both"
+    found = re.search(r'"kv_role"\s*:\s*"(\w+)"', text)
+    return _ROLES.get(found[1] if found else str(flags.get("kv-transfer-config.kv_role")), "both")
+
+
+def list_connectors(config: dict[str, Any]) -> list[dict[str, Any]]:
+    """List the connector itself, or those inside a MultiConnector."""
+    extra = config.get("kv_connector_extra_config")
+    parts = extra.get("connectors") if isinstance(extra, dict) else None
+    if not isinstance(parts, list):
+        return [config]
+    return [connector for part in parts if isinstance(part, dict) for connector in list_connectors(part)]
+
+
+def pop_removed_module(config: dict[str, Any]) -> str:
+    """Remove a `kv_connector_module_path` that does not exist any more, and return it."""
+    found = ""
+    for connector in list_connectors(config):
+        if (connector.get("kv_connector"), connector.get("kv_connector_module_path")) == (_MOONCAKE, _REMOVED_MODULE):
+            found = connector.pop("kv_connector_module_path")
+    return found
+
+
+def _get_kv_role(config: dict[str, Any]) -> str | None:
     return _ROLES.get(str(config.get("kv_role")))
 
 
 def convert_connectors(config: dict[str, Any]) -> ConnectorSettings | None:
     """Convert a configuration. Return None if the keys of the cluster file cannot express all of it."""
-    role = get_kv_role(config)
+    role = _get_kv_role(config)
     connectors = [config]
     if config.get("kv_connector") == "MultiConnector":
         extra = config.get("kv_connector_extra_config")
@@ -71,7 +100,7 @@ def convert_connectors(config: dict[str, Any]) -> ConnectorSettings | None:
         connectors = extra["connectors"]
     if role is None or not isinstance(connectors, list):
         return None
-    if not all(isinstance(connector, dict) and get_kv_role(connector) == role for connector in connectors):
+    if not all(isinstance(connector, dict) and _get_kv_role(connector) == role for connector in connectors):
         return None
     names = [connector.get("kv_connector") for connector in connectors]
     if names not in ([_STORE], [_MOONCAKE], [_MOONCAKE, _STORE]) or ("engine_id" in config and names == [_STORE]):
@@ -94,7 +123,7 @@ def convert_connectors(config: dict[str, Any]) -> ConnectorSettings | None:
         else:
             port = str(connector.get("kv_port", ""))
             module = connector.get("kv_connector_module_path") or ""
-            if not port.isdecimal() or not isinstance(module, str):
+            if parse_number(port) is None or not isinstance(module, str):
                 return None
             key = "mooncake"
             values = {"kv_port": int(port)}
@@ -102,9 +131,7 @@ def convert_connectors(config: dict[str, Any]) -> ConnectorSettings | None:
                 values["engine_id"] = str(config["engine_id"])
             if extra.pop("use_ascend_direct", False) is not True:
                 values["use_ascend_direct"] = False
-            if module == _REMOVED_MODULE:
-                settings.removed_module = module
-            elif module:
+            if module:
                 values["module_path"] = module
             settings.sizes = extra.pop("prefill", None), extra.pop("decode", None)
         settings.keys[key] = {**values, **({"extra": extra} if extra else {})}

@@ -1,12 +1,16 @@
-"""Find out which nodes the scripts describe: by address, or by what starts a server if its address is unknown."""
+"""Find out which nodes the scripts describe: by address, or by their scripts if the address is unknown."""
 
+import re
+from collections import Counter
 from collections.abc import Iterable
-from dataclasses import dataclass, field
-from ipaddress import IPv4Address
+from dataclasses import dataclass
 
+from yrnode.config.cluster import NIC_PATTERN
+from yrnode.script_importer.addresses import find_nic, is_address, is_loopback
 from yrnode.script_importer.model.import_notes import ImportNotes, ScriptLine
+from yrnode.script_importer.model.started_process import StartedProcess
 from yrnode.script_importer.script_reader import ScriptContents
-from yrnode.script_importer.vllm import ServeCommand, is_address
+from yrnode.script_importer.vllm import ServeCommand
 
 _LETTERS = {"producer": "p", "consumer": "d"}
 
@@ -16,16 +20,14 @@ class NodeDraft:
     name: str
     address: str
     """Empty if unknown."""
-    servers: list[ServeCommand] = field(default_factory=list)
-
-    @property
-    def nic(self) -> str:
-        """Its network interface, empty if unknown."""
-        return next((server.nic for server in self.servers if server.nic), "")
+    source: ScriptLine
+    """The first command that runs on it."""
+    nic: str = ""
+    """Its network interface, empty if unknown."""
 
     @property
     def has_loopback_address(self) -> bool:
-        return bool(self.address) and IPv4Address(self.address).is_loopback
+        return is_loopback(self.address)
 
 
 class NodeDrafts(list[NodeDraft]):
@@ -33,40 +35,52 @@ class NodeDrafts(list[NodeDraft]):
 
     def __init__(self) -> None:
         super().__init__()
-        self._by_server: dict[int, NodeDraft] = {}
+        self._by_place: dict[str | ScriptLine, NodeDraft] = {}
+        self._counts: Counter[str] = Counter()
 
-    def add(self, letter: str, address: str) -> NodeDraft:
+    def _add(self, letter: str, address: str, source: ScriptLine) -> NodeDraft:
         """Add a node with the next free name, such as p0, p1, d0 or n0."""
-        number = sum(node.name.startswith(letter) for node in self)
-        self.append(NodeDraft(f"{letter}{number}", address))
+        self.append(NodeDraft(f"{letter}{self._counts[letter]}", address, source))
+        self._counts[letter] += 1
         return self[-1]
 
-    def find_by_address(self, address: str) -> NodeDraft | None:
-        return next((node for node in self if address and node.address == address), None)
+    def find(self, process: StartedProcess) -> NodeDraft | None:
+        return self._by_place.get(process.address or process.origin)
 
-    def get_by_server(self, server: ServeCommand) -> NodeDraft:
-        return self._by_server[id(server)]
+    def assign(self, process: StartedProcess, letter: str = "n") -> NodeDraft:
+        """Return the node of a process, and add it if it is new."""
+        node = self.find(process) or self._add(letter, process.address, process.source)
+        self._by_place[process.address or process.origin] = node
+        if not node.nic and re.match(NIC_PATTERN, nic := find_nic(process)):
+            node.nic = nic
+        return node
 
-    def assign_server(self, server: ServeCommand) -> None:
-        """Add a server to its node, and the node if it is new."""
-        if server.address:
-            node = self.find_by_address(server.address)
-        else:
-            place = server.launched_by, server.role
-            same = (n for n in self for s in n.servers if s.launched_by and (s.launched_by, s.role) == place)
-            node = next(same, None)
-        node = node or self.add(_LETTERS.get(server.role, "n"), server.address)
-        node.servers.append(server)
-        self._by_server[id(server)] = node
+    def assign_or_guess(self, process: StartedProcess, key: str, notes: ImportNotes) -> NodeDraft:
+        """Return the node of a router or service, or the first one if that is unknown. `key` names it in the file."""
+        if process.address or self.find(process):
+            return self.assign(process)
+        if len(self) > 1:
+            reason = f"the scripts do not contain its node, so it runs on {self[0].name}; to change it, set {key}"
+            notes.unresolved.add(process.source, process.text, reason)
+        return self[0]
 
     def get_or_add(self, address: str, source: ScriptLine, notes: ImportNotes) -> NodeDraft:
         """Return the node with this address. Add it, with a note, if no rank runs on it."""
-        node = self.find_by_address(address)
-        if node is None:
-            node = self.add("n", address)
+        if is_loopback(address) and len(self) == 1:
+            return self[0]
+        if address not in self._by_place:
+            node = self._by_place[address] = self._add("n", address, source)
             reason = "no script starts vllm serve on this node; it gets a datasystem worker, but no rank"
             notes.unresolved.add(source, f"{node.name}: {address}", reason)
-        return node
+        return self._by_place[address]
+
+    def complete_address(self, hosts: Iterable[str]) -> None:
+        """If a single address is missing, and a single one of these hosts is no node, it is this one."""
+        free = {host for host in hosts if is_address(host) and host not in self._by_place}
+        unknown = [node for node in self if not node.address]
+        if len(unknown) == len(free) == 1:
+            unknown[0].address = free.pop()
+            self._by_place[unknown[0].address] = unknown[0]
 
 
 def assign_nodes(groups: Iterable[list[ServeCommand]], contents: ScriptContents) -> NodeDrafts:
@@ -74,13 +88,6 @@ def assign_nodes(groups: Iterable[list[ServeCommand]], contents: ScriptContents)
     nodes = NodeDrafts()
     for servers in groups:
         for server in servers:
-            if not server.address and server.first_rank == 0 and is_address(server.head_address):
-                server.address = server.head_address
-            nodes.assign_server(server)
-    # If a single address is missing, and etcd or a worker has a single address that no server has, it is this one.
-    hosts = {worker.host for worker in contents.workers} | {member.host for member in contents.etcds}
-    free = [host for host in hosts if is_address(host) and nodes.find_by_address(host) is None]
-    unknown = [node for node in nodes if not node.address]
-    if len(unknown) == len(free) == 1:
-        unknown[0].address = free[0]
+            nodes.assign(server.process, _LETTERS.get(server.role, "n"))
+    nodes.complete_address(command.host for command in (*contents.workers, *contents.etcds))
     return nodes

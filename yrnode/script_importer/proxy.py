@@ -1,56 +1,125 @@
-"""Read the start of vllm-ascend's sample proxy, with the addresses of all prefill and decode servers."""
+"""Read the start of a proxy or router, with the addresses of the servers behind it."""
 
 import os
+import re
+from collections.abc import Sequence
 from dataclasses import dataclass
 
-from yrnode.script_importer.flags import HostPort, ParsedFlags, parse_number
+from yrnode.script_importer.flags import HostPort, ParsedFlags, get_flag_words, parse_host_port, parse_number
 from yrnode.script_importer.model.import_notes import ImportNotes, ScriptLine
-from yrnode.script_importer.shell_script import ShellCommand
+from yrnode.script_importer.model.partial_values import is_known
+from yrnode.script_importer.model.started_process import StartedProcess, is_python
+
+SAMPLE_PROXY = "load_balance_proxy_server_example.py"
+PREFILL = "prefill"
+DECODE = "decode"
+GROUPS = "groups"
+"""The keys of `router` that name groups."""
+PROXY_PORT = 8000
+_VLLM_ROUTER_PORT = 30000
+_KINDS = {
+    SAMPLE_PROXY: "ascend-proxy",
+    "load_balance_proxy_layerwise_server_example.py": "layerwise-proxy",
+    **dict.fromkeys(("vllm-router", "vllm_router.launch_router"), "vllm-router"),
+}
+_SERVER_LIST = re.compile(
+    r"(prefill|decode|encode|pd|server|worker|backend|upstream)[a-z_-]*[-_](hosts?|urls?|instances)"
+    r"|prefill|decode|backends?|upstreams?|static-backends"
+)
+_PROXY_NAME = re.compile(r"proxy|router|gateway|balanc|(?<![a-z])lb(?![a-z])")
 
 
-@dataclass
+@dataclass(eq=False)
 class ProxyCommand:
-    source: ScriptLine
-    program: str
-    """The Python interpreter."""
+    process: StartedProcess
+    kind: str
+    """`router.kind`."""
     script: str
     host: str
-    port: int | None
-    prefill: list[HostPort]
-    decode: list[HostPort]
+    port: int
+    backends: dict[str, list[HostPort]]
+    """The servers behind it, by the key of `router` that names their groups."""
     args: ParsedFlags
-    env: dict[str, str]
+    """Its other flags."""
+
+    @property
+    def source(self) -> ScriptLine:
+        return self.process.source
+
+    @property
+    def program(self) -> str:
+        """The Python interpreter or vllm-router, as a key of `bin` needs it."""
+        first = self.process.argv[0]
+        if self.kind == "vllm-router":
+            return os.path.join(os.path.dirname(first), "vllm-router")
+        return first if is_python(first) else ""
 
 
-def is_proxy(words: list[str]) -> bool:
-    return any(word.partition("=")[0] == "--prefiller-hosts" for word in words)
+def find_program_name(argv: Sequence[str]) -> str:
+    """Return the program, or the script or module that Python runs."""
+    if is_python(argv[0]) and "-c" not in argv[1:3]:
+        return next((word for word in argv[1:] if not word.startswith("-")), argv[0])
+    return argv[0]
 
 
-def parse_proxy(command: ShellCommand, words: list[str], notes: ImportNotes) -> ProxyCommand:
-    flags = ParsedFlags(words)
-    source = command.source
-    flags.report_unexpected(source, notes, leading=2)
-    program = next(iter(flags.leading), "")
-    for name in command.unset:
-        notes.dropped.add(source, f"unset {name}", "yrnode passes no proxy settings to the router")
-    return ProxyCommand(
-        source=source,
-        program=program if os.path.basename(program).startswith("python") else "",
-        script=next((word for word in flags.leading if word.endswith(".py")), ""),
-        host=flags.pop_text("host"),
-        port=flags.pop_number("port"),
-        prefill=_pop_servers(source, flags, "prefiller", notes),
-        decode=_pop_servers(source, flags, "decoder", notes),
-        args=flags,
-        env=dict(command.env),
-    )
+def is_proxy(argv: Sequence[str]) -> bool:
+    """Return whether the command is a known proxy, or has a port or the name of a proxy, and lists servers."""
+    name = os.path.basename(find_program_name(argv))
+    flags = ParsedFlags(argv)
+    if name in _KINDS or "prefiller-hosts" in flags:
+        return not {"help", "version"} & flags.keys()
+    if _PROXY_NAME.search(name) and "port" in flags and any("http://" in word for word in argv):
+        return True
+    return ("port" in flags or bool(_PROXY_NAME.search(name))) and any(_list_backends(argv, flags).values())
 
 
-def _pop_servers(source: ScriptLine, flags: ParsedFlags, kind: str, notes: ImportNotes) -> list[HostPort]:
-    hosts = flags.pop_words(f"{kind}-hosts")
-    ports = flags.pop_words(f"{kind}-ports")
-    if len(hosts) != len(ports):
-        reason = f"{len(hosts)} hosts, but {len(ports)} ports"
-        notes.not_read.add(source, f"--{kind}-hosts and --{kind}-ports", reason)
-        return []
-    return [(host, parse_number(port)) for host, port in zip(hosts, ports, strict=True)]
+def parse_proxy(process: StartedProcess, notes: ImportNotes) -> ProxyCommand:
+    flags = ParsedFlags(process.argv)
+    script = find_program_name(process.argv)
+    name = os.path.basename(script)
+    kind = _KINDS.get(name, "ascend-proxy" if not is_known(name) and "prefiller-hosts" in flags else "command")
+    backends = _list_backends(process.argv, flags)
+    for flag in [flag for flag in flags if _SERVER_LIST.fullmatch(flag)]:
+        words = flags.pop_words(flag)
+        ports = flags.pop_words(_find_ports_flag(flag, flags))
+        if ports and len(ports) != len(words):
+            notes.not_read.add(process.source, f"--{flag}", f"{len(words)} hosts, but {len(ports)} ports")
+        # yrnode cannot pass a bootstrap port.
+        if kind == "vllm-router" and not all("://" in word for word in words):
+            kind = "command"
+    if kind != "command":
+        flags.unexpected = [word for word in flags.unexpected if word not in ("--prefill", "--decode", "-u", "-m")]
+        flags.unexpected = [word for word in flags.unexpected if word != script]
+        flags.report_unexpected(process.source, notes, leading=2)
+    for variable in process.unset:
+        notes.dropped.add(process.source, f"unset {variable}", "yrnode passes no proxy settings to the router")
+    default_port = _VLLM_ROUTER_PORT if _KINDS.get(name) == "vllm-router" else PROXY_PORT
+    port = flags.pop_number("port", default_port if name in _KINDS or "prefiller-hosts" in process.argv else None)
+    if port is None:
+        reason = f"not known, so {default_port} is used; correct router.port"
+        notes.unresolved.add(process.source, "--port", reason)
+    return ProxyCommand(process, kind, script, flags.pop_text("host"), port or default_port, backends, flags)
+
+
+def _find_ports_flag(hosts_flag: str, flags: ParsedFlags) -> str:
+    """Return the flag with the ports for these hosts, which argparse accepts without its last letter too."""
+    stem = re.sub(r"hosts?$", "port", hosts_flag)
+    return next((name for name in (f"{stem}s", stem) if stem != hosts_flag and name in flags), "")
+
+
+def _list_backends(argv: Sequence[str], flags: ParsedFlags) -> dict[str, list[HostPort]]:
+    found: dict[str, list[HostPort]] = {PREFILL: [], DECODE: [], GROUPS: []}
+    flag = ""
+    ports: list[str] = []
+    # vllm-router takes its flags several times.
+    for word in argv:
+        value = word
+        if word.startswith("--"):
+            flag, _, value = word[2:].partition("=")
+            ports = list(get_flag_words(flags.get(_find_ports_flag(flag, flags), True)))
+        for item in filter(None, value.split(",")) if _SERVER_LIST.fullmatch(flag) else ():
+            host, port = parse_host_port(re.sub(r"(?<=[0-9])/.*", "", item))
+            if ports or port is not None or not is_known(item):
+                key = next((key for key in (PREFILL, DECODE) if flag.startswith(key)), GROUPS)
+                found[key].append((host, parse_number(ports.pop(0)) if ports else port))
+    return found

@@ -1,111 +1,100 @@
-"""Combine the lines of server.sh with run_dp_template.sh, and find the node that each line is for."""
+"""Find the node of each process whose script is not in a folder that is named after an address."""
 
 import os
-from collections.abc import Sequence
+from collections import Counter, defaultdict
+from collections.abc import Iterable, Iterator, Sequence
 
-from yrnode.script_importer import vllm
-from yrnode.script_importer.flags import HostPort, strip_wrappers
-from yrnode.script_importer.interpreter import interpret_script
-from yrnode.script_importer.launch_online_dp import LAUNCHER, RankLaunch
-from yrnode.script_importer.model import partial_values
-from yrnode.script_importer.model.import_notes import ImportNotes
-from yrnode.script_importer.script_reader import RankTemplate, ScriptContents
-
-_ADDRESS = "address"
-"""Stands for the address of the node in a template, like a parameter of the script."""
+from yrnode.script_importer.addresses import is_address, is_loopback, list_own_addresses, resolve_localhost
+from yrnode.script_importer.flags import HostPort
+from yrnode.script_importer.model.import_notes import ImportNotes, ScriptLine
+from yrnode.script_importer.model.started_process import StartedProcess
+from yrnode.script_importer.proxy import DECODE, PREFILL
+from yrnode.script_importer.script_reader import ScriptContents, classify_processes
+from yrnode.script_importer.vllm import ServeCommand
 
 
-def list_launched_servers(contents: ScriptContents, notes: ImportNotes) -> list[vllm.ServeCommand]:
-    """List the servers that the lines of all server.sh start."""
-    found = [(launch, _find_template(launch, contents, notes)) for launch in contents.launches]
-    pairs = [(launch, template) for launch, template in found if template is not None]
-    for template in contents.templates:
-        if not any(used is template for _, used in pairs):
-            reason = "no server.sh starts this script; import it too, from the same directory"
-            notes.not_read.add(template.server.source, "vllm serve with parameters", reason)
-    servers = []
-    for launch, template in pairs:
-        # A template for several nodes contains the address of one of them, or a placeholder.
-        has_one_node = sum(used is template for _, used in pairs) == 1
-        addresses = _list_addresses(launch, template, pairs, contents)
-        addresses += template.server.address_candidates if has_one_node else []
-        addresses = list(dict.fromkeys(filter(vllm.is_address, addresses)))
-        if len(addresses) > 1:
-            reason = f"the scripts have {' and '.join(addresses)} for it; the first is used, check it"
-            notes.unresolved.add(launch.source, f"node of rank {launch.first_rank}", reason)
-        servers += _build_servers(launch, template, next(iter(addresses), ""), has_one_node, notes)
-    return servers
-
-
-def _find_template(launch: RankLaunch, contents: ScriptContents, notes: ImportNotes) -> RankTemplate | None:
-    """Find the template of a line: in the same directory, or the only one, or the only one of the same role."""
-    templates = contents.templates
-    same_role = [template for template in templates if template.server.role == launch.role]
-    directory = os.path.dirname(launch.source.file)
-    here = [template for template in templates if os.path.dirname(template.server.source.file) == directory]
-    for candidates in (here, [t for t in here if t.server.role == launch.role], templates, same_role):
-        if len(candidates) == 1:
-            return candidates[0]
-    reason = "run_dp_template.sh is missing; import it too"
-    if templates:
-        reason = "several run_dp_template.sh could belong to it; put each into the directory of its server.sh"
-    notes.not_read.add(launch.source, f"{LAUNCHER} … --dp-rank-start {launch.first_rank}", reason)
-    return None
-
-
-def _list_addresses(
-    launch: RankLaunch,
-    template: RankTemplate,
-    pairs: Sequence[tuple[RankLaunch, RankTemplate]],
-    contents: ScriptContents,
-) -> list[str]:
-    """List the addresses that the node may have, the most reliable first."""
-    role = template.server.role
-    first_ranks = {
-        other.first_rank
-        for other, used in pairs
-        if used.server.role == role
-        and (other.group_key, other.tensor_parallel) == (launch.group_key, launch.tensor_parallel)
+def place_processes(processes: Sequence[StartedProcess], notes: ImportNotes) -> list[StartedProcess]:
+    """Return the processes, each with the address of its node if the scripts contain it anywhere."""
+    contents = classify_processes(processes, ImportNotes())
+    others = [*(proxy.process for proxy in contents.proxies), *contents.services]
+    own = {id(process): list_own_addresses(process) for process in others}
+    own |= {id(server.process): _list_server_addresses(server) for server in contents.servers}
+    listed = dict(_find_in_proxies(contents))
+    # A loopback address identifies a node only if there are no others.
+    hosts = [host for found in own.values() for host in found] + list(listed.values())
+    has_network = not all(map(is_loopback, hosts))
+    addresses = {
+        key: next((h for h in found if not (has_network and is_loopback(h))), "") for key, found in own.items()
     }
-    found = [launch.address]
-    for proxy in contents.proxies:
-        servers = proxy.decode if role == "consumer" else proxy.prefill
-        found.append(_find_in_proxy(launch, sorted(first_ranks), servers))
-    return found
+    addresses |= {id(process): process.address for process in processes if process.address}
+    taken = {addresses[id(server.process)] for server in contents.servers}
+    in_lists = {host for proxy in contents.proxies for found in proxy.backends.values() for host, _ in found}
+    by_origin = {process.origin: addresses[id(process)] for process in processes if addresses.get(id(process))}
+    for server, host in listed.items():
+        process = server.process
+        known = addresses[id(process)] or by_origin.get(process.origin, "")
+        if is_loopback(host) and has_network:
+            # It runs beside the proxy.
+            addresses[id(process)] = known or addresses[id(contents.proxies[0].process)]
+        elif not known and (host not in taken or process.launch is None):
+            addresses[id(process)] = by_origin[process.origin] = host
+        elif process.launch and known and known not in in_lists and not is_loopback(host):
+            reason = f"the scripts have {known} and {host} for it; the first is used, check it"
+            notes.unresolved.add(process.origin, f"node of rank {process.launch.first_rank}", reason)
+    by_folder = _find_folder_addresses(by_origin)
+    for process in others:
+        if not addresses[id(process)] and process.origin not in by_origin:
+            addresses[id(process)] = by_folder.get(os.path.dirname(process.origin.file), "")
+    found = (addresses.get(id(process)) or by_origin.get(process.origin, "") for process in processes)
+    return [p.place_on(address) if address else p for p, address in zip(processes, found, strict=True)]
 
 
-def _find_in_proxy(launch: RankLaunch, first_ranks: list[int], servers: Sequence[HostPort]) -> str:
-    """Find the node in the proxy's list, which has all ranks or all nodes in order."""
-    hosts = [host for host, _ in servers]
-    if len(hosts) == launch.group_size:
-        return hosts[launch.first_rank] if launch.first_rank < len(hosts) else ""
-    nodes = list(dict.fromkeys(hosts))
-    return nodes[first_ranks.index(launch.first_rank)] if len(nodes) == len(first_ranks) else ""
+def _list_server_addresses(server: ServeCommand) -> list[str]:
+    is_first = server.first_rank == server.part == 0 and is_address(server.first_node_address)
+    return [*list_own_addresses(server.process), *([server.first_node_address] if is_first else [])]
 
 
-def _build_servers(
-    launch: RankLaunch, template: RankTemplate, address: str, has_one_node: bool, notes: ImportNotes
-) -> list[vllm.ServeCommand]:
-    """Build the server of each rank that a line starts."""
-    fixed = {}
-    if not has_one_node:
-        own_address = partial_values.mark_unknown(partial_values.PARAMETER, _ADDRESS)
-        fixed = {name: own_address for name in vllm.ADDRESS_VARIABLES if name in template.variables}
-    parameters = {str(n): partial_values.mark_unknown(partial_values.PARAMETER, str(n)) for n in range(1, 8)}
-    # The notes about the template itself exist since it was read first.
-    script = interpret_script(template.text, template.server.source.file, ImportNotes(), parameters, fixed)
-    command = next(command for command in script.commands if command.source == template.server.source)
-    words = strip_wrappers(command.words)[1]
-    words = words[next(at for at in range(len(words)) if vllm.is_serve_command(words[at:])) :]
-    own_address = address or partial_values.mark_unknown(partial_values.PLACEHOLDER, _ADDRESS)
-    servers = []
-    for local_rank in range(launch.rank_count):
-        values = {**launch.list_parameters(local_rank), _ADDRESS: own_address}
-        server = vllm.parse_serve_command(script, command, words, notes, values)
-        server.address = address
-        server.env = {**launch.env, **server.env}
-        server.unset += tuple(name for name in launch.unset if name not in (*server.env, *server.unset))
-        server.group_key = f"{launch.group_key} {server.role}"
-        server.launched_by = launch.source
-        servers.append(server)
-    return servers
+def _find_folder_addresses(by_origin: dict[ScriptLine, str]) -> dict[str, str]:
+    """If the scripts are in several folders, a folder with a single address belongs to that node."""
+    by_folder = defaultdict(set)
+    for origin, address in by_origin.items():
+        by_folder[os.path.dirname(origin.file)].add(address)
+    return {folder: found.pop() for folder, found in by_folder.items() if len(found) == 1 < len(by_folder)}
+
+
+def _find_in_proxies(contents: ScriptContents) -> Iterator[tuple[ServeCommand, str]]:
+    """List the servers whose host follows from the lists of the first proxy."""
+    for proxy in contents.proxies[:1]:
+        everything = [backend for found in proxy.backends.values() for backend in found]
+        for role, backends in (
+            ("producer", proxy.backends[PREFILL]),
+            ("consumer", proxy.backends[DECODE]),
+            ("both", everything),
+        ):
+            servers = _sort_by_group(s for s in contents.servers if s.role == role and s.port is not None)
+            for server, host in _match_backends(servers, backends):
+                if is_address(resolve_localhost(host)):
+                    yield server, resolve_localhost(host)
+
+
+def _sort_by_group(servers: Iterable[ServeCommand]) -> list[ServeCommand]:
+    groups = defaultdict(list)
+    for server in servers:
+        groups[server.head_address, server.rpc_port].append(server)
+    return [server for group in groups.values() for server in sorted(group, key=lambda server: server.first_rank)]
+
+
+def _match_backends(
+    servers: Sequence[ServeCommand], backends: Sequence[HostPort]
+) -> Iterable[tuple[ServeCommand, str]]:
+    """A proxy lists all servers in order, or all nodes. A port that is used once identifies a server, too."""
+    if [server.port for server in servers] == [port for _, port in backends]:
+        return zip(servers, (host for host, _ in backends), strict=True)
+    ports = Counter(server.port for server in servers)
+    by_port = {port: host for host, port in backends}
+    if len(by_port) == len(backends) and all(ports[port] <= 1 for port in by_port):
+        return ((server, by_port[server.port]) for server in servers if server.port in by_port)
+    origins = dict.fromkeys(server.process.origin for server in servers)
+    hosts = dict.fromkeys(host for host, _ in backends)
+    by_origin = dict(zip(origins, hosts, strict=True)) if len(origins) == len(hosts) else {}
+    return ((server, by_origin[server.process.origin]) for server in servers if by_origin)

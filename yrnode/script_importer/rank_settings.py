@@ -5,59 +5,59 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from yrnode.config.npu_copy import REMOTE_H2D
-from yrnode.script_importer.flags import parse_host_port, parse_number
+from yrnode.script_importer.addresses import ALL_ADDRESSES, NIC_VARIABLES
+from yrnode.script_importer.flags import parse_host_port
 from yrnode.script_importer.model import partial_values
-from yrnode.script_importer.model.import_notes import ImportNotes
+from yrnode.script_importer.model.import_notes import ImportNotes, ScriptLine
+from yrnode.script_importer.model.started_process import StartedProcess
 from yrnode.script_importer.nodes import NodeDraft
-from yrnode.script_importer.vllm import NIC_VARIABLES, ServeCommand, VllmArgs, is_address
+from yrnode.script_importer.vllm import API_SERVERS, ServeCommand, VllmArgs
 
 WORKER_PORT = 18481
 INHERITED_VARIABLES = ("PATH", "HOME", "LD_LIBRARY_PATH", "PYTHONPATH", "LD_PRELOAD", "TMPDIR", "LANG")
 """Variables that yrnode passes on from its own environment, so that `${NAME}` has a value."""
 _REFERENCE = re.compile(r"\$\{[A-Za-z_][A-Za-z0-9_]*\}")
 _RESERVED_PREFIXES = ("YRNODE_", "ETCD_", "ETCDCTL_")
-_ALL_ADDRESSES = "0.0.0.0"  # noqa: S104  vLLM listens on it, with the guides as with yrnode
 _DEFAULT_ARGS = {"enable-server-load-tracking": True, "enable-mfu-metrics": True, "shutdown-timeout": "10"}
 _CLIENT_LOGS = "DATASYSTEM_CLIENT_LOG_DIR"
 
 
-def count_rank_devices(server: ServeCommand) -> int:
-    """Return how many devices one rank needs."""
-    count = server.tensor_parallel
-    for flag in ("pipeline-parallel-size", "prefill-context-parallel-size"):
-        count *= parse_number(server.args.get(flag)) or 1
-    return count
-
-
-def remove_derived_args(server: ServeCommand, node: NodeDraft, head_address: str, notes: ImportNotes) -> VllmArgs:
-    """Return the flags of a server that yrnode does not set. `head_address`: that of the node of rank 0."""
-    args = {name: value for name, value in server.args.items() if _DEFAULT_ARGS.get(name) != value}
+def remove_derived_args(
+    server: ServeCommand, given: VllmArgs, node: NodeDraft, head_address: str, notes: ImportNotes
+) -> VllmArgs:
+    """Return the given flags of a server that yrnode does not set. `head_address`: that of the group's first node."""
+    args = {name: value for name, value in given.items() if _DEFAULT_ARGS.get(name) != value}
     host = args.get("host")
     if isinstance(host, str):
         if not partial_values.is_known(host):
-            reason = f"vLLM listens on {_ALL_ADDRESSES}, if its node has an address of its own"
+            reason = f"vLLM listens on {ALL_ADDRESSES}, if its node has an address of its own"
             notes.dropped.add(server.source, f"--host {host}", reason)
             del args["host"]
-        elif host == (node.address if node.has_loopback_address else _ALL_ADDRESSES):
+        elif host == (node.address if node.has_loopback_address else ALL_ADDRESSES):
             del args["host"]
-    if server.in_headless_group and not server.headless and args.get("api-server-count") == "1":
-        del args["api-server-count"]
-    if is_address(server.head_address) and server.group_size > 1 and head_address not in ("", server.head_address):
+    if server.mode != "external" and args.get(API_SERVERS) == "1":
+        del args[API_SERVERS]
+    if server.nodes_per_rank > 1 and _may_be_address(str(args.get("master-addr", "")), head_address):
+        args.pop("master-addr", None)
+    if server.group_size > 1 and server.head_address and not _may_be_address(server.head_address, head_address):
         args["data-parallel-address"] = server.head_address
     return args
 
 
 def remove_derived_env(
-    server: ServeCommand, node: NodeDraft, datasystem: Mapping[str, Any], has_devices_key: bool, notes: ImportNotes
+    process: StartedProcess,
+    given: Mapping[str, str],
+    node: NodeDraft,
+    datasystem: Mapping[str, Any] | None,
+    notes: ImportNotes,
 ) -> dict[str, str]:
-    """Return the variables of a server that yrnode does not set.
+    """Return the given variables that yrnode does not set for the ranks of the node.
 
-    `has_devices_key`: whether the cluster file has the devices of the group in a key of their own.
+    `datasystem`: that section of the file, if the group has `kv_connector.ascend_store`.
     """
-    env = dict(server.env)
-    uses_datasystem = server.connectors is not None and "ascend_store" in server.connectors.keys
+    env = dict(given)
     derived = {"PYTHONHASHSEED": "0"}
-    if uses_datasystem and datasystem.get("remote_h2d"):
+    if datasystem is not None and datasystem.get("remote_h2d"):
         derived[REMOTE_H2D] = "1"
     nic_variables = ("GLOO_SOCKET_IFNAME",) if node.has_loopback_address else NIC_VARIABLES
     if node.nic:
@@ -68,34 +68,40 @@ def remove_derived_env(
     for name in nic_variables:
         if not partial_values.is_known(env.get(name, "")):
             reason = "yrnode finds the interface by the address of the node"
-            notes.dropped.add(server.locate_variable(name), f"{name}={env.pop(name)}", reason)
+            notes.dropped.add(_locate_variable(process, name), f"{name}={env.pop(name)}", reason)
     for name in ("VLLM_HOST_IP",) if node.has_loopback_address else ("VLLM_HOST_IP", "HCCL_IF_IP"):
-        if name in env and _may_be_address_of(node, env[name]):
+        if name in env and _may_be_address(env[name], node.address):
             del env[name]
     if "DS_WORKER_ADDR" in env:
         host, port = parse_host_port(env["DS_WORKER_ADDR"])
-        if uses_datasystem and port == datasystem.get("port", WORKER_PORT) and _may_be_address_of(node, host):
+        if (
+            datasystem is not None
+            and port == datasystem.get("port", WORKER_PORT)
+            and _may_be_address(host, node.address)
+        ):
             del env["DS_WORKER_ADDR"]
         elif node.address and port is not None and not partial_values.is_known(host):
             env["DS_WORKER_ADDR"] = f"{node.address}:{port}"
-    if has_devices_key:
-        env.pop("ASCEND_RT_VISIBLE_DEVICES", None)
-    if uses_datasystem and env.get(_CLIENT_LOGS, "").startswith("~"):
+    if datasystem is not None and env.get(_CLIENT_LOGS, "").startswith("~"):
         reason = "bash does not expand ~ in quotes; each rank has its own directory in log_dir"
-        notes.dropped.add(server.locate_variable(_CLIENT_LOGS), f"{_CLIENT_LOGS}={env.pop(_CLIENT_LOGS)}", reason)
+        notes.dropped.add(_locate_variable(process, _CLIENT_LOGS), f"{_CLIENT_LOGS}={env.pop(_CLIENT_LOGS)}", reason)
     return env
 
 
-def _may_be_address_of(node: NodeDraft, host: str) -> bool:
-    """Return whether the host is the node, or one of the two addresses is unknown."""
-    return host == node.address or not (partial_values.is_known(host) and node.address)
+def _may_be_address(host: str, address: str) -> bool:
+    """Return whether the host has the address of a node, or one of the two is unknown."""
+    return host == address or not (partial_values.is_known(host) and address)
 
 
-def format_env(server: ServeCommand, env: Mapping[str, str], notes: ImportNotes) -> dict[str, str]:
+def _locate_variable(process: StartedProcess, name: str) -> ScriptLine:
+    return process.variable_lines.get(name, process.source)
+
+
+def format_env(process: StartedProcess, env: Mapping[str, str], notes: ImportNotes) -> dict[str, str]:
     """Format variables for the cluster file, where `${NAME}` is the value that NAME had before."""
     found: dict[str, str] = {}
     for name, value in env.items():
-        source = server.locate_variable(name)
+        source = _locate_variable(process, name)
         text = f"{name}={value}"
         if name.startswith(_RESERVED_PREFIXES):
             notes.dropped.add(source, text, "reserved: yrnode and etcd use variables with this prefix")
@@ -120,7 +126,7 @@ def list_unset_variables(
     """List the variables that the servers of a group unset, except those that one of them sets."""
     found: dict[str, ServeCommand] = {}
     for server in servers:
-        for name in server.unset:
+        for name in server.process.unset:
             found.setdefault(name, server)
     for name, server in list(found.items()):
         if any(name in table for table in env):

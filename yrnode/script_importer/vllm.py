@@ -1,138 +1,116 @@
-"""Read `vllm serve`: what it serves, with which ranks, on which node, and with which flags and variables."""
+"""Read `vllm serve`: what it serves, with which ranks, and with which flags and variables."""
 
 import os
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from ipaddress import IPv4Address
-from typing import Any, TypeAlias
+from math import prod
+from typing import Any, Literal, TypeAlias
 
+from yrnode.config.kv_connectors import KV_TRANSFER_KEY
+from yrnode.config.layout import PARALLEL_FLAGS
 from yrnode.script_importer import kv_connectors
-from yrnode.script_importer.flags import FlagValue, ParsedFlags, format_flag, get_flag_words, parse_host_port
+from yrnode.script_importer.addresses import is_address as is_address  # noqa: PLC0414  for shell/
+from yrnode.script_importer.flags import FlagValue, ParsedFlags, format_flag, get_flag_words, parse_number
 from yrnode.script_importer.model import partial_values
 from yrnode.script_importer.model.import_notes import ImportNotes, ScriptLine
-from yrnode.script_importer.shell_script import Script, ShellCommand
+from yrnode.script_importer.model.started_process import StartedProcess, is_python
+from yrnode.script_importer.script_paths import make_absolute
+from yrnode.script_importer.vllm_flags import parse_serve_flags
 
-_SHORT_NAMES = {
-    "-tp": "--tensor-parallel-size",
-    "-pp": "--pipeline-parallel-size",
-    "-dp": "--data-parallel-size",
-    "-dpn": "--data-parallel-rank",
-    "-dpr": "--data-parallel-start-rank",
-    "-dpl": "--data-parallel-size-local",
-    "-dpa": "--data-parallel-address",
-    "-dpp": "--data-parallel-rpc-port",
-    "-dpb": "--data-parallel-backend",
-    "-q": "--quantization",
-}
-_ADDRESS_ENV = ("HCCL_IF_IP", "DS_WORKER_ADDR", "VLLM_HOST_IP")
-ADDRESS_VARIABLES = ("local_ip", "LOCAL_IP", "HOST_IP", "host_ip", "NODE_IP", "node_ip")
-"""Variables that contain the node's own address in the guides' scripts."""
-NIC_VARIABLES = ("HCCL_SOCKET_IFNAME", "GLOO_SOCKET_IFNAME", "TP_SOCKET_IFNAME")
+VLLM_PORT = 8000
+DEVICES = "ASCEND_RT_VISIBLE_DEVICES"
+API_SERVERS = "api-server-count"
 
 VllmArgs: TypeAlias = dict[str, FlagValue | dict[str, Any]]
 """Flags by name, a JSON object as a mapping."""
 
 
-@dataclass
+@dataclass(eq=False)
 class ServeCommand:
-    """One `vllm serve`, which runs one or more ranks of a group."""
+    """One `vllm serve`, which runs one or more ranks of a group, or one node's part of a rank."""
 
-    source: ScriptLine
-    program: str
+    process: StartedProcess
     model: str
     env: dict[str, str]
-    unset: tuple[str, ...]
-    sourced: tuple[str, ...]
-    variable_lines: Mapping[str, ScriptLine]
-    """Where the script sets each variable."""
     args: VllmArgs = field(default_factory=dict)
     """Flags that have no key of their own in the cluster file."""
     group_size: int = 1
     """Ranks of the whole group."""
     first_rank: int = 0
     rank_count: int = 1
-    in_headless_group: bool = False
-    """Whether the server of rank 0 balances the load, and the others run without a port."""
-    headless: bool = False
+    nodes_per_rank: int = 1
+    part: int = 0
+    """Its position among the nodes of its rank."""
+    mode: Literal["external", "headless", "hybrid"] = "external"
     port: int | None = None
+    """None if it is headless."""
     tensor_parallel: int = 1
     head_address: str = ""
-    """Address of rank 0."""
+    """`--data-parallel-address`."""
     rpc_port: int | None = None
-    connectors: kv_connectors.ConnectorSettings | None = None
     role: str = "both"
     """producer, consumer or both."""
-    address: str = ""
-    """Address of its node, empty if unknown."""
-    address_candidates: list[str] = field(default_factory=list)
-    """Addresses that the script seems to run on, the most reliable first."""
-    nic: str = ""
     devices: tuple[int, ...] = ()
-    launched_by: ScriptLine | None = None
-    """The line that starts it through run_dp_template.sh. All servers of one line run on one node."""
-    group_key: str = ""
-    """Identifies the group of a server that is started through run_dp_template.sh."""
 
-    def locate_variable(self, name: str) -> ScriptLine:
-        return self.variable_lines.get(name, self.source)
+    @property
+    def source(self) -> ScriptLine:
+        return self.process.source
+
+    @property
+    def program(self) -> str:
+        """`vllm`. For `python -m`, that of the same environment."""
+        first = self.process.argv[0]
+        return os.path.join(os.path.dirname(first), "vllm") if is_python(first) else first
+
+    @property
+    def transfer_config(self) -> dict[str, Any]:
+        config = self.args.get(KV_TRANSFER_KEY)
+        return config if isinstance(config, dict) else {}
+
+    @property
+    def is_encoder(self) -> bool:
+        config = self.args.get("ec-transfer-config")
+        return "mm-encoder-only" in self.args or (isinstance(config, dict) and config.get("ec_role") == "ec_producer")
+
+    @property
+    def rank_width(self) -> int:
+        """How many devices one rank needs on all its nodes."""
+        return self.tensor_parallel * prod(parse_number(self.args.get(flag)) or 1 for flag in PARALLEL_FLAGS)
+
+    @property
+    def device_count(self) -> int:
+        return self.rank_count * self.rank_width // self.nodes_per_rank
+
+    @property
+    def first_node_address(self) -> str:
+        """The address at which the other servers of the group connect, as it is written."""
+        master = self.args.get("master-addr")
+        return self.head_address or (master if isinstance(master, str) else "")
 
 
-def is_serve_command(words: list[str]) -> bool:
-    return len(words) > 1 and os.path.basename(words[0]) == "vllm" and words[1] == "serve"
-
-
-def parse_serve_command(
-    script: Script,
-    command: ShellCommand,
-    words: list[str],
-    notes: ImportNotes,
-    parameters: Mapping[str, str] | None = None,
-) -> ServeCommand:
-    """Parse `vllm serve …`. `parameters`: values of `$1`, `$2` and so on."""
-    parameters = parameters or {}
-    source = command.source
-    flags = ParsedFlags(
-        [_normalize_flag(partial_values.fill_parameters(word, parameters)) for word in words[2:]], _SHORT_NAMES
-    )
-    flags.report_unexpected(source, notes, leading=1)
-    server = ServeCommand(
-        source=source,
-        program=words[0],
-        model=flags.pop_text("model") or next(iter(flags.leading), ""),
-        env={name: partial_values.fill_parameters(value, parameters) for name, value in command.env.items()},
-        unset=command.unset,
-        sourced=tuple(path for line, path in script.sourced if line < source),
-        variable_lines=script.lines,
-    )
+def parse_serve_command(process: StartedProcess, notes: ImportNotes) -> ServeCommand:
+    flags = parse_serve_flags(process, notes)
+    model = flags.pop_text("model")
+    server = ServeCommand(process, make_absolute(model, process) if model[:1] == "." else model, dict(process.env))
     _read_parallel_flags(server, flags, notes)
     _move_api_key(server, flags, notes)
-    _read_connectors(server, flags, notes)
-    env = server.env
-    hosts = [env.get(name, "") for name in _ADDRESS_ENV] + [script.variables.get(n, "") for n in ADDRESS_VARIABLES]
-    hosts = [parse_host_port(host)[0] if ":" in host else host for host in hosts]
-    host_flag = flags.get("host")
-    hosts += [host_flag] if isinstance(host_flag, str) else []
-    server.address_candidates = list(dict.fromkeys(filter(is_address, hosts)))
-    server.address = next(iter(server.address_candidates), "")
-    server.nic = next((env[name] for name in NIC_VARIABLES if name in env and partial_values.is_known(env[name])), "")
-    devices = env.get("ASCEND_RT_VISIBLE_DEVICES", "").split(",")
-    if all(device.strip().isdecimal() and len(device) < 6 for device in devices):
-        server.devices = tuple(map(int, devices))
+    server.devices = parse_devices(server.env)
     server.args = {name: _parse_json(value) for name, value in flags.items()}
+    server.role = kv_connectors.find_role(flags)
+    if module := kv_connectors.pop_removed_module(server.transfer_config):
+        reason = "vllm-ascend no longer has this module, and finds the connector by its name"
+        notes.dropped.add(server.source, f"kv_connector_module_path {module}", reason)
     return server
 
 
-def _normalize_flag(word: str) -> str:
-    """Write `--max_model_len` as `--max-model-len`, as vLLM does."""
-    if not word.startswith("--"):
-        return word
-    name, equals, value = word.partition("=")
-    name, dot, key = name.partition(".")
-    return name.replace("_", "-") + dot + key + equals + value
+def parse_devices(env: Mapping[str, str]) -> tuple[int, ...]:
+    """Return no devices if they are not set or not known."""
+    devices = [parse_number(device.strip()) for device in env.get(DEVICES, "").split(",")]
+    return () if None in devices else tuple(device or 0 for device in devices)
 
 
 def _read_parallel_flags(server: ServeCommand, flags: ParsedFlags, notes: ImportNotes) -> None:
-    """Move the flags that have their own keys in the cluster file."""
+    """Move the flags that have their own keys in the cluster file, and infer the missing ones as vLLM does."""
 
     def pop_number(name: str) -> int | None:
         value = flags.get(name)
@@ -142,26 +120,35 @@ def _read_parallel_flags(server: ServeCommand, flags: ParsedFlags, notes: Import
             notes.unresolved.add(server.source, format_flag(name, value), reason)
         return number
 
-    group_size = pop_number("data-parallel-size") or 1
+    size = server.group_size = pop_number("data-parallel-size") or 1
     rank = pop_number("data-parallel-rank")
     start_rank = pop_number("data-parallel-start-rank")
     local_size = pop_number("data-parallel-size-local")
-    server.port = pop_number("port")
+    node_count = pop_number("nnodes") or 1
+    node_rank = pop_number("node-rank") or 0
+    port = pop_number("port")
     server.rpc_port = pop_number("data-parallel-rpc-port")
     server.tensor_parallel = pop_number("tensor-parallel-size") or 1
     server.head_address = flags.pop_text("data-parallel-address")
-    server.headless = flags.pop("headless", None) is not None
-    server.group_size = group_size
-    server.first_rank = start_rank or 0 if rank is None else rank
-    server.in_headless_group = rank is None and group_size > 1
-    if server.in_headless_group:
-        # Without a local size, all ranks run on this node.
-        server.rank_count = max(1, group_size if local_size is None else local_size)
-    if server.headless:
+    server.nodes_per_rank = max(1, node_count // size)
+    server.part = node_rank % server.nodes_per_rank
+    server.first_rank = rank or start_rank or node_rank * size // node_count
+    is_headless = flags.pop("headless", None) is not None or server.part > 0
+    is_hybrid = flags.pop("data-parallel-hybrid-lb", None) is not None or (bool(start_rank) and not is_headless)
+    if size > 1 and rank is None and "data-parallel-external-lb" not in flags:
+        server.mode = "hybrid" if is_hybrid else "headless"
+        server.rank_count = max(1, size // node_count if local_size is None else local_size)
+    if is_headless:
         flags.pop("host", None)
-        if server.port is not None:
-            notes.dropped.add(server.source, f"--port {server.port}", "a headless server has no port")
-        server.port = None
+        if port is not None:
+            notes.dropped.add(server.source, f"--port {port}", "a headless server has no port")
+        return
+    server.port = port or VLLM_PORT
+    if server.mode != "external":
+        # Without the flag, vLLM starts an API server for each rank that it balances. Its module starts only one.
+        balanced = server.rank_count if is_hybrid or start_rank is not None else size
+        has_one = "vllm.entrypoints.openai.api_server" in server.process.argv or "enable-elastic-ep" in flags
+        flags.setdefault(API_SERVERS, "1" if has_one else str(balanced))
 
 
 def _move_api_key(server: ServeCommand, flags: ParsedFlags, notes: ImportNotes) -> None:
@@ -177,31 +164,6 @@ def _move_api_key(server: ServeCommand, flags: ParsedFlags, notes: ImportNotes) 
     elif keys:
         reason = "every user of the host can read the keys in the command line; with a single key, use VLLM_API_KEY"
         notes.unresolved.add(server.source, text, reason)
-
-
-def _read_connectors(server: ServeCommand, flags: ParsedFlags, notes: ImportNotes) -> None:
-    text = flags.get("kv-transfer-config")
-    config = kv_connectors.parse_json_mapping(partial_values.format_unknown(text)) if isinstance(text, str) else None
-    if not isinstance(text, str) or config is None:
-        return
-    server.role = kv_connectors.get_kv_role(config) or "both"
-    # A template with parameters is read again, with their values.
-    server.connectors = kv_connectors.convert_connectors(config) if partial_values.is_known(text) else None
-    if server.connectors is None:
-        return
-    del flags["kv-transfer-config"]
-    if module := server.connectors.removed_module:
-        reason = "vllm-ascend no longer has this module, and finds the connector by its name"
-        notes.dropped.add(server.source, f"kv_connector_module_path {module}", reason)
-
-
-def is_address(text: str) -> bool:
-    """Return whether the text is an IPv4 address that a host can have."""
-    try:
-        address = IPv4Address(text)
-    except ValueError:
-        return False
-    return not (address.is_unspecified or address.is_multicast or text == "255.255.255.255")
 
 
 def _parse_json(value: FlagValue) -> FlagValue | dict[str, Any]:

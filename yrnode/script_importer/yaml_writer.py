@@ -17,9 +17,12 @@ from ruamel.yaml.scalarstring import DoubleQuotedScalarString
 from yrnode.config.yaml import KeyPath, is_plain_text
 
 MAX_INLINE_CHARS = 100
+_MIN_SHARED_VALUES = 4
+_MAX_BASES = 8
 _NUMBER = re.compile(r"-?(0|[1-9][0-9]{0,17})(\.[0-9]{1,17})?")
-_PLAIN_TEXT = re.compile(r"[A-Za-z0-9_/][A-Za-z0-9_./@%+=:-]*(?<!:)")
+_PLAIN_TEXT = re.compile(r"(--)?[A-Za-z0-9_/][A-Za-z0-9_./@%+=:-]*(?<!:)")
 _YAML_1_1_BOOLEAN = re.compile(r"y|n|yes|no|on|off", re.IGNORECASE)
+_OWN_FLAG_DEPTH = len(("groups", "name", "nodes", "node", "args", "flag"))
 _TEXT_SECTIONS = ("env", "args")
 """Their values become text, so that numbers need no quotes."""
 
@@ -31,16 +34,34 @@ def write_yaml(data: Mapping[str, Any], comments: Mapping[KeyPath, str]) -> str:
     yaml.indent(mapping=2, sequence=4, offset=2)
     yaml.representer.add_representer(_UnquotedText, _represent_unquoted)
     out = io.StringIO()
-    yaml.dump(_apply_style(data, (), comments, False), out)
+    styled = _apply_style(data, (), comments, False)
+    for key in _TEXT_SECTIONS:
+        _share_tables(styled.get("groups", {}), key)
+    yaml.dump(styled, out)
     return out.getvalue()
 
 
+def _share_tables(groups: Mapping[str, Any], key: str) -> None:
+    """A group whose table is mostly that of an earlier one gets `<<: *anchor` and its differences."""
+    bases: list[tuple[str, CommentedMap]] = []
+    for name, group in groups.items():
+        table = group.get(key, {})
+        for base_name, base in bases[-_MAX_BASES:]:
+            own = {k: value for k, value in table.items() if k not in base or repr(base[k]) != repr(value)}
+            if base.keys() <= table.keys() and len(table) - len(own) >= _MIN_SHARED_VALUES:
+                base.yaml_set_anchor(f"{base_name}-{key}")
+                group[key] = CommentedMap({_UnquotedText("<<"): base, **own}) if own else base
+                break
+        else:
+            bases += [(name, table)] if table else []
+
+
 class _UnquotedText(str):
-    """Text that looks like a number or a boolean. yrnode reads it as it is written."""
+    """Text that looks like a number or a boolean, which yrnode reads as it is written, or YAML's merge key."""
 
 
 def _represent_unquoted(representer: Any, value: _UnquotedText) -> Any:
-    kind = "bool" if value in ("true", "false") else "float" if "." in value else "int"
+    kind = {"true": "bool", "false": "bool", "<<": "merge"}.get(value, "float" if "." in value else "int")
     return representer.represent_scalar(f"tag:yaml.org,2002:{kind}", str(value))
 
 
@@ -50,7 +71,7 @@ def _apply_style(value: Any, path: KeyPath, comments: Mapping[KeyPath, str], inl
         inline = inline or _is_short(value, path, comments)
         mapping = CommentedMap()
         for key, item in value.items():
-            name = key if _needs_no_quotes(key) else DoubleQuotedScalarString(key)
+            name = key if isinstance(key, int) or _needs_no_quotes(key) else DoubleQuotedScalarString(key)
             mapping[name] = _apply_style(item, (*path, key), comments, inline)
             if comment := comments.get((*path, key)):
                 mapping.yaml_add_eol_comment(comment, key)
@@ -68,12 +89,23 @@ def _apply_style(value: Any, path: KeyPath, comments: Mapping[KeyPath, str], inl
         is_switch = path[-2] == "args" and path[0] in ("groups", "router")
         if _NUMBER.fullmatch(value) or (value in ("true", "false") and not is_switch):
             return _UnquotedText(value)
+    if len(path) > 1 and path[0] == "services" and path[-2] == "argv" and _NUMBER.fullmatch(value):
+        return _UnquotedText(value)
     return value if _needs_no_quotes(value) else DoubleQuotedScalarString(value)
 
 
 def _is_short(value: Mapping[str, Any], path: KeyPath, comments: Mapping[KeyPath, str]) -> bool:
     """Return whether a mapping goes on one line. Keys with comments need their own lines."""
-    if not path or path == ("nodes",) or path[-1] in _TEXT_SECTIONS or len(str(dict(value))) >= MAX_INLINE_CHARS:
+    # The JSON of a single node or rank is repeated for the others, with small differences.
+    if len(path) == _OWN_FLAG_DEPTH and path[0] == "groups" and path[-2] == "args":
+        return True
+    if (
+        not path
+        or path in (("nodes",), ("services",))
+        or path[-1] == "per_rank"
+        or path[-1] in _TEXT_SECTIONS
+        or len(str(dict(value))) >= MAX_INLINE_CHARS
+    ):
         return False
     if any(known[: len(path)] == path and len(known) > len(path) for known in comments):
         return False
