@@ -68,7 +68,7 @@ def share_results(owner: object, name: str, get_key: Callable[..., object]) -> N
 
 async def run_agents(url: str, file: Path, names: list[str]) -> None:
     share_results(startup, "read_cluster_file", str)
-    share_results(rendering.Renderer, "parse_text", lambda _, text, name: text)
+    share_results(rendering.Renderer, "parse_text", lambda _, revision, name: revision.text)
     share_results(rendering, "render_layouts", lambda *loaded: tuple(each.revision.id for each in loaded))
     share_results(rendering, "merge_current_keys", lambda *clusters: tuple(map(id, clusters)))
     share_results(revision_library, "list_fixed_changes", lambda *clusters: tuple(map(id, clusters)))

@@ -33,7 +33,9 @@ def write_file(directory: Path, read: object, line: str) -> Path:
 @pytest.mark.parametrize(
     ("read", "line", "name"),
     [
-        (load_cluster, "log_dir:\xa0/secret", "NO-BREAK SPACE"),
+        (load_cluster, "\u3000log_dir: /secret", "IDEOGRAPHIC SPACE"),
+        (load_cluster, "env: {A: '/secret\uff1a/b'}", "FULLWIDTH COLON"),
+        (load_cluster, "env: {A: 'secret\uff0cb'}", "FULLWIDTH COMMA"),
         (load_cluster, "log_dir\uff1a/secret", "FULLWIDTH COLON"),
         (load_cluster, "log_dir: \u201c/日志\u201d", "U+201C"),
         (load_cluster, "env: {A: 'secret #\u200b'}", "ZERO WIDTH SPACE"),
@@ -60,6 +62,9 @@ def test_rejected(tmp_path: Path, read: Callable[[Path], object], line: str, nam
     ("read", "line"),
     [
         (load_cluster, "log_dir: /日志\uff08新\uff09\r"),
+        (load_cluster, "log_dir: /GLM\uff08新\uff09"),
+        (load_cluster, "log_dir: '/GLM\uff08v2\uff09\u2013a'"),
+        (load_cluster, "env: {A: 'GLM\uff1a新'}"),
         (load_cluster, 'env: {A: "\\uFF1A\\t\\n"}  # \uff1a'),
         (source, "echo \u201cready\u201d"),
         (source, "export LESS_TERMCAP_md=$'\\e[1m'"),

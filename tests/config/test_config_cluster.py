@@ -181,6 +181,7 @@ def test_values_are_converted(full: Cluster) -> None:
         "max-model-len": "135168",
         "enforce-eager": True,
         "async-scheduling": False,
+        "no-async-scheduling": True,
         "additional-config": {"fuse_muls_add": True},
     }
     assert decode.model == "/etc/yrnode/models/GLM-W8A8"

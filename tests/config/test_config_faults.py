@@ -41,8 +41,7 @@ def faults(text: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> tuple[
 
 WRONG_VALUES = {
     "{}": "1: cluster: it is missing; write cluster: …",
-    "cluster: Demo\nnodes: {n0: {address: 10.0.0.1}}\n"
-    + GROUP: '1: cluster: "Demo" does not fit; write small letters, '
+    "cluster: _demo\nnodes: {n0: {address: 10.0.0.1}}\n" + GROUP: '1: cluster: "_demo" does not fit; write letters, '
     "digits, - _ or ., and begin with a letter or digit",
     "cluster: 5\nnodes: {n0: {address: 10.0.0.1}}\n" + GROUP: "1: cluster: 5 is a number; write text, "
     "in quotes if it looks like a number",
@@ -54,7 +53,7 @@ WRONG_VALUES = {
     "write one such as 10.0.0.1",
     "cluster: a\nnodes: {n0: {address: 0.0.0.0}}\n" + GROUP: "2: nodes.n0.address: 0.0.0.0 names no host; "
     "write the address that the other nodes reach",
-    "cluster: a\nnodes: {../n0: {address: 10.0.0.1}}\n" + GROUP: '2: nodes.../n0: "../n0" does not fit; write small '
+    "cluster: a\nnodes: {../n0: {address: 10.0.0.1}}\n" + GROUP: '2: nodes.../n0: "../n0" does not fit; write '
     "letters, digits, - _ or ., and begin with a letter or digit",
     FILE + "grups: {}\n": "4: grups: this key is unknown; did you mean groups?",
     FILE + "etcd:\n": "4: etcd: it has no value; write one or remove the key",
@@ -65,8 +64,7 @@ WRONG_VALUES = {
     FILE + "etcd: {nodes: n0}\n": '4: etcd.nodes: "n0" is text; write a list, [a, b]',
     FILE + "etcd: {client_port: 0}\n": "4: etcd.client_port: 0 is out of range; write a port from 1 to 65535",
     FILE + "etcd: {client_port: 70000}\n": "4: etcd.client_port: 70000 is out of range; write a port from 1 to 65535",
-    FILE
-    + 'etcd: {client_port: "2379"}\n': '4: etcd.client_port: "2379" is text; write a whole number without quotes',
+    FILE + 'etcd: {client_port: "23x"}\n': '4: etcd.client_port: "23x" is text; write a whole number without quotes',
     FILE
     + "etcd: {client_port: 2379.5}\n": "4: etcd.client_port: 2379.5 is a number; write a whole number without quotes",
     FILE
@@ -81,11 +79,11 @@ WRONG_VALUES = {
     "or use ms, m or h",
     FILE + "datasystem: {shared_memory: 512000}\n": "4: datasystem.shared_memory: 512000 has no unit; "
     "write 512000MB, or use KB, GB or TB",
-    FILE + "datasystem:\n\n  huge_pages: yes\n": '6: datasystem.huge_pages: "yes" is text; write true or false',
+    FILE + "datasystem:\n\n  huge_pages: ja\n": '6: datasystem.huge_pages: "ja" is text; write true or false',
     FILE + "datasystem: {numa: {interleave: a}}\n": '4: datasystem.numa.interleave: "a" does not fit; '
     "write numbers such as 0-7 or 0,2",
-    FILE + "datasystem: {args: {--v: 1}}\n": '4: datasystem.args.--v: "--v" is no flag; write it without dashes in '
-    "front, such as max-model-len",
+    FILE + "datasystem: {args: {-v: 1}}\n": '4: datasystem.args.-v: "-v" is no flag; write its long name, '
+    "such as max-model-len",
     FILE + "datasystem: {args: {v: [1]}}\n": "4: datasystem.args.v: it takes one value; write text, a number, "
     "true or false",
     FILE + "env: {A-B: 1}\n": '4: env.A-B: "A-B" is no name of a variable; write letters, digits and _',

@@ -59,7 +59,7 @@ def load(number: int, *all_edits: Edits) -> LoadedRevision:
         if value is None:
             del table[last]
     revision = Revision(number, json.dumps(data))
-    return LoadedRevision(revision, RENDERER.parse_text(revision.text, "file"))
+    return LoadedRevision(revision, RENDERER.parse_text(revision, "file"))
 
 
 class TwoRevisions:

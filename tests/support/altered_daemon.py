@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+from dataclasses import replace
 from typing import Any
 from unittest import mock
 
@@ -11,6 +12,7 @@ if __name__ == "__main__":
     del sys.path[0]
 
 from yrnode.cli.main import main
+from yrnode.model.revision import Revision
 from yrnode.node.revisions.rendering import Renderer
 from yrnode.store.errors import StoreError
 from yrnode.store.revisions import RevisionStore
@@ -22,8 +24,8 @@ LOST_ANSWERS = (sys.executable, __file__, "lost-answers")
 _parse_text, _make_current = Renderer.parse_text, RevisionStore.make_current
 
 
-def _parse_without_network(renderer: Renderer, text: str, name: str) -> object:
-    return _parse_text(renderer, text.replace("network:", "new_key:"), name)
+def _parse_without_network(renderer: Renderer, revision: Revision, name: str) -> object:
+    return _parse_text(renderer, replace(revision, text=revision.text.replace("network:", "new_key:")), name)
 
 
 async def _lose_answer(*arguments: Any, **options: Any) -> bool:

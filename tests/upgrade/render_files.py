@@ -3,6 +3,7 @@
 It uses only functions that 750b868 has too.
 """
 
+import inspect
 import json
 import sys
 from pathlib import Path
@@ -20,11 +21,13 @@ except ModuleNotFoundError:  # 750b868
     from yrnode.components.specs import build_specs
 
 ENV = {"PATH": "/nonexistent", "HOME": "/home/someone"}
+READING = [Revision(1, "").reading] if "reading" in inspect.signature(parse_cluster_file).parameters else []
+"""That of a revision that 750b868 has stored."""
 
 
 def render_file(text, base):
     try:
-        cluster = parse_cluster_file(text.encode(), "cluster.yaml", base).cluster
+        cluster = parse_cluster_file(text.encode(), "cluster.yaml", base, *READING).cluster
         hosts = [Host(cluster, node, ENV, ENV, cluster.nodes[node].nic or "eth0") for node in cluster.nodes]
         specs = {f"{spec.name} on {host.node}": spec for host in hosts for spec in build_specs(host)}
     except UsageError as e:

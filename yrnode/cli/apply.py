@@ -14,7 +14,7 @@ from yrnode.cli.argument_types import parse_revision
 from yrnode.cli.changes import format_changes, print_progress
 from yrnode.cli.client import DaemonClient, locate_daemon
 from yrnode.cli.control import require_confirmation
-from yrnode.cli.table import shorten_names
+from yrnode.cli.table import sanitize_text, shorten_names
 from yrnode.config.file_permissions import find_world_writable_files
 from yrnode.config.load import read_cluster_file
 from yrnode.config.paths import find_file
@@ -90,16 +90,16 @@ def _read_file(file: str) -> dict[str, str]:
 def _format_comparison(result: ComparedFileJson) -> list[str]:
     compared = result["compared"]
     changes = format_changes(result["changes"])
+    # A daemon of version 0.1.0 reports neither warnings nor an older revision.
+    warnings = [f"  {sanitize_text(warning)}" for warning in result.get("warnings", ())]
     if not result["changed"]:
-        return [f"no change: {result['file']} equals revision {result['revision']}, the current one"]
+        return [f"no change: {result['file']} equals revision {result['revision']}, the current one", *warnings]
     if compared is None:
-        return [f"{result['file']} is the first revision of this cluster", *changes]
+        return [f"{result['file']} is the first revision of this cluster", *changes, *warnings]
     age = format_time_span(max(0.0, time.time() - compared["applied_at"]))
     origin = f"applied by {compared['applied_by']}, {age} ago"
     title = f"{result['file']}, compared with revision {compared['number']} ({origin}):"
-    lines = [title, *(changes or ["  no value has changed"])]
-    # A daemon of version 0.1.0 reports neither.
-    lines += (f"  {warning}" for warning in result.get("warnings", ()))
+    lines = [title, *(changes or ["  no value has changed"]), *warnings]
     if older := result.get("older_revision"):
         age = f"this file is revision {older}, older than the current one"
         lines.append(f"{age}: it undoes the later changes. For the current text, run: yrnode config show")

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING
 from yrnode import __version__
 from yrnode.cli.changes import format_changes, print_progress
 from yrnode.cli.control import require_confirmation
+from yrnode.cli.table import print_warnings
 from yrnode.config.cluster import Cluster
 from yrnode.config.diff import diff_clusters, format_config_change
 from yrnode.config.etcd_access import describe_opening
@@ -51,6 +52,8 @@ def apply_locally(args: argparse.Namespace, file: str, text: str) -> int:
     revision = Revision(
         current.number + is_changed, text, applied_by, time.time(), current.scripts_changed_in, __version__
     )
+    revision = renderer.mark_reading(revision, [current.id, *RevisionFiles(renderer.state_dir).list_ids()], file)
+    print_warnings(renderer.parse_file(revision, file).warnings)
     old = renderer.parse_placed(current, file)
     revision = renderer.mark_replacements(revision, old, file)
     new = renderer.parse_placed(revision, file)

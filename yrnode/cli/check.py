@@ -11,10 +11,9 @@ from typing import TYPE_CHECKING
 
 from yrnode.checks.address import check_address
 from yrnode.cli.client import CONTROL_SOCKET, DaemonClient, locate_daemon
-from yrnode.cli.running_config import describe_file_difference
+from yrnode.cli.running_config import describe_file_difference, read_file_as_applied
 from yrnode.cli.table import print_result, sanitize_text
 from yrnode.config.cluster import Cluster
-from yrnode.config.load import load_cluster_to_run
 from yrnode.config.local_node import find_interface, identify_node, list_local_nodes, list_saved_nodes
 from yrnode.config.paths import find_file
 from yrnode.config.roles import build_roles
@@ -55,8 +54,10 @@ def run(args: argparse.Namespace) -> int:
         return 0
     file = find_file(args.config)
     try:
-        cluster = load_cluster_to_run(file)
+        found = read_file_as_applied(args)
+        cluster = found.cluster
         findings, notes = _check_host(cluster, args)
+        findings += (Finding.warning("cluster file", line) for line in found.warnings)
         findings += secret_files.check_secret_files(file, cluster)
         findings += _check_single_points(cluster)
     except UsageError as e:

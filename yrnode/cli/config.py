@@ -10,7 +10,7 @@ from yrnode.cli.argument_types import parse_revision
 from yrnode.cli.changes import format_change, format_changes
 from yrnode.cli.client import DaemonClient, locate_daemon
 from yrnode.cli.rollout import read_config
-from yrnode.cli.table import format_table, print_result, sanitize_text, shorten_names
+from yrnode.cli.table import format_table, print_result, print_warnings, sanitize_text, shorten_names
 from yrnode.model.errors import CommandFailed, UsageError
 
 if TYPE_CHECKING:
@@ -48,7 +48,9 @@ def run(args: argparse.Namespace) -> int:
     if args.what == "history":
         print_result(args, revisions, _format_history(revisions, config))
     elif args.what == "show":
-        print_result(args, revisions[0], [line and sanitize_text(line) for line in revisions[0]["text"].splitlines()])
+        # A daemon of version 0.1.0 reports none.
+        print_warnings(revisions[0].get("warnings", ()))
+        print_result(args, revisions[0], _format_text(revisions[0]["text"]))
     else:
         (old, new) = defaults["diff"]
         changes = revisions[1]["changes"]
@@ -60,6 +62,11 @@ def run(args: argparse.Namespace) -> int:
         result: DiffJson = {"from": old, "to": new, "changes": changes}
         print_result(args, result, lines)
     return 0
+
+
+def _format_text(text: str) -> list[str]:
+    """Tabs stay, because a space in their place could change the indentation of a block scalar."""
+    return ["\t".join(part and sanitize_text(part) for part in line.split("\t")) for line in text.splitlines()]
 
 
 def _format_history(revisions: list[dict[str, Any]], config: ConfigJson) -> list[str]:

@@ -34,6 +34,7 @@ from yrnode.migration.processes import describe_old_processes
 from yrnode.migration.state_dir import migrate_state_dir
 from yrnode.model.errors import UsageError
 from yrnode.model.lifecycle import WITH_PROCESS, Tier
+from yrnode.model.revision import name_revision
 from yrnode.model.snapshot import Snapshot
 from yrnode.node import background
 from yrnode.node.daemon.composition import build_node
@@ -88,6 +89,8 @@ def run_daemon(
         migrate_state_dir(owner)
         for line in warnings:
             log.warning("check: %s", line)
+        for line in local.renderer.parse_file(local.current, name_revision(local.current.id)).warnings:
+            log.warning("%s", line)
         daemon = _Daemon(local.cluster, library, unit, restartable=unit is not None or below_init)
         asyncio.run(daemon.run(early_signals))
         if unit is not None and daemon.supervisor.detached:

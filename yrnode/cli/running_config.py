@@ -16,16 +16,18 @@ from yrnode.config.cluster import Cluster
 from yrnode.config.file_permissions import find_world_writable_files
 from yrnode.config.fixed_keys import merge_current_keys
 from yrnode.config.layout import get_node_directories
-from yrnode.config.load import load_cluster, parse_leniently, read_content
+from yrnode.config.load import ClusterFile, load_cluster, parse_leniently, read_file_to_run, read_text
 from yrnode.config.paths import find_file
 from yrnode.config.running_cluster import combine_revisions
 from yrnode.config.yaml import parse_yaml
 from yrnode.migration.format_mark import reject_later_format
 from yrnode.model.errors import CommandFailed, UsageError
-from yrnode.model.revision import Revision, get_number, hash_text, name_revision
+from yrnode.model.revision import Revision, get_number, list_hashes, name_revision
 from yrnode.model.spec import ComponentSpec
+from yrnode.model.versions import FIRST_VERSION
 from yrnode.node.revisions.files import RevisionFiles
 from yrnode.node.revisions.rendering import Renderer
+from yrnode.node.revisions.startup import keep_reading
 from yrnode.programs.known_secrets import list_file_secrets
 from yrnode.programs.rollout_targets import select_revision_settings
 from yrnode.programs.specs import build_specs, create_host
@@ -129,15 +131,28 @@ def list_configured_secrets(location: DaemonLocation) -> list[str]:
     return [secret for data in documents for secret in list_file_secrets(data, location.file)]
 
 
+def read_file_as_applied(args: argparse.Namespace) -> ClusterFile:
+    """Read the cluster file as this node has applied its text, or would apply it. Raises UsageError."""
+    found = read_file_to_run(args.config)
+    if found.reading == FIRST_VERSION:
+        return found
+    try:
+        state_dir = locate_daemon(args, warn=False).state_dir
+        return threads.call_with_timeout(lambda: keep_reading(found, state_dir), _TIMEOUT_S) or found
+    except (OSError, UsageError):
+        # This host is no node of the cluster, or the user cannot read its state.
+        return found
+
+
 def describe_file_difference(args: argparse.Namespace) -> list[str]:
     """Return one line if this node has a current revision, and the cluster file is another text."""
     file = find_file(args.config)
     try:
         files = RevisionFiles(locate_daemon(args, warn=False).state_dir)
         saved = threads.call_with_timeout(files.load_state, _TIMEOUT_S)
-        text = read_content(file).decode()
+        text = read_text(file)
     except UsageError:
         return []
-    if saved is None or not saved.current or saved.current.endswith(hash_text(text)):
+    if saved is None or not saved.current or saved.current.endswith(list_hashes(text)):
         return []
     return [f"{file} differs from the current {name_revision(saved.current)}; see: yrnode apply --dry-run"]

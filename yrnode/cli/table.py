@@ -4,7 +4,7 @@ import argparse
 import json
 import os
 import sys
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from datetime import datetime
 
 from yrnode.deprecated.json_keys import add_deprecated_keys
@@ -17,6 +17,11 @@ MAX_NAMES = 8
 def print_result(args: argparse.Namespace, result: object, lines: Sequence[str]) -> None:
     """Print `result` with `-o json`, else `lines`."""
     print(json.dumps(add_deprecated_keys(args.verb, result)) if args.output == "json" else "\n".join(lines))
+
+
+def print_warnings(warnings: Iterable[str]) -> None:
+    for warning in warnings:
+        print(f"warning: {sanitize_text(warning)}", file=sys.stderr)
 
 
 def sanitize_text(value: object) -> str:

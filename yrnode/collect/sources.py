@@ -13,6 +13,7 @@ from pathlib import Path
 
 from yrnode.collect.collector import Source, SourceUnavailable, read_command, read_tail
 from yrnode.config.cluster import Cluster
+from yrnode.config.decoding import clean_text, decode_leniently
 from yrnode.host.environment import find_program
 from yrnode.model.revision import Revision
 from yrnode.model.spec import Account, ComponentSpec
@@ -84,12 +85,17 @@ def list_sources(node: CollectedNode, max_log_bytes: int) -> dict[str, Source]:
         **{name: partial(read_command, argv) for name, argv in commands.items()},
         "etcd.jsonl": lambda: asyncio.run(_read_etcd(node.cluster)),
         "events.jsonl": partial(read_tail, [event_file.get_rotated_path(events), events], MAX_EVENTS_BYTES),
-        "cluster.yaml": partial(read_tail, [node.file.resolve()], MAX_STATE_BYTES),
+        "cluster.yaml": partial(_read_cluster_file, node.file.resolve()),
         **{f"revisions/{revision.id}.yaml": revision.text.encode for revision in node.revisions},
         **{name: partial(read_tail, [path], MAX_STATE_BYTES) for name, path in state_files.items()},
         **{f"log/{name}": source for name, source in _list_logs(node, max_log_bytes)},
         **{f"log/{name}": source for name, source in _list_cann_logs(node.specs, max_log_bytes)},
     }
+
+
+def _read_cluster_file(path: Path) -> bytes:
+    """As UTF-8, because no secret would be found in UTF-16."""
+    return clean_text(decode_leniently(read_tail([path], MAX_STATE_BYTES))).encode()
 
 
 def _list_logs(node: CollectedNode, max_bytes: int) -> Iterator[tuple[str, Source]]:

@@ -53,6 +53,14 @@ def decode_text(content: bytes, file: str) -> str:
     return "".join(_decode_line(line, f"{file}:{number}") for number, line in enumerate(lines, 1))
 
 
+def decode_leniently(content: bytes) -> str:
+    """Like `decode_text`, but for a file that may be invalid. ASCII stays readable, so its secrets can be found."""
+    try:
+        return decode_text(content, "")
+    except UsageError:
+        return content.decode(errors="replace").replace("\0", "")
+
+
 def _decode_line(line: bytes, place: str) -> str:
     """The encoding of a value is never guessed, because a wrong guess would name another file."""
     end = len(line.rstrip(b"\r\n"))

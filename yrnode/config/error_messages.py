@@ -16,7 +16,7 @@ from yrnode.config.router import URL_PATH_PATTERN
 from yrnode.config.yaml import Document, KeyPath
 
 _PATTERN_ADVICE = {
-    NAME_PATTERN: "write small letters, digits, - _ or ., and begin with a letter or digit",
+    NAME_PATTERN: "write letters, digits, - _ or ., and begin with a letter or digit",
     USER_PATTERN: "write the name of a user of the host, such as yrnode-etcd",
     NODE_LIST_PATTERN: "write numbers such as 0-7 or 0,2",
     URL_PATH_PATTERN: "write a path such as /health",

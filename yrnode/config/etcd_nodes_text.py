@@ -4,23 +4,26 @@ from __future__ import annotations
 
 import contextlib
 import json
+from collections.abc import Mapping
 from typing import Any
 
-from yrnode.config.yaml import compose_text, parse_yaml
+from yrnode.config.spellings import BOOLEAN_WORDS
+from yrnode.config.yaml import KeyPath, compose_text, parse_yaml
 from yrnode.model.errors import UsageError
 
 
 def set_etcd_node(text: str, node: str) -> str:
     """Return the text with this node as the only member. UsageError if the text is no YAML."""
     text = text.removeprefix("\ufeff")
-    data = parse_yaml(text.encode(), "").data
+    document = parse_yaml(text.encode(), "")
+    data = document.data
     expected = {**data, "etcd": {**(data.get("etcd") or {}), "nodes": [node]}}
     edited = _edit_text(text, f"nodes: [{json.dumps(node)}]")
     with contextlib.suppress(UsageError):
         if parse_yaml(edited.encode(), "").data == expected:
             return edited
     # With an alias, the edit may have changed other keys too.
-    return _format_value(expected) + "\n"
+    return _format_value(expected, (), document.unquoted) + "\n"
 
 
 def _edit_text(text: str, entry: str) -> str:
@@ -50,10 +53,14 @@ def _insert_entry(text: str, mapping: Any, entry: str) -> str:
     return text[: start.index] + entry + separator + text[start.index :]
 
 
-def _format_value(value: Any) -> str:
-    """JSON, with each number as it was written."""
+def _format_value(value: Any, path: KeyPath, unquoted: Mapping[KeyPath, str]) -> str:
+    """JSON, with each number and each word such as `no` or `True` as it was written."""
     if isinstance(value, dict):
-        return "{" + ", ".join(f"{json.dumps(key)}: {_format_value(item)}" for key, item in value.items()) + "}"
+        entries = (f"{json.dumps(key)}: {_format_value(item, (*path, key), unquoted)}" for key, item in value.items())
+        return "{" + ", ".join(entries) + "}"
     if isinstance(value, list):
-        return "[" + ", ".join(map(_format_value, value)) + "]"
+        return "[" + ", ".join(_format_value(item, (*path, at), unquoted) for at, item in enumerate(value)) + "]"
+    word = unquoted.get(path, "")
+    if word.lower() in BOOLEAN_WORDS and word.lower() == str(value).lower():
+        return word
     return getattr(value, "text", None) or json.dumps(value, ensure_ascii=False)

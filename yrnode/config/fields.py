@@ -8,6 +8,7 @@ import json
 import os
 import re
 from collections.abc import Callable
+from enum import Enum, auto
 from pathlib import Path
 from typing import Annotated, Any, TypeVar
 
@@ -24,15 +25,31 @@ from pydantic.functional_validators import AfterValidator, BeforeValidator, fiel
 from pydantic_core import CoreSchema, PydanticCustomError
 
 from yrnode.model import units
+from yrnode.model.versions import FIRST_VERSION
 
 T = TypeVar("T")
 
-NAME_PATTERN = r"^[a-z0-9][a-z0-9._-]*$"
+NAME_PATTERN = r"^[A-Za-z0-9][A-Za-z0-9._-]*$"
 USER_PATTERN = r"^[A-Za-z_][A-Za-z0-9_.-]*\$?$"
 _VARIABLE = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
 _FLAG = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]*")
 _NOT_RESERVED = re.compile(r"(?!YRNODE_|ETCD_|ETCDCTL_)")
 """yrnode identifies its processes by YRNODE_ variables. etcd does not start if a variable and a flag set the same."""
+
+
+class ValueKind(Enum):
+    """Marks the types whose spellings are examined before the validation (`value_kinds.py`)."""
+
+    ARGS = auto()
+    BOOLEAN = auto()
+    DURATION = auto()
+    ENV = auto()
+    FLAGS = auto()
+    INTEGER = auto()
+    JSON = auto()
+    MODEL = auto()
+    PATH = auto()
+    SIZE = auto()
 
 
 class Model(BaseModel):
@@ -69,6 +86,11 @@ def require(is_valid: Callable[[Any], object], problem: str) -> AfterValidator:
         return value
 
     return AfterValidator(check)
+
+
+def is_first_reading(context: Any) -> bool:
+    """Whether the text is read as yrnode 0.1.0 reads it. `context`: of the validation."""
+    return bool(context) and context.get("reading") == FIRST_VERSION
 
 
 def to_text(value: object) -> str:
@@ -113,7 +135,12 @@ def _parse_argv(value: object, info: ValidationInfo) -> object:
 def _check_model(value: str, info: ValidationInfo) -> str:
     if not value or value.startswith("-"):
         raise ValueError("it is no model; write its directory or its name")
-    return resolve_path(value, info) if value.startswith(("/", "./", "../", "~")) else value
+    if not value.startswith(("/", "./", "../", "~")):
+        return value
+    path = resolve_path(value, info)
+    # The path is also the model's name in requests.
+    keeps_slash = value.endswith("/") and not path.endswith("/") and not is_first_reading(info.context)
+    return f"{path}/" if keeps_slash else path
 
 
 def _check_address(value: str) -> str:
@@ -126,7 +153,7 @@ def _check_address(value: str) -> str:
     return value
 
 
-def _normalize_vllm_flag(name: str) -> str:
+def normalize_vllm_flag(name: str) -> str:
     """Write a flag like vLLM does: `max_model_len` becomes `max-model-len`. After a dot, keys of JSON stay as they
     are."""
     head, dot, rest = name.partition(".")
@@ -167,6 +194,7 @@ Duration = Annotated[
     BeforeValidator(lambda value: value if type(value) is float else units.parse_duration(value)),
     PlainSerializer(units.format_duration, when_used="json"),
     WithJsonSchema({"type": "string", "pattern": units.DURATION_PATTERN, "examples": ["30s"]}),
+    ValueKind.DURATION,
 ]
 PositiveDuration = Annotated[Duration, require(bool, "it is 0; write a longer duration")]
 Size = Annotated[
@@ -174,27 +202,30 @@ Size = Annotated[
     BeforeValidator(lambda value: value if type(value) is int else units.parse_size(value)),
     PlainSerializer(units.format_size, when_used="json"),
     WithJsonSchema({"type": "string", "pattern": units.SIZE_PATTERN, "examples": ["512000MB"]}),
+    ValueKind.SIZE,
 ]
-FilePath = Annotated[Path, BeforeValidator(_parse_path), WithJsonSchema({"type": "string", "format": "path"})]
+FilePath = Annotated[
+    Path, BeforeValidator(_parse_path), WithJsonSchema({"type": "string", "format": "path"}), ValueKind.PATH
+]
 Argv = Annotated[
     tuple[str, ...],
     BeforeValidator(_parse_argv),
     WithJsonSchema({"anyOf": [{"type": "string"}, {"type": "array", "items": {"type": "string"}, "minItems": 1}]}),
 ]
-ModelRef = Annotated[str, AfterValidator(_check_model)]
+ModelRef = Annotated[str, AfterValidator(_check_model), ValueKind.MODEL]
 Address = Annotated[str, AfterValidator(_check_address), WithJsonSchema({"type": "string", "format": "ipv4"})]
 EnvName = Annotated[str, require(_VARIABLE.fullmatch, '"{}" is no name of a variable; write letters, digits and _')]
 Text = Annotated[str, BeforeValidator(to_text), WithJsonSchema({"type": ["string", "number", "boolean"]})]
 _OwnEnvName = Annotated[
     EnvName, require(_NOT_RESERVED.match, "{} is set by yrnode itself; remove it, and use the keys of this file")
 ]
-Env = dict[_OwnEnvName, Text]
+Env = Annotated[dict[_OwnEnvName, Text], ValueKind.ENV]
 _ARG_SCHEMA = {"type": ["string", "number", "boolean", "array", "object"]}
 _Arg = Annotated[Any, BeforeValidator(_parse_arg), WithJsonSchema(_ARG_SCHEMA)]
-_Flag = Annotated[
-    str, require(_FLAG.fullmatch, '"{}" is no flag; write it without dashes in front, such as max-model-len')
-]
+_Flag = Annotated[str, require(_FLAG.fullmatch, '"{}" is no flag; write its long name, such as max-model-len')]
 Args = Annotated[
-    dict[Annotated[_Flag, AfterValidator(_normalize_vllm_flag)], _Arg], BeforeValidator(_check_spellings)
+    dict[Annotated[_Flag, AfterValidator(normalize_vllm_flag)], _Arg],
+    BeforeValidator(_check_spellings),
+    ValueKind.ARGS,
 ]
-Flags = dict[_Flag, Text]
+Flags = Annotated[dict[_Flag, Text], ValueKind.FLAGS]

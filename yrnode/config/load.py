@@ -1,6 +1,5 @@
 """Read and validate the cluster file."""
 
-import contextlib
 import os
 import stat
 from collections.abc import Iterator
@@ -12,28 +11,35 @@ from pydantic import ValidationError
 
 from yrnode.config import characters
 from yrnode.config.cluster import Cluster
+from yrnode.config.decoding import clean_text, decode_leniently, decode_text
+from yrnode.config.doubtful_values import find_doubtful_values
 from yrnode.config.error_messages import format_validation_errors
 from yrnode.config.file_permissions import find_world_writable_files
 from yrnode.config.paths import find_file
+from yrnode.config.readings import SecondReading
+from yrnode.config.spellings import normalize_spellings
 from yrnode.config.validation import find_problems
-from yrnode.config.yaml import MAX_BYTES, Document, KeyPath, KeyProblem, parse_yaml
+from yrnode.config.yaml import MAX_BYTES, Document, KeyPath, KeyProblem, parse_yaml, reject_large_file
 from yrnode.deprecated.cluster_file import translate_file_keys
 from yrnode.model.errors import UsageError
+from yrnode.model.versions import FIRST_VERSION, SECOND_VERSION
 
 
 @dataclass(frozen=True)
 class ClusterFile:
-    """A valid cluster file."""
+    """A valid cluster file. `reading`: the first version that reads the text as it was read here."""
 
     path: Path
     cluster: Cluster
     text: str
+    reading: str = FIRST_VERSION
+    warnings: tuple[str, ...] = ()
 
 
-def read_cluster_file(given: str | os.PathLike[str] | None = None) -> ClusterFile:
+def read_cluster_file(given: str | os.PathLike[str] | None = None, reading: str = SECOND_VERSION) -> ClusterFile:
     """Read and validate the cluster file. Raises UsageError with one line for each problem."""
     file = find_file(given)
-    return parse_cluster_file(read_content(file), file, Path(file).absolute().parent)
+    return parse_cluster_file(read_content(file), file, Path(file).absolute().parent, reading)
 
 
 def read_content(file: str) -> bytes:
@@ -51,13 +57,29 @@ def read_content(file: str) -> bytes:
         raise UsageError(f"{file}: {error.strerror or error}; {advice}") from None
 
 
-def parse_cluster_file(content: bytes, file: str, base: Path) -> ClusterFile:
+def read_text(file: str) -> str:
+    """Return the text as a revision would have it, also if it is invalid. Raises UsageError."""
+    return decode_leniently(read_content(file))
+
+
+def parse_cluster_file(content: bytes, file: str, base: Path, reading: str = SECOND_VERSION) -> ClusterFile:
     """`file`: its name in messages. Relative paths begin at `base`. Raises UsageError."""
-    # Before the parser, which would report a later line. It reports other encodings itself.
-    with contextlib.suppress(UnicodeDecodeError):
-        characters.reject_misleading_characters(content.decode("utf-8-sig").replace("\r\n", "\n"), file)
-    document = translate_file_keys(parse_yaml(content, file))
-    return ClusterFile(Path(file), validate_cluster(document, base), content.decode())
+    reject_large_file(content, file)
+    text = decode_text(content, file)
+    # Before the parser, which would report a later line.
+    characters.reject_misleading_characters(clean_text(text), file)
+    written = normalize_spellings(translate_file_keys(parse_yaml(content, file)))
+    second = SecondReading(written)
+    cluster = _validate_values(written if reading == FIRST_VERSION else second.document, base, reading)
+    kept = f"this text keeps the reading of yrnode {FIRST_VERSION}"
+    differences = [(path, f"{kept}: {problem}") for path, problem in second.differences]
+    problems = [
+        *(differences if reading == FIRST_VERSION else second.guesses),
+        *find_doubtful_values(second.document),
+    ]
+    lines = [*written.slips.items(), *((written.line(path), written.format_problem(path, p)) for path, p in problems)]
+    warnings = tuple(dict.fromkeys(line for _, line in sorted(lines)))
+    return ClusterFile(Path(file), cluster, text, reading if differences else FIRST_VERSION, warnings)
 
 
 def load_cluster(given: str | os.PathLike[str] | None = None) -> Cluster:
@@ -65,13 +87,17 @@ def load_cluster(given: str | os.PathLike[str] | None = None) -> Cluster:
     return read_cluster_file(given).cluster
 
 
-def load_cluster_to_run(given: str | os.PathLike[str] | None = None) -> Cluster:
-    """Like `load_cluster`, for commands that execute programs of the file. Raises UsageError if every user can change
-    it."""
+def read_file_to_run(given: str | os.PathLike[str] | None = None) -> ClusterFile:
+    """For commands that execute programs of the file. Also raises UsageError if every user can change it."""
     found = read_cluster_file(given)
     if lines := find_world_writable_files(found.path, *found.cluster.env_from):
         raise UsageError(*lines)
-    return found.cluster
+    return found
+
+
+def load_cluster_to_run(given: str | os.PathLike[str] | None = None) -> Cluster:
+    """Like `read_file_to_run`, but return only the values."""
+    return read_file_to_run(given).cluster
 
 
 def parse_leniently(file: str) -> Any:
@@ -84,10 +110,24 @@ def parse_leniently(file: str) -> Any:
 
 def validate_cluster(document: Document, base: Path) -> Cluster:
     """Convert a document to a cluster. Relative paths begin at `base`. Raises UsageError."""
+    return _validate_values(SecondReading(normalize_spellings(document)).document, base, SECOND_VERSION)
+
+
+def _validate_values(document: Document, base: Path, reading: str) -> Cluster:
+    """If a typing error is in the line of a problem or in the next one, the problems are probably its effects."""
+    try:
+        return _build_cluster(document, base, reading)
+    except UsageError as error:
+        numbers = {int(line.removeprefix(f"{document.file}:").partition(":")[0]) for line in error.lines}
+        slips = [slip for number, slip in document.slips.items() if numbers & {number, number - 1}]
+        raise UsageError(*(slips or error.lines)) from None
+
+
+def _build_cluster(document: Document, base: Path, reading: str) -> Cluster:
     if lines := [document.format_problem(*problem) for problem in _find_control_characters(document.data, ())]:
         raise UsageError(*lines)
     try:
-        cluster = Cluster.model_validate(document.data, context={"base": base})
+        cluster = Cluster.model_validate(document.data, context={"base": base, "reading": reading})
     except ValidationError as error:
         raise UsageError(*format_validation_errors(error, document)) from None
     problems = sorted(find_problems(cluster), key=lambda problem: document.line(problem[0]))

@@ -4,8 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
 
+from yrnode.config.characters import has_look_alikes
 from yrnode.config.cluster import Cluster
-from yrnode.config.yaml import parse_yaml
+from yrnode.config.decoding import clean_text
+from yrnode.config.spellings import normalize_spellings
+from yrnode.config.value_kinds import list_values
+from yrnode.config.yaml import Document, format_key_path, parse_yaml, repair_spaces
 from yrnode.deprecated.cluster_file import translate_file_keys
 from yrnode.model.versions import SECOND_VERSION, is_before
 
@@ -14,6 +18,7 @@ def _list_second_version(cluster: Cluster, text: str) -> Iterator[str]:
     document = parse_yaml(text.encode(), "")
     if translate_file_keys(document).data != document.data:
         yield "a deprecated key"
+    yield from _list_newer_spellings(cluster, document, text)
     if "services" in cluster.model_fields_set:
         yield "services"
     router_keys = cluster.router.model_fields_set if cluster.router else set()
@@ -40,6 +45,19 @@ def _list_second_version(cluster: Cluster, text: str) -> Iterator[str]:
         peer = connectors.get(cluster.groups[name].peer or "")
         if peer is not None and own.engine_id is not None and own.engine_id == peer.engine_id:
             yield f"groups.{name}.kv_connector.mooncake.engine_id, equal to that of its peer"
+
+
+def _list_newer_spellings(cluster: Cluster, document: Document, text: str) -> Iterator[str]:
+    normalized = list_values(normalize_spellings(document).data)
+    for (_, path, written), (_, _, value) in zip(list_values(document.data), normalized, strict=True):
+        if written != value:
+            yield f"the spelling of {format_key_path(path)}"
+    names = (cluster.cluster, *cluster.nodes, *cluster.groups)
+    yield from (f"the capital letter in {name}" for name in names if name != name.lower())
+    if has_look_alikes(text):
+        yield "a space, line end or punctuation mark that is not the ordinary one"
+    if repair_spaces(cleaned := clean_text(text)) != cleaned:
+        yield "a tab between words"
 
 
 _ADDED: Mapping[str, Callable[[Cluster, str], Iterator[str]]] = {SECOND_VERSION: _list_second_version}

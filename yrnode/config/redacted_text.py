@@ -7,11 +7,12 @@ import re
 from collections.abc import Callable, Iterator
 from typing import Any
 
+from yrnode.config.yaml import repair_spaces
 from yrnode.model.secrets import REDACTED
 
 Redact = Callable[[str], str]
 _COMMENTS = re.compile(r"#.*(?:\n[ \t]*#.*)*")
-_SWITCHES = ("", "~", "null", "true", "false")
+_SWITCHES = ("", "~", "null", "true", "false", "yes", "no", "on", "off")
 
 
 def redact_yaml(text: str, redact: Redact) -> str:
@@ -20,7 +21,7 @@ def redact_yaml(text: str, redact: Redact) -> str:
     from ruamel.yaml.error import YAMLError
     from ruamel.yaml.tokens import ScalarToken
 
-    text = text.removeprefix("\ufeff")
+    text = repair_spaces(text.removeprefix("\ufeff"))
     try:
         changed = dict(_list_changed_values(YAML(typ="safe", pure=True).compose(text), "", redact, set()))
         scalars = [token for token in YAML(typ="safe", pure=True).scan(text) if isinstance(token, ScalarToken)]

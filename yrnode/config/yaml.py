@@ -6,11 +6,15 @@ but the number of values that they expand to is limited.
 
 import functools
 import math
+import operator
 import re
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
 
+from yrnode.config.characters import describe_character, find_punctuation
+from yrnode.config.decoding import read_clean_text, replace_spaces
+from yrnode.config.yaml_errors import GLUED_KEY, describe_glued_key, explain_yaml_error
 from yrnode.model.errors import UsageError
 
 KeyPath = tuple[str | int, ...]
@@ -26,6 +30,8 @@ _CORE = "tag:yaml.org,2002:"
 _KNOWN_TAGS = {_CORE + name for name in ("str", "int", "float", "bool", "null", "timestamp", "merge", "map", "seq")}
 _INT = re.compile(r"[-+]?[0-9]+|0o[0-7]+|0x[0-9a-fA-F]+")
 _FLOAT = re.compile(r"[-+]?(\.[0-9]+|[0-9]+(\.[0-9]*)?)([eE][-+]?[0-9]+)?")
+_SEPARATING_TAB = re.compile(r"^([ \t]*)(?=[^ \t#\r\n])|\t", re.MULTILINE)
+"""The indentation of a line is matched only to skip it."""
 _WORDS = {
     **dict.fromkeys(("", "~", "null", "Null", "NULL")),
     **dict.fromkeys(("true", "True", "TRUE"), True),
@@ -52,6 +58,13 @@ class Document:
     file: str
     data: dict[str, Any]
     lines: Mapping[KeyPath, int]
+    unquoted: Mapping[KeyPath, str] = field(default_factory=dict)
+    """The text of each value that has no quotes."""
+    slips: Mapping[int, str] = field(default_factory=dict)
+    """By line: a complete message about valid YAML that is probably a typing error."""
+
+    def get(self, path: KeyPath) -> Any:
+        return functools.reduce(operator.getitem, path, self.data)
 
     def line(self, path: KeyPath) -> int:
         """Return the line of a key, or of the nearest parent in the file."""
@@ -77,27 +90,27 @@ def is_plain_text(text: str) -> bool:
     return text not in _WORDS and not _INT.fullmatch(text) and not _FLOAT.fullmatch(text)
 
 
-def parse_yaml(content: bytes, file: str) -> Document:
-    """Parse one YAML document, which must be a mapping. Raises UsageError with one line for each problem."""
+def reject_large_file(content: bytes, file: str) -> None:
     if len(content) > MAX_BYTES:
         limit = f"{MAX_BYTES // 1024} KB"
         raise UsageError(f"{file}: the file has more than {limit}; is it a cluster file? Make it smaller")
-    try:
-        text = content.decode("utf-8-sig")
-    except UnicodeDecodeError as error:
-        line = content.count(b"\n", 0, error.start) + 1
-        raise UsageError(f"{file}:{line}: the text is not UTF-8; save the file as UTF-8") from None
+
+
+def parse_yaml(content: bytes, file: str) -> Document:
+    """Parse one YAML document, which must be a mapping. Raises UsageError with one line for each problem."""
+    reject_large_file(content, file)
+    text = read_clean_text(content, file)
     node = _compose(text, file)
     if node is None or (node.value == "" and node.style is None):
         raise UsageError(f"{file}:1: the file is empty; write cluster, nodes and groups")
-    reader = _Reader(file)
+    reader = _Reader(file, text)
     data = reader.read(node, (), 0)
     if reader.problems:
         raise UsageError(*reader.problems)
     if not isinstance(data, dict):
         line = node.start_mark.line + 1
         raise UsageError(f"{file}:{line}: the file is no mapping; write keys such as cluster: demo")
-    return Document(file, data, reader.lines)
+    return Document(file, data, reader.lines, reader.unquoted, reader.slips)
 
 
 @functools.lru_cache(maxsize=2)
@@ -105,7 +118,34 @@ def compose_text(text: str) -> Any:
     """Cached, because `apply` reads the current and the new text several times. The result is never changed."""
     from ruamel.yaml import YAML
 
-    return YAML(typ="safe", pure=True).compose(text)
+    return YAML(typ="safe", pure=True).compose(repair_spaces(text))
+
+
+def repair_spaces(text: str) -> str:
+    """Replace the spaces and tabs that separate words but stop the parser. Each character keeps its position."""
+    text = replace_spaces(text)
+    if "\t" not in text or _scan_literal_texts(text) is not None:
+        return text
+    spaced = _SEPARATING_TAB.sub(lambda found: " " if found[1] is None else found[1], text)
+    parts = []
+    end = 0
+    for start, stop in _scan_literal_texts(spaced) or ():
+        parts += [spaced[end:start], text[start:stop]]
+        end = stop
+    return "".join(parts) + spaced[end:]
+
+
+def _scan_literal_texts(text: str) -> list[tuple[int, int]] | None:
+    """Return where the quoted texts and the lines of block scalars are, or None if the text is no YAML."""
+    from ruamel.yaml import YAML
+    from ruamel.yaml.error import YAMLError
+
+    try:
+        tokens = [token for token in YAML(typ="safe", pure=True).scan(text) if getattr(token, "style", None)]
+    except (YAMLError, ValueError):
+        return None
+    spans = ((token.start_mark.index, token.end_mark.index) for token in tokens)
+    return [(start if text[start] in "'\"" else text.find("\n", start, end) + 1 or end, end) for start, end in spans]
 
 
 def _compose(text: str, file: str) -> Any:
@@ -115,9 +155,8 @@ def _compose(text: str, file: str) -> Any:
     try:
         return compose_text(text)
     except MarkedYAMLError as error:
-        mark = error.problem_mark or error.context_mark
-        line = (mark.line if mark else 0) + 1
-        raise UsageError(f"{file}:{line}: broken YAML: {_explain(str(error.problem), error, text, line)}") from None
+        line, cause = explain_yaml_error(error, text)
+        raise UsageError(f"{file}:{line}: broken YAML: {cause}") from None
     except ReaderError as error:
         line = text.count("\n", 0, error.position) + 1
         raise UsageError(f"{file}:{line}: a control character is in the text; remove it") from None
@@ -128,31 +167,16 @@ def _compose(text: str, file: str) -> Any:
         raise UsageError(f"{file}: broken YAML: {first}; check the quotes and the indentation") from None
 
 
-def _explain(problem: str, error: Any, text: str, line: int) -> str:
-    rows = text.splitlines()
-    row = rows[line - 1] if 0 < line <= len(rows) else ""
-    if "\t" in row[: len(row) - len(row.lstrip())] or "'\\t'" in problem:
-        return "a tab indents this line; use spaces"
-    if "single document" in (error.context or ""):
-        return "a second document begins here; keep one document in the file"
-    if "undefined alias" in problem:
-        return f"{problem}; define it with & above this line"
-    if "scanning a quoted scalar" in (error.context or ""):
-        return f"a quote opened on line {error.context_mark.line + 1} is not closed; close it"
-    if error.context and error.context_mark and "flow" in error.context:
-        return f"{problem}; close the bracket opened on line {error.context_mark.line + 1}"
-    if "mapping values are not allowed" in problem:
-        return "a second ': ' on this line, or wrong indentation; put the value in quotes or fix the indentation"
-    return f"{problem}; check the indentation and the quotes of this line"
-
-
 class _Reader:
     """Converts YAML nodes to values, and collects all problems instead of raising the first one."""
 
-    def __init__(self, file: str) -> None:
+    def __init__(self, file: str, text: str) -> None:
         self._file = file
+        self._text = text
         self._values_left = MAX_VALUES
         self.lines: dict[KeyPath, int] = {}
+        self.unquoted: dict[KeyPath, str] = {}
+        self.slips: dict[int, str] = {}
         self.problems: list[str] = []
 
     def read(self, node: Any, path: KeyPath, depth: int) -> Any:
@@ -164,6 +188,8 @@ class _Reader:
             self._report(node, f"the tag {tag.replace(_CORE, '!!')} is not allowed; write the plain value")
             return None
         if isinstance(node.value, str):
+            if not node.style and not self._text.startswith("!", node.start_mark.index):
+                self.unquoted[path] = node.value
             return _parse_scalar(node)
         if tag.endswith(":seq"):
             return [self.read(item, (*path, index), depth + 1) for index, item in enumerate(node.value)]
@@ -172,7 +198,27 @@ class _Reader:
             entry = (*path, name)
             self.lines[entry] = key.start_mark.line + 1
             values[name] = self.read(item, entry, depth + 1)
+            self._find_slip(key, item)
         return values
+
+    def _find_slip(self, key: Any, item: Any) -> None:
+        """The message has the column instead of the word, which may be a secret."""
+        place = key.start_mark
+        is_word = isinstance(item.value, str) and not item.style
+        between = self._text[key.end_mark.index : item.start_mark.index] if is_word and not item.value else ":"
+        if not key.style and (found := find_punctuation(key.value)):
+            text = f"contains {describe_character(found[0])}"
+        elif ":" not in between and (found := GLUED_KEY.match(key.value)):
+            text = f"is read as a key without a value; {describe_glued_key(found[0])}"
+        elif ":" not in between:
+            text = "is read as a key without a value; write key: value, and a value with commas in [ ] or in quotes"
+        elif is_word and item.start_mark.line > place.line and (found := GLUED_KEY.match(item.value)):
+            place = item.start_mark
+            text = f"is read as text, not as a key and its value; {describe_glued_key(found[0])}"
+        else:
+            return
+        line = place.line + 1
+        self.slips.setdefault(line, f"{self._file}:{line}: the word in column {place.column + 1} {text}")
 
     def _list_entries(self, node: Any, path: KeyPath, depth: int) -> Iterator[tuple[str, Any, Any]]:
         """List name, key and value of each entry. Entries of merged mappings follow, unless the mapping has them."""

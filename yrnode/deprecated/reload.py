@@ -77,9 +77,10 @@ async def _log_comparison(library: RevisionLibrary) -> None:
 def _compare_file(library: RevisionLibrary) -> ReloadJson:
     renderer = library.renderer
     old = library.current
-    cluster = renderer.parse_text(read_cluster_file(renderer.file).text, renderer.file)
+    own = replace(old.revision, text=read_cluster_file(renderer.file).text)
+    cluster = renderer.parse_text(renderer.mark_reading(own, [old.revision.id], renderer.file), renderer.file)
     # `state_dir` as it is written: the loaded revision has the one in use.
-    written = renderer.parse_text(old.revision.text, renderer.file)
+    written = renderer.parse_text(old.revision, renderer.file)
     revision = old.revision
     if library.has_edited_scripts(cluster):
         revision = replace(revision, scripts_changed_in=revision.number + 1)

@@ -87,6 +87,7 @@ class RevisionJson(TypedDict):
     scripts_edited: Annotated[bool, Doc("a script of `env_from` was edited for it")]
     changes: Annotated[list[ChangeJson] | None, Doc("the differences from the previous one in the list")]
     text: NotRequired[Annotated[str, Doc("the cluster file, redacted; not in the history")]]
+    warnings: NotRequired[Annotated[list[str], Doc("its doubtful values, each with its line; not in the history")]]
 
 
 class ComparedRevisionJson(TypedDict):
@@ -105,7 +106,7 @@ class ComparisonJson(TypedDict):
     revision: Annotated[int, Doc("the number that it has or would get")]
     compared: Annotated[ComparedRevisionJson | None, Doc("the revision that was current")]
     changes: Annotated[list[ChangeEffectJson], Doc("the changed keys")]
-    warnings: Annotated[list[str], Doc("risks of the rollouts, and how to avoid an outage")]
+    warnings: Annotated[list[str], Doc("doubtful values, risks of the rollouts, and how to avoid an outage")]
     replacements: Annotated[list[str], Doc("which replacements of nodes remain with this file, and which end")]
     older_revision: Annotated[int | None, Doc("the earlier revision that has the same text as the file")]
 

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import hashlib
 import re
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any
 
@@ -15,7 +15,7 @@ from yrnode.model.flag_check import FlagCheck
 from yrnode.model.formats import Extensible
 from yrnode.model.lifecycle import ComponentState
 from yrnode.model.limits import Count, Name, Text, WallTime, truncate_fields
-from yrnode.model.versions import FIRST_VERSION
+from yrnode.model.versions import FIRST_VERSION, READINGS
 
 _ID = re.compile(r"([1-9][0-9]{0,8})-[0-9a-f]{8}")
 
@@ -23,7 +23,8 @@ _ID = re.compile(r"([1-9][0-9]{0,8})-[0-9a-f]{8}")
 @dataclass(frozen=True)
 class Revision(Extensible):
     """The text of a cluster file. `scripts_changed_in`: the last revision with an edited script of `env_from`.
-    `version`: of the yrnode that has applied it. `replacements`: how many replacements of nodes the text includes."""
+    `version`: of the yrnode that has applied it. `replacements`: how many replacements of nodes the text includes.
+    `reading`: the first version that reads the text as it was read when it was applied (`config/readings.py`)."""
 
     number: Count
     text: str
@@ -32,15 +33,29 @@ class Revision(Extensible):
     scripts_changed_in: Count = 0
     version: Name = FIRST_VERSION
     replacements: Count = 0
+    reading: Name = FIRST_VERSION
 
     @property
     def id(self) -> str:
-        """Example: `7-3fa9c1d2`."""
-        return f"{self.number}-{hash_text(self.text)}"
+        """Example: `7-3fa9c1d2`. It covers the reading, so all nodes render the same commands for it."""
+        return f"{self.number}-{hash_text(self.text, self.reading)}"
 
 
-def hash_text(text: str) -> str:
-    return hashlib.sha256(text.encode(errors="surrogatepass")).hexdigest()[:8]
+def hash_text(text: str, reading: str = FIRST_VERSION) -> str:
+    marked = text if reading == FIRST_VERSION else f"{reading}\0{text}"
+    return hashlib.sha256(marked.encode(errors="surrogatepass")).hexdigest()[:8]
+
+
+def list_hashes(text: str) -> tuple[str, ...]:
+    """Return the ends that the ID of a revision with this text can have."""
+    return tuple(hash_text(text, reading) for reading in READINGS)
+
+
+def find_reading(text: str, revisions: Iterable[str]) -> str | None:
+    """Return the reading of the newest of these revisions that has the text."""
+    readings = dict(zip(list_hashes(text), READINGS, strict=True))
+    found = (readings.get(revision.partition("-")[2]) for revision in sorted(revisions, key=get_number, reverse=True))
+    return next(filter(None, found), None)
 
 
 def get_number(revision: str) -> int:

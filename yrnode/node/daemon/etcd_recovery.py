@@ -113,9 +113,8 @@ class EtcdRecovery:
         text = set_etcd_node(current.text, next((old for old, new in successors.items() if new == node), node))
         applied_by = f"{requester.user} on {node}, with {COMMAND}"
         number = current.number + policy.REVISION_STEP
-        return Revision(
-            number, text, applied_by, time.time(), current.scripts_changed_in, __version__, current.replacements
-        )
+        origin = applied_by, time.time(), current.scripts_changed_in, __version__
+        return Revision(number, text, *origin, current.replacements, current.reading)
 
     def _find_host_problem(self, revision: Revision) -> str:
         """Blocks."""

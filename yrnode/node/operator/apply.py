@@ -27,6 +27,7 @@ from yrnode.model.replacement import find_successors
 from yrnode.model.revision import CurrentRevision, Revision, get_number, name_revision
 from yrnode.model.secrets import REDACTED
 from yrnode.model.snapshot import Snapshot
+from yrnode.model.versions import FIRST_VERSION, SECOND_VERSION, is_before
 from yrnode.node.operator.etcd_nodes import list_version_warnings, reject_unsafe_members
 from yrnode.node.revisions.history import find_revision, list_revisions
 from yrnode.node.revisions.library import RevisionLibrary
@@ -75,10 +76,9 @@ async def apply_revision(
     """Return the comparison, and unless it is a dry run the answers of the nodes. UsageError or RequestRejected if
     nothing was changed."""
     state = sync.node_state
-    if request.number:
-        request = replace(
-            request, text=(await find_revision(sync, request.number)).text, file=f"revision {request.number}"
-        )
+    earlier = await find_revision(sync, request.number) if request.number else None
+    if earlier:
+        request = replace(request, text=earlier.text, file=f"revision {request.number}")
     async with sync.lock:
         snapshot = await _read_current(sync, request)
         stored = snapshot.cluster.current_revision
@@ -86,9 +86,15 @@ async def apply_revision(
         applied_by = f"{requester.user} on {state.node_name}"
         number = get_number(stored.id if stored else "") + 1
         revision = Revision(number, request.text, applied_by, time.time(), version=__version__)
+        known = await list_revisions(sync)
+        latest = _choose_latest_reading(known, snapshot)
+        sources = [each.id for each in ([earlier] if earlier else known)]
+        renderer = sync.library.renderer
+        revision = await asyncio.to_thread(renderer.mark_reading, revision, sources, request.file, latest)
         new = await asyncio.to_thread(_prepare_revision, sync.library, revision, request.file)
         is_changed = (
             new.revision.text != current.revision.text
+            or new.revision.reading != current.revision.reading
             or new.revision.scripts_changed_in != current.revision.scripts_changed_in
             or stored is None
             or stored.id != current.revision.id
@@ -100,6 +106,7 @@ async def apply_revision(
         warnings: list[str] = []
         if is_changed:
             changes, warnings = await asyncio.to_thread(_preview_changes, sync.library, new, snapshot)
+        doubts = (await asyncio.to_thread(renderer.parse_file, revision, request.file)).warnings
         await reject_unsafe_members(current.cluster, new.cluster, request.file, snapshot)
         warnings += await list_version_warnings(current.cluster, new.cluster)
         answer: ComparisonJson = {
@@ -108,9 +115,9 @@ async def apply_revision(
             "revision": new.revision.number if is_changed else current.revision.number,
             "compared": _describe_compared(stored) if stored else None,
             "changes": changes,
-            "warnings": warnings,
+            "warnings": [*map(state.redact, doubts), *warnings],
             "replacements": await asyncio.to_thread(_describe_replacements, sync.library, new.revision),
-            "older_revision": None if request.number else await _find_older_revision(sync, request.text),
+            "older_revision": None if request.number else _find_older_revision(known, current.revision, request.text),
         }
         if request.dry_run or not is_changed:
             return answer
@@ -127,10 +134,17 @@ async def apply_revision(
     return applied
 
 
-async def _find_older_revision(sync: RevisionSync, text: str) -> int | None:
-    if text == sync.library.current.revision.text:
-        return None
-    return max((known.number for known in await list_revisions(sync) if known.text == text), default=None)
+def _choose_latest_reading(known: Sequence[Revision], snapshot: Snapshot) -> str:
+    """Return the last reading that all nodes have. An absent node has those that the cluster has used."""
+    present = snapshot.cluster.nodes
+    awaited = list_awaited_nodes(SECOND_VERSION, snapshot)
+    if any(not is_before(revision.reading, SECOND_VERSION) for revision in known):
+        awaited = [node for node in awaited if node in present]
+    return FIRST_VERSION if awaited else SECOND_VERSION
+
+
+def _find_older_revision(known: Sequence[Revision], current: Revision, text: str) -> int | None:
+    return max((revision.number for revision in known if revision.text == text != current.text), default=None)
 
 
 def _describe_replacements(library: RevisionLibrary, new: Revision) -> list[str]:

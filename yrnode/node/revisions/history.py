@@ -13,7 +13,7 @@ from yrnode.config.redacted_text import Redact, redact_yaml
 from yrnode.interface.doc import Doc
 from yrnode.model.errors import UsageError
 from yrnode.model.limits import Count
-from yrnode.model.revision import Revision
+from yrnode.model.revision import Revision, name_revision
 from yrnode.node.revisions.revision_sync import RevisionSync
 from yrnode.programs.known_secrets import create_redactor
 from yrnode.store.errors import StoreError
@@ -64,10 +64,12 @@ def _describe(sync: RevisionSync, revisions: Iterable[Revision], *, with_text: b
     renderer = sync.library.renderer
     for revision in revisions:
         cluster = None
+        warnings: tuple[str, ...] = ()
         redact_own: Redact = str
         with contextlib.suppress(UsageError):
             cluster = renderer.parse_revision(revision)
             redact_own = create_redactor(cluster, renderer.file, ())
+            warnings = renderer.parse_file(revision, name_revision(revision.id)).warnings if with_text else ()
         described: RevisionJson = {
             "id": revision.id,
             "number": revision.number,
@@ -80,5 +82,6 @@ def _describe(sync: RevisionSync, revisions: Iterable[Revision], *, with_text: b
         }
         if with_text:
             described["text"] = redact_yaml(redact_yaml(revision.text, redact_own), sync.node_state.redact)
+            described["warnings"] = [sync.node_state.redact(redact_own(line)) for line in warnings]
         yield described
         previous = cluster

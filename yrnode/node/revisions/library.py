@@ -135,14 +135,14 @@ class RevisionLibrary:
         state.revisions = replace(state.revisions, rendered=prepared.rendered, unavailable=prepared.unavailable)
         state.wake.set()
 
-    async def make_current(self, prepared: RevisionSet, file_hash: str) -> None:
+    async def make_current(self, prepared: RevisionSet, file_hashes: tuple[str, ...]) -> None:
         """The text is saved first. Then all state changes without a wait, so no reconcile sees a part of it."""
-        await asyncio.to_thread(self._save_texts, prepared, file_hash)
+        await asyncio.to_thread(self._save_texts, prepared, file_hashes)
         set_current_revision(self.node_state, prepared.current, prepared.rendered)
         self._next_current = ""
         self.use_revisions(prepared)
 
-    def _save_texts(self, prepared: RevisionSet, file_hash: str) -> None:
+    def _save_texts(self, prepared: RevisionSet, file_hashes: tuple[str, ...]) -> None:
         """Also remove old ones, except the text of this node's file, which would count as an edit otherwise."""
         old = self.current
         new = prepared.loaded[prepared.current]
@@ -152,7 +152,7 @@ class RevisionLibrary:
             self.files.save_text(old.revision)
         self.scripts_digest = hash_scripts(new.cluster.env_from)
         for revision_id in list_old_revisions(self.files.list_ids(), prepared.loaded):
-            if not revision_id.endswith(file_hash):
+            if not revision_id.endswith(file_hashes):
                 self.files.remove_text(revision_id)
 
     @contextlib.asynccontextmanager

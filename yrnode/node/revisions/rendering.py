@@ -12,7 +12,7 @@ from yrnode.config.etcd_access import needs_warning
 from yrnode.config.file_permissions import find_world_writable_files
 from yrnode.config.first_defaults import fill_first_defaults
 from yrnode.config.fixed_keys import merge_current_keys
-from yrnode.config.load import parse_cluster_file
+from yrnode.config.load import ClusterFile, parse_cluster_file
 from yrnode.config.local_node import find_interface
 from yrnode.config.replacements import apply_replacements, build_spare_settings, count_included, list_effective
 from yrnode.host import environment
@@ -20,9 +20,9 @@ from yrnode.host.host import Host
 from yrnode.model.errors import UsageError
 from yrnode.model.rendered import RenderedRevision, RestartSettings
 from yrnode.model.replacement import Replacement, Replacements
-from yrnode.model.revision import Revision, name_revision
+from yrnode.model.revision import Revision, find_reading, name_revision
 from yrnode.model.spec import ComponentSpec
-from yrnode.model.versions import SECOND_VERSION, is_before
+from yrnode.model.versions import READINGS, SECOND_VERSION, is_before, parse_version
 from yrnode.programs.datasystem import program as datasystem
 from yrnode.programs.health_checks import reject_unknown_checks
 from yrnode.programs.rollout_targets import RevisionSettings, build_group_layouts, select_revision_settings
@@ -56,15 +56,27 @@ class Renderer:
     caller_env: Mapping[str, str]
     replacements: Replacements = field(default_factory=Replacements)
 
-    def parse_text(self, text: str, name: str) -> Cluster:
+    def parse_file(self, revision: Revision, name: str) -> ClusterFile:
         """`name`: for messages. Raises UsageError."""
-        cluster = parse_cluster_file(text.encode(), name, Path(self.file).absolute().parent).cluster
+        return parse_cluster_file(revision.text.encode(), name, Path(self.file).absolute().parent, revision.reading)
+
+    def mark_reading(self, new: Revision, known: Iterable[str], name: str, latest: str = READINGS[-1]) -> Revision:
+        """A text keeps the reading that it has in the `known` revisions. Raises UsageError.
+
+        `latest`: the last reading that all nodes have. `name`: for messages.
+        """
+        reading = min(find_reading(new.text, known) or latest, latest, key=parse_version)
+        return replace(new, reading=self.parse_file(replace(new, reading=reading), name).reading)
+
+    def parse_text(self, revision: Revision, name: str) -> Cluster:
+        """Return its values as they are written. `name`: for messages. Raises UsageError."""
+        cluster = self.parse_file(revision, name).cluster
         reject_unknown_checks(cluster)
         return cluster
 
     def parse_placed(self, revision: Revision, name: str) -> Cluster:
         """Return its values after the replacements of nodes. `name`: for messages. Raises UsageError."""
-        return apply_replacements(self.parse_text(revision.text, name), revision, self.replacements)
+        return apply_replacements(self.parse_text(revision, name), revision, self.replacements)
 
     def parse_revision(self, revision: Revision) -> Cluster:
         """Raises UsageError."""
@@ -74,14 +86,14 @@ class Renderer:
         """Record in a new revision how many its text includes. `name`: for messages. Raises UsageError."""
         if not self.replacements.history:
             return new
-        written = self.parse_text(new.text, name)
+        written = self.parse_text(new, name)
         return replace(new, replacements=count_included(written, new, self.replacements, present))
 
     def list_replacements(self, revision: Revision) -> tuple[Replacement, ...]:
         """Return those that apply to it. Raises UsageError."""
         if not self.replacements.history:
             return ()
-        written = self.parse_text(revision.text, name_revision(revision.id))
+        written = self.parse_text(revision, name_revision(revision.id))
         return tuple(list_effective(written, revision, self.replacements))
 
     def keep_state_dir(self, cluster: Cluster) -> Cluster:

@@ -12,8 +12,9 @@ from yrnode.model.cause import Cause, Reason
 from yrnode.model.errors import RequestRejected, UsageError
 from yrnode.model.event import CONFIG, EventType
 from yrnode.model.rendered import RevisionView
-from yrnode.model.revision import Revision, get_number, hash_text, name_revision
+from yrnode.model.revision import Revision, find_reading, get_number, list_hashes, name_revision
 from yrnode.model.snapshot import Snapshot
+from yrnode.model.versions import FIRST_VERSION
 from yrnode.node import background
 from yrnode.node.revisions.library import RevisionLibrary
 from yrnode.node.revisions.rendering import LoadedRevision
@@ -141,9 +142,9 @@ class RevisionSync:
         if prepared.current != chosen or not policy.should_make_current(chosen, before, is_stored=is_stored):
             library.use_revisions(prepared)
             return
-        if before.is_provisional and not chosen.endswith(hash_text(library.current.revision.text)):
+        if before.is_provisional and not chosen.endswith(list_hashes(library.current.revision.text)):
             await self._save_revisions_of_file()
-        await library.make_current(prepared, self.validator.file_hash)
+        await library.make_current(prepared, self.validator.file_hashes)
         self._report_current(library.current.revision, before)
 
     async def _load_needed(self, needed: Iterable[str]) -> tuple[dict[str, LoadedRevision], dict[str, str]]:
@@ -176,7 +177,10 @@ class RevisionSync:
         connection = self._get_connection()
         if is_trusted and (revision := await self.store.read_revision(revision_id)):
             self._seen_in_etcd[revision_id] = connection
-        revision = revision or Revision(get_number(revision_id), await self.validator.read_own_file())
+        if revision is None:
+            text = await self.validator.read_own_file()
+            reading = find_reading(text, [revision_id]) or FIRST_VERSION
+            revision = Revision(get_number(revision_id), text, reading=reading)
         if revision.id != revision_id:
             problem = (
                 "its text is neither in etcd nor in this node's file"

@@ -13,15 +13,18 @@ from pathlib import Path
 
 from yrnode import __version__
 from yrnode.config.cluster import Cluster
+from yrnode.config.decoding import clean_text
 from yrnode.config.fixed_keys import merge_current_keys
 from yrnode.config.layout import get_node_directories
-from yrnode.config.load import read_cluster_file, read_content
+from yrnode.config.load import ClusterFile, parse_cluster_file, read_cluster_file, read_text
 from yrnode.config.local_node import identify_node
 from yrnode.config.paths import find_file
 from yrnode.migration.format_mark import reject_later_format
+from yrnode.migration.state_dir import BACKUP_DIR, needs_migration
 from yrnode.model.errors import UsageError
 from yrnode.model.rendered import RevisionView
-from yrnode.model.revision import Revision, RevisionCheck
+from yrnode.model.revision import Revision, RevisionCheck, find_reading
+from yrnode.model.versions import FIRST_VERSION
 from yrnode.node.revisions.files import RevisionFiles, SavedRevisions, hash_scripts
 from yrnode.node.revisions.installation import install_saved_revisions
 from yrnode.node.revisions.library import RevisionLibrary
@@ -67,16 +70,27 @@ def find_local_config(
     wait_for_mount("state_dir", renderer.state_dir)
     local = _load_saved(renderer)
     if local is None:
-        return LocalConfig(
-            renderer,
-            SavedRevisions(),
-            Revision(1, found.text, f"the first start on {name}", time.time(), version=__version__),
-            found.cluster,
-        )
+        found = keep_reading(found, renderer.state_dir)
+        origin = f"the first start on {name}"
+        first = Revision(1, found.text, origin, time.time(), version=__version__, reading=found.reading)
+        return LocalConfig(renderer, SavedRevisions(), first, found.cluster)
     if local.cluster.cluster != found.cluster.cluster:
         problem = f"{renderer.state_dir} belongs to cluster {local.cluster.cluster}"
         raise UsageError(f"{file}: cluster: {problem}; write that name, or use another state_dir")
     return local
+
+
+def keep_reading(found: ClusterFile, state_dir: Path) -> ClusterFile:
+    """Return the file as the node reads it: a text that it has run keeps its reading. Raises UsageError."""
+    if found.reading == FIRST_VERSION:
+        return found
+    known = RevisionFiles(state_dir).list_ids()
+    # Format 1 has no revisions, so the file stands for what has run.
+    is_first = not known and (needs_migration(state_dir) or os.path.lexists(state_dir / BACKUP_DIR))
+    reading = FIRST_VERSION if is_first else find_reading(found.text, known)
+    if reading is None or reading == found.reading:
+        return found
+    return parse_cluster_file(found.text.encode(), str(found.path), found.path.absolute().parent, reading)
 
 
 def _find_without_file(file: str, node: str | None, wait_for_mount: WaitForMount) -> LocalConfig | None:
@@ -84,8 +98,8 @@ def _find_without_file(file: str, node: str | None, wait_for_mount: WaitForMount
     text = ""
     found = []
     with contextlib.suppress(UsageError):
-        text = read_content(file).decode(errors="replace")
-    mentioned = re.findall(r"""state_dir["']?: *["']?([\w./-]+)""", text)
+        text = clean_text(read_text(file))
+    mentioned = re.findall(r"""state_dir["']?:[ \t]*["']?([\w./-]+)""", text)
     for state_dir in {
         Path(os.path.normpath(Path(file).parent / path))
         for path in (*mentioned, Cluster.model_fields["state_dir"].default)

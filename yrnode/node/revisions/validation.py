@@ -8,14 +8,14 @@ from collections.abc import Callable, Iterable
 from dataclasses import replace
 from functools import partial
 
-from yrnode.config.load import read_content
+from yrnode.config.load import read_text
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.errors import UsageError
 from yrnode.model.event import CONFIG, EventType
 from yrnode.model.flag_check import FlagCheck, FlagResult
 from yrnode.model.lifecycle import Tier
 from yrnode.model.rendered import RevisionView
-from yrnode.model.revision import RevisionCheck, get_number, hash_text, name_revision
+from yrnode.model.revision import RevisionCheck, get_number, list_hashes, name_revision
 from yrnode.model.snapshot import Snapshot
 from yrnode.model.spec import ComponentSpec
 from yrnode.node import background
@@ -47,7 +47,7 @@ def list_proven_services(revisions: RevisionView, revision: str) -> list[str]:
 
 
 class RevisionValidator:
-    """`on_accepted`: called after all checks of a new revision. `file_hash`: of this node's cluster file."""
+    """`on_accepted`: called after all checks of a new revision. `file_hashes`: of this node's cluster file."""
 
     def __init__(
         self, library: RevisionLibrary, events: EventLog, on_accepted: Callable[[PreflightContext], None]
@@ -61,7 +61,7 @@ class RevisionValidator:
         self._ids_lane = Lane()
         self._flags_lane = Lane()
         self._weights_lane = Lane()
-        self.file_hash = ""
+        self.file_hashes: tuple[str, ...] = ("",)
         self._tasks = {"file": background.start_periodic_task("cluster file", self.compare_own_file, FILE_PERIOD_S)}
         self._tasks["weights"] = background.start_periodic_task("weights", self._read_weights_times, FILE_PERIOD_S)
 
@@ -168,22 +168,20 @@ class RevisionValidator:
     async def read_own_file(self) -> str:
         """Return the text, or an empty string if the file cannot be read in time."""
         try:
-            return (
-                await run_with_timeout(self._file_lane.run(read_content, self._library.renderer.file), FILE_TIMEOUT_S)
-            ).decode(errors="replace")
+            return await run_with_timeout(self._file_lane.run(read_text, self._library.renderer.file), FILE_TIMEOUT_S)
         except (UsageError, asyncio.TimeoutError):
             return ""
 
     async def compare_own_file(self) -> None:
         """A copy of an older revision is no edit."""
         text = await self.read_own_file()
-        self.file_hash = hash_text(text)
+        self.file_hashes = list_hashes(text)
         is_edited = False
-        is_current = self._state.revisions.current.endswith(self.file_hash)
+        is_current = self._state.revisions.current.endswith(self.file_hashes)
         if text and not is_current:
             with contextlib.suppress(asyncio.TimeoutError):
                 known = await run_with_timeout(self._ids_lane.run(self._library.files.list_ids), FILE_TIMEOUT_S)
-                is_edited = not any(revision.endswith(self.file_hash) for revision in known)
+                is_edited = not any(revision.endswith(self.file_hashes) for revision in known)
         view = self._state.revisions
         is_outdated = not is_current and not is_edited
         if (is_edited, is_outdated) != (view.has_unapplied_file, view.has_outdated_file):

@@ -1,0 +1,129 @@
+"""The values that yrnode 0.1.0 accepts, but reads otherwise than they are meant.
+
+A revision keeps the reading with which it was applied (`Revision.reading`), so an upgrade changes no command.
+"""
+
+import re
+from collections.abc import Mapping
+from dataclasses import replace
+from typing import Any
+
+from yrnode.config.fields import ValueKind, normalize_vllm_flag
+from yrnode.config.spellings import BOOLEAN_WORDS
+from yrnode.config.value_kinds import convert_values, list_values
+from yrnode.config.vllm_switches import ON_BY_DEFAULT, is_switch
+from yrnode.config.yaml import Document, KeyPath, KeyProblem
+
+_SWITCH_WORDS = {**BOOLEAN_WORDS, "1": True, "0": False}
+
+
+class SecondReading:
+    """`document`: with the values as they are meant.
+
+    `differences`: what the first reading makes of each value that it reads otherwise, and a spelling for both.
+    `guesses`: the values that may be meant as text.
+    """
+
+    def __init__(self, written: Document) -> None:
+        self.differences: list[KeyProblem] = []
+        self.guesses: list[KeyProblem] = []
+        self._written = written
+        self._switched_off = {
+            (path[:2], normalize_vllm_flag(name))
+            for kind, path, table in list_values(written.data)
+            if kind is ValueKind.ARGS and path[0] == "groups" and isinstance(table, dict)
+            for name, value in table.items()
+            if normalize_vllm_flag(name) in ON_BY_DEFAULT and _parse_switch(value) is False
+        }
+        self.document = replace(written, data=convert_values(written.data, self._convert))
+
+    def _convert(self, kind: ValueKind, path: KeyPath, value: Any) -> Any:
+        if kind is ValueKind.JSON:
+            return self._read_json(path, value)
+        if kind is ValueKind.MODEL and isinstance(value, str) and re.fullmatch(r"\.{0,2}/.*[^/]/+", value, re.DOTALL):
+            self.differences.append((path, "its last slash is removed; write it without one"))
+        if not isinstance(value, dict):
+            return value
+        if kind is ValueKind.ENV:
+            return {name: self._read_variable((*path, name), item) for name, item in value.items()}
+        if kind is ValueKind.ARGS:
+            args = {name: self._read_flag((*path, name), item) for name, item in value.items()}
+            return self._add_negations(path, args) if path[0] == "groups" else args
+        return value
+
+    def _read_variable(self, path: KeyPath, value: Any) -> Any:
+        text = self._written.unquoted.get(path, "")
+        if isinstance(value, bool) and text != text.lower():
+            self.differences.append((path, f'{text} becomes {text.lower()}; write "{text}"'))
+            return text
+        name = str(path[-1])
+        # Only its own name is certain to be a reference. A password or `$ORIGIN` must stay as it is.
+        own_reference = re.compile(rf"(?<![\\$])\${re.escape(name)}(?![A-Za-z0-9_])")
+        if isinstance(value, str) and own_reference.search(value):
+            self.differences.append((path, f"${name} is not replaced by the previous value; write ${{{name}}}"))
+            return own_reference.sub(lambda _: f"${{{name}}}", value)
+        return value
+
+    def _read_flag(self, path: KeyPath, value: Any) -> Any:
+        flag = normalize_vllm_flag(str(path[-1]))
+        if isinstance(value, dict):
+            return self._read_json(path, value)
+        if isinstance(value, list):
+            words = enumerate(value)
+            return [self._read_json((*path, at), w) if isinstance(w, dict | list) else w for at, w in words]
+        if "." in flag and path[0] == "groups":
+            return self._read_dotted_key(path, value)
+        if flag == "config" and path[0] == "groups" and value is not False:
+            text = "yrnode's own flags override those of this file; write the ones that matter in args too"
+            self.differences.append((path, text))
+        switch = _parse_switch(value)
+        if is_switch(flag) and switch is not None and not isinstance(value, bool):
+            self.differences.append((path, f"{value} is passed as a value; write {_format(switch)}"))
+            return switch
+        return value
+
+    def _read_dotted_key(self, path: KeyPath, value: Any) -> Any:
+        """It sets one key of a JSON flag, so it always has a value."""
+        value = self._read_json(path, value) if isinstance(value, str) else value
+        group_args = self._written.data["groups"][path[1]].get("args")
+        of_group = group_args.get(path[-1], False) if isinstance(group_args, dict) else False
+        # For a node, false also removes a number or text of its group.
+        if not isinstance(value, bool) or (not value and _parse_switch(of_group) is None):
+            return value
+        if isinstance(self._written.get(path), bool):
+            self.differences.append((path, f'{_format(value)} is not passed as a value; write "{_format(value)}"'))
+        return _format(value)
+
+    def _read_json(self, path: KeyPath, value: Any) -> Any:
+        if isinstance(value, dict):
+            return {key: self._read_json((*path, key), item) for key, item in value.items()}
+        if isinstance(value, list):
+            return [self._read_json((*path, index), item) for index, item in enumerate(value)]
+        meant = BOOLEAN_WORDS.get(self._written.unquoted.get(path, "").lower())
+        if meant is None or isinstance(value, bool):
+            return value
+        advice = f'write {_format(meant)}, or "{value}" for the text'
+        self.differences.append((path, f"{value} is passed as text, which counts as true; {advice}"))
+        self.guesses.append((path, f"{value} is read as {_format(meant)}; {advice}"))
+        return meant
+
+    def _add_negations(self, path: KeyPath, args: Mapping[str, Any]) -> dict[str, Any]:
+        """Tables override each other key by key. So `true` also removes the `no-…` that another table has got."""
+        flags = {normalize_vllm_flag(name) for name in args}
+        result = {}
+        for name, value in args.items():
+            result[name] = value
+            flag = normalize_vllm_flag(name)
+            if (path[:2], flag) in self._switched_off and isinstance(value, bool) and f"no-{flag}" not in flags:
+                result[f"no-{flag}"] = not value
+                text = f"false gives no flag, so vLLM's default applies, which may be on; write no-{flag}: true"
+                self.differences += [] if value else [((*path, name), text)]
+        return result
+
+
+def _parse_switch(value: object) -> bool | None:
+    return _SWITCH_WORDS.get(str(value).lower()) if isinstance(value, str | int) else None
+
+
+def _format(switch: bool) -> str:
+    return "true" if switch else "false"

@@ -1,0 +1,62 @@
+"""Explain an error of the YAML parser, which often stops a line after the cause."""
+
+import re
+from typing import Any
+
+GLUED_KEY = re.compile(r"[A-Za-z_-][\w.-]*(?::(?!//)\S|=)")
+"""The beginning of `port:8000` or `PORT=8000`, which YAML reads as one word."""
+_GLUED_KEY_IN_LINE = re.compile(rf"(?:^ *(?:- +|export +)?|[{{,] *){GLUED_KEY.pattern}")
+_QUOTED = re.compile(r""""[^"]*"|'[^']*'""")
+
+
+def describe_glued_key(found: str) -> str:
+    """`found`: a match of GLUED_KEY."""
+    return "write a colon and a space instead of =" if found.endswith("=") else "write a space after the colon"
+
+
+def explain_yaml_error(error: Any, text: str) -> tuple[int, str]:
+    """Return the line of the cause, and the cause with advice. `error`: a MarkedYAMLError."""
+    mark = error.problem_mark or error.context_mark
+    line = mark.line + 1 if mark else 1
+    rows = [*text.split("\n"), ""]
+    problem = str(error.problem)
+    context = error.context or ""
+    opened = error.context_mark.line + 1 if error.context_mark else line
+    if "scanning a quoted scalar" in context:
+        return line, f"a quote opened on line {opened} is not closed; close it"
+    if "double-quoted scalar" in context:
+        return line, "a backslash in double quotes begins an escape; write two, or use single quotes"
+    if re.match(r" *\t", rows[line - 1]) and "flow" not in context:
+        return line, "a tab indents this line; use spaces"
+    if "single document" in context:
+        return line, "a second document begins here; keep one document in the file"
+    if "undefined alias" in problem:
+        return line, f"{problem}; define it with & above this line"
+    for number in _list_suspect_lines(rows, line, opened, problem, context):
+        if found := _GLUED_KEY_IN_LINE.search(_QUOTED.sub("x", rows[number - 1]).partition(" #")[0]):
+            return number, f"a key and its value are one word; {describe_glued_key(found[0])}"
+    if "simple key" in context:
+        return opened, "this line has no key; write a name, a colon and a space before the value"
+    if "flow" in context:
+        return line, f"{problem}; close the bracket opened on line {opened}"
+    if "mapping values are not allowed" in problem:
+        advice = "put the value in quotes or fix the indentation"
+        return line, f"a second ': ' on this line, or wrong indentation; {advice}"
+    return line, f"{problem}; check the indentation and the quotes of this line"
+
+
+def _list_suspect_lines(rows: list[str], line: int, opened: int, problem: str, context: str) -> list[int]:
+    if "simple key" in context:
+        return [opened]
+    if "flow" in context:
+        return [line]
+    if "mapping values are not allowed" not in problem and "block" not in context:
+        return []
+    # Lines without `: ` are read as one text, which ends at the next key or comment.
+    suspects = []
+    for number in range(line - 1, 0, -1):
+        code = rows[number - 1].partition("#")[0]
+        if re.search(r":( |$)", code):
+            return [*(suspects[::-1] or [number] * code.rstrip().endswith(",")), line]
+        suspects.append(number)
+    return [*suspects[::-1], line]
