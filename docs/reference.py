@@ -35,6 +35,8 @@ from yrnode.model.spec import CheckSpec
 from yrnode.model.units import format_time_span
 from yrnode.policy.components import restart
 from yrnode.programs import health_checks, specs
+from yrnode.script_importer.proof import intended
+from yrnode.script_importer.proof.compared_process import COMMAND
 from yrnode.telemetry.gauges import Gauges
 from yrnode.telemetry.metrics import Metrics
 
@@ -247,6 +249,15 @@ def format_delays(max_delay_s: float) -> str:
     return f"at once, then after {', '.join(delays)} s and so on, up to {format_time_span(max_delay_s)}"
 
 
+def format_intended_differences() -> str:
+    rows = [(kind, "the whole process is added", reason) for kind, reason in intended.ADDED_PROCESSES.items()]
+    for row in intended.INTENDED:
+        kinds = ", ".join("router, service" if kind == COMMAND else kind for kind in row.kinds)
+        names = ", ".join("variables" if name == intended.ANY_VARIABLE else f"`{name}`" for name in row.names)
+        rows.append((kinds, names, row.reason))
+    return format_table(("process", "setting", "difference"), rows)
+
+
 def format_errors(language: int) -> str:
     """`language`: 0 for English, 1 for Chinese."""
     columns, roles, yes = ERROR_WORDS[language]
@@ -326,6 +337,7 @@ PARTS: dict[str, Callable[[], str]] = {
     "states": format_states,
     "checks": format_checks,
     "restarts": format_restarts,
+    "intended-differences": format_intended_differences,
     "errors": lambda: format_errors(0),
     "errors-zh": lambda: format_errors(1),
     **api_reference.PARTS,

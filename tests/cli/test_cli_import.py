@@ -27,11 +27,16 @@ def run(capsys: pytest.CaptureFixture[str]) -> Run:
     return run
 
 
+def list_kinds(err: str) -> list[str]:
+    return list(dict.fromkeys(line.partition(":")[0] for line in err.splitlines()))
+
+
 def test_a_complete_import_exits_with_0_and_passes_the_check(run: Run, tmp_path: Path) -> None:
     code, out, err = run("import", *ONE_NODE)
     assert code == 0
-    assert {line.split(":")[0] for line in err.splitlines()} == {"dropped", "next"}
-    assert ("tls" in out, err.endswith(": yrnode check\n")) == (False, True)
+    assert list_kinds(err) == ["next", "dropped", "compared"]
+    assert ("tls" in out, ": yrnode check\n" in err) == (False, True)
+    assert "compared: 3 processes of the scripts with the rendered file; all differences are intended" in err
     file = tmp_path / "cluster.yaml"
     file.write_text(out)
     assert run("check", "--config", file)[0] == 0
@@ -40,7 +45,8 @@ def test_a_complete_import_exits_with_0_and_passes_the_check(run: Run, tmp_path:
 def test_several_nodes_lead_to_certificates_and_three_members(run: Run) -> None:
     code, out, err = run("import", *sorted((SCRIPTS / "pd").rglob("*.sh")))
     assert (code, "  nodes: [p0, p1, p2] " in out, "  tls: /etc/yrnode/certs " in out) == (0, True, True)
-    members, certificates, check = err.splitlines()[-3:]
+    script, members, certificates, check = err.splitlines()[:4]
+    assert script.startswith("next: copy load_balance_proxy_server_example.py to /etc/yrnode/load_balance_proxy")
     assert members.startswith("next: install etcd on p0, p1, p2; several members need another etcd than 3.5.0")
     assert (certificates.endswith(": yrnode certs --shared"), check.endswith(": yrnode check")) == (True, True)
 
@@ -60,7 +66,12 @@ def test_json_output(run: Run, tmp_path: Path) -> None:
     script.write_text("sleep 1\nsource ./more.sh\nvllm serve /m --port 1\n")
     code, out, _ = run("import", script, "-o", "json")
     found = json.loads(out)
-    assert (code, found.keys()) == (1, {"file", "not_read", "dropped", "unresolved", "open", "next"})
+    assert (code, found.keys()) == (
+        1,
+        {"file", "not_read", "dropped", "unresolved", "open", "next", "compared", "intended"},
+    )
+    assert found["compared"] == 1
+    assert "vLLM: --shutdown-timeout" in [difference["text"] for difference in found["intended"]]
     assert found["file"].startswith("cluster: vllm\n")
     (note,) = found["not_read"]
     assert note.pop("reason") == note.pop("why") != ""
@@ -109,8 +120,8 @@ def test_what_needs_the_operator_is_first_and_repeated_notes_are_one_line(tmp_pa
     scripts = [tmp_path / f"n{number}.sh" for number in range(3)]
     for number, script in enumerate(scripts):
         script.write_text(f"echo {number}\nulimit -l unlimited\nvllm serve /models/m --port {8000 + number}\n")
-    lines = run("import", *scripts)[2].splitlines()
-    kinds = [line.partition(":")[0] for line in lines]
-    assert list(dict.fromkeys(kinds))[:3] == ["unresolved", "not read", "dropped"]
-    assert kinds.count("not read") == 1
+    err = run("import", *scripts)[2]
+    lines = err.splitlines()
+    assert list_kinds(err) == ["unresolved", "not read", "next", "dropped", "compared"]
+    assert (err.count("ulimit"), err.count("replace the example address")) == (1, 1)
     assert f"dropped: {scripts[0]}:1: echo 0; echo 1; echo 2: it only prints a message (and 2 more lines)" in lines

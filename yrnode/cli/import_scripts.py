@@ -6,6 +6,7 @@ from dataclasses import asdict
 
 from yrnode.cli.table import print_result
 from yrnode.model.errors import UsageError
+from yrnode.script_importer.model.import_notes import ImportNotes, format_notes
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -16,7 +17,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def run(args: argparse.Namespace) -> int:
-    """Print the file to stdout and notes and next steps to stderr. Return 1 if the user has to complete it."""
+    """Print the file to stdout, and the rest to stderr. Return 1 if the user has to complete it."""
     try:
         from yrnode.script_importer.cluster_file import import_scripts
     except ModuleNotFoundError as error:
@@ -24,13 +25,28 @@ def run(args: argparse.Namespace) -> int:
             raise
         message = "yrnode import needs two more packages; run: pip install 'yrnode[import]'"
         raise UsageError(message) from None
+    from yrnode.script_importer.next_steps import list_copy_steps
+    from yrnode.script_importer.proof.comparison import prove_import
+    from yrnode.script_importer.shell.processes import list_started_processes
 
     result = import_scripts(args.files, args.deployment)
-    notes = vars(result.notes)
-    answer = {"file": result.text, **{kind: list(map(asdict, found)) for kind, found in notes.items()}}
-    print_result(args, {**answer, "next": result.next_steps}, [result.text.removesuffix("\n")])
-    for line in result.notes.format_lines():
-        print(line, file=sys.stderr)
-    for step in result.next_steps:
-        print(f"next: {step}", file=sys.stderr)
-    return 1 if result.notes.not_read or result.notes.unresolved else 0
+    notes = result.notes
+    proof = prove_import(result.text, list_started_processes(args.files, ImportNotes(), args.deployment), notes)
+    steps = [*list_copy_steps(proof.relative_scripts), *result.next_steps]
+    answer = {
+        "file": result.text,
+        **{kind: list(map(asdict, dict.fromkeys(found))) for kind, found in vars(notes).items()},
+        "next": steps,
+        "compared": proof.compared,
+        "intended": [{"text": text, "reason": reason} for text, reason in proof.intended.items()],
+    }
+    print_result(args, answer, [result.text.removesuffix("\n")])
+    lines = [
+        *format_notes("unresolved", notes.unresolved),
+        *format_notes("not read", notes.not_read),
+        *(f"next: {step}" for step in steps),
+        *format_notes("dropped", notes.dropped),
+        f"compared: {proof.describe()}",
+    ]
+    print(*lines, sep="\n", file=sys.stderr)
+    return 1 if notes.not_read or notes.unresolved else 0

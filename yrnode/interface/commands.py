@@ -74,12 +74,19 @@ class ImportNoteJson(TypedDict):
     reason: Annotated[str, Doc("why it is not in the cluster file")]
 
 
+class IntendedDifferenceJson(TypedDict):
+    text: Annotated[str, Doc("the kind of process, and its flag or variable")]
+    reason: Annotated[str, Doc("what yrnode does instead")]
+
+
 class ImportJson(TypedDict):
     file: Annotated[str, Doc("the text of the cluster file")]
     dropped: Annotated[list[ImportNoteJson], Doc("what is not needed with yrnode")]
     not_read: Annotated[list[ImportNoteJson], Doc("what was not understood")]
-    unresolved: Annotated[list[ImportNoteJson], Doc("what you have to decide")]
+    unresolved: Annotated[list[ImportNoteJson], Doc("what you have to decide, with all unintended differences")]
     next: Annotated[list[str], Doc("the steps before the first start")]
+    compared: Annotated[int, Doc("how many processes of the scripts were compared with those of the file")]
+    intended: Annotated[list[IntendedDifferenceJson], Doc("the intended differences that occurred")]
 
 
 class UnknownStatusJson(ErrorJson):

@@ -1,11 +1,17 @@
 """What an operator has to do with the imported file before the first start."""
 
+from collections.abc import Iterable
+
 from yrnode.config.etcd import CERTS_DIR
 from yrnode.config.etcd_access import DANGER
 from yrnode.script_importer.groups import YamlTable
 
 CLUSTER_FILE = CERTS_DIR.with_name("cluster.yaml")
 SEVERAL_MEMBERS = "several members need another etcd than 3.5.0 to 3.5.2, which can lose data"
+
+
+def list_copy_steps(relative_scripts: Iterable[str]) -> list[str]:
+    return [f"copy {script} to {CLUSTER_FILE.parent / script} on the router's node" for script in relative_scripts]
 
 
 def list_next_steps(etcd: YamlTable) -> list[str]:

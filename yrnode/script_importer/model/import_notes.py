@@ -7,14 +7,17 @@ Each names the line, the text there and the reason, for example
 """
 
 from collections import defaultdict
-from collections.abc import Iterator
+from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 
-from yrnode.model.secrets import REDACTED, is_secret_name, redact_argv
+from yrnode.model.redaction import redact_service
+from yrnode.model.secrets import REDACTED, is_secret_name, redact_argv, redact_text
 from yrnode.script_importer.model.partial_values import format_unknown
 
 MAX_TEXT_LENGTH = 120
+MAX_TEXTS = 10
+"""In one line. The JSON has all of them."""
 
 
 class ScriptLine(NamedTuple):
@@ -38,16 +41,25 @@ class ImportNote:
     text: str
     reason: str
 
+    @property
+    def source(self) -> ScriptLine:
+        return ScriptLine(self.file, self.line or 0)
+
     def __str__(self) -> str:
-        return ": ".join(filter(None, (str(ScriptLine(self.file, self.line or 0)), self.text, self.reason)))
+        return ": ".join(filter(None, (str(self.source), self.text, self.reason)))
 
 
 class NoteList(list[ImportNote]):
+    def __init__(self) -> None:
+        super().__init__()
+        self._added: set[tuple[ScriptLine, str, str]] = set()
+
     def add(self, source: ScriptLine, text: str, reason: str) -> None:
         """Add a note, unless it is there already. Secrets are redacted, control characters replaced."""
-        note = ImportNote(source.file, source.line or None, _make_printable(_shorten(text)), _make_printable(reason))
-        if note not in self:
-            self.append(note)
+        if (source, text, reason) not in self._added:
+            self._added.add((source, text, reason))
+            shown = _make_printable(_shorten(text))
+            self.append(ImportNote(source.file, source.line or None, shown, _make_printable(format_unknown(reason))))
 
 
 @dataclass
@@ -61,24 +73,25 @@ class ImportNotes:
     unresolved: NoteList = field(default_factory=NoteList)
     """For the user to decide."""
 
-    def format_lines(self) -> Iterator[str]:
-        """Those that need the user are first. Equal notes share a line, and so do all dropped for one reason."""
-        for kind, notes in (("unresolved", self.unresolved), ("not read", self.not_read), ("dropped", self.dropped)):
-            equal = defaultdict(list)
-            for note in notes:
-                equal["" if notes is self.dropped else note.text, note.reason].append(note)
-            yield from (f"{kind}: {_merge_notes(found)}" for found in equal.values())
+
+def format_notes(kind: str, notes: Iterable[ImportNote]) -> list[str]:
+    """Notes with the same reason share a line."""
+    by_reason = defaultdict(list)
+    for note in notes:
+        by_reason[note.reason].append(note)
+    return [f"{kind}: {_merge_notes(found)}" for found in by_reason.values()]
 
 
 def _merge_notes(notes: list[ImportNote]) -> str:
-    first = replace(notes[0], text="; ".join(dict.fromkeys(note.text for note in notes)))
-    more = len({(note.file, note.line) for note in notes}) - 1
+    texts = list(dict.fromkeys(note.text for note in notes))
+    first = replace(notes[0], text="; ".join(texts if len(texts) <= MAX_TEXTS else [*texts[:MAX_TEXTS], "…"]))
+    more = len({note.source for note in notes}) - 1
     return f"{first} (and {more} more {'line' if more == 1 else 'lines'})" if more else str(first)
 
 
 def _shorten(text: str) -> str:
-    words = [_redact_assignment(word) for word in format_unknown(text).replace("\\\n", " ").split()]
-    line = " ".join(redact_argv(words))
+    words = redact_text(format_unknown(text).replace("\\\n", " ")).split()
+    line = " ".join(redact_service(redact_argv([_redact_assignment(word) for word in words])))
     return line if len(line) <= MAX_TEXT_LENGTH else line[: MAX_TEXT_LENGTH - 1] + "…"
 
 

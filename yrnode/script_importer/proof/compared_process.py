@@ -1,0 +1,119 @@
+"""A process in the form in which that of a script and that of the cluster file are compared."""
+
+import os
+import re
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from ipaddress import IPv4Address
+
+from yrnode.script_importer.model.partial_values import OWN_ADDRESS
+from yrnode.script_importer.model.started_process import StartedProcess, is_python
+from yrnode.script_importer.proof.command_line import Settings, read_command_line, split_flags
+from yrnode.script_importer.proof.vllm_settings import ALL_ADDRESSES, read_vllm_settings
+
+VLLM = "vLLM"
+ETCD = "etcd"
+WORKER = "worker"
+COMMAND = "command"
+"""A router or a service."""
+SERVER_LISTS = ("--prefiller-hosts", "--decoder-hosts")
+"""Their values are `host:port` of each server."""
+UNSET = "(unset)"
+_OWN_HOSTS = ("localhost", "127.0.0.1", ALL_ADDRESSES)
+_ADDRESS_SETTINGS = (
+    *("HCCL_IF_IP", "VLLM_HOST_IP", "DS_WORKER_ADDR", "--host", "--node-ip-address"),
+    *("--advertise-client-urls", "--worker_address"),
+)
+_IPV4 = re.compile(r"(?<![\w.])\d{1,3}(?:\.\d{1,3}){3}(?![\w.])")
+_WORKER_OPTIONS = {
+    **{"--timeout": "-t", "--datasystem_home_dir": "-d", "--worker_args": "-w", "-l": "--localalloc"},
+    **{"-N": "--cpunodebind", "-C": "--physcpubind", "-i": "--interleave", "-p": "--preferred", "-m": "--membind"},
+}
+
+
+@dataclass(frozen=True, eq=False)
+class ComparedProcess:
+    started: StartedProcess
+    kind: str
+    settings: Settings
+    """The program, its arguments and flags, its variables, and `source FILE` for each sourced script."""
+
+    @property
+    def title(self) -> str:
+        """What it runs, such as `vLLM`, `ray` or `proxy.py`."""
+        if self.kind != COMMAND:
+            return self.kind
+        program = self.settings["program"]
+        return os.path.basename(self.settings.get("argument 1", "python") if is_python(program) else program)
+
+    def list_addresses(self) -> list[str]:
+        """List the addresses that its node may have. Empty if it could be any node."""
+        if self.started.address:
+            return [self.started.address]
+        values = [self.settings.get(name, "") for name in _ADDRESS_SETTINGS] + list(self.started.address_hints)
+        return list(dict.fromkeys(filter(_identifies_node, _IPV4.findall(" ".join(values)))))
+
+
+def describe_process(started: StartedProcess, config_files: Mapping[str, list[str]]) -> ComparedProcess:
+    program, *words = started.argv
+    name = os.path.basename(program)
+    if started.serve_arguments is not None:
+        kind, flags = VLLM, read_vllm_settings(started, config_files)
+    elif name == "etcd" and words != ["--version"]:
+        kind, flags = ETCD, read_command_line(words, lambda flag: f"--{flag.lstrip('-')}")
+    elif name == "dscli" and words[:1] == ["start"]:
+        kind, flags = WORKER, _read_worker_flags(words[1:], started.wrappers)
+    else:
+        kind, flags = COMMAND, _read_command_flags(program, words)
+    settings = {
+        "program": program,
+        **flags,
+        **dict.fromkeys(started.unset, UNSET),
+        **{name: _normalize_variable(name, value) for name, value in started.env.items()},
+        **{f"source {os.path.normpath(path)}": "sourced" for path in started.sourced},
+    }
+    return ComparedProcess(started, kind, settings)
+
+
+def _normalize_variable(name: str, value: str) -> str:
+    """An empty part of a search path means the working directory, which a script gets only by accident."""
+    return ":".join(filter(None, value.split(":"))) if name.endswith("PATH") else value
+
+
+def _read_worker_flags(words: Sequence[str], wrappers: Sequence[str]) -> Settings:
+    """dscli has the options of numactl."""
+
+    def normalize_name(written: str) -> str:
+        name = written[:2] + written[2:].replace("-", "_")
+        return _WORKER_OPTIONS.get(name, name)
+
+    numa = wrappers[1:] if wrappers and os.path.basename(wrappers[0]) == "numactl" else ()
+    flags = {"--enable_huge_tlb": "false"} | read_command_line([*numa, *words], normalize_name)
+    for name, value in flags.items():
+        if name.startswith("--enable_"):
+            flags[name] = {"1": "true", "0": "false"}.get(value, value.lower())
+    return flags
+
+
+def _read_command_flags(program: str, words: list[str]) -> Settings:
+    options = []
+    while is_python(program) and words and re.fullmatch(r"-[uBEsSIO]+", words[0]):
+        options.append(words.pop(0))
+    if not any(name == "--prefiller-hosts" for name, _ in split_flags(words)[1]):
+        return read_command_line(words) | dict.fromkeys(options, "true")
+    # vllm-ascend's proxies accept the singular too.
+    flags = read_command_line(words, lambda name: re.sub(r"^(--(prefiller|decoder)-(host|port))$", r"\1s", name))
+    for name in SERVER_LISTS:
+        ports_name = name.replace("hosts", "ports")
+        hosts = [OWN_ADDRESS if host in _OWN_HOSTS else host for host in flags.get(name, "").split()]
+        if len(hosts) == len(flags.get(ports_name, "").split()) > 0:
+            flags[name] = " ".join(map(":".join, zip(hosts, flags.pop(ports_name).split(), strict=True)))
+    return {"--host": "localhost", "--port": "8000"} | flags | dict.fromkeys(options, "true")
+
+
+def _identifies_node(text: str) -> bool:
+    try:
+        address = IPv4Address(text)
+    except ValueError:
+        return False
+    return not (address.is_loopback or address.is_unspecified)

@@ -1,0 +1,165 @@
+"""Prove an import: render the cluster file, and compare each process with the one that the scripts would start.
+
+A difference is either in the table of intended.py, or it becomes an `unresolved` note.
+"""
+
+import os
+import re
+from collections import defaultdict
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+
+from yrnode.model.errors import UsageError
+from yrnode.model.redaction import Redactor, find_secret_values, find_service_secrets, redact_service
+from yrnode.script_importer.model.import_notes import ALL_SCRIPTS, ImportNotes, ScriptLine
+from yrnode.script_importer.model.partial_values import format_unknown, has_only_variables, is_known
+from yrnode.script_importer.model.started_process import StartedProcess
+from yrnode.script_importer.proof.compared_process import (
+    COMMAND,
+    ETCD,
+    VLLM,
+    WORKER,
+    ComparedProcess,
+    describe_process,
+)
+from yrnode.script_importer.proof.differences import SettingDifference, list_differences, pair_processes
+from yrnode.script_importer.proof.intended import ADDED_PROCESSES, ScriptFacts, find_intention
+from yrnode.script_importer.proof.rendered_processes import list_rendered_processes
+from yrnode.script_importer.proof.vllm_settings import read_config_files
+
+MAX_VALUE_LENGTH = 200
+_RELATIVE_PATH = re.compile(r"\.\.?(/.*)?|[\w-][\w./-]*\.(ya?ml|json|jinja2?|py|sh|conf|toml|txt|pem|crt|key)")
+
+
+@dataclass
+class ImportProof:
+    compared: int = 0
+    """How many processes of the scripts have a partner in the cluster file."""
+    intended: dict[str, str] = field(default_factory=dict)
+    """The reason for each intended difference, by the kind of process and the setting."""
+    relative_scripts: dict[str, None] = field(default_factory=dict)
+    """Scripts of proxies that must be beside the cluster file."""
+    unintended: int = 0
+    """How many other differences there are, also those that had a note already."""
+
+    def describe(self) -> str:
+        if not self.compared:
+            return "no process"
+        count = f"{self.compared} process{'es' * (self.compared != 1)} of the scripts with the rendered file"
+        if self.unintended:
+            return f"{count}; the notes above name what differs"
+        return f"{count}; all differences are intended, and -o json lists them"
+
+
+def prove_import(text: str, started: Sequence[StartedProcess], notes: ImportNotes) -> ImportProof:
+    """`text`: the cluster file. Adds a note for each difference that is not intended, and has no note yet."""
+    try:
+        rendered = list_rendered_processes(text, started)
+    except UsageError as error:
+        for line in error.lines:
+            notes.unresolved.add(ALL_SCRIPTS, "", f"yrnode check will reject the file: {line}")
+        return ImportProof()
+    return _Comparison(started, rendered, notes).run()
+
+
+class _Comparison:
+    def __init__(
+        self, started: Sequence[StartedProcess], rendered: Sequence[StartedProcess], notes: ImportNotes
+    ) -> None:
+        self._config_files = read_config_files(started)
+        self._scripts = [describe_process(process, self._config_files) for process in started if process.argv]
+        self._rendered = [describe_process(process, self._config_files) for process in rendered]
+        self._facts = ScriptFacts.collect(self._scripts)
+        self._notes = notes
+        self._proof = ImportProof()
+        self._redact = Redactor(_list_secrets([*started, *rendered]))
+        self._dropped_lines = {note.source for note in notes.dropped}
+        self._open_texts: dict[ScriptLine, list[str]] = defaultdict(list)
+        """Of the notes that already need the operator."""
+        for note in (*notes.unresolved, *notes.not_read):
+            self._open_texts[note.source].append(note.text)
+
+    def run(self) -> ImportProof:
+        partners = pair_processes(self._scripts, self._rendered, self._count_differences)
+        for script in self._scripts:
+            if script in partners:
+                self._compare(script, partners[script])
+            else:
+                self._report_missing(script)
+        paired = set(partners.values())
+        for rendered in self._rendered:
+            if rendered not in paired:
+                self._report_added(rendered)
+        self._proof.compared = len(partners)
+        return self._proof
+
+    def _count_differences(self, script: ComparedProcess, rendered: ComparedProcess) -> int:
+        return sum(not find_intention(difference, self._facts) for difference in list_differences(script, rendered))
+
+    def _compare(self, script: ComparedProcess, rendered: ComparedProcess) -> None:
+        for difference in list_differences(script, rendered):
+            if row := find_intention(difference, self._facts):
+                self._proof.intended[self._redact(f"{script.title}: {difference.name}")] = row.reason
+                if difference.name == "argument 1":
+                    self._proof.relative_scripts[difference.old or ""] = None
+            else:
+                self._report_setting(script, difference.name, self._describe(difference))
+        # The following settings are equal as text, but may not have the same effect.
+        for name, value in script.settings.items():
+            if rendered.settings.get(name) == value and _RELATIVE_PATH.fullmatch(value):
+                reason = "is relative, but each component runs in a directory of its own; write an absolute path"
+                self._report_setting(script, name, f"{self._format_value(name, value)} {reason}")
+        config = script.settings.get("--config") if script.kind == VLLM else None
+        if config and os.path.basename(config) not in self._config_files:
+            reason = (
+                "cannot be read, and yrnode's flags may override it; put a copy beside the script, and import again"
+            )
+            self._report_setting(script, "--config", f"{self._format_value('--config', config)} {reason}")
+
+    def _describe(self, difference: SettingDifference) -> str:
+        target = difference.rendered.started.text
+        old = self._format_value(difference.name, difference.old)
+        if difference.old and difference.new == format_unknown(difference.old):
+            return f"{old} is not known; write its value into the cluster file"
+        if difference.old and not is_known(difference.old) and has_only_variables(difference.old):
+            return f"{old} has a variable that {target} does not get; write its value into the cluster file"
+        new = self._format_value(difference.name, difference.new)
+        return f"the script has {old}, but {target} gets {new}; correct the cluster file, or accept the change"
+
+    def _format_value(self, name: str, value: str | None) -> str:
+        if value is None:
+            return "none"
+        text = self._redact(redact_service(format_unknown(value), name)) or '""'
+        return text if len(text) <= MAX_VALUE_LENGTH else text[: MAX_VALUE_LENGTH - 1] + "…"
+
+    def _report_setting(self, script: ComparedProcess, name: str, reason: str) -> None:
+        self._proof.unintended += 1
+        source = script.started.variable_lines.get(name, script.started.source)
+        value = format_unknown(script.settings.get(name, ""))
+        texts = self._open_texts.get(source, [])
+        if not any(text == value or name in re.split("[ =]", text) for text in texts):
+            self._notes.unresolved.add(source, self._redact(name), reason)
+
+    def _report_missing(self, script: ComparedProcess) -> None:
+        source = script.started.source
+        if script.kind == COMMAND and (source in self._open_texts or source in self._dropped_lines):
+            return
+        self._proof.unintended += 1
+        place = "".join(f" on {address}" for address in script.list_addresses()[:1])
+        reason = f"the cluster file does not start this process{place}; add it, or accept that"
+        self._notes.unresolved.add(source, self._redact(" ".join(script.started.argv)), reason)
+
+    def _report_added(self, rendered: ComparedProcess) -> None:
+        if rendered.kind == ETCD or (rendered.kind == WORKER and self._facts.uses_datasystem):
+            self._proof.intended[f"{rendered.kind}: added"] = ADDED_PROCESSES[rendered.kind]
+        else:
+            self._proof.unintended += 1
+            text = f"{rendered.started.text} on {rendered.started.address}"
+            self._notes.unresolved.add(ALL_SCRIPTS, text, "no script starts this process; remove it, or accept it")
+
+
+def _list_secrets(processes: Sequence[StartedProcess]) -> set[str]:
+    """A secret may also be inside the value of a setting with a harmless name."""
+    parts = [part for process in processes for part in (process.argv, process.env)]
+    found = {secret for part in parts for secret in (*find_secret_values(part), *find_service_secrets(part))}
+    return set(filter(is_known, found))
