@@ -12,11 +12,10 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from yrnode.cli.running_config import describe_file_difference
-from yrnode.cli.table import print_result
+from yrnode.cli.running_config import describe_file_difference, read_file_as_applied
+from yrnode.cli.table import print_result, print_warnings
 from yrnode.config.cluster import Cluster
 from yrnode.config.layout import get_node_directories
-from yrnode.config.load import load_cluster_to_run
 from yrnode.config.local_node import identify_node
 from yrnode.deprecated.json_keys import add_deprecated_keys
 from yrnode.host.proxy_variables import NO_PROXY_VARIABLES
@@ -30,6 +29,7 @@ from yrnode.programs import specs as components
 from yrnode.programs.base.spec_secrets import list_spec_secrets
 from yrnode.programs.vllm.spec.compiled_files import choose_compile_variables
 from yrnode.programs.vllm.spec.vllm_watchdog import choose_watchdog_arguments
+from yrnode.telemetry.log import escape_control_characters
 
 if TYPE_CHECKING:
     from yrnode.interface.commands import AdditionsJson, RenderedComponentJson, RenderedNodeJson
@@ -45,8 +45,10 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def run(args: argparse.Namespace) -> int:
-    cluster = load_cluster_to_run(args.config)
+    found = read_file_as_applied(args)
+    cluster = found.cluster
     nodes = list(cluster.nodes) if args.all else [identify_node(cluster, args.node)]
+    print_warnings(found.warnings)
     for line in describe_file_difference(args):
         print(line, file=sys.stderr)
     scripts = [script for script in cluster.env_from if script.exists()]
@@ -131,16 +133,18 @@ def format_text(rendered: RenderedNodeJson) -> list[str]:
     lines = []
     for component in rendered["components"]:
         after = f", after {', '.join(component['after'])}" if component["after"] else ""
-        lines.append(f"# {rendered['node']}: {component['name']} ({component['tier']}{after})")
-        lines += [f"# as the user {component['user']}"] if component["user"] else []
+        comments = [f"{rendered['node']}: {component['name']} ({component['tier']}{after})"]
+        comments += [f"as the user {component['user']}"] if component["user"] else []
         for path, content in component["files"].items():
             first, *others = content.strip().splitlines() or [""]
-            lines += (
-                [f"# file {path}:", *(f"#   {line}" for line in (first, *others))]
+            comments += (
+                [f"file {path}:", *(f"  {line}" for line in (first, *others))]
                 if others
-                else [f"# file {path}: {first}"]
+                else [f"file {path}: {first}"]
             )
-        lines.append(f"# in the directory {component['directory']}")
+        comments.append(f"in the directory {component['directory']}")
+        # After a line break in a path, the rest would be a command.
+        lines += (f"# {escape_control_characters(comment)}" for comment in comments)
         added = component["added_at_start"]
         lines += _format_exports(component["env"])
         lines += ["# added at the start:", *_format_exports(added["env"])]
