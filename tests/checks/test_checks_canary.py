@@ -31,6 +31,10 @@ vllm:generation_tokens_total{{engine="0"}} {0.tokens}
 vllm:request_success_total{{engine="0",finished_reason="stop"}} {0.successes}
 vllm:request_success_total{{engine="0",finished_reason="error"}} {0.errors}
 """
+SERVER_ERRORS = """
+http_requests_total{{handler="/v1/completions",method="POST",status="2xx"}} {0.successes}
+http_requests_total{{handler="/v1/completions",method="POST",status="5xx"}} {0.server_errors}
+"""
 
 
 class Checks:
@@ -69,6 +73,8 @@ class Rank:
     tokens: int = 0
     successes: int = 0
     errors: int = 0
+    server_errors: int = 0
+    version: str = "0.26.0"
     running: int = 2
     waiting: int = 3
     usage: float = 0.1
@@ -94,8 +100,12 @@ class Rank:
     async def get_load(self, _: web.Request) -> web.Response:
         return web.json_response({"server_load": self.load})
 
+    async def get_version(self, _: web.Request) -> web.Response:
+        return web.json_response({"version": self.version})
+
     async def get_metrics(self, _: web.Request) -> web.Response:
-        return web.Response(text=PAGE.format(self) if self.has_metrics else "")
+        page = PAGE + (SERVER_ERRORS if self.server_errors else "")
+        return web.Response(text=page.format(self) if self.has_metrics else "")
 
 
 async def start_rank(http: aiohttp.ClientSession, serve: Serve, **fields: Any) -> Rank:
@@ -105,6 +115,7 @@ async def start_rank(http: aiohttp.ClientSession, serve: Serve, **fields: Any) -
         web.get("/load", rank.get_load),
         web.get("/metrics", rank.get_metrics),
         web.get("/is_sleeping", rank.get_sleep),
+        web.get("/version", rank.get_version),
     )
     rank.checks = Checks(http, rank.url)
     return rank
@@ -283,6 +294,24 @@ async def test_invalid_bodies_are_found_although_the_server_counts_successes(ran
         await rank.checks.probe_progress()
         result = await rank.checks.probe_canary()
     assert (result.status, set(result.measurements)) == (FAIL, {"invalid_body", "errors_s"})
+
+
+@pytest.mark.parametrize(
+    ("version", "engine_errors", "may_restart"),
+    [("0.18.0", 0, False), ("0.23.0+empty", 0, False), ("dev", 0, False), ("0.18.0", 2, True), ("0.26.0", 0, True)],
+)
+async def test_errors_that_may_be_invalid_requests_restart_nothing(
+    rank: Rank, version: str, engine_errors: int, may_restart: bool
+) -> None:
+    rank.version = version
+    rank.successes += 5
+    for _ in range(17):
+        await rank.checks.probe_progress()
+        if rank.checks.clock.now > 1012:
+            rank.server_errors += 2
+            rank.errors += engine_errors
+    result = await rank.checks.probe_progress()
+    assert (result.status, "succeeded_before" in result.measurements) == (FAIL, may_restart)
 
 
 @pytest.mark.parametrize("were_served", [True, False])

@@ -583,7 +583,8 @@ def test_only_an_answered_request_is_a_success_but_an_abandoned_one_is_2xx(vllm_
         return server.metric("http_requests_total", handler="/v1/completions", method="POST", status=status)
 
     vllm_helpers.wait_for(lambda: count("2xx") == 2, 30)
-    assert count("4xx") == 1
+    # In this release, the handler of the exception runs outside the code that counts.
+    assert count("5xx" if vllm_lab.version == "0.18.0" else "4xx") == 1
     assert server.metric("vllm:request_success_total", finished_reason="length") == 1
     assert server.metric("vllm:request_success_total") == 1
     assert server.metric("vllm:estimated_flops_per_gpu_total") > 0

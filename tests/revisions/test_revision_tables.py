@@ -176,6 +176,17 @@ def test_a_group_returns_after_a_failed_start_or_the_third_failure(
     assert node.decide_revisions() == {"blue": revision}
 
 
+@pytest.mark.parametrize(
+    ("before", "has_served", "revision"),
+    [(Reason.DEVICE_BUSY, False, 1), (Reason.DEVICE_BUSY, True, 2), (Reason.PORT_IN_USE, False, 2)],
+)
+def test_a_group_returns_if_its_first_two_starts_lack_device_memory(before, has_served, revision):
+    node = TwoRevisions(FLAG)
+    node.run({"blue": RolloutState(node.new, 1, node.old, has_served=has_served)}, reason=before)
+    node.change("rank/blue/0", exit_cause=Cause(Reason.DEVICE_BUSY, "failed"), ready_at=None)
+    assert node.decide_revisions() == {"blue": revision}
+
+
 @pytest.mark.parametrize("obstacle", ["absent node", "device in use"])
 def test_a_group_is_retried_if_its_good_revision_cannot_run(obstacle: str) -> None:
     node = TwoRevisions({"groups.blue.ranks.b": None, "groups.green.ranks": {"b": 1}})

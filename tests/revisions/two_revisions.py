@@ -79,14 +79,12 @@ class TwoRevisions:
         state.cluster = ClusterState(1, "data", nodes=nodes, current_revision=CurrentRevision(self.new))
         self.run({name: running for name in rendered[self.old].layouts})
 
-    def run(self, rollouts: Mapping[str, RolloutState], failures: int = 0) -> None:
+    def run(self, rollouts: Mapping[str, RolloutState], failures: int = 0, reason: Reason = Reason.START) -> None:
         """Let these groups be ready in generation 1."""
         state = self.state
         for name, rollout in rollouts.items():
             nodes = state.revisions.rendered[rollout.revision].layouts[name].nodes
-            record = GroupRecord(
-                1, GroupState.RUNNING, Cause(Reason.START, ""), failures, nodes=nodes, rollout=rollout
-            )
+            record = GroupRecord(1, GroupState.RUNNING, Cause(reason, ""), failures, nodes=nodes, rollout=rollout)
             state.cluster = state.cluster.with_record(name, record, 1)
             for node in nodes:
                 state.cluster = state.cluster.with_phase_report(

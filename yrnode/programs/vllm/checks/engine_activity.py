@@ -63,6 +63,7 @@ class EngineActivity:
     client_errors: float = 0
     first_error_at: float = -math.inf
     last_error_at: float = -math.inf
+    engine_error_at: float = -math.inf
     _demand_since: float = math.inf
     _clients_since: float = math.inf
     _backlog_since: float = math.inf
@@ -139,6 +140,8 @@ class EngineActivity:
             successes = 0
             self._router_test_at = now
         self._read_at = now
+        if reading.engine_errors > before.engine_errors:
+            self.engine_error_at = now
         if reading.has_computed_since(before):
             is_for_clients = tokens > 0 or successes > 0 or is_chunk
             (self.record_client_work if is_for_clients else self.record_answer)(now)

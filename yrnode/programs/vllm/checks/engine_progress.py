@@ -20,6 +20,7 @@ from yrnode.programs.vllm.client import cache_counters
 from yrnode.programs.vllm.client.engine_metrics import (
     READ_ERRORS,
     EngineReading,
+    counts_rejections_as_errors,
     distribute_load,
     parse_metrics_by_engine,
     read_load,
@@ -48,6 +49,7 @@ class EngineProgressCheck(RankCheck):
     _reading: asyncio.Task[None] | None = None
     _metrics_read_at = -math.inf
     _was_busy = True
+    _errors_may_be_rejections = True
 
     def __init__(self, spec: CheckSpec, context: CheckContext) -> None:
         super().__init__(spec, context)
@@ -111,6 +113,8 @@ class EngineProgressCheck(RankCheck):
         if is_due:
             self._metrics_read_at = now
             self._record_cache_counters(subject, page, now)
+        if any(activity.client_errors >= CLIENT_ERRORS for activity in activities):
+            self._errors_may_be_rejections = await counts_rejections_as_errors(http, url)
         starved = [activity for activity in activities if may_wait_for_full_rank(activity, now)]
         if starved and await self._full_ranks.is_any_working():
             for activity in starved:
@@ -136,7 +140,8 @@ class EngineProgressCheck(RankCheck):
         errors_s = activity.last_error_at - activity.first_error_at
         if activity.client_errors >= CLIENT_ERRORS and errors_s >= threshold_s:
             facts["failing_s"] = errors_s
-            if activity.do_clients_succeed(activity.first_error_at):
+            is_own_fault = activity.engine_error_at >= activity.first_error_at or not self._errors_may_be_rejections
+            if is_own_fault and activity.do_clients_succeed(activity.first_error_at):
                 facts["succeeded_before"] = 1
             return fail(f"all requests of clients have failed for {errors_s:.0f} s", **facts)
         if (backlog_s := activity.get_backlog_s(now)) >= threshold_s:

@@ -13,12 +13,14 @@ from functools import partial
 import aiohttp
 
 from yrnode.checks.http import send_request
+from yrnode.model.versions import is_before
 from yrnode.store.http_responses import MAX_PAGE_BYTES, parse_json
 from yrnode.timing import run_with_timeout
 
 READ_ERRORS = (aiohttp.ClientError, asyncio.TimeoutError, ValueError, KeyError, TypeError)
 _FINISHED = b"vllm:request_success_total{"
 _HTTP = b"http_requests_total{"
+_COUNTS_REJECTIONS_SINCE = "0.26.0"
 
 
 @dataclass(frozen=True)
@@ -27,7 +29,8 @@ class EngineReading:
 
     `flops`: the only counter that rises in a chunked prefill. 0 without `--enable-mfu-metrics`. `answers`: responses
     with status 2xx, also to clients that have left; None if not known. `answered_wait_s`: the sum of all times to a
-    first token. `deferred`: those of the waiting requests that wait for a KV transfer.
+    first token. `deferred`: those of the waiting requests that wait for a KV transfer. `errors`: `engine_errors`, and
+    responses with status 5xx.
     """
 
     has_metrics: bool = False
@@ -35,6 +38,7 @@ class EngineReading:
     flops: float = 0.0
     successes: float = 0.0
     errors: float = 0.0
+    engine_errors: float = 0.0
     answers: float | None = None
     answered_wait_s: float = 0.0
     running: int = 0
@@ -87,12 +91,14 @@ def sum_values(lines: list[bytes], name: bytes, label: bytes = b"") -> float:
 def _parse_engine(lines: list[bytes]) -> EngineReading:
     add = partial(sum_values, lines)
     posts = [line for line in lines if line.startswith(_HTTP) and b'method="POST"' in line]
+    engine_errors = add(_FINISHED, b'"error"')
     return EngineReading(
         has_metrics=any(line.startswith(b"vllm:") for line in lines),
         tokens=add(b"vllm:generation_tokens_total{"),
         flops=add(b"vllm:estimated_flops_per_gpu_total{"),
         successes=add(_FINISHED, b'"stop"') + add(_FINISHED, b'"length"'),
-        errors=add(_FINISHED, b'"error"') + sum_values(posts, _HTTP, b'status="5'),
+        errors=engine_errors + sum_values(posts, _HTTP, b'status="5'),
+        engine_errors=engine_errors,
         answers=sum_values(posts, _HTTP, b'status="2') if posts else None,
         answered_wait_s=add(b"vllm:time_to_first_token_seconds_sum{"),
         running=int(add(b"vllm:num_requests_running{")),
@@ -124,6 +130,12 @@ async def read_load(http: aiohttp.ClientSession, url: str) -> int | None:
     """The server's requests in flight, None if it does not count them."""
     page = await read_page(http, f"{url}/load")
     return None if page is None else int(parse_json(page)["server_load"])
+
+
+async def counts_rejections_as_errors(http: aiohttp.ClientSession, url: str) -> bool:
+    """Whether the server may count an invalid request as 5xx, although the client gets status 400."""
+    page = await read_page(http, f"{url}/version")
+    return page is None or is_before(str(parse_json(page)["version"]), _COUNTS_REJECTIONS_SINCE)
 
 
 def distribute_load(load: int | None, reported: Sequence[int]) -> list[int]:
