@@ -11,6 +11,8 @@ FlagValue: TypeAlias = bool | str | tuple[str, ...]
 """True for a flag without a value, a tuple for several values. Parts of them may be unknown."""
 HostPort: TypeAlias = tuple[str, int | None]
 
+_COLLECTING_FLAGS = ("--middleware", "--pd-kv-events")
+"""With these, each value counts."""
 _NEGATIVE_NUMBER = re.compile(r"-[0-9.]+")
 _WRAPPERS = ("nohup", "exec", "env", "sudo", "setsid", "time", "command")
 
@@ -24,7 +26,9 @@ class ParsedFlags(dict[str, FlagValue]):
         self.leading: list[str] = []
         """Words before the first flag."""
         self.unexpected: list[str] = []
-        """Words that belong to no flag, and flags that are given twice, of which the last value counts."""
+        """Words that belong to no flag."""
+        self.repeated: list[str] = []
+        """Flags that are given again. Their last value counts."""
         values: dict[str, list[str]] = {}
         current: list[str] | None = None
         for word in words:
@@ -32,7 +36,7 @@ class ParsedFlags(dict[str, FlagValue]):
             name = (short_names or {}).get(name, name)
             if name.startswith("--") and len(name) > 2 and partial_values.is_known(name):
                 if name[2:] in values:
-                    self.unexpected.append(name)
+                    self.repeated.append(name)
                 values[name[2:]] = [value] if equals else []
                 # a flag with "=" takes no further values
                 current = None if equals else values[name[2:]]
@@ -49,7 +53,12 @@ class ParsedFlags(dict[str, FlagValue]):
     def report_unexpected(self, source: ScriptLine, notes: ImportNotes, leading: int = 0) -> None:
         """Add notes for the words that are not flags. `leading`: how many may stand before the first flag."""
         for word in (*self.leading[leading:], *self.unexpected):
-            notes.not_read.add(source, word, "given twice, or not a known flag or value")
+            notes.not_read.add(source, word, "not a known flag or value")
+        for name in self.repeated:
+            if name in _COLLECTING_FLAGS:
+                notes.not_read.add(source, name, "given twice, and the cluster file has only its last value")
+            elif name[2:] in self:
+                notes.dropped.add(source, name, "given twice; as in the script, the last value counts")
 
     def pop_text(self, name: str) -> str:
         """Remove a flag and return its value, or an empty string if it does not have exactly one."""

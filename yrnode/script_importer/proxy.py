@@ -26,6 +26,7 @@ _SERVER_LIST = re.compile(
     r"(prefill|decode|encode|pd|server|worker|backend|upstream)[a-z_-]*[-_](hosts?|urls?|instances)"
     r"|prefill|decode|backends?|upstreams?|static-backends"
 )
+_BOOTSTRAP_PORT = re.compile(r"--prefill[ =]\S+ [0-9]+")
 _PROXY_NAME = re.compile(r"proxy|router|gateway|balanc|(?<![a-z])lb(?![a-z])")
 
 
@@ -63,42 +64,43 @@ def find_program_name(argv: Sequence[str]) -> str:
 
 
 def is_proxy(argv: Sequence[str]) -> bool:
-    """Return whether the command is a known proxy, or has a port or the name of a proxy, and lists servers."""
+    """Return whether the command is a known proxy, or lists servers and has a port or the name of a proxy."""
     name = os.path.basename(find_program_name(argv))
     flags = ParsedFlags(argv)
     if name in _KINDS or "prefiller-hosts" in flags:
         return not {"help", "version"} & flags.keys()
-    if _PROXY_NAME.search(name) and "port" in flags and any("http://" in word for word in argv):
-        return True
-    return ("port" in flags or bool(_PROXY_NAME.search(name))) and any(_list_backends(argv, flags).values())
+    signs = "port" in flags, bool(_PROXY_NAME.search(name))
+    if any(_list_backends(argv, flags).values()):
+        return any(signs)
+    return all(signs) and any("http://" in word for word in argv)
 
 
 def parse_proxy(process: StartedProcess, notes: ImportNotes) -> ProxyCommand:
-    flags = ParsedFlags(process.argv)
     script = find_program_name(process.argv)
+    flags = ParsedFlags(process.argv[process.argv.index(script) + 1 :])
     name = os.path.basename(script)
-    kind = _KINDS.get(name, "ascend-proxy" if not is_known(name) and "prefiller-hosts" in flags else "command")
+    is_like_sample = "prefiller-hosts" in flags
+    kind = _KINDS.get(name, "ascend-proxy" if is_like_sample and not is_known(name) else "command")
+    has_defaults = is_like_sample or name in _KINDS
+    default_port = _VLLM_ROUTER_PORT if kind == "vllm-router" else PROXY_PORT
+    port = flags.pop_number("port", default_port if has_defaults else None)
+    if port is None:
+        notes.unresolved.add(process.source, "--port", f"not known, so {default_port} is used; correct router.port")
+    host = flags.pop_text("host") or ("localhost" if has_defaults else "")
     backends = _list_backends(process.argv, flags)
     for flag in [flag for flag in flags if _SERVER_LIST.fullmatch(flag)]:
         words = flags.pop_words(flag)
         ports = flags.pop_words(_find_ports_flag(flag, flags))
         if ports and len(ports) != len(words):
             notes.not_read.add(process.source, f"--{flag}", f"{len(words)} hosts, but {len(ports)} ports")
-        # yrnode cannot pass a bootstrap port.
-        if kind == "vllm-router" and not all("://" in word for word in words):
-            kind = "command"
+    # yrnode registers only the servers of its groups, and none with a bootstrap port.
+    if kind == "vllm-router" and (not any(backends.values()) or _BOOTSTRAP_PORT.search(" ".join(process.argv))):
+        kind = "command"
     if kind != "command":
-        flags.unexpected = [word for word in flags.unexpected if word not in ("--prefill", "--decode", "-u", "-m")]
-        flags.unexpected = [word for word in flags.unexpected if word != script]
-        flags.report_unexpected(process.source, notes, leading=2)
+        flags.report_unexpected(process.source, notes)
     for variable in process.unset:
         notes.dropped.add(process.source, f"unset {variable}", "yrnode passes no proxy settings to the router")
-    default_port = _VLLM_ROUTER_PORT if _KINDS.get(name) == "vllm-router" else PROXY_PORT
-    port = flags.pop_number("port", default_port if name in _KINDS or "prefiller-hosts" in process.argv else None)
-    if port is None:
-        reason = f"not known, so {default_port} is used; correct router.port"
-        notes.unresolved.add(process.source, "--port", reason)
-    return ProxyCommand(process, kind, script, flags.pop_text("host"), port or default_port, backends, flags)
+    return ProxyCommand(process, kind, script, host, port or default_port, backends, flags)
 
 
 def _find_ports_flag(hosts_flag: str, flags: ParsedFlags) -> str:
@@ -119,7 +121,7 @@ def _list_backends(argv: Sequence[str], flags: ParsedFlags) -> dict[str, list[Ho
             ports = list(get_flag_words(flags.get(_find_ports_flag(flag, flags), True)))
         for item in filter(None, value.split(",")) if _SERVER_LIST.fullmatch(flag) else ():
             host, port = parse_host_port(re.sub(r"(?<=[0-9])/.*", "", item))
-            if ports or port is not None or not is_known(item):
+            if ports or port is not None or "://" in item:
                 key = next((key for key in (PREFILL, DECODE) if flag.startswith(key)), GROUPS)
                 found[key].append((host, parse_number(ports.pop(0)) if ports else port))
     return found

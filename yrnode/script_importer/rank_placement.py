@@ -15,51 +15,69 @@ from yrnode.script_importer.vllm import ServeCommand
 
 def place_processes(processes: Sequence[StartedProcess], notes: ImportNotes) -> list[StartedProcess]:
     """Return the processes, each with the address of its node if the scripts contain it anywhere."""
-    contents = classify_processes(processes, ImportNotes())
-    others = [*(proxy.process for proxy in contents.proxies), *contents.services]
-    own = {id(process): list_own_addresses(process) for process in others}
-    own |= {id(server.process): _list_server_addresses(server) for server in contents.servers}
-    listed = dict(_find_in_proxies(contents))
-    # A loopback address identifies a node only if there are no others.
-    hosts = [host for found in own.values() for host in found] + list(listed.values())
-    has_network = not all(map(is_loopback, hosts))
-    addresses = {
-        key: next((h for h in found if not (has_network and is_loopback(h))), "") for key, found in own.items()
-    }
-    addresses |= {id(process): process.address for process in processes if process.address}
-    taken = {addresses[id(server.process)] for server in contents.servers}
-    in_lists = {host for proxy in contents.proxies for found in proxy.backends.values() for host, _ in found}
-    by_origin = {process.origin: addresses[id(process)] for process in processes if addresses.get(id(process))}
-    for server, host in listed.items():
-        process = server.process
-        known = addresses[id(process)] or by_origin.get(process.origin, "")
-        if is_loopback(host) and has_network:
-            # It runs beside the proxy.
-            addresses[id(process)] = known or addresses[id(contents.proxies[0].process)]
-        elif not known and (host not in taken or process.launch is None):
-            addresses[id(process)] = by_origin[process.origin] = host
-        elif process.launch and known and known not in in_lists and not is_loopback(host):
-            reason = f"the scripts have {known} and {host} for it; the first is used, check it"
-            notes.unresolved.add(process.origin, f"node of rank {process.launch.first_rank}", reason)
-    by_folder = _find_folder_addresses(by_origin)
-    for process in others:
-        if not addresses[id(process)] and process.origin not in by_origin:
-            addresses[id(process)] = by_folder.get(os.path.dirname(process.origin.file), "")
-    found = (addresses.get(id(process)) or by_origin.get(process.origin, "") for process in processes)
-    return [p.place_on(address) if address else p for p, address in zip(processes, found, strict=True)]
+    placement = _Placement(processes, classify_processes(processes, ImportNotes()))
+    placement.use_proxy_lists(notes)
+    placement.use_folders()
+    return [process.place_on(address) if (address := placement.get(process)) else process for process in processes]
+
+
+class _Placement:
+    """A process without an address of its own runs on the node of the other processes of its script."""
+
+    def __init__(self, processes: Sequence[StartedProcess], contents: ScriptContents) -> None:
+        self._contents = contents
+        self._others = [*(proxy.process for proxy in contents.proxies), *contents.services]
+        self._listed = dict(_find_in_proxies(contents))
+        self._by_id: dict[int, str] = {}
+        self._by_origin: dict[ScriptLine, str] = {}
+        candidates = [(process, list_own_addresses(process)) for process in self._others]
+        candidates += ((server.process, _list_server_addresses(server)) for server in contents.servers)
+        hosts = [*(host for _, found in candidates for host in found), *self._listed.values()]
+        self._has_network = not all(map(is_loopback, hosts))
+        for process, found in candidates:
+            self._set(process, next(filter(self._identifies_node, found), ""))
+        for process in processes:
+            self._set(process, process.address)
+
+    def _identifies_node(self, address: str) -> bool:
+        return not (self._has_network and is_loopback(address))
+
+    def _set(self, process: StartedProcess, address: str) -> None:
+        if address:
+            self._by_id[id(process)] = self._by_origin[process.origin] = address
+
+    def get(self, process: StartedProcess) -> str:
+        """Return an empty string if the address is not known."""
+        return self._by_id.get(id(process)) or self._by_origin.get(process.origin, "")
+
+    def use_proxy_lists(self, notes: ImportNotes) -> None:
+        taken = {self.get(server.process) for server in self._contents.servers}
+        hosts = set(self._listed.values())
+        for server, host in self._listed.items():
+            process = server.process
+            known = self.get(process)
+            if not self._identifies_node(host):
+                self._set(process, known or self.get(self._contents.proxies[0].process))
+            elif not known and (host not in taken or process.launch is None):
+                self._set(process, host)
+            elif known and process.launch and known not in hosts:
+                reason = f"the scripts have {known} and {host} for it; the first is used, check it"
+                notes.unresolved.add(process.origin, f"node of rank {process.launch.first_rank}", reason)
+
+    def use_folders(self) -> None:
+        """If the scripts are in several folders, a proxy or service runs on the only node of its folder."""
+        by_folder = defaultdict(set)
+        for origin, address in self._by_origin.items():
+            by_folder[os.path.dirname(origin.file)].add(address)
+        for process in self._others:
+            found = by_folder.get(os.path.dirname(process.origin.file), ())
+            if len(found) == 1 < len(by_folder) and not self.get(process):
+                self._set(process, *found)
 
 
 def _list_server_addresses(server: ServeCommand) -> list[str]:
     is_first = server.first_rank == server.part == 0 and is_address(server.first_node_address)
     return [*list_own_addresses(server.process), *([server.first_node_address] if is_first else [])]
-
-
-def _find_folder_addresses(by_origin: dict[ScriptLine, str]) -> dict[str, str]:
-    """If the scripts are in several folders, a folder with a single address belongs to that node."""
-    by_folder = defaultdict(set)
-    for origin, address in by_origin.items():
-        by_folder[os.path.dirname(origin.file)].add(address)
-    return {folder: found.pop() for folder, found in by_folder.items() if len(found) == 1 < len(by_folder)}
 
 
 def _find_in_proxies(contents: ScriptContents) -> Iterator[tuple[ServeCommand, str]]:

@@ -58,12 +58,16 @@ def _spread_rank(group: list[ServeCommand], daemons: list[StartedProcess], notes
         if not server.process.address:
             server.process = replace(server.process, address=local.address, origin=local.origin)
         daemons[0] = local = replace(local, address=server.process.address)
-    if local is None or server.rank_width % len(daemons):
+    server.devices = server.devices or parse_devices(local.env if local else {})
+    if len(daemons) > 1 and len(server.devices) >= server.rank_width:
+        # It fits on its own node.
+        return False
+    share, rest = divmod(server.rank_width, len(daemons))
+    if local is None or rest or 0 < len(server.devices) < share:
         reason = f"its {server.rank_width} NPUs cannot be spread over the {len(daemons)} nodes of Ray; correct ranks"
         notes.unresolved.add(server.source, "--distributed-executor-backend ray", reason)
         return False
     server.nodes_per_rank = len(daemons)
-    server.devices = server.devices or parse_devices(local.env)
     shared_env = {name: value for name, value in server.env.items() if name not in (*_NODE_VARIABLES, DEVICES)}
     for daemon in (daemon for daemon in daemons if daemon is not local):
         devices = parse_devices(daemon.env) or server.devices

@@ -15,7 +15,7 @@ from yrnode.script_importer.nodes import NodeDrafts
 from yrnode.script_importer.proxy import DECODE, GROUPS, PREFILL, PROXY_PORT, SAMPLE_PROXY, ProxyCommand
 from yrnode.script_importer.rank_settings import format_env
 from yrnode.script_importer.script_paths import make_absolute
-from yrnode.script_importer.service_entries import PYTHON_COMMENT, format_command
+from yrnode.script_importer.service_entries import format_command
 from yrnode.script_importer.vllm import ServeCommand
 
 _ROLES = {PREFILL: "producer", DECODE: "consumer", GROUPS: "both"}
@@ -84,7 +84,7 @@ class RouterEntry:
     def _build_command(self, proxy: ProxyCommand) -> YamlTable:
         argv = format_command(proxy.process, self.notes)
         if is_python(argv[0]) and not os.path.isabs(argv[0]):
-            self.comments["router", "argv"] = PYTHON_COMMENT
+            self.comments["router", "argv"] = "if yrnode has a Python of its own, write the path of vLLM's"
         self.comments["router", "health"] = "change it if the proxy has another path"
         # The samples of vllm-ascend that take hosts and ports separately have /healthcheck.
         is_like_sample = any(word.startswith("--") and word.endswith("-hosts") for word in argv)

@@ -7,7 +7,6 @@ mooncake-master:
   needed_by: [serve]
 """
 
-import os
 import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
@@ -20,15 +19,13 @@ from yrnode.script_importer.addresses import is_loopback
 from yrnode.script_importer.groups import YamlTable
 from yrnode.script_importer.model import partial_values
 from yrnode.script_importer.model.import_notes import ImportNotes
-from yrnode.script_importer.model.started_process import StartedProcess, is_python
+from yrnode.script_importer.model.started_process import StartedProcess
 from yrnode.script_importer.nodes import NodeDraft, NodeDrafts
 from yrnode.script_importer.proxy import find_program_name
 from yrnode.script_importer.rank_settings import format_env, remove_derived_env
 from yrnode.script_importer.ray_clusters import RayCluster
 from yrnode.script_importer.script_paths import make_absolute
 from yrnode.script_importer.vllm import DEVICES, ServeCommand, parse_devices
-
-PYTHON_COMMENT = "if yrnode has a Python of its own, write the path of the other one"
 
 
 def format_command(process: StartedProcess, notes: ImportNotes) -> list[str]:
@@ -98,8 +95,6 @@ class ServiceEntries:
             k for n in range(1, len(self.entries) + 2) if (k := f"{name}{n if n > 1 else ''}") not in self.entries
         )
         self.entries[key] = {"argv": argv, "nodes": [node.name], **settings}
-        if is_python(argv[0]) and not os.path.isabs(argv[0]):
-            self.comments["services", key, "argv"] = PYTHON_COMMENT
         if name == services.META_SERVICE and not port:
             self.comments["services", key] = "add check: tcp://<address>:PORT, with the port of its meta_service_url"
 
