@@ -286,3 +286,13 @@ def test_without_a_check_each_instance_must_run_for_a_second():
 )
 def test_a_frozen_process_needs_no_confirmation_unless_a_check_can_give_one(url, acts_alone):
     assert service_checks.build_checks(url)[0].needs_corroboration is not acts_alone
+
+
+def test_python_without_a_path_is_that_of_vllm(create_host, tmp_path):
+    python = tmp_path / "python3.11"
+    vllm = tmp_path / "vllm"
+    for program in (python, vllm):
+        program.write_text(f"#!{python}\n")
+        program.chmod(0o755)
+    text = write_service(argv="[python3, -c, pass]").replace('vllm: "true"', f"vllm: {vllm}")
+    assert by_name(create_host(text))["service/kv"].argv == (str(python), "-c", "pass")

@@ -8,6 +8,7 @@ from yrnode.config.service import ADDRESS_PLACEHOLDER, Service
 from yrnode.host import environment, proxy_variables
 from yrnode.host.account import build_login_variables, find_account
 from yrnode.host.host import Host
+from yrnode.host.python_programs import find_interpreter
 from yrnode.model.layout import SERVICE, name_service
 from yrnode.model.lifecycle import Tier
 from yrnode.model.spec import ComponentSpec, RequiredPort
@@ -38,7 +39,7 @@ def _build_spec(host: Host, key: str, service: Service) -> ComponentSpec:
     own = {variable: _fill_address(host, value) for variable, value in service.env.items()}
     variables = environment.expand_variables(own, {**host.engine_env, **login})
     words = environment.expand_words([_fill_address(host, word) for word in service.argv], variables)
-    argv = environment.find_program(words, host.engine_env)
+    argv = _find_program(host, words)
     # Otherwise Python's setproctitle overwrites the environment, which contains yrnode's mark.
     inherited = environment.prepend_program_dir({**host.engine_env, **login, "SPT_NOENV": "1"}, argv)
     url = _fill_address(host, service.check or "")
@@ -59,6 +60,15 @@ def _build_spec(host: Host, key: str, service: Service) -> ComponentSpec:
         url=url,
         account=account,
     )
+
+
+def _find_program(host: Host, words: tuple[str, ...]) -> tuple[str, ...]:
+    """`python` is that of vLLM if it is known, because yrnode's own may have no other packages."""
+    python = ""
+    if words[0] in ("python", "python3"):
+        vllm = environment.find_program(host.cluster.bin.vllm, host.engine_env)
+        python = find_interpreter(vllm, host.engine_env)
+    return environment.find_program((python or words[0], *words[1:]), host.engine_env)
 
 
 def _fill_address(host: Host, text: str) -> str:
