@@ -78,7 +78,8 @@ class SecondReading:
             self.differences.append((path, text))
         switch = _parse_switch(value)
         if is_switch(flag) and switch is not None and not isinstance(value, bool):
-            self.differences.append((path, f"{value} is passed as a value; write {_format(switch)}"))
+            advice = f"no-{flag}: true" if flag in ON_BY_DEFAULT and not switch else _format(switch)
+            self.differences.append((path, f"{value} is passed as a value; write {advice}"))
             return switch
         return value
 
@@ -88,7 +89,7 @@ class SecondReading:
         group_args = self._written.data["groups"][path[1]].get("args")
         of_group = group_args.get(path[-1], False) if isinstance(group_args, dict) else False
         # For a node, false also removes a number or text of its group.
-        if not isinstance(value, bool) or (not value and _parse_switch(of_group) is None):
+        if not isinstance(value, bool) or (not value and str(of_group).lower() not in BOOLEAN_WORDS):
             return value
         if isinstance(self._written.get(path), bool):
             self.differences.append((path, f'{_format(value)} is not passed as a value; write "{_format(value)}"'))
@@ -116,8 +117,9 @@ class SecondReading:
             flag = normalize_vllm_flag(name)
             if (path[:2], flag) in self._switched_off and isinstance(value, bool) and f"no-{flag}" not in flags:
                 result[f"no-{flag}"] = not value
-                text = f"false gives no flag, so vLLM's default applies, which may be on; write no-{flag}: true"
-                self.differences += [] if value else [((*path, name), text)]
+                if self._written.get((*path, name)) is False:
+                    text = f"false gives no flag, so vLLM's default applies, which may be on; write no-{flag}: true"
+                    self.differences.append(((*path, name), text))
         return result
 
 

@@ -210,6 +210,8 @@ class _Reader:
             text = f"contains {describe_character(found[0])}"
         elif ":" not in between and (found := GLUED_KEY.match(key.value)):
             text = f"is read as a key without a value; {describe_glued_key(found[0])}"
+        elif not key.style and re.search(r":[{[]", key.value):
+            text = "is read as a part of the key; write a space after the colon"
         elif ":" not in between:
             text = "is read as a key without a value; write key: value, and a value with commas in [ ] or in quotes"
         elif is_word and item.start_mark.line > place.line and (found := GLUED_KEY.match(item.value)):
