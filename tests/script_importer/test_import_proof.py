@@ -212,6 +212,24 @@ def test_flags_are_compared_by_their_effect(command, group, reported):
     assert prove_server(command, group, two="tensor_parallel_size: 2") == reported
 
 
+@pytest.mark.parametrize(("groups", "reported"), [("one, two", []), ("one", ["--worker-urls"])])
+@pytest.mark.parametrize("program", ["vllm-router", "python -m vllm_router.launch_router"])
+def test_the_servers_of_vllm_router_are_compared(program, groups, reported):
+    scripts = {
+        f"{A}/s.sh": f"vllm serve /m\n{program} --host 0.0.0.0 --worker-urls http://{B}:8000/ http://localhost:8000",
+        f"{B}/s.sh": "vllm serve /m",
+    }
+    file = f"""
+cluster: c
+nodes: {{a: {{address: {A}}}, b: {{address: {B}}}}}
+etcd: {{nodes: [a]}}
+datasystem: false
+groups: {{one: {{ranks: {{a: 1}}, model: /m, port: 8000}}, two: {{ranks: {{b: 1}}, model: /m, port: 8000}}}}
+router: {{kind: vllm-router, node: a, port: 30000, groups: [{groups}]}}
+"""
+    assert [note.text for note in prove(scripts, file)[1]] == reported
+
+
 def test_a_flag_that_overrides_the_config_file_is_reported():
     arguments = "vllm serve /m --config /etc/one.yaml", "args: {config: /etc/one.yaml, seed: 2}"
     assert prove_server(*arguments, one="seed: 1") == ["--seed"]

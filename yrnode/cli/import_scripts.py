@@ -6,7 +6,7 @@ from dataclasses import asdict
 
 from yrnode.cli.table import print_result
 from yrnode.model.errors import UsageError
-from yrnode.script_importer.model.import_notes import ImportNotes, format_notes
+from yrnode.script_importer.model.import_notes import format_notes
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -27,11 +27,10 @@ def run(args: argparse.Namespace) -> int:
         raise UsageError(message) from None
     from yrnode.script_importer.next_steps import list_copy_steps
     from yrnode.script_importer.proof.comparison import prove_import
-    from yrnode.script_importer.shell.processes import list_started_processes
 
     result = import_scripts(args.files, args.deployment)
     notes = result.notes
-    proof = prove_import(result.text, list_started_processes(args.files, ImportNotes(), args.deployment), notes)
+    proof = prove_import(result.text, result.processes, notes)
     steps = [*list_copy_steps(proof.relative_scripts), *result.next_steps]
     answer = {
         "file": result.text,

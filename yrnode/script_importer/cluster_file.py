@@ -20,12 +20,10 @@ import re
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from pathlib import Path
 from typing import Any
 
 from yrnode.config.group import Group
-from yrnode.config.load import validate_cluster
-from yrnode.config.yaml import KeyPath, parse_yaml
+from yrnode.config.yaml import KeyPath
 from yrnode.model.errors import UsageError
 from yrnode.programs.vllm.preflight.ascend_versions import CANN_SCRIPTS
 from yrnode.script_importer.cluster_services import ServiceSections
@@ -33,7 +31,7 @@ from yrnode.script_importer.group_connectors import convert_group_connectors
 from yrnode.script_importer.grouping import group_servers
 from yrnode.script_importer.groups import GroupEntry, YamlTable
 from yrnode.script_importer.model import partial_values
-from yrnode.script_importer.model.import_notes import ALL_SCRIPTS, ImportNotes
+from yrnode.script_importer.model.import_notes import ImportNotes
 from yrnode.script_importer.model.started_process import StartedProcess
 from yrnode.script_importer.next_steps import list_next_steps
 from yrnode.script_importer.nodes import NodeDrafts, assign_nodes
@@ -61,7 +59,7 @@ class ImportResult:
     notes: ImportNotes
     next_steps: list[str]
     processes: list[StartedProcess]
-    """All that the scripts start, each with the address of its node if that is known."""
+    """All that the scripts start, unchanged by the conversion, so that the proof is independent of it."""
 
 
 def import_scripts(files: Sequence[str], deployment: str | None = None) -> ImportResult:
@@ -70,19 +68,13 @@ def import_scripts(files: Sequence[str], deployment: str | None = None) -> Impor
     `deployment`: which one to take from deploy_env.sh, merged or separated.
     """
     notes = ImportNotes()
-    processes = place_processes(list_started_processes(files, notes, deployment), notes)
-    contents = classify_processes(processes, notes)
+    processes = list_started_processes(files, notes, deployment)
+    contents = classify_processes(place_processes(processes, notes), notes)
     if not contents.servers:
         problem = f"{files[0]}: does not start vLLM" if len(files) == 1 else "none of the files starts vLLM"
         raise UsageError(f"{problem}; add the script with vllm serve, or run_dp_template.sh and its server.sh")
     data, comments = _build_sections(contents, notes)
-    text = write_yaml(data, comments)
-    try:
-        validate_cluster(parse_yaml(text.encode(), "cluster.yaml"), Path.cwd())
-    except UsageError as error:
-        for line in error.lines:
-            notes.unresolved.add(ALL_SCRIPTS, "", f"yrnode check will reject the file: {line}")
-    return ImportResult(text, notes, list_next_steps(data["etcd"]), processes)
+    return ImportResult(write_yaml(data, comments), notes, list_next_steps(data["etcd"]), processes)
 
 
 def _build_sections(contents: ScriptContents, notes: ImportNotes) -> tuple[YamlTable, dict[KeyPath, str]]:

@@ -2,24 +2,27 @@
 
 import os
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from ipaddress import IPv4Address
 
+from yrnode.model.routing import Role
 from yrnode.script_importer.model.partial_values import OWN_ADDRESS
 from yrnode.script_importer.model.started_process import StartedProcess, is_python
 from yrnode.script_importer.proof.command_line import Settings, read_command_line, split_flags
-from yrnode.script_importer.proof.vllm_settings import ALL_ADDRESSES, read_vllm_settings
+from yrnode.script_importer.proof.vllm_settings import read_vllm_settings
 
 VLLM = "vLLM"
 ETCD = "etcd"
 WORKER = "worker"
 COMMAND = "command"
 """A router or a service."""
-SERVER_LISTS = ("--prefiller-hosts", "--decoder-hosts")
+VLLM_ROUTER_LISTS = {Role.REGULAR: "--worker-urls", Role.PREFILL: "--prefill", Role.DECODE: "--decode"}
+_PROXY_LISTS = ("--prefiller-hosts", "--decoder-hosts")
+SERVER_LISTS = (*_PROXY_LISTS, *VLLM_ROUTER_LISTS.values())
 """Their values are `host:port` of each server."""
 UNSET = "(unset)"
-_OWN_HOSTS = ("localhost", "127.0.0.1", ALL_ADDRESSES)
+_OWN_HOST = re.compile(r"^(localhost|127\.0\.0\.1|0\.0\.0\.0)(?=:)")
 _ADDRESS_SETTINGS = (
     *("HCCL_IF_IP", "VLLM_HOST_IP", "DS_WORKER_ADDR", "--host", "--node-ip-address"),
     *("--advertise-client-urls", "--worker_address"),
@@ -44,7 +47,9 @@ class ComparedProcess:
         if self.kind != COMMAND:
             return self.kind
         program = self.settings["program"]
-        return os.path.basename(self.settings.get("argument 1", "python") if is_python(program) else program)
+        if is_python(program):
+            program = self.settings.get("argument 1") or self.settings.get("-m", "python").partition(" ")[0]
+        return os.path.basename(program)
 
     def list_addresses(self) -> list[str]:
         """List the addresses that its node may have. Empty if it could be any node."""
@@ -56,6 +61,9 @@ class ComparedProcess:
 
 def describe_process(started: StartedProcess, config_files: Mapping[str, list[str]]) -> ComparedProcess:
     program, *words = started.argv
+    if is_python(program) and words[:2] == ["-m", "vllm_router.launch_router"]:
+        program = os.path.join(os.path.dirname(program), "vllm-router")
+        words = words[2:]
     name = os.path.basename(program)
     if started.serve_arguments is not None:
         kind, flags = VLLM, read_vllm_settings(started, config_files)
@@ -63,6 +71,8 @@ def describe_process(started: StartedProcess, config_files: Mapping[str, list[st
         kind, flags = ETCD, read_command_line(words, lambda flag: f"--{flag.lstrip('-')}")
     elif name == "dscli" and words[:1] == ["start"]:
         kind, flags = WORKER, _read_worker_flags(words[1:], started.wrappers)
+    elif name == "vllm-router":
+        kind, flags = COMMAND, _read_vllm_router_flags(words)
     else:
         kind, flags = COMMAND, _read_command_flags(program, words)
     settings = {
@@ -96,19 +106,33 @@ def _read_worker_flags(words: Sequence[str], wrappers: Sequence[str]) -> Setting
 
 
 def _read_command_flags(program: str, words: list[str]) -> Settings:
-    options = []
-    while is_python(program) and words and re.fullmatch(r"-[uBEsSIO]+", words[0]):
-        options.append(words.pop(0))
-    if not any(name == "--prefiller-hosts" for name, _ in split_flags(words)[1]):
-        return read_command_line(words) | dict.fromkeys(options, "true")
-    # vllm-ascend's proxies accept the singular too.
+    # `python -u` changes only when the output appears.
+    words = words[1:] if is_python(program) and words[:1] == ["-u"] else words
+    if any(name == "--prefiller-hosts" for name, _ in split_flags(words)[1]):
+        return _read_proxy_flags(words)
+    return read_command_line(words)
+
+
+def _read_proxy_flags(words: Sequence[str]) -> Settings:
+    """Those of vllm-ascend's sample proxies, which accept the singular too."""
     flags = read_command_line(words, lambda name: re.sub(r"^(--(prefiller|decoder)-(host|port))$", r"\1s", name))
-    for name in SERVER_LISTS:
+    for name in _PROXY_LISTS:
         ports_name = name.replace("hosts", "ports")
-        hosts = [OWN_ADDRESS if host in _OWN_HOSTS else host for host in flags.get(name, "").split()]
-        if len(hosts) == len(flags.get(ports_name, "").split()) > 0:
-            flags[name] = " ".join(map(":".join, zip(hosts, flags.pop(ports_name).split(), strict=True)))
-    return {"--host": "localhost", "--port": "8000"} | flags | dict.fromkeys(options, "true")
+        hosts = flags.get(name, "").split()
+        if hosts and len(hosts) == len(flags.get(ports_name, "").split()):
+            flags[name] = _join_servers(map(":".join, zip(hosts, flags.pop(ports_name).split(), strict=True)))
+    return {"--host": "localhost", "--port": "8000"} | flags
+
+
+def _read_vllm_router_flags(words: Sequence[str]) -> Settings:
+    flags = read_command_line(words)
+    for name in flags.keys() & set(VLLM_ROUTER_LISTS.values()):
+        flags[name] = _join_servers(url.removeprefix("http://").rstrip("/,") for url in flags[name].split())
+    return {"--host": "localhost", "--port": "30000"} | flags
+
+
+def _join_servers(servers: Iterable[str]) -> str:
+    return " ".join(_OWN_HOST.sub(OWN_ADDRESS, server) for server in servers)
 
 
 def _identifies_node(text: str) -> bool:

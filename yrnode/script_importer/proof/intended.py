@@ -281,6 +281,12 @@ INTENDED = (
         (COMMAND,), ("argument 1",), _is_beside_cluster_file, "a proxy's relative path begins at the cluster file"
     ),
     IntendedDifference(
+        (COMMAND,),
+        ("--enable-igw",),
+        _is_added,
+        "vllm-router gets its servers through its API, not as flags, and needs this for several roles or models",
+    ),
+    IntendedDifference(
         (ETCD,),
         ("--*-urls", "--initial-cluster"),
         _keeps_ports,

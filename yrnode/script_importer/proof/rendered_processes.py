@@ -3,14 +3,19 @@
 from collections.abc import Sequence
 from pathlib import Path
 
+from yrnode.config.cluster import Cluster
+from yrnode.config.layout import list_backends
 from yrnode.config.load import parse_cluster_file
 from yrnode.host.environment import filter_environment
 from yrnode.host.host import Host
+from yrnode.model.layout import ROUTER
 from yrnode.model.lifecycle import Tier
+from yrnode.model.spec import ComponentSpec
 from yrnode.programs.specs import build_specs
 from yrnode.script_importer.model.import_notes import ALL_SCRIPTS
 from yrnode.script_importer.model.partial_values import VARIABLE, list_unknown_variables, mark_unknown
 from yrnode.script_importer.model.started_process import StartedProcess
+from yrnode.script_importer.proof.compared_process import VLLM_ROUTER_LISTS
 
 
 def list_rendered_processes(text: str, started: Sequence[StartedProcess]) -> list[StartedProcess]:
@@ -29,7 +34,7 @@ def list_rendered_processes(text: str, started: Sequence[StartedProcess]) -> lis
     return [
         StartedProcess(
             ALL_SCRIPTS,
-            spec.argv,
+            (*spec.argv, *_list_registered_servers(cluster, spec)),
             spec.env,
             address=node.address,
             text=spec.rollout_target,
@@ -38,6 +43,13 @@ def list_rendered_processes(text: str, started: Sequence[StartedProcess]) -> lis
         for name, node in cluster.nodes.items()
         for spec in build_specs(Host(cluster, name, outside, engine_env, node.nic))
     ]
+
+
+def _list_registered_servers(cluster: Cluster, spec: ComponentSpec) -> list[str]:
+    """Return as flags the servers that vllm-router gets through its API."""
+    if spec.name != ROUTER or cluster.router is None or cluster.router.kind != "vllm-router":
+        return []
+    return [word for backend in list_backends(cluster) for word in (VLLM_ROUTER_LISTS[backend.role], backend.url)]
 
 
 def _list_read_variables(processes: Sequence[StartedProcess]) -> set[str]:

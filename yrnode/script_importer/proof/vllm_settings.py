@@ -64,9 +64,10 @@ def read_config_files(processes: Sequence[StartedProcess]) -> dict[str, list[str
         path = _read_flags(process.serve_arguments or ()).get("--config", "")
         if not path or os.path.basename(path) in found:
             continue
-        folder = os.path.dirname(process.source.file)
-        beside_script = os.path.join(folder, os.path.basename(path))
-        for candidate in (beside_script, os.path.join(folder, process.directory, path)):
+        folders = [os.path.dirname(line.file) for line in (process.origin, process.source)]
+        copies = [os.path.join(folder, os.path.basename(path)) for folder in folders]
+        # The last one that can be read counts.
+        for candidate in (*copies, os.path.join(folders[0], process.directory, path)):
             with contextlib.suppress(UsageError, ValueError):
                 found[os.path.basename(path)] = _format_config(parse_yaml(read_content(candidate), candidate).data)
     return found
@@ -144,7 +145,9 @@ def _derive_defaults(flags: Settings) -> Settings:
     is_external = "--data-parallel-rank" in flags or "--data-parallel-external-lb" in flags
     is_hybrid = "--data-parallel-hybrid-lb" in flags or "--data-parallel-start-rank" in flags
     local_size = _get_number(flags, "--data-parallel-size-local", 1 if is_external else max(size // node_count, 1))
-    has_one_server = is_external or "--data-parallel-multi-port-external-lb" in flags
+    has_one_server = (
+        is_external or "--data-parallel-multi-port-external-lb" in flags or "--enable-elastic-ep" in flags
+    )
     device_count = size * rank_size // node_count if node_count > 1 else local_size * rank_size
     first_rank = str(_get_number(flags, "--node-rank", 0) * size // node_count)
     defaults = {
