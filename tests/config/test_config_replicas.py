@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from yrnode.config.layout import build_router_layout
 from yrnode.config.load import load_cluster
+from yrnode.config.routed_groups import build_router_layout
 from yrnode.model.errors import UsageError
 from yrnode.model.layout import RouterLayout
 
@@ -24,10 +24,10 @@ def load_layout(directory: Path, second_group: str, router: str) -> RouterLayout
     ("router", "expected"),
     [
         ("", RouterLayout()),
-        (BOTH, RouterLayout(("n0",), ("a", "b"), ("a", "b"))),
-        ("script: /p.py, groups: [b, a]", RouterLayout(("n0",), ("b", "a"), ("b", "a"))),
+        (BOTH, RouterLayout(("n0",), ("a", "b"), (("a", "b"),))),
+        ("script: /p.py, groups: [b, a]", RouterLayout(("n0",), ("b", "a"), (("b", "a"),))),
         ("kind: vllm-router, groups: [b]", RouterLayout(("n0",), ("b",))),
-        ("kind: vllm-router, prefill: a, decode: b", RouterLayout(("n0",), ("a", "b"), decode="b")),
+        ("kind: vllm-router, prefill: a, decode: b", RouterLayout(("n0",), ("a", "b"), decode=("b",))),
     ],
 )
 def test_only_several_groups_are_replicas(router: str, expected: RouterLayout, tmp_path: Path) -> None:
@@ -37,7 +37,7 @@ def test_only_several_groups_are_replicas(router: str, expected: RouterLayout, t
 @pytest.mark.parametrize(
     ("group", "router", "message"),
     [
-        ("model: other", BOTH, "router.groups[1]: b and a differ in served-model-name"),
+        ("model: other", "script: /p.py, groups: [a, b]", "router.groups[1]: b and a differ in served-model-name"),
         ("model: m, args: {served-model-name: [m, x]}", BOTH, "differ in served-model-name"),
         ("model: m, env: {VLLM_API_KEY: secret}", BOTH, "differ in api-key"),
         ("model: m, nodes: {n1: {args: {api-key: secret}}}", BOTH, "differ in api-key"),

@@ -21,7 +21,7 @@ def add_replica(s: Snapshot, green: GroupRecord | None = None, routers: tuple[st
         s,
         cluster_nodes=(*NODES, "g", *routers),
         group_layouts={**s.group_layouts, "green": GroupLayout(("g",), rank_count=1)},
-        router_layout=RouterLayout(routers, BOTH, BOTH),
+        router_layout=RouterLayout(routers, BOTH, (BOTH,)),
         cluster=s.cluster.with_record("green", green, 8),
     )
     reports = {**s.cluster.reports_by_group, "green": {"g": PhaseReport(green.generation, phase)}}

@@ -37,7 +37,7 @@ def list_removed(failures: list[ReplicaFailure], known: str = "abcd", absent: st
     reports = {g: {n: PhaseReport(1, Phase.READY) for n in nodes if n not in absent} for g, nodes in GROUPS.items()}
     s = snapshot(
         cluster=ClusterState(1, "data", records, reports),
-        router_layout=RouterLayout(("n0",), tuple(GROUPS), tuple(GROUPS)),
+        router_layout=RouterLayout(("n0",), tuple(GROUPS), (tuple(GROUPS),)),
         replica_failures=tuple(failures),
         known_backends=frozenset(known),
         **fields,
@@ -118,7 +118,7 @@ def test_a_router_starts_without_etcd(generation: int, fields: dict[str, Any], s
 )
 def test_a_worker_is_deregistered_if_its_node_is_absent_and_silent(fields: dict[str, Any], silent: list[str]) -> None:
     defaults = {
-        "router_layout": RouterLayout(("n0",), tuple(GROUPS), tuple(GROUPS)),
+        "router_layout": RouterLayout(("n0",), tuple(GROUPS), (tuple(GROUPS),)),
         "group_layouts": {"cache": GroupLayout(tuple("abcd"), is_cache=True)},
         "absent_nodes": {"a": NodeAbsence(0.0)},
     }

@@ -31,8 +31,8 @@ from yrnode.policy.routing.route import find_route
 from yrnode.store import codec
 
 NODES = {"pre": "n1", "dec": "n2", "cache": "n1"}
-SPLIT = RouterLayout((ME,), ("pre", "dec"), decode="dec")
-REPLICAS = RouterLayout((ME,), ("pre", "dec"), ("pre", "dec"))
+SPLIT = RouterLayout((ME,), ("pre", "dec"), decode=("dec",))
+REPLICAS = RouterLayout((ME,), ("pre", "dec"), (("pre", "dec"),))
 TEST = CheckSpec("completion", period_s=1.0, timeout_s=5.0, failure_threshold=2, is_signal=True)
 STEP = Step(Remedy.GROUPS, Cause(Reason.SERVICE_FAILED, "a remedy"), {"serve": 1})
 

@@ -223,7 +223,7 @@ def test_hardware_is_suspected_if_one_of_several_devices_has_the_errors(
 
 def test_a_request_that_reaches_any_replica_is_one_repetition() -> None:
     layouts = {name: GroupLayout(("a",), rank_count=1) for name in ("blue", "green")}
-    s = cluster(group_layouts=layouts, router_layout=RouterLayout(("a",), tuple(layouts), tuple(layouts)))
+    s = cluster(group_layouts=layouts, router_layout=RouterLayout(("a",), tuple(layouts), (tuple(layouts),)))
     events = series(crash(group="blue"), crash(group="green"), crash(group="blue"))
     assert (find(events, s), find(events, replace(s, router_layout=RouterLayout()))) == ([SAME], [])
 

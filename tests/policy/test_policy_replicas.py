@@ -37,7 +37,7 @@ def add_green(s: Snapshot, phase: Phase, *routed: str) -> Snapshot:
     """A group that is clean has failed."""
     s = add_group(s, "green", record(GroupState.FAILED if phase is Phase.CLEAN else GroupState.RUNNING))
     s = change_cluster(s, reports_by_group={**s.cluster.reports_by_group, "green": {"n2": PhaseReport(1, phase)}})
-    return add_health(replace(s, router_layout=RouterLayout(("r",), BOTH, BOTH)), "r", routed_groups=routed)
+    return add_health(replace(s, router_layout=RouterLayout(("r",), BOTH, (BOTH,))), "r", routed_groups=routed)
 
 
 def fail_probes(s: Snapshot) -> Snapshot:
@@ -78,7 +78,7 @@ def test_a_router_publishes_which_replica_it_lacks_because_of_its_probes(
     backends = {g: BackendStatus(Backend(g, g, ME, Role.REGULAR, g), desired, g in listed) for g in BOTH}
     s = snapshot(
         router=RouterStatus("vllm-router", "", backends),
-        router_layout=RouterLayout((ME,), BOTH, BOTH),
+        router_layout=RouterLayout((ME,), BOTH, (BOTH,)),
         replica_failures=(ReplicaFailure("green", "n2", Connection.NO_ANSWER),),
     )
     assert build_health(s).unreachable_replicas == published
@@ -95,7 +95,7 @@ def test_the_router_has_to_add_each_ready_replica_unless_it_is_drained() -> None
     [
         (RouterLayout((ME,), ("serve",)), True),
         (RouterLayout((ME,), BOTH), True),
-        (RouterLayout((ME,), BOTH, BOTH), False),
+        (RouterLayout((ME,), BOTH, (BOTH,)), False),
         (RouterLayout((ME,), ("green",)), False),
     ],
 )

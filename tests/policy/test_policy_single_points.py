@@ -19,7 +19,7 @@ from yrnode.model.roles import Failures, Roles
 from yrnode.model.snapshot import Connection, Snapshot
 
 REPLICAS = ("blue", "green")
-ROUTERS = RouterLayout(tuple("ac"), REPLICAS, REPLICAS, address="10.0.0.100")
+ROUTERS = RouterLayout(tuple("ac"), REPLICAS, (REPLICAS,), address="10.0.0.100")
 SAFE = Roles(
     nodes=tuple("abcde"),
     etcd=tuple("abc"),
@@ -30,7 +30,7 @@ SAFE = Roles(
 FIVE_MEMBERS = replace(SAFE, etcd=tuple("abcde"))
 THREE_REPLICAS = replace(
     SAFE,
-    router=replace(ROUTERS, groups=(*REPLICAS, "red"), replicas=(*REPLICAS, "red")),
+    router=replace(ROUTERS, groups=(*REPLICAS, "red"), replica_sets=((*REPLICAS, "red"),)),
     groups={**SAFE.groups, "red": tuple("de")},
 )
 
@@ -55,9 +55,13 @@ def down(component: str, nodes: str) -> Failures:
         (SAFE, down("router", "a"), {"last-router": "c"}),
         (SAFE, down("router", "ac"), {}),
         (replace(SAFE, router=RouterLayout()), Failures(), {"only-replica": "abcd"}),
-        (replace(SAFE, router=replace(ROUTERS, groups=("blue",), replicas=())), Failures(), {"only-replica": "ab"}),
         (
-            replace(SAFE, router=replace(ROUTERS, replicas=(), decode="green")),
+            replace(SAFE, router=replace(ROUTERS, groups=("blue",), replica_sets=())),
+            Failures(),
+            {"only-replica": "ab"},
+        ),
+        (
+            replace(SAFE, router=replace(ROUTERS, replica_sets=(), decode=("green",))),
             Failures(),
             {"prefill-decode": "abcd"},
         ),

@@ -13,6 +13,7 @@ from aiohttp import web
 
 from tests.support.etcd import free_port
 from yrnode.config.cluster import Cluster
+from yrnode.config.routed_groups import build_router_layout
 from yrnode.model.routing import Backend, Role
 from yrnode.programs.router.ascend_proxy import AscendProxy
 from yrnode.programs.router.router_api import RouterClient, RouterError, RouterUnreachable
@@ -137,7 +138,8 @@ async def test_the_client_depends_on_the_kind_of_router() -> None:
         file = {"cluster": "c", "nodes": {"n": {"address": "10.0.0.1"}}, "groups": {"p": group, "d": group}}
         if router:
             file["router"] = {"node": "n", "prefill": "p", "decode": "d", **router}
-        return create_client(Cluster.model_validate(file), http, "n")
+        cluster = Cluster.model_validate(file)
+        return create_client(cluster, build_router_layout(cluster), http, "n")
 
     async with aiohttp.ClientSession() as http:
         assert isinstance(made(kind="ascend-proxy", script="/p.py"), AscendProxy)

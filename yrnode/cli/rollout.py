@@ -80,6 +80,11 @@ def _parse_tier(target: TargetJson) -> Tier:
     return tiers.get(target.get("tier", target["name"]), Tier.ENGINE)
 
 
+def _list_replicas(config: ConfigJson) -> list[str]:
+    # The daemon of an earlier version reports one set.
+    return [name for names in config.get("replica_sets", [config["replicas"]]) for name in names]
+
+
 def _parse_statuses(config: ConfigJson) -> list[TargetStatus]:
     """With the fields that the order of a rollout depends on. A later daemon may report another progress."""
     known = {progress.value: progress for progress in RolloutProgress}
@@ -164,7 +169,7 @@ class Rollout:
             for target in config["targets"]:
                 if _name_target(target) in on_trial:
                     self._raise_failure(target, status)
-            busy = rollout_order.list_busy_targets(_parse_statuses(config), config["replicas"])
+            busy = rollout_order.list_busy_targets(_parse_statuses(config), _list_replicas(config))
             if not busy or self._args.force:
                 break
             goal = "is ready" if busy[0].tier is Tier.ETCD else "has restarted"
@@ -177,7 +182,7 @@ class Rollout:
         targets = {_name_target(target): target for target in config["targets"]}
         if names := self._args.targets:
             return [targets[step.label] for step in rollout_order.order_named_targets(statuses, names)], []
-        order = rollout_order.order_pending_targets(statuses, config["replicas"])
+        order = rollout_order.order_pending_targets(statuses, _list_replicas(config))
         returns = {target["name"]: found for target in config["targets"] if (found := target["returned"])}
         for name in order.returned:
             self._print(

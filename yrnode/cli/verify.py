@@ -15,7 +15,7 @@ from yrnode.model.layout import ROUTER
 from yrnode.model.redaction import Redactor
 from yrnode.programs import specs as components
 from yrnode.programs.base.spec_secrets import list_spec_secrets
-from yrnode.programs.router.router_spec import find_prompt_hazard, get_completion_params
+from yrnode.programs.router.router_spec import find_prompt_hazard, list_completion_params
 from yrnode.programs.vllm.client import verification
 from yrnode.programs.vllm.client.completion import ModelServer
 from yrnode.programs.vllm.client.verification import NOT_CONFIGURED, RankTester, VerificationReport
@@ -46,8 +46,8 @@ def run_verification(config: str | None, *nodes: str | None, all_nodes: bool = F
     if not ranks and not url:
         raise UsageError("verify: this node has no ranks; run it on a node with ranks, or add --all")
     hazard = find_prompt_hazard(cluster)
-    router = _create_router_server(configs[0], url) if url and not hazard else None
-    report = asyncio.run(verification.verify_ranks(ranks, router))
+    routers = _create_router_servers(configs[0], url) if url and not hazard else []
+    report = asyncio.run(verification.verify_ranks(ranks, *routers))
     redact = Redactor([*list_configured_secrets(configs[0].location), *list_spec_secrets(specs)])
     return VerificationReport(
         ranks=tuple(rank.redact(redact) for rank in report.ranks),
@@ -57,8 +57,8 @@ def run_verification(config: str | None, *nodes: str | None, all_nodes: bool = F
     )
 
 
-def _create_router_server(running: RunningConfig, url: str) -> ModelServer:
-    """The API key may come from the environment in the revision of the group that answers."""
+def _create_router_servers(running: RunningConfig, url: str) -> list[ModelServer]:
+    """One for each model. The API key may come from the environment in the revision of the group that answers."""
     cluster = running.cluster
     group = next(name for name in (*list_router_groups(cluster), ROUTER) if name in running.targets)
     own = running.get_target_cluster(group)
@@ -66,7 +66,8 @@ def _create_router_server(running: RunningConfig, url: str) -> ModelServer:
         update={"env": own.env, "env_from": own.env_from, "nodes": cluster.nodes | own.nodes}
     )
     node = running.location.node if running.location.node in cluster.nodes else next(iter(cluster.nodes))
-    return ModelServer(**get_completion_params(components.create_host(cluster, node, os.environ), url))
+    by_group = list_completion_params(components.create_host(cluster, node, os.environ), url)
+    return list({params["model"]: ModelServer(**params) for params in by_group.values()}.values())
 
 
 def format_text(report: VerificationReport) -> list[str]:

@@ -17,7 +17,6 @@ from yrnode.config.derived import derive_once
 from yrnode.config.group import FAULT_TOLERANCE_FLAGS, Group
 from yrnode.config.router import Router
 from yrnode.config.service import Service
-from yrnode.model.layout import RouterLayout
 from yrnode.model.routing import Backend, Role
 
 LOOPBACK = "127.0.0.1"
@@ -273,16 +272,6 @@ def list_router_groups(cluster: Cluster) -> tuple[str, ...]:
 
 
 @derive_once
-def build_router_layout(cluster: Cluster) -> RouterLayout:
-    """Return the router's nodes and groups, or an empty layout if there is no router."""
-    router = cluster.router
-    if router is None:
-        return RouterLayout()
-    replicas = router.groups if len(router.groups) > 1 else ()
-    decode = next(iter(router.decode_groups), "")
-    return RouterLayout(router.all_nodes, list_router_groups(cluster), replicas, decode, router.address or "")
-
-
 def get_router_health(router: Router) -> str:
     """Return the path of the router's health URL."""
     return router.health or ("/healthcheck" if router.is_sample_proxy else "/health")

@@ -7,6 +7,8 @@ from collections.abc import Callable, Iterator, Mapping
 from yrnode.config.characters import has_look_alikes
 from yrnode.config.cluster import Cluster
 from yrnode.config.decoding import clean_text
+from yrnode.config.kv_connectors import KV_TRANSFER_KEY, has_mixed_roles
+from yrnode.config.served_models import divide_by_model
 from yrnode.config.spellings import normalize_spellings
 from yrnode.config.value_kinds import list_values
 from yrnode.config.yaml import Document, format_key_path, parse_yaml, repair_spaces
@@ -40,11 +42,34 @@ def _list_second_version(cluster: Cluster, text: str) -> Iterator[str]:
         yield from (f"groups.{name}.{key}" for key in ("nodes_per_rank", "per_rank") if key in group.model_fields_set)
         if group.mode == "hybrid":
             yield f"groups.{name}.mode: hybrid"
+    yield from _list_newer_routing(cluster, document)
     connectors = {name: g.kv_connector.mooncake for name, g in cluster.groups.items() if g.kv_connector.mooncake}
     for name, own in connectors.items():
         peer = connectors.get(cluster.groups[name].peer or "")
         if peer is not None and own.engine_id is not None and own.engine_id == peer.engine_id:
             yield f"groups.{name}.kv_connector.mooncake.engine_id, equal to that of its peer"
+
+
+def _list_newer_routing(cluster: Cluster, document: Document) -> Iterator[str]:
+    for name, group in cluster.groups.items():
+        peer = cluster.groups.get(group.peer or "")
+        if peer is None and group.kv_connector.mooncake:
+            yield f"groups.{name}.kv_connector.mooncake without peer"
+        if peer is not None and peer.peer not in (None, name):
+            yield f"groups.{name}.peer, which names another peer itself"
+        if has_mixed_roles(group):
+            yield f"groups.{name}: several roles in {KV_TRANSFER_KEY}"
+    router = cluster.router
+    if router is None:
+        return
+    lists = (key for key in ("prefill", "decode") if isinstance(document.data.get("router", {}).get(key), list))
+    yield from (f"router.{key} as a list" for key in lists)
+    if router.kind == "layerwise-proxy":
+        yield "router.kind: layerwise-proxy"
+    if router.prefill and router.groups:
+        yield "router.groups beside prefill and decode"
+    elif len(divide_by_model(cluster, router.groups)) > 1:
+        yield "router.groups with several models"
 
 
 def _list_newer_spellings(cluster: Cluster, document: Document, text: str) -> Iterator[str]:

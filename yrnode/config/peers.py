@@ -3,8 +3,10 @@
 from collections.abc import Iterator
 
 from yrnode.config.cluster import Cluster
+from yrnode.config.derived import derive_once
 from yrnode.config.error_messages import suggest_word
 from yrnode.config.group import Group
+from yrnode.config.served_models import collect_served_names, divide_by_model
 from yrnode.config.yaml import KeyProblem
 
 
@@ -15,20 +17,28 @@ def find_peer(cluster: Cluster, name: str) -> str | None:
 
 def list_peers(cluster: Cluster, name: str) -> tuple[str, ...]:
     """List the decode groups of a prefill group, or the prefill groups of a decode group."""
-    own = cluster.groups[name].peer
-    routed = _list_routed_peers(cluster, name)
-    return tuple(
-        other for other, group in cluster.groups.items() if other == own or group.peer == name or other in routed
-    )
+    peers = (*_index_named_peers(cluster).get(name, ()), *_list_routed_peers(cluster, name))
+    return tuple(dict.fromkeys(other for other in peers if other in cluster.groups))
+
+
+@derive_once
+def _index_named_peers(cluster: Cluster) -> dict[str, list[str]]:
+    """Either group may name the other."""
+    peers: dict[str, list[str]] = {}
+    for name, group in cluster.groups.items():
+        if group.peer is not None:
+            peers.setdefault(name, []).append(group.peer)
+            peers.setdefault(group.peer, []).append(name)
+    return peers
 
 
 def _list_routed_peers(cluster: Cluster, name: str) -> tuple[str, ...]:
+    """The router's groups of the other role. Of several models, those with the same one."""
     router = cluster.router
-    if router is None:
+    if router is None or name not in (*router.prefill_groups, *router.decode_groups):
         return ()
-    if name in router.prefill_groups:
-        return router.decode_groups
-    return router.prefill_groups if name in router.decode_groups else ()
+    others = router.decode_groups if name in router.prefill_groups else router.prefill_groups
+    return divide_by_model(cluster, others).get(collect_served_names(cluster.groups[name]), others)
 
 
 def find_peer_problems(cluster: Cluster, name: str, group: Group) -> Iterator[KeyProblem]:

@@ -1,33 +1,51 @@
-"""Divide the groups behind the router into pools. A request needs any one group of each pool."""
+"""Divide the groups behind the router into pools: those with the same role and model. Any one of a pool is enough."""
 
-from collections.abc import Iterator
-
-from yrnode.config import layout
-from yrnode.config.arguments import merge_node_args, merge_node_env
 from yrnode.config.cluster import Cluster
-from yrnode.config.group import Group
+from yrnode.config.derived import derive_once
+from yrnode.config.layout import list_router_groups
+from yrnode.config.served_models import divide_by_model
+from yrnode.config.vllm_arguments import is_encoder_group
+from yrnode.model.layout import RouterLayout
 
 
-def collect_served_names(group: Group) -> frozenset[str]:
-    """Return the names of the model that the group's servers accept."""
-    values = (merge_node_args(group, node).get("served-model-name") or group.model for node in _list_heads(group))
-    return frozenset(word for value in values for word in _list_words(value))
+@derive_once
+def list_encoders(cluster: Cluster) -> tuple[str, ...]:
+    """List the groups whose results a custom router passes on to the other groups."""
+    router = cluster.router
+    if router is None or router.kind != "command":
+        return ()
+    known = (name for name in router.groups if name in cluster.groups)
+    encoders = tuple(name for name in known if is_encoder_group(cluster.groups[name]))
+    return encoders if encoders != list_router_groups(cluster) else ()
 
 
-def collect_api_keys(cluster: Cluster, group: Group) -> frozenset[str]:
-    """Return the keys that the group's servers accept."""
-    values = (
-        merge_node_args(group, node).get("api-key") or merge_node_env(cluster, group, node).get("VLLM_API_KEY", "")
-        for node in _list_heads(group)
-        if node in cluster.nodes
+def list_roles(cluster: Cluster) -> list[tuple[str, ...]]:
+    """List the groups of each role that the router has, in the order of a request. The last ones give the answer."""
+    router = cluster.router
+    if router is None:
+        return []
+    encoders = list_encoders(cluster)
+    answering = router.decode_groups or tuple(name for name in list_router_groups(cluster) if name not in encoders)
+    return list(filter(None, (encoders, router.prefill_groups, answering)))
+
+
+@derive_once
+def build_router_layout(cluster: Cluster) -> RouterLayout:
+    """Return the router's nodes and groups, or an empty layout if there is no router."""
+    router = cluster.router
+    if router is None:
+        return RouterLayout()
+    groups = list_router_groups(cluster)
+    roles = [divide_by_model(cluster, names) for names in list_roles(cluster)]
+    # The layerwise proxy prefers a dead server, which has the least load, and offers no way to remove it.
+    pools = () if router.kind == "layerwise-proxy" else (pool for role in roles for pool in role.values())
+    has_models = len(roles[-1]) > 1 and all(role.keys() == roles[-1].keys() for role in roles)
+    return RouterLayout(
+        router.all_nodes,
+        groups,
+        replica_sets=tuple(pool for pool in pools if len(pool) > 1),
+        decode=router.decode_groups,
+        address=router.address or "",
+        encoders=list_encoders(cluster),
+        models=tuple(divide_by_model(cluster, groups).values()) if has_models else (),
     )
-    return frozenset(word for value in values for word in _list_words(value))
-
-
-def _list_heads(group: Group) -> tuple[str, ...]:
-    """List the nodes whose servers accept requests."""
-    return layout.list_group_nodes(group)[: 1 if group.mode == "headless" else None]
-
-
-def _list_words(value: object) -> Iterator[str]:
-    return map(str, value if isinstance(value, tuple) else (value,))

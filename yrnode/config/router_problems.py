@@ -1,17 +1,16 @@
 """Find settings of the router that contradict each other or the groups behind it."""
 
 from collections.abc import Iterator
-from itertools import combinations
 
 from yrnode.config.cluster import Cluster
 from yrnode.config.error_messages import suggest_word
-from yrnode.config.routed_groups import collect_api_keys, collect_served_names
+from yrnode.config.routed_groups import list_roles
 from yrnode.config.router import Router
+from yrnode.config.served_models import collect_api_keys, divide_by_model
 from yrnode.config.vllm_arguments import is_encoder_group
 from yrnode.config.yaml import KeyPath, KeyProblem
 
 _WRONG_ROLES = {"prefill": "consumer", "decode": "producer"}
-_CANNOT_SERVE = "cannot serve while {1} restarts; remove it from groups.{0}.restart_with"
 
 
 def find_router_problems(cluster: Cluster, router: Router) -> Iterator[KeyProblem]:
@@ -90,37 +89,51 @@ def _check_program(router: Router) -> Iterator[KeyProblem]:
 
 
 def _check_groups(cluster: Cluster, router: Router, places: dict[KeyPath, str]) -> Iterator[KeyProblem]:
-    """A group must be able to answer the requests of the others with its role, also while these restart."""
     for path, name in places.items():
         if path[1] == "groups" and cluster.groups[name].kv_connector.mooncake is not None:
             yield path, f"{name} has kv_connector.mooncake and cannot serve alone; write prefill and decode"
     paths = {name: path for path, name in places.items()}
-    encoders = {name for name in router.groups if router.kind == "command" and is_encoder_group(cluster.groups[name])}
-    for names in (router.prefill_groups, router.decode_groups, [n for n in router.groups if n not in encoders]):
-        problems: dict[KeyPath, str] = {}
-        for name, text in _compare_groups(cluster, router, list(names)):
-            problems.setdefault(paths[name], text)
-        yield from problems.items()
+    roles = [divide_by_model(cluster, names) for names in list_roles(cluster)]
+    problems = [problem for role in roles for pool in role.values() for problem in _check_pool(cluster, pool)]
+    if any(len(role) > 1 for role in roles):
+        problems += _check_models(router, roles)
+    yield from ((paths[name], text) for name, text in problems)
 
 
-def _compare_groups(cluster: Cluster, router: Router, names: list[str]) -> Iterator[tuple[str, str]]:
-    """Yield the groups of one role that do not fit the others, each with its problem."""
-    groups = {name: cluster.groups[name] for name in names}
-    models = {name: collect_served_names(group) for name, group in groups.items()}
-    keys = {name: collect_api_keys(cluster, group) for name, group in groups.items()}
-    routes_by_model = router.kind == "command" or (router.kind == "vllm-router" and not router.prefill)
-    for first, name in combinations(names, 2):
-        differ = f"{name} and {first} differ in"
-        if models[name] == models[first]:
-            for one, other in ((name, first), (first, name)):
-                if other in groups[one].restart_with:
-                    yield one, f"{one} {_CANNOT_SERVE.format(one, other)}"
-        elif models[name] & models[first]:
-            yield name, f"{differ} served-model-name; write the same in the args of both groups"
-        elif not routes_by_model:
-            router_name = "vllm-router with prefill and decode" if router.kind == "vllm-router" else router.kind
-            yield name, f"{differ} served-model-name, and {router_name} serves one model; write the same in both"
-        if keys[name] != keys[first]:
+def _check_pool(cluster: Cluster, names: tuple[str, ...]) -> Iterator[tuple[str, str]]:
+    """Yield the groups that cannot stand in for the others, each with its problem."""
+    first = cluster.groups[names[0]]
+    keys = collect_api_keys(cluster, first)
+    for name in names:
+        group = cluster.groups[name]
+        differ = f"{name} and {names[0]} differ in"
+        if coupled := next((other for other in group.restart_with if other != name and other in names), None):
+            yield name, f"{name} cannot serve while {coupled} restarts; remove it from groups.{name}.restart_with"
+        if collect_api_keys(cluster, group) != keys:
             yield name, f"{differ} api-key; write the same in the args of both groups"
-        if groups[name].kv_connector.mooncake and groups[name].tensor_parallel != groups[first].tensor_parallel:
+        if group.kv_connector.mooncake and group.tensor_parallel != first.tensor_parallel:
             yield name, f"{differ} tensor_parallel, and Mooncake takes one size for each role; write the same"
+
+
+def _check_models(router: Router, roles: list[dict[frozenset[str], tuple[str, ...]]]) -> Iterator[tuple[str, str]]:
+    """Yield the groups whose requests the router could not distinguish from those for another model."""
+    for role in roles:
+        owners: dict[str, str] = {}
+        for served, (name, *_) in role.items():
+            other = next((owners[word] for word in sorted(served) if word in owners), None)
+            if other is not None:
+                yield (
+                    name,
+                    f"{name} and {other} differ in served-model-name; write the same in the args of both groups",
+                )
+            elif owners and router.is_sample_proxy:
+                text = f"{name} and {next(iter(owners.values()))} differ in served-model-name"
+                yield (
+                    name,
+                    f"{text}, and {router.kind} serves one model; write the same, or kind: vllm-router",
+                )
+            elif router.kind == "vllm-router" and len(served) > 1:
+                yield name, f"{name} has several served names, and vllm-router routes each model by one; keep one"
+            elif router.kind == "vllm-router" and any(served not in other_role for other_role in roles):
+                yield name, f"no group of the other role serves {min(served)}; correct served-model-name, or add one"
+            owners |= dict.fromkeys(served, name)

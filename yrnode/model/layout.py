@@ -5,7 +5,7 @@ from __future__ import annotations
 import hashlib
 import json
 from collections.abc import Collection, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import cached_property
 
 from yrnode.model.blocks import BlockKind
@@ -34,7 +34,7 @@ class GroupLayout:
     it, and the number of its ranks on all nodes.
 
     `resources`: by node, its ports and devices, such as "NPU 3". `block_format`: empty unless it reads or writes
-    blocks in the external cache. `peers`: its prefill or decode group.
+    blocks in the external cache. `peers`: its prefill or decode groups.
     `tolerant_ranks`: the node of each rank, in rank order, if vLLM runs with fault tolerance.
     """
 
@@ -54,6 +54,8 @@ class GroupLayout:
     """Its blocks end with a restart of the cache, because they are in no other store."""
     served_names: frozenset[str] = frozenset()
     """The models that requests can name."""
+    transfer_format: BlockFormat = field(default_factory=dict)
+    """Only with peers: the settings that determine the blocks that it exchanges with them."""
 
     @cached_property
     def block_kind(self) -> BlockKind:
@@ -77,20 +79,64 @@ def find_cache(layouts: Mapping[str, GroupLayout]) -> str:
 
 @dataclass(frozen=True)
 class RouterLayout:
-    """All are empty if the cluster has no router. `groups`: all behind it. `replicas`: the same groups if there are
-    several and any one of them is enough, otherwise none. `decode`: the decode group, if there is one."""
+    """All are empty if the cluster has no router. `groups`: all behind it. A request needs one of each pool."""
 
     nodes: tuple[str, ...] = ()
     groups: tuple[str, ...] = ()
-    replicas: tuple[str, ...] = ()
-    decode: str = ""
+    replica_sets: tuple[tuple[str, ...], ...] = ()
+    """The pools with several groups. Every other group is a pool of its own."""
+    decode: tuple[str, ...] = ()
     address: str = ""
     """`router.address`."""
+    encoders: tuple[str, ...] = ()
+    models: tuple[tuple[str, ...], ...] = ()
+    """The groups of each model, if there are several models."""
+
+    @cached_property
+    def replicas(self) -> tuple[str, ...]:
+        """The groups that another one can stand in for."""
+        return tuple(name for names in self.replica_sets for name in names)
+
+    @cached_property
+    def pools(self) -> tuple[tuple[str, ...], ...]:
+        return tuple(dict.fromkeys(map(self.get_pool, self.groups)))
+
+    @cached_property
+    def _sets_by_group(self) -> Mapping[str, tuple[str, ...]]:
+        return {name: names for names in self.replica_sets for name in names}
+
+    def get_pool(self, group: str) -> tuple[str, ...]:
+        """Return the group and its replicas."""
+        return self._sets_by_group.get(group, (group,))
 
     def can_serve_with(self, groups: Collection[str]) -> bool:
-        """Whether these groups are enough to answer a request."""
-        return any(name in groups for name in self.replicas) or all(name in groups for name in self.groups)
+        """Whether these groups are enough to answer every request."""
+        return all(any(name in groups for name in pool) for pool in self.pools)
+
+    def can_answer_with(self, groups: Collection[str]) -> bool:
+        """Whether they are enough for at least one model."""
+        return self.select_model(groups).can_serve_with(groups)
+
+    def select_model(self, groups: Collection[str]) -> RouterLayout:
+        """Return the part for the first model that these groups can serve, or else the whole."""
+        return next((part for part in map(self.select_groups, self.models) if part.can_serve_with(groups)), self)
+
+    def select_groups(self, names: Collection[str]) -> RouterLayout:
+        """Return the layout without all other groups."""
+
+        def select(groups: tuple[str, ...]) -> tuple[str, ...]:
+            return tuple(name for name in groups if name in names)
+
+        return replace(
+            self,
+            groups=select(self.groups),
+            replica_sets=tuple(filter(None, map(select, self.replica_sets))),
+            decode=select(self.decode),
+            encoders=select(self.encoders),
+            models=tuple(filter(None, map(select, self.models))),
+        )
 
     def can_start_without(self, group: str | None) -> bool:
-        """Whether the router is independent of this group: it is a replica, or not behind the router."""
-        return bool(self.nodes and group) and (group in self.replicas or group not in self.groups)
+        """Whether the router can answer requests without this group."""
+        is_needed = group in self.groups and group not in self.replicas and not self.models
+        return bool(self.nodes and group) and not is_needed

@@ -69,8 +69,8 @@ class LadderReport:
 class ServiceRoute:
     """The groups that a request through the router can reach now.
 
-    `answering`: those of them that give the answer, which is all but prefill. `generation`: changes with each restart
-    of one of them, which makes earlier tests outdated.
+    `answering`: those of them that give the answer, which is all but prefill and encoders. `generation`:
+    changes with each restart of one of them, which makes earlier tests outdated.
     """
 
     groups: tuple[str, ...]

@@ -74,7 +74,7 @@ def render_file(revision: str, file: ClusterFile, current: ClusterFile, node: st
             specs.append(replace(spec, argv=(revision,)))
     replicas = (BLUE, GREEN) if file.has_replicas else ()
     digests = {name: layout.config_digest for name, layout in layouts.items()}
-    router = RouterLayout((), replicas, replicas)
+    router = RouterLayout((), replicas, (replicas,) if replicas else ())
     return RenderedRevision(tuple(specs), file.nodes, layouts, digests, router, targets=_TARGETS)
 
 

@@ -60,8 +60,9 @@ def _observe_router(overview: Overview, snapshot: Snapshot, routers_lost_at: flo
     layout = snapshot.router_layout
     failed = {failure.group for failure in snapshot.replica_failures if failure.has_answered}
     failed |= {name for name in layout.groups if overview.groups[name].condition not in WORKING}
-    if layout.replicas and failed.issuperset(layout.replicas) and (_is_needed(snapshot) or _is_in_contact(snapshot)):
-        cause = IntervalCause(Reason.NOT_ANSWERING.value, "no replica answers", layout.replicas[:MAX_AFFECTED])
+    silent = next(filter(failed.issuperset, layout.replica_sets), ())
+    if silent and (_is_needed(snapshot) or _is_in_contact(snapshot)):
+        cause = IntervalCause(Reason.NOT_ANSWERING.value, "no replica answers", silent[:MAX_AFFECTED])
         return Observation(ServiceLevel.NOT_SERVING, SUSPECTED, cause=cause)
     route = find_route(snapshot)
     if route is None or snapshot.components[ROUTER].get_result(COMPLETION_CHECK).status is not CheckStatus.OK:
@@ -79,11 +80,10 @@ def _observe_router(overview: Overview, snapshot: Snapshot, routers_lost_at: flo
 
 def _list_missing_parts(overview: Overview, snapshot: Snapshot) -> Parts:
     """The headline names only those with the worst condition, but a stopped replica is missing too."""
-    layout = snapshot.router_layout
-    missing = {
-        name: overview.groups[name] for name in layout.groups if overview.groups[name].condition not in WORKING
-    }
-    if layout.can_serve_with(set(layout.groups) - set(missing)):
+    groups = overview.groups
+    pools = (pool for pool in snapshot.router_layout.pools if all(groups[n].condition not in WORKING for n in pool))
+    missing = {name: groups[name] for pool in pools for name in pool}
+    if not missing:
         return overview.service.parts
     # A router without backends fails its checks, which is no fault of its own.
     named = overview.service.parts.items()
@@ -194,9 +194,9 @@ def _find_beginning(part: ServicePart) -> float | None:
 
 def _combine_beginnings(level: ServiceLevel, times: Mapping[str, float | None], snapshot: Snapshot) -> float | None:
     """Requests are served until the last replica fails."""
-    replicas = snapshot.router_layout.replicas if level is ServiceLevel.NOT_SERVING else ()
-    found = [time for name, time in times.items() if name not in replicas]
-    found.append(_find_latest([time for name, time in times.items() if name in replicas]))
+    get_pool = snapshot.router_layout.get_pool
+    pools = {get_pool(name) if level is ServiceLevel.NOT_SERVING else (name,) for name in times}
+    found = [_find_latest([times[name] for name in pool if name in times]) for pool in pools]
     return min(filter(None, found), default=None)
 
 

@@ -56,7 +56,10 @@ RISK_TEXTS = {
         Effect.OUTAGE, "there is no replica of {name}", "add a group on other nodes, and list both in router.groups"
     ),
     Risk.PREFILL_DECODE: RiskText(
-        Effect.OUTAGE, "requests need {name}, which cannot have replicas", "a node in spares shortens the outage"
+        Effect.OUTAGE,
+        "requests need {name}",
+        "list a second group of each role in router.prefill and router.decode; "
+        "behind layerwise-proxy, only spares help",
     ),
     Risk.SHARED_NODE: RiskText(Effect.OUTAGE, "all replicas need it", "move one of {name} to nodes of its own"),
     Risk.LAST_REPLICA: RiskText(Effect.OUTAGE, "no replica serves but {name}", "bring back {down}"),
@@ -134,18 +137,18 @@ def _find_routers(roles: Roles, failures: Failures) -> Iterator[SinglePoint]:
 
 
 def _find_groups(roles: Roles, failures: Failures) -> Iterator[SinglePoint]:
-    replicas = roles.router.replicas
-    if not replicas:
-        # Without a router, every group is needed.
-        names = roles.router.groups or tuple(roles.groups)
-        nodes = tuple(dict.fromkeys(node for name in names for node in roles.groups[name]))
-        yield SinglePoint(Risk.PREFILL_DECODE if roles.router.decode else Risk.ONLY_REPLICA, nodes, names)
-        return
-    shared = _list_common_nodes(replicas, roles)
-    yield SinglePoint(Risk.SHARED_NODE, shared, replicas)
-    if working := tuple(name for name in replicas if name not in failures.groups):
-        nodes = tuple(node for node in _list_common_nodes(working, roles) if node not in shared)
-        yield SinglePoint(Risk.LAST_REPLICA, nodes, working, tuple(name for name in replicas if name not in working))
+    router = roles.router
+    # Without a router, every group is needed.
+    names = tuple(name for name in router.groups or roles.groups if name not in router.replicas)
+    nodes = tuple(dict.fromkeys(node for name in names for node in roles.groups[name]))
+    yield SinglePoint(Risk.PREFILL_DECODE if router.decode else Risk.ONLY_REPLICA, nodes, names)
+    for replicas in router.replica_sets:
+        shared = _list_common_nodes(replicas, roles)
+        yield SinglePoint(Risk.SHARED_NODE, shared, replicas)
+        if working := tuple(name for name in replicas if name not in failures.groups):
+            nodes = tuple(node for node in _list_common_nodes(working, roles) if node not in shared)
+            down = tuple(name for name in replicas if name not in working)
+            yield SinglePoint(Risk.LAST_REPLICA, nodes, working, down)
 
 
 def _list_common_nodes(groups: Sequence[str], roles: Roles) -> tuple[str, ...]:

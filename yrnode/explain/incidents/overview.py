@@ -81,7 +81,8 @@ def list_unserved_reasons(overview: Overview, snapshot: Snapshot) -> list[str]:
     layout = snapshot.router_layout
     names = [name for name, group in snapshot.groups.items() if group.kind is GroupKind.SERVING and group.should_run]
     is_routed = snapshot.node_name in layout.nodes or set(names) & set(layout.groups)
-    names += service.list_required_groups(overview.groups, layout) if is_routed else ()
+    working = [name for name in layout.groups if overview.groups[name].condition in service.WORKING]
+    names += service.list_required_groups(overview.groups, layout.select_model(working)) if is_routed else ()
     parts = {name: overview.groups[name] for name in names}
     if is_routed:
         parts |= _list_unusable_routers(overview, snapshot)

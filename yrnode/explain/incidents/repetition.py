@@ -41,11 +41,10 @@ def find_repetitions(events: Sequence[Event], snapshot: Snapshot) -> dict[str, R
     """By incident, oldest first. `snapshot`: only for the layout of the cluster."""
     neighbours = collect_neighbours(events)
     repetitions = {}
-    replicas = snapshot.router_layout.replicas
     earlier: dict[Affected, list[Occurrence]] = defaultdict(list)
     for last in list_occurrences(events, neighbours):
         # A client that retries reaches any replica.
-        names = replicas if last.target.name in replicas else (last.target.name,)
+        names = snapshot.router_layout.get_pool(last.target.name)
         related = earlier[Affected(names[0], last.target.node)]
         related.append(last)
         recent = [o for o in related if last.began_at - o.began_at <= MAX_AGE_S]

@@ -226,7 +226,7 @@ def evaluate_router(
         unknown = _create_unknown(node, snapshot)
         # Without an answer from etcd either, this node may be the one that is cut off.
         is_lost = connection is Connection.REFUSED or (connection is Connection.NO_ANSWER and snapshot.cluster_synced)
-        is_needed = not is_first_start and layout.can_serve_with(
+        is_needed = not is_first_start and layout.can_answer_with(
             [name for name in layout.groups if groups[name].condition not in (Condition.STARTING, Condition.STOPPED)]
         )
         # The router may have outlived etcd for a long time.
@@ -258,16 +258,17 @@ def evaluate_router(
 def find_unrouted_replicas(
     router: ServicePart, health: NodeHealth | None, groups: Mapping[str, ServicePart], layout: RouterLayout
 ) -> dict[str, ServicePart]:
-    """Return the ready replicas that the router lacks while it serves with another.
+    """Return the ready groups that the router lacks while it serves with others.
 
     They get its condition, unless they fail its probes. That is the first sign of a lost node.
     """
     if health is None or router.condition not in (Condition.STARTING, Condition.UNHEALTHY):
         return {}
     routed = health.routed_groups or ()
-    if not any(name in routed and groups[name].condition in WORKING for name in layout.replicas):
+    working = {name for name in layout.groups if name in routed and groups[name].condition in WORKING}
+    if not layout.can_answer_with(working):
         return {}
-    ready = (name for name in layout.replicas if groups[name].condition is Condition.READY)
+    ready = (name for name in layout.groups if groups[name].condition is Condition.READY)
     conditions = dict.fromkeys(health.unreachable_replicas, Condition.UNREACHABLE)
     unrouted = (name for name in ready if name not in routed)
     return {
@@ -284,7 +285,7 @@ def list_unrouted_nodes(snapshot: Snapshot) -> list[str]:
         return []
     ready = {name for name in layout.groups if _is_ready_for_requests(name, snapshot)}
     runs = {node for node, found in present if routers.should_run(found)}
-    return [node for node in lacking if node in runs and ready & lacking[node] and layout.can_serve_with(ready)]
+    return [node for node in lacking if node in runs and ready & lacking[node] and layout.can_answer_with(ready)]
 
 
 def _is_ready_for_requests(group: str, snapshot: Snapshot) -> bool:
@@ -311,11 +312,12 @@ def find_routing_problem(
 
 
 def list_required_groups(groups: Mapping[str, ServicePart], layout: RouterLayout) -> tuple[str, ...]:
-    """Return the groups behind the router that requests depend on now: the working replicas, or else all."""
-    for condition in WORKING:
-        if found := tuple(name for name in layout.replicas if groups[name].condition is condition):
-            return found
-    return layout.groups
+    """Return the groups behind the router that requests depend on now: of each pool the working ones, or else all."""
+    required: list[str] = []
+    for pool in layout.pools:
+        working = ([name for name in pool if groups[name].condition is condition] for condition in WORKING)
+        required += next(filter(None, working), pool)
+    return tuple(required)
 
 
 def evaluate_service(parts: Mapping[str, ServicePart], snapshot: Snapshot) -> ServiceSummary:

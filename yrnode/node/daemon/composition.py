@@ -64,7 +64,7 @@ from yrnode.node.step_errors import StepErrors
 from yrnode.node.warning_events import WarningEvents
 from yrnode.policy.components import etcd_nodes, phase
 from yrnode.policy.ranks.rank_faults import has_sleeping_rank
-from yrnode.policy.routing.route import find_route
+from yrnode.policy.routing.route import find_route, lacks_group
 from yrnode.process import subreaper
 from yrnode.process.control_group import ControlGroup
 from yrnode.process.launch import InstanceOwner
@@ -197,7 +197,7 @@ def build_node(
 
     shared = {
         RankContext: _create_rank_context(node_state, get_cluster, directories.state_dir, metrics.cache_history),
-        RouterContext: RouterContext(lambda: find_route(node_state.create_snapshot(time.monotonic()))),
+        RouterContext: _create_router_context(node_state),
     }
     context = CheckContext(http, store, etcd_monitor.get_available_s, redact=redact, shared=shared)
     owner = InstanceOwner(f"{cluster.cluster}/{node}", directories.state_dir, directories.run_dir)
@@ -285,6 +285,13 @@ def build_node(
     identity = DaemonIdentity(node, cluster.cluster, version, time.time())
     etcd_recovery = EtcdRecovery(revisions, cluster_sync, finder)
     return LocalNodeService(identity, events, metrics, supervisor, fault_injector, notifier, etcd_recovery)
+
+
+def _create_router_context(state: NodeState) -> RouterContext:
+    return RouterContext(
+        get_route=lambda: find_route(state.create_snapshot(time.monotonic())),
+        lacks_group=lambda: lacks_group(state.create_snapshot(time.monotonic())),
+    )
 
 
 def _create_rank_context(

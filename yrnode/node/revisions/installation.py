@@ -114,9 +114,7 @@ def _update_layouts(state: NodeState) -> None:
     )
     layouts = add_nodes_with_ranks({name: layout for name, layout in found if layout})
     router = _build_router_layout(state)
-    groups = tuple(name for name in router.groups if name in layouts)
-    replicas = tuple(name for name in router.replicas if name in layouts)
-    state.router_layout = replace(router, groups=groups, replicas=replicas)
+    state.router_layout = router.select_groups(layouts)
     state.settings = current.settings
     used = (node for layout in layouts.values() for node in layout.nodes)
     nodes = tuple(dict.fromkeys((state.node_name, *current.nodes, *used, *router.nodes)))

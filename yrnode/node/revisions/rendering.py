@@ -15,6 +15,7 @@ from yrnode.config.fixed_keys import merge_current_keys
 from yrnode.config.load import ClusterFile, parse_cluster_file
 from yrnode.config.local_node import find_interface
 from yrnode.config.replacements import apply_replacements, build_spare_settings, count_included, list_effective
+from yrnode.config.routed_groups import build_router_layout
 from yrnode.host import environment
 from yrnode.host.host import Host
 from yrnode.model.errors import UsageError
@@ -156,7 +157,7 @@ def render_layouts(loaded: LoadedRevision, current: LoadedRevision) -> RenderedR
         nodes=tuple(dict.fromkeys((*layout.list_etcd_nodes(cluster)[:1], *nodes))),
         layouts=build_group_layouts(cluster, current.cluster.active_nodes, current.cluster, digests),
         digests=digests,
-        router=layout.build_router_layout(cluster),
+        router=build_router_layout(cluster),
         changes={name: old.list_changes(name, new) for name in {**old.by_target, **new.by_target}},
         targets={name: settings.target for name, settings in old.by_target.items()},
         settings=RestartSettings(

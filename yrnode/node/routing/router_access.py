@@ -37,7 +37,8 @@ class RouterAccess:
         others = [backend for loaded in self._library.loaded.values() for backend in list_backends(loaded.cluster)]
         known = {backend.url: backend for backend in (*others, *self.former_backends.values(), *self.backends)}
         self.cluster: Cluster = cluster
-        clients = {node: create_client(cluster, self.http, node) for node in list_router_urls(cluster)}
+        layout = self._library.node_state.router_layout
+        clients = {node: create_client(cluster, layout, self.http, node) for node in list_router_urls(cluster)}
         self.clients = {node: client for node, client in clients.items() if client is not None}
         self.backends = list_backends(cluster)
         urls = {backend.url for backend in self.backends}

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.cluster import NodeRegistration, OperatorRequest
-from yrnode.model.layout import KEEPALIVED, ROUTER
+from yrnode.model.layout import KEEPALIVED, ROUTER, RouterLayout
 from yrnode.model.lifecycle import RUNNING, ComponentState
 from yrnode.model.snapshot import ComponentView, Snapshot
 
@@ -21,9 +21,14 @@ def list_present_routers(snapshot: Snapshot) -> dict[str, NodeRegistration]:
 def list_serving_routers(snapshot: Snapshot) -> list[str]:
     """The nodes whose router has enough groups, and has not failed its test."""
     routed = {node: found.health.routed_groups for node, found in list_present_routers(snapshot).items()}
-    # Not by their names: during a rollout, another router may have other groups.
-    needed = 2 if snapshot.router_layout.decode else 1
-    return [node for node, groups in routed.items() if len(groups or ()) >= needed]
+    return [node for node, groups in routed.items() if groups and _are_enough(groups, snapshot.router_layout)]
+
+
+def _are_enough(routed: tuple[str, ...], layout: RouterLayout) -> bool:
+    if set(routed) <= set(layout.groups):
+        return layout.can_answer_with(routed)
+    # During a rollout, another router may have other groups, whose roles are not known here.
+    return len(routed) >= (2 if layout.decode else 1)
 
 
 def list_other_serving_routers(node: str, snapshot: Snapshot) -> list[str]:

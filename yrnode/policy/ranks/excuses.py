@@ -39,11 +39,11 @@ def find_excuse(rank: ComponentView, snapshot: Snapshot) -> Excuse | None:
     abort_s = params["abort_timeout_s"]
     if _is_worker_down(rank, snapshot):
         found.append(Excuse("the worker is down or has just returned", MAX_FACTOR * params["stall_timeout_s"]))
-    # A canary that fails after the return of prefill shows a fault of the transfer.
+    # A canary that fails after the return of prefill, or through another prefill group, shows a fault of its own.
     settled_s = 0.0 if rank.fails_now("canary") else SETTLED_S
-    for source in params["kv_sources"]:
-        if _was_down(source, settled_s, snapshot):
-            found.append(Excuse(f"it waits for the prefill group {source}", abort_s + SETTLED_S))
+    down = [source for source in params["kv_sources"] if _was_down(source, settled_s, snapshot)]
+    if down and (len(down) == len(params["kv_sources"]) or not rank.fails_now("canary")):
+        found.append(Excuse(f"it waits for the prefill group {down[0]}", abort_s + SETTLED_S))
     is_full = rank.get_result("progress").measurements.get("cache_usage", 0.0) >= FULL_CACHE
     for target in params["kv_targets"] if is_full else ():
         if _was_down(target, abort_s, snapshot):

@@ -83,9 +83,19 @@ def _find_reasons(
         if other in others and (overlap := new.find_overlap(others[other])):
             reasons[other] = f"{name} needs its {overlap}"
     for other in (*old.peers, *new.peers):
-        if other in others and all(_changes(group, get_next, snapshot) for group in (name, other)):
+        if other in others and _must_change_together((name, other), get_next, snapshot):
             reasons[other] = f"it is the peer of {name}"
     return reasons | {other: f"it restarts with {name}" for other in old.coupled_groups if other in others}
+
+
+def _must_change_together(peers: tuple[str, str], get_next: Callable[[str], str], snapshot: Snapshot) -> bool:
+    """Without replicas, that is one outage instead of two. With them it is needed only if their blocks change."""
+    if not all(_changes(name, get_next, snapshot) for name in peers):
+        return False
+    if not any(name in snapshot.router_layout.replicas for name in peers):
+        return True
+    layouts = ((snapshot.group_layouts[name], snapshot.revisions.get_layout(get_next(name), name)) for name in peers)
+    return any(new is not None and new.transfer_format != old.transfer_format for old, new in layouts)
 
 
 def _changes(name: str, get_next: Callable[[str], str], snapshot: Snapshot) -> bool:

@@ -24,7 +24,7 @@ class RolloutOrder:
 
 
 def order_pending_targets(statuses: Sequence[TargetStatus], replicas: Collection[str]) -> RolloutOrder:
-    """`replicas`: the groups that can serve in place of each other."""
+    """`replicas`: the groups that another one can stand in for."""
     failed = [status for status in statuses if status.has_returned]
     returned = _list_names(failed)
     pending = [status for status in statuses if status.is_pending and status.name not in returned]

@@ -30,24 +30,26 @@ def is_serving(name: str, snapshot: Snapshot) -> bool:
 
 
 def list_substitutes(groups: Collection[str], snapshot: Snapshot) -> list[str]:
-    """Return the groups behind the router that serve while these restart."""
+    """Return the replicas that serve while these groups restart. There are none if one of them would have none."""
     leaving = set(groups)
-    return [name for name in _list_staying_replicas(snapshot) if name not in leaving]
+    staying = _collect_staying_replicas(snapshot) - leaving
+    layout = snapshot.router_layout
+    pools = dict.fromkeys(layout.get_pool(name) for name in groups if name in layout.groups)
+    found = [[name for name in pool if name in staying] for pool in pools]
+    return [name for names in found for name in names] if all(found) else []
 
 
 @derive_once
-def _list_staying_replicas(snapshot: Snapshot) -> list[str]:
+def _collect_staying_replicas(snapshot: Snapshot) -> frozenset[str]:
     restarts = operator_requests.find_requested_restarts(snapshot)
-    requests = snapshot.operator_requests
     leaving = {*restarts, *(name for restart in restarts.values() for name in restart.coupled_groups)}
-    return [
-        name
-        for name in snapshot.router_layout.replicas
-        if name not in leaving
-        and is_serving(name, snapshot)
-        and not operator_requests.is_stopped(name, snapshot)
-        and not operator_requests.find_draining_nodes(snapshot.group_layouts[name].nodes, requests)
-    ]
+    return frozenset(name for name in snapshot.router_layout.replicas if _keeps_serving(name, snapshot)) - leaving
+
+
+def _keeps_serving(name: str, snapshot: Snapshot) -> bool:
+    if not is_serving(name, snapshot) or operator_requests.is_stopped(name, snapshot):
+        return False
+    return not operator_requests.find_draining_nodes(snapshot.group_layouts[name].nodes, snapshot.operator_requests)
 
 
 def must_withdraw(name: str, rollout: RolloutRequest, snapshot: Snapshot) -> bool:

@@ -57,12 +57,12 @@ def evaluate_backends(backends: Collection[Backend], snapshot: Snapshot) -> dict
     readiness = {name: _evaluate_group(backend, snapshot) for name, backend in groups.items()}
     desired = {backend.url: _evaluate_backend(backend, readiness[backend.group], snapshot) for backend in backends}
     failed = find_failed_replicas(snapshot)
-    wanted = (
-        [b for b in backends if _is_wanted(b.url, desired[b.url].state, snapshot.known_backends)] if failed else []
-    )
-    # A node that is cut off itself finds that all replicas have failed.
-    if any(backend.group not in failed for backend in wanted):
-        for backend in (b for b in backends if b.group in failed and desired[b.url].state is not Desired.ABSENT):
+    if failed:
+        wanted = {b.group for b in backends if _is_wanted(b.url, desired[b.url].state, snapshot.known_backends)}
+        # A node that is cut off itself finds that all replicas have failed.
+        answering = wanted - failed.keys()
+        leaving = {name for name in failed if not answering.isdisjoint(snapshot.router_layout.get_pool(name))}
+        for backend in (b for b in backends if b.group in leaving and desired[b.url].state is not Desired.ABSENT):
             desired[backend.url] = DesiredBackend(Desired.ABSENT, failed[backend.group], is_temporary=True)
     return desired
 
@@ -103,8 +103,8 @@ def _evaluate_group(backend: Backend, snapshot: Snapshot) -> GroupReadiness:
 
 def _find_interruption(group: str, snapshot: Snapshot) -> str:
     """Return why the group leaves the router before any restart: it does not deliver, and another replica does."""
-    replicas = snapshot.router_layout.replicas
-    fault = find_fault(group, snapshot) if group in replicas else None
+    replicas = snapshot.router_layout.get_pool(group)
+    fault = find_fault(group, snapshot) if len(replicas) > 1 else None
     return fault.describe() if fault and any(_can_deliver(name, snapshot) for name in replicas) else ""
 
 

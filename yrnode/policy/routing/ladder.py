@@ -123,7 +123,7 @@ def _is_left_to_ranks(group: str, test: Measurements, snapshot: Snapshot) -> boo
     """Whether the group's own checks have found a fault, and may still be about to cure it."""
     if not list_rank_faults(group, snapshot):
         return False
-    is_decode = group == snapshot.router_layout.decode
+    is_decode = group in snapshot.router_layout.decode
     if is_decode and not test.get("ranks_answer") and not test.get("ranks_fail"):
         # Without a handshake, its checks cannot distinguish failed transfers from long work.
         return False
@@ -136,10 +136,11 @@ def _list_remedies(route: ServiceRoute, test: Measurements, snapshot: Snapshot) 
     remedies: dict[Remedy, tuple[str, ...]] = {} if test.get("ranks_fail") else {Remedy.ROUTER: ()}
     if test.get("ranks_answer"):
         return remedies
-    decode = snapshot.router_layout.decode
+    decode = route.answering if snapshot.router_layout.decode else ()
     layouts = snapshot.group_layouts
-    if decode and not set(route.groups) <= {decode, *layouts[decode].coupled_groups}:
-        remedies[Remedy.DECODE] = (decode,)
+    coupled = (other for name in decode for other in layouts[name].coupled_groups)
+    if decode and not set(route.groups) <= {*decode, *coupled}:
+        remedies[Remedy.DECODE] = decode
     remedies[Remedy.GROUPS] = route.groups
     if CACHE_GROUP in layouts and any(layouts[name].block_format for name in route.groups):
         remedies[Remedy.CACHE] = (CACHE_GROUP,)
@@ -148,22 +149,29 @@ def _list_remedies(route: ServiceRoute, test: Measurements, snapshot: Snapshot) 
 
 def _follow_failed_start(snapshot: Snapshot) -> Change | None:
     """Restart prefill if a new decode group fails its start at the KV transfer. The router is not tested then."""
-    ladder = snapshot.ladder
     layout = snapshot.router_layout
-    record = get_group_record(layout.decode, snapshot) if layout.decode else None
+    for decode in layout.decode:
+        if detail := _find_failed_transfer(decode, snapshot):
+            model = next((groups for groups in layout.models if decode in groups), layout.groups)
+            prefill = [name for name in model if name not in (*layout.decode, *layout.encoders)]
+            ready = tuple(name for name in prefill if routes.is_ready(name, snapshot))
+            is_well = ready and not any(list_rank_faults(name, snapshot) for name in ready)
+            if Remedy.GROUPS in snapshot.ladder.tried or not is_well:
+                return None
+            if _must_wait((*ready, decode), snapshot) or not routers.leads_remedies(snapshot):
+                return None
+            return _take_step(Remedy.GROUPS, ready, replace(snapshot, ladder=_record_failure(detail, snapshot)))
+    return None
+
+
+def _find_failed_transfer(decode: str, snapshot: Snapshot) -> str:
+    """Return the detail of the group's last start if that has failed at the KV transfer, or an empty string."""
+    record = get_group_record(decode, snapshot)
     if record is None or record.cause.reason not in _START_FAILURES or TRANSFER_DETAIL not in record.cause.detail:
-        return None
+        return ""
     # The cause also stays in the record after a return to the good revision, and after a start that has worked.
-    if not record.failures or record.recovery.count:
-        return None
-    prefill = tuple(name for name in layout.groups if name != layout.decode)
-    is_well = all(routes.is_ready(name, snapshot) and not list_rank_faults(name, snapshot) for name in prefill)
-    if Remedy.GROUPS in ladder.tried or routes.is_ready(layout.decode, snapshot) or not is_well:
-        return None
-    if _must_wait(layout.groups, snapshot) or not routers.leads_remedies(snapshot):
-        return None
-    failing = _record_failure(record.cause.detail, snapshot)
-    return _take_step(Remedy.GROUPS, prefill, replace(snapshot, ladder=failing))
+    is_over = not record.failures or record.recovery.count or routes.is_ready(decode, snapshot)
+    return "" if is_over else record.cause.detail
 
 
 def _take_step(remedy: Remedy, groups: tuple[str, ...], snapshot: Snapshot) -> Change:

@@ -19,10 +19,11 @@ from yrnode.policy.ranks.rank_faults import list_rank_faults
 
 def find_route(snapshot: Snapshot) -> ServiceRoute | None:
     """For the router's node. None while a request cannot succeed for a known reason: it is not tested then, because
-    each request that fails at decode holds blocks of prefill."""
-    layout = snapshot.router_layout
+    each request that fails at decode holds blocks of prefill. Of several models, it is for the first that serves."""
     router = snapshot.components.get(ROUTER)
-    groups = tuple(name for name in layout.groups if _is_routed(name, snapshot))
+    routed = {name for name in snapshot.router_layout.groups if _is_routed(name, snapshot)}
+    layout = snapshot.router_layout.select_model(routed)
+    groups = tuple(name for name in layout.groups if name in routed)
     if router is None or router.state is not ComponentState.READY or not layout.can_serve_with(groups):
         return None
     answering = _list_answering(groups, snapshot)
@@ -30,6 +31,11 @@ def find_route(snapshot: Snapshot) -> ServiceRoute | None:
     others = (node for name, node in snapshot.cluster.nodes.items() if name != snapshot.node_name)
     answered = {*list_answering_groups(snapshot), *(name for node in others for name in node.ladder.answering_groups)}
     return ServiceRoute(groups, answering, generation, not answered.isdisjoint(answering))
+
+
+def lacks_group(snapshot: Snapshot) -> bool:
+    """Whether a group behind the router is not ready, as far as that is known."""
+    return not all(is_ready(name, snapshot) for name in snapshot.router_layout.groups)
 
 
 def find_service_failure(problems: Iterable[Problem]) -> Problem | None:
@@ -55,9 +61,9 @@ def list_answering_groups(snapshot: Snapshot) -> tuple[str, ...]:
 
 
 def _list_answering(groups: tuple[str, ...], snapshot: Snapshot) -> tuple[str, ...]:
-    """Prefill also succeeds with requests that fail at decode."""
-    decode = snapshot.router_layout.decode
-    return (decode,) if decode else groups
+    """Prefill and encoders also succeed with requests that fail later."""
+    layout = snapshot.router_layout
+    return tuple(name for name in groups if name in (layout.decode or groups) and name not in layout.encoders)
 
 
 def get_generations(groups: Collection[str], snapshot: Snapshot) -> dict[str, int]:

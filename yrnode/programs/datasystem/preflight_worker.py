@@ -6,7 +6,7 @@ import errno
 import os
 from pathlib import Path
 
-from yrnode.config.layout import build_router_layout
+from yrnode.config.routed_groups import build_router_layout
 from yrnode.host.account import list_missing_capabilities
 from yrnode.preflight import accounts, network
 from yrnode.preflight.directories import check_socket_path

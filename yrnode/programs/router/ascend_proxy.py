@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import time
+from collections.abc import Collection
 from urllib.parse import urlsplit
 
 import aiohttp
@@ -19,22 +20,37 @@ from yrnode.programs.router.router_api import RouterError, request_router
 
 ROLES = (Role.PREFILL, Role.DECODE)
 ADD_POLL_PERIOD_S = 0.2
+_MUST_BE_IDLE = "this version of the proxy must be idle first; wait, or run: yrnode restart router"
 
 
 class AscendProxy:
-    def __init__(self, http: aiohttp.ClientSession, url: str) -> None:
+    """`replicas`: the groups that another one can stand in for."""
+
+    def __init__(self, http: aiohttp.ClientSession, url: str, replicas: Collection[str] = ()) -> None:
         self._http = http
         self._url = url
+        self._replicas = replicas
 
     async def list_backends(self, timeout_s: float) -> frozenset[str]:
         listed = await self._list_by_role(timeout_s)
         return listed[Role.PREFILL] | listed[Role.DECODE]
 
     async def add_backend(self, backend: Backend, timeout_s: float) -> None:
+        # A marked backend gets requests only if the proxy has no other one.
+        if backend.group in self._replicas and await self._stays_marked(backend, timeout_s):
+            raise RouterError(_MUST_BE_IDLE)
         await self._change("add", backend.role, [backend], timeout_s)
 
     async def remove_backend(self, backend: Backend, timeout_s: float) -> None:
         await self._change("remove", backend.role, [backend], timeout_s)
+
+    async def _stays_marked(self, backend: Backend, timeout_s: float) -> bool:
+        """Whether the proxy lists a removed backend, and is a version that cannot cancel the removal."""
+        if not any(backend.url in urls for urls in (await self._list_by_role(timeout_s)).values()):
+            return False
+        # The proxy reports no version. Since v0.21, its health check counts the requests.
+        answer = await request_router(self._http, "GET", f"{self._url}/healthcheck", timeout_s)
+        return not isinstance(answer, dict) or "request_num" in answer
 
     async def _list_by_role(self, timeout_s: float) -> dict[Role, frozenset[str]]:
         # There is no request for the list, but every change returns it.
@@ -62,10 +78,10 @@ class ReplicaAscendProxy(AscendProxy):
         return listed[Role.PREFILL] & listed[Role.DECODE]
 
     async def add_backend(self, backend: Backend, timeout_s: float) -> None:
-        if backend.url in await super().list_backends(timeout_s) and not await self._can_cancel_removal(timeout_s):
+        if await self._stays_marked(backend, timeout_s):
             # An interrupted add may have left it with one role, and without a mark for removal.
             await self.remove_backend(backend, timeout_s)
-            raise RouterError("this version of the proxy must be idle first; wait, or run: yrnode restart router")
+            raise RouterError(_MUST_BE_IDLE)
         deadline = time.monotonic() + timeout_s
         # The proxy queues an address for only one role at a time.
         for role in ROLES:
@@ -78,8 +94,3 @@ class ReplicaAscendProxy(AscendProxy):
 
     async def remove_backend(self, backend: Backend, timeout_s: float) -> None:
         await asyncio.gather(*(self._change("remove", role, [backend], timeout_s) for role in ROLES))
-
-    async def _can_cancel_removal(self, timeout_s: float) -> bool:
-        """The proxy reports no version. Since v0.21, its health check counts the requests."""
-        answer = await request_router(self._http, "GET", f"{self._url}/healthcheck", timeout_s)
-        return isinstance(answer, dict) and "request_num" not in answer

@@ -24,7 +24,9 @@ def _build_specs(host: Host) -> list[ComponentSpec]:
 CHECKS = (
     PROCESS,
     CheckDescription(
-        name="health", create=RouterHealthCheck, passes_if="its health URL responds, after the start also with 503"
+        name="health",
+        create=RouterHealthCheck,
+        passes_if="its health URL responds; also with 503 after the start, or while a group is not ready",
     ),
     CheckDescription(
         name="completion",

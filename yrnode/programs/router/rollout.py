@@ -1,4 +1,4 @@
-"""A router keeps its process if only its groups change.
+"""A router keeps its process if only its groups change, except the layerwise proxy, which has no API for that.
 
 With `router.node` it changes on its old and its new node at once. With `router.nodes` it changes on one node after
 another, and starts on a further node with `apply`, as a service does.
@@ -9,6 +9,7 @@ from __future__ import annotations
 from yrnode.config import layout
 from yrnode.config.arguments import merge_node_args, merge_node_env
 from yrnode.config.cluster import Cluster
+from yrnode.config.routed_groups import build_router_layout
 from yrnode.config.router import Router
 from yrnode.model.layout import KEEPALIVED, ROUTER
 from yrnode.model.lifecycle import Tier
@@ -66,7 +67,8 @@ def _select_router(cluster: Cluster, router: Router) -> Settings:
     groups = {name: cluster.groups[name] for name in layout.list_router_groups(cluster)}
     programs: dict[str, Settings] = {
         "ascend-proxy": {"bin.python": cluster.bin.python},
-        "vllm-router": {"bin.vllm_router": cluster.bin.vllm_router},
+        "layerwise-proxy": {"bin.python": cluster.bin.python, "backends of the router": _list_backends(cluster)},
+        "vllm-router": {"bin.vllm_router": cluster.bin.vllm_router, **_select_gateway(cluster, router)},
     }
     heads = [(group, layout.get_head_node(group)) for group in groups.values()]
     keys = {
@@ -77,11 +79,21 @@ def _select_router(cluster: Cluster, router: Router) -> Settings:
     return {
         **{f"router.{key}": value for key, value in own.items()},
         **programs.get(router.kind, {}),
-        "router.groups": [] if router.prefill else list(groups),
+        "router.groups": list(router.groups if router.prefill else groups),
         "models behind the router": sorted({str(g.args.get("served-model-name", g.model)) for g in groups.values()}),
         "prefill and decode behind the router": bool(router.prefill),
         "router.api-key": sorted(keys),
     }
+
+
+def _list_backends(cluster: Cluster) -> list[str]:
+    return [f"{backend.role.value} {backend.url}" for backend in layout.list_backends(cluster)]
+
+
+def _select_gateway(cluster: Cluster, router: Router) -> Settings:
+    """It changes the router's flags. The key is absent otherwise, so that stored digests stay valid."""
+    is_needed = build_router_layout(cluster).models and not router.prefill
+    return {"several models behind the router": True} if is_needed else {}
 
 
 ROLLOUT = RolloutRules(_describe_targets)

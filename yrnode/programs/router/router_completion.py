@@ -44,10 +44,13 @@ FAILING_PERIODS = 3
 class RouterContext:
     get_route: Callable[[], ServiceRoute | None] = lambda: None
     """What a request through this node's router can reach."""
+    lacks_group: Callable[[], bool] = lambda: False
+    """Whether a group behind the router is not ready."""
 
 
 class RouterCompletionCheck(Check):
-    """params: `url`, `model`, `key`, `idle_s` (interval), `answer_s` (timeout).
+    """params: `url`, `model`, `key`, `groups` (the same three for each group that gives answers), `idle_s`
+    (interval), `answer_s` (timeout).
 
     measurements: those of `completion` in `Measurements`, and `refused`.
     """
@@ -80,6 +83,7 @@ class RouterCompletionCheck(Check):
         route = self.context.get_shared(RouterContext).get_route()
         if route != self._route:
             self._route = route
+            self._select_model(route)
             self._reset()
         if route is None:
             return unknown("not tested: the router or a group that it needs is not ready")
@@ -88,6 +92,11 @@ class RouterCompletionCheck(Check):
             # A repeated failure would count as another one.
             return unknown(f"{self._last.detail}; testing again")
         return self._build_result(route)
+
+    def _select_model(self, route: ServiceRoute | None) -> None:
+        params = self.params.get("groups", {}).get(route.answering[0]) if route and route.answering else None
+        if params is not None and (server := completion.create_server(params)) != self._router:
+            self._router = server
 
     @property
     def _is_confirmed(self) -> bool:

@@ -7,12 +7,15 @@ from http import HTTPStatus
 from yrnode.checks.check_context import CheckSubject
 from yrnode.checks.http import HttpCheck
 from yrnode.model.check_result import CheckResult, ok
+from yrnode.programs.router.router_completion import RouterContext
 
 
 class RouterHealthCheck(HttpCheck):
-    """vllm-router answers 503 when its backends do not work, which no restart of the router repairs."""
+    """vllm-router answers 503 when its backends do not work, and the encoder proxy when a single one does not. No
+    restart of the router repairs that."""
 
     def evaluate_status(self, url: str, status: int, subject: CheckSubject) -> CheckResult:
-        if status == HTTPStatus.SERVICE_UNAVAILABLE and subject.is_ready:
+        lacks_group = self.context.get_shared(RouterContext).lacks_group
+        if status == HTTPStatus.SERVICE_UNAVAILABLE and (subject.is_ready or lacks_group()):
             return ok(f"{url}: HTTP {status}; it runs, but lacks working backends")
         return super().evaluate_status(url, status, subject)

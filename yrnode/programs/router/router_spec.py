@@ -16,6 +16,7 @@ import aiohttp
 from yrnode.config.arguments import format_arguments, merge_node_args
 from yrnode.config.cluster import Cluster
 from yrnode.config.layout import get_router_health, get_router_url, list_backends, list_router_groups
+from yrnode.config.routed_groups import build_router_layout, list_roles
 from yrnode.config.router import Router
 from yrnode.config.vllm_arguments import is_encoder_group
 from yrnode.host import environment, proxy_variables
@@ -23,7 +24,7 @@ from yrnode.host.account import build_login_variables, find_account_or_default
 from yrnode.host.host import Host
 from yrnode.host.python_programs import find_interpreter
 from yrnode.model.errors import UsageError
-from yrnode.model.layout import ROUTER
+from yrnode.model.layout import ROUTER, RouterLayout
 from yrnode.model.lifecycle import Tier
 from yrnode.model.routing import Role
 from yrnode.model.spec import CheckSpec, ComponentSpec, RequiredPort
@@ -109,6 +110,7 @@ def _build_checks(host: Host, router: Router, url: str) -> tuple[CheckSpec, ...]
     health = CheckSpec(
         "health", period_s=2.0, timeout_s=5.0, gate=True, params={"url": url + get_router_health(router)}
     )
+    by_group = list_completion_params(host, url)
     completion = CheckSpec(
         "completion",
         period_s=rank_spec.ROUTER_TEST_PERIOD_S,
@@ -117,7 +119,7 @@ def _build_checks(host: Host, router: Router, url: str) -> tuple[CheckSpec, ...]
         is_signal=True,
         depends_on=("health",),
         off_reason=find_prompt_hazard(host.cluster) or None,
-        params=get_completion_params(host, url),
+        params={**next(iter(by_group.values())), "groups": by_group},
     )
     return build_process_check(confirmed_by=("health",)), health, completion
 
@@ -149,13 +151,17 @@ def _derive_arguments(host: Host, router: Router) -> dict[str, Any]:
         poll = {"waiting-retry-interval": str(BACKEND_POLL_PERIOD_S)} if router.kind == "ascend-proxy" else {}
         return {**address, **_list_initial_backends(host, router), **poll}
     if router.kind == "vllm-router":
-        # It starts without backends. Only with --enable-igw can prefill and decode servers be added later.
-        return {**address, "enable-igw": True} if router.prefill else address
+        # It starts without backends. It needs --enable-igw to add prefill and decode later, or to route by model.
+        return {**address, "enable-igw": True} if _needs_gateway(build_router_layout(host.cluster)) else address
     return {}
 
 
+def _needs_gateway(layout: RouterLayout) -> bool:
+    return bool(layout.decode or layout.models)
+
+
 def _list_initial_backends(host: Host, router: Router) -> dict[str, Any]:
-    """All backends, because the sample proxy cannot start without any. Those that are not ready are removed then."""
+    """All backends, because a sample proxy cannot start without any."""
     backends = [(backend.role, urlsplit(backend.url)) for backend in list_backends(host.cluster)]
     if any(url.scheme != "http" or url.path for _, url in backends):
         raise UsageError(f"router.kind: {router.kind} reaches servers by plain http without a path; use vllm-router")
@@ -180,28 +186,31 @@ def _build_variables(host: Host, router: Router) -> dict[str, str]:
     return {**env, "OPENAI_API_KEY": keys.pop()} if keys else env
 
 
-def create_client(cluster: Cluster, http: aiohttp.ClientSession, node: str) -> RouterClient | None:
-    """For the API of this node's router. None without a router, and for one without a known API."""
+def create_client(
+    cluster: Cluster, layout: RouterLayout, http: aiohttp.ClientSession, node: str
+) -> RouterClient | None:
+    """For the API of this node's router. None without a router, and for one without a known API.
+
+    `layout`: that of the router's own revision. In `cluster`, its groups may run other ones.
+    """
     router = cluster.router
     url = get_router_url(cluster, node)
     if router is None or router.kind in ("command", "layerwise-proxy"):
         return None
     if router.kind == "ascend-proxy":
-        return AscendProxy(http, url) if router.prefill else ReplicaAscendProxy(http, url)
+        return (AscendProxy if router.prefill else ReplicaAscendProxy)(http, url, layout.replicas)
     models = {}
     for name in list_router_groups(cluster):
         group = cluster.groups[name]
         models[name] = rank_spec.get_served_name(group, merge_node_args(group, next(iter(group.ranks))))
-    return VllmRouter(http, url, models)
+    return VllmRouter(http, url, models if _needs_gateway(layout) else {})
 
 
-def get_completion_params(host: Host, url: str) -> dict[str, Any]:
-    """The parameters of a completion through the router, as the ranks behind it expect them."""
-    cluster = host.cluster
-    router = host.cluster.router
-    names = (*router.decode_groups, *router.groups) if router is not None else ()
-    groups = [cluster.groups[name] for name in names or cluster.groups]
-    # An encoder gives no answers, unless the router has nothing else.
-    group = min(groups, key=is_encoder_group)
-    model, key = rank_spec.get_request_settings(host, group)
-    return {"url": url, "model": model, "key": key, "is_encoder": is_encoder_group(group)}
+def list_completion_params(host: Host, url: str) -> dict[str, dict[str, Any]]:
+    """The parameters of a completion through the router, for each group that gives answers."""
+    params = {}
+    for name in list_roles(host.cluster)[-1]:
+        group = host.cluster.groups[name]
+        model, key = rank_spec.get_request_settings(host, group)
+        params[name] = {"url": url, "model": model, "key": key, "is_encoder": is_encoder_group(group)}
+    return params

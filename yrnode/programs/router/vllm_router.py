@@ -1,7 +1,7 @@
 """The API of vllm-router, tested with version 0.1.17.
 
 Prefill and decode servers can be added at run time only with --enable-igw. The router then accepts a server without a
-request to it, and does not retry requests to a dead one.
+request to it, and does not retry requests to a dead one. It also routes by model, with one name for each server.
 """
 
 from __future__ import annotations
@@ -11,12 +11,12 @@ from collections.abc import Mapping
 import aiohttp
 
 from yrnode.model.redaction import shorten_text
-from yrnode.model.routing import Backend, Role
+from yrnode.model.routing import Backend
 from yrnode.programs.router.router_api import RouterError, request_router
 
 
 class VllmRouter:
-    """`models`: the served model's name, by group."""
+    """`models`: the served model's name, by group. Empty without --enable-igw."""
 
     def __init__(self, http: aiohttp.ClientSession, url: str, models: Mapping[str, str]) -> None:
         self._http = http
@@ -31,7 +31,7 @@ class VllmRouter:
             raise RouterError(f"{self._url}/list_workers: {shorten_text(str(answer), 160)}") from None
 
     async def add_backend(self, backend: Backend, timeout_s: float) -> None:
-        if backend.role is Role.REGULAR:
+        if backend.group not in self._models:
             await self._post("add_worker", timeout_s, params={"url": backend.url})
         else:
             model = self._models[backend.group]

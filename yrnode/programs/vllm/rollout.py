@@ -6,7 +6,7 @@ from yrnode.config import hccl, layout
 from yrnode.config.arguments import merge_node_args, merge_node_env
 from yrnode.config.cluster import Cluster
 from yrnode.config.group import Group
-from yrnode.config.peers import find_peer
+from yrnode.config.peers import find_peer, list_peers
 from yrnode.config.ports import list_group_port_usages
 from yrnode.model.flag_check import FlagCheck
 from yrnode.model.layout import GroupLayout
@@ -14,7 +14,12 @@ from yrnode.model.lifecycle import Tier
 from yrnode.model.rollout_target import RolloutTarget, StatePlace
 from yrnode.model.spec import ComponentSpec
 from yrnode.programs.base.rollout import RolloutRules, Settings, TargetSettings
-from yrnode.programs.vllm.spec.block_format import compute_block_format, get_key_name, stores_in_workers
+from yrnode.programs.vllm.spec.block_format import (
+    compute_block_format,
+    compute_transfer_format,
+    get_key_name,
+    stores_in_workers,
+)
 
 
 def _describe_targets(cluster: Cluster, nodes: tuple[str, ...]) -> dict[str, TargetSettings]:
@@ -81,12 +86,14 @@ def _build_layout(cluster: Cluster, name: str, group: Group) -> GroupLayout:
     nodes = layout.list_group_nodes(group)
     blocks = compute_block_format(cluster, group)
     served = merge_node_args(group, nodes[0]).get("served-model-name") or group.model
+    peers = list_peers(cluster, name)
     return GroupLayout(
         nodes,
         rank_count=layout.get_data_parallel_size(group),
         resources={node: _list_resources(cluster, name, node) for node in nodes},
         block_format=blocks,
-        peers=tuple(other for other, g in cluster.groups.items() if other == group.peer or g.peer == name),
+        peers=peers,
+        transfer_format=compute_transfer_format(cluster, group) if peers else {},
         tolerant_ranks=_list_tolerant_ranks(name, group),
         key_name=get_key_name(group, blocks),
         stores_in_workers=stores_in_workers(cluster, blocks),

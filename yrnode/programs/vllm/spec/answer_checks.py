@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from dataclasses import replace
-from typing import Any
 
 from yrnode.config import layout
 from yrnode.config.cluster import Cluster
-from yrnode.config.kv_connectors import KV_TRANSFER_KEY
+from yrnode.config.routed_groups import build_router_layout
 from yrnode.model.spec import CheckSpec, ComponentSpec
+from yrnode.programs.vllm.spec.decode_ranks import is_prefill_group
 
 MIN_PERIOD_S = 30.0
 TIMEOUT_S = 30.0
@@ -18,15 +18,15 @@ DEFAULT_BLOCK_SIZE = 128
 
 
 def build_answer_checks(
-    cluster: Cluster, spec: ComponentSpec, args: Mapping[str, Any], canary: CheckSpec, block_size: int
+    cluster: Cluster, spec: ComponentSpec, canary: CheckSpec, block_size: int
 ) -> Iterator[CheckSpec]:
     """`canary`: it has the address of the rank. `block_size`: 0 for the default."""
     name = canary.params["group"]
     group = cluster.groups[name]
-    replicas = layout.build_router_layout(cluster).replicas
+    replicas = build_router_layout(cluster).get_pool(name)
     size = layout.get_data_parallel_size(group)
     has_own_servers = group.mode == "external"
-    is_prefill = group.role == "producer" or "kv_producer" in str(args.get(KV_TRANSFER_KEY))
+    is_prefill = is_prefill_group(group)
     params = {**canary.params, "is_prefill": is_prefill}
     role = " (decode)" if params["is_decode"] else " (prefill)" if is_prefill else ""
     servers = {server.name: server.node for server in layout.list_group_servers(name, group)}
@@ -40,7 +40,7 @@ def build_answer_checks(
     }
     speed = {
         "command": hashlib.sha256(repr(spec.argv).encode()).hexdigest()[:12],
-        "replicas": tuple(other for other in replicas if other != name and name in replicas),
+        "replicas": tuple(other for other in replicas if other != name),
     }
     report = CheckSpec(
         "answers",

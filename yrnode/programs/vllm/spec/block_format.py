@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 from yrnode.config import layout
@@ -27,6 +27,30 @@ _FAKE_VLLM_PREFIX = "fake-"
 def compute_block_format(cluster: Cluster, group: Group) -> BlockFormat:
     """Empty if no rank reads or writes blocks. Nodes with equal settings count once, so their number is harmless."""
     nodes = [found for node in layout.list_group_nodes(group) if (found := _select_settings(cluster, group, node))]
+    return _merge_nodes(nodes)
+
+
+def compute_transfer_format(cluster: Cluster, group: Group) -> BlockFormat:
+    """The same for the blocks that go from prefill to decode. Another vLLM may also have another protocol."""
+    nodes = []
+    for node in layout.list_group_nodes(group):
+        flags = parse_flags(merge_node_args(group, node))
+        transfer = flags.pop(KV_TRANSFER_KEY, None) or build_transfer_config(group, None, 0)
+        own = {"bin.vllm": repr(cluster.bin.vllm), "connectors": " ".join(_list_connector_names(transfer))}
+        nodes.append(own | _select_harmful_settings(cluster, group, node, flags, ()))
+    return _merge_nodes(nodes)
+
+
+def _list_connector_names(connector: Any) -> Iterator[str]:
+    if isinstance(connector, dict):
+        yield str(connector.get("kv_connector"))
+        extra = connector.get("kv_connector_extra_config")
+        parts = extra.get("connectors") if isinstance(extra, dict) else None
+        for part in parts if isinstance(parts, list) else ():
+            yield from _list_connector_names(part)
+
+
+def _merge_nodes(nodes: Sequence[Mapping[str, str]]) -> BlockFormat:
     names = {name for settings in nodes for name in settings}
     return {name: frozenset(settings.get(name, "") for settings in nodes) for name in names}
 
@@ -53,6 +77,12 @@ def _select_settings(cluster: Cluster, group: Group, node: str) -> dict[str, str
     may_have_store_in_file = "config" in flags and not transfer and cluster.datasystem.enabled
     if not stores and not may_have_store_in_file:
         return {}
+    return _select_harmful_settings(cluster, group, node, flags, stores)
+
+
+def _select_harmful_settings(
+    cluster: Cluster, group: Group, node: str, flags: dict[str, Any], stores: Sequence[Mapping[str, Any]]
+) -> dict[str, str]:
     # The cluster file rejects any value but that of `tensor_parallel`.
     flags.pop("tensor-parallel-size", None)
     settings = {"model": group.model, "tensor_parallel": str(group.tensor_parallel)}

@@ -270,7 +270,7 @@ def _build_checks(
         off_reason = "a decode rank must not get a prompt" if is_decode else None
         yield test("cache", gate_period_s=0.1, depends_on=("canary",), off_reason=off_reason, params=params)
     if is_head:
-        yield from build_answer_checks(host.cluster, spec, args, canary, _get_number(args, "block-size", 0))
+        yield from build_answer_checks(host.cluster, spec, canary, _get_number(args, "block-size", 0))
 
 
 def _get_router_test_period_s(cluster: Cluster) -> float:
