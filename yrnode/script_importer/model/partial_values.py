@@ -35,6 +35,20 @@ def mark_unknown(kind: str, text: str) -> str:
     return f"{UNKNOWN_START}{kind}{text}{UNKNOWN_END}"
 
 
+def mark_output(text: str) -> str:
+    """Return the unknown part for a text such as `$(date +%F)`. It is one word."""
+    return mark_unknown(OUTPUT, re.sub(r"\s+", _BLANK, format_unknown(text)))
+
+
+def is_unknown_part(value: str) -> bool:
+    """Whether nothing of the value is known."""
+    return bool(value) and not _PART.sub("", value)
+
+
+def list_unknown_parts(value: str) -> list[str]:
+    return [found[0] for found in _PART.finditer(value)]
+
+
 def is_known(value: str) -> bool:
     """Whether all of the value is known."""
     return UNKNOWN_START not in value

@@ -50,6 +50,8 @@ class StartedProcess:
     """The command as it is written."""
     wrappers: tuple[str, ...] = ()
     """Words before `argv` that change how it runs, such as `numactl -N 0`."""
+    in_background: bool = False
+    """Whether it is started with `&`, nohup or setsid, or is the last process of a script that is."""
     directory: str = ""
     """Where it runs, after `cd`. Empty for the directory in which the operator runs the script."""
     unset: tuple[str, ...] = ()

@@ -1,0 +1,123 @@
+"""Follow assignments, and `export`, `declare`, `local` and `readonly`."""
+
+import re
+from collections.abc import Sequence
+
+from yrnode.script_importer.shell.arithmetic import NotComputableError
+from yrnode.script_importer.shell.context import RunContext
+from yrnode.script_importer.shell.expansion import ShellExpander
+from yrnode.script_importer.shell.syntax import ShellAssignment, TextPart, Word
+from yrnode.script_importer.shell.word_parser import NAME
+
+_DECLARED = re.compile(rf"({NAME})(?:(\+?)=(.*))?", re.DOTALL)
+
+
+def expand_assignment(expander: ShellExpander, assignment: ShellAssignment) -> str:
+    expander.variables.target = assignment.name
+    value = expander.expand_text(assignment.value)
+    expander.variables.target = ""
+    return value
+
+
+def run_assignment(context: RunContext, expander: ShellExpander, assignment: ShellAssignment) -> None:
+    variables = expander.variables
+    name = assignment.name
+    was_used = name in context.used
+    try:
+        if assignment.elements is not None:
+            variables.write(name, _expand_elements(context, expander, assignment))
+            return
+        value = expand_assignment(expander, assignment)
+        key = None if assignment.index is None else variables.find_key(name, expander.expand_text(assignment.index))
+        is_integer = "i" in context.state.get(name).attributes
+        if assignment.appends:
+            old = variables.read_elements(name).get(key or 0)
+            old = variables.describe_unset(name) if old is None and key is None else old or ""
+            value = f"{old or 0}+({value})" if is_integer else old + value
+            context.budget.spend_chars(len(value))
+            context.used -= set() if was_used else {name}
+        value = str(variables.compute(value)) if is_integer else value
+        if key is None:
+            variables.write(name, value)
+        else:
+            variables.write_element(name, key, value)
+    except NotComputableError:
+        context.add_doubt(context.text, "its index or value is not known; write it as a number")
+        variables.write(name, variables.read(name) or "")
+
+
+def _expand_elements(context: RunContext, expander: ShellExpander, array: ShellAssignment) -> dict[int | str, str]:
+    variables = expander.variables
+    elements = dict(variables.read_elements(array.name)) if array.appends else {}
+    end = variables.find_end(elements)
+    has_keys = False
+    for element in array.elements or ():
+        if isinstance(element, ShellAssignment):
+            key = variables.find_key(array.name, expander.expand_text(element.index or ()))
+            elements[key] = expander.expand_text(element.value)
+            end = key + 1 if isinstance(key, int) else end
+            has_keys = True
+        elif variables.is_associative(array.name):
+            raise NotComputableError
+        else:
+            values = expander.expand_words([element])
+            elements.update(enumerate(values, end))
+            end += len(values)
+    context.budget.spend(len(elements) / (10 if has_keys else 200))
+    return dict(sorted(elements.items())) if has_keys else elements
+
+
+def run_declaration(
+    context: RunContext, expander: ShellExpander, command: str, words: Sequence[Word | ShellAssignment]
+) -> None:
+    options = "x" if command == "export" else ""
+    declared: list[tuple[str, ShellAssignment | None]] = []
+    # Bash expands all words before it assigns the first.
+    for word in words:
+        if isinstance(word, ShellAssignment):
+            value = _quote(expand_assignment(expander, word))
+            declared.append((word.name, ShellAssignment(word.name, word.index, word.appends, value, word.elements)))
+            continue
+        for text in expander.expand_words([word]):
+            if found := _DECLARED.fullmatch(text):
+                assignment = ShellAssignment(found[1], None, bool(found[2]), _quote(found[3] or ""))
+                declared.append((found[1], None if found[3] is None else assignment))
+            elif re.fullmatch(r"-[xrgiaAfp-]+|\+x", text) or (text, command) == ("-n", "export"):
+                options += "n" if text == "+x" else text
+            else:
+                context.report_unread("not understood; write NAME=value, without spaces around =")
+                return
+    for name, given in declared:
+        if "f" in options:
+            context.state.export(f"{name}()")
+        elif "p" not in options:
+            _declare(context, expander, name, given, options, command in ("local", "declare", "typeset"))
+
+
+def _declare(
+    context: RunContext,
+    expander: ShellExpander,
+    name: str,
+    given: ShellAssignment | None,
+    options: str,
+    is_local: bool,
+) -> None:
+    state = context.state
+    if is_local and "g" not in options:
+        state.make_local(name)
+    variable = state.get(name)
+    attributes = "".join(sorted({*variable.attributes, *options} & set("Ai")))
+    if attributes != variable.attributes or "n" in options:
+        state.variables[name] = variable._replace(
+            attributes=attributes, exported=variable.exported and "n" not in options
+        )
+    if given:
+        run_assignment(context, expander, given)
+    elif "a" in options or "A" in options:
+        expander.variables.write(name, expander.variables.read_elements(name))
+    if "x" in options and "n" not in options:
+        context.state.export(name)
+
+
+def _quote(text: str) -> Word:
+    return (TextPart(text, quoted=True),)

@@ -1,0 +1,75 @@
+"""Patterns of `case`, `[[ … ]]` and `${X%pattern}`. The characters `*?[` that are quoted are written as `[*]`."""
+
+import re
+from collections.abc import Iterable
+from fnmatch import fnmatchcase
+
+from yrnode.script_importer.shell.limits import StepBudget
+
+_CLASSES = {"digit": "0-9", "alpha": "A-Za-z", "alnum": "A-Za-z0-9", "upper": "A-Z", "lower": "a-z"}
+_CLASSES |= {"space": " \t\n\r", "blank": " \t"}
+_MAX_REGEX_SUBJECT = 200
+_MAX_REPETITIONS = 4
+
+
+def quote_pattern(text: str) -> str:
+    return re.sub(r"[*?[]", r"[\g<0>]", text)
+
+
+def replace_classes(pattern: str) -> str:
+    """Write `[[:digit:]]` as `[0-9]`."""
+    return re.sub(r"\[:(\w+):\]", lambda m: _CLASSES.get(m[1], m[0]), pattern)
+
+
+def match_pattern(text: str, pattern: str, budget: StepBudget) -> bool:
+    budget.spend(0.5 + (len(text) + 100) * len(pattern) / 2000)
+    return fnmatchcase(text, replace_classes(pattern).replace("[^", "[!"))
+
+
+def remove_affix(text: str, operator: str, pattern: str, budget: StepBudget) -> str:
+    """Apply `#`, `##`, `%` or `%%`."""
+    cuts: Iterable[int] = range(len(text) + 1) if operator in ("#", "%%") else range(len(text), -1, -1)
+    for cut in cuts:
+        affix, rest = (text[:cut], text[cut:]) if operator[0] == "#" else (text[cut:], text[:cut])
+        if match_pattern(affix, pattern, budget):
+            return rest
+    return text
+
+
+def replace_pattern(text: str, operator: str, pattern: str, replacement: str, budget: StepBudget) -> str:
+    """Apply `/`, `//`, `/#` or `/%`."""
+    if operator in ("/#", "/%"):
+        rest = remove_affix(text, operator[1] * 2, pattern, budget)
+        if rest == text and not match_pattern("", pattern, budget):
+            return text
+        return replacement + rest if operator == "/#" else rest + replacement
+    if not text:
+        return replacement if pattern and match_pattern("", pattern, budget) else ""
+    longest = len(text) if "*" in pattern.replace("[*]", "") else len(pattern)
+    pieces = []
+    at = 0
+    while at < len(text):
+        ends = range(min(len(text), at + longest), at, -1)
+        end = next((end for end in ends if match_pattern(text[at:end], pattern, budget)), None)
+        pieces.append(text[at] if end is None else replacement)
+        budget.spend(len(pieces[-1]) / 100)
+        at = end or at + 1
+        if end and operator == "/":
+            break
+    return "".join(pieces) + text[at:]
+
+
+def compile_regex(regex: str, subject: str) -> re.Pattern[str] | None:
+    """Compile a regular expression. Return None if it is invalid, or if matching the subject could take long."""
+    regex = replace_classes(regex)
+    repeats_group = re.search(r"\)(?:[*+]|\{(?![1-7]\}))", regex)
+    choices = len(re.findall(r"[*+]|,\}|[0-9]{2}\}", regex)) + len(re.findall(r"[?|{]", regex)) / 4
+    if repeats_group or choices > _MAX_REPETITIONS or len(subject) > _MAX_REGEX_SUBJECT or "[[" in regex:
+        return None
+    # A repeated group multiplies the choices inside it.
+    if "){" in regex and choices > 2 and len(subject) > 20:
+        return None
+    try:
+        return re.compile(regex)
+    except (re.error, OverflowError):
+        return None

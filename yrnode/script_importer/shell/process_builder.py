@@ -1,0 +1,56 @@
+"""Describe the process that a command would start in the present shell."""
+
+import re
+from collections.abc import Iterable
+
+from yrnode.script_importer.model import partial_values
+from yrnode.script_importer.model.started_process import ADDRESS_VARIABLES, StartedProcess
+from yrnode.script_importer.shell.context import FoundProcess, RunContext
+from yrnode.script_importer.shell.state import Doubt
+
+_PATH = re.compile(r"(?<![\w/.-])/[^\s:,=\"']*")
+_MAX_FOLDERS = 40
+
+
+def add_process(context: RunContext, argv: tuple[str, ...], own_variables: tuple[str, ...], comment: str) -> None:
+    state = context.state
+    context.budget.count_process()
+    exported = {name: variable for name, variable in state.variables.items() if variable.exported or variable.removed}
+    env = {name: own.value for name, own in exported.items() if own.exported and isinstance(own.value, str)}
+    values = [*argv, *env.values()]
+    context.budget.spend(5 + len(state.variables) / 5 + sum(map(len, values)) / 100)
+    doubts = context.doubts.union(state.assumptions, *(variable.doubts for variable in exported.values()))
+    hints = (state.get(name).value for name in ADDRESS_VARIABLES)
+    process = StartedProcess(
+        context.source,
+        argv,
+        env,
+        address=state.address,
+        origin=context.origin,
+        text=context.text,
+        wrappers=tuple(word for wrapper in state.wrappers for word in wrapper.text.split()),
+        directory="" if state.changed_directory == "." else state.changed_directory,
+        unset=tuple(name for name, variable in exported.items() if variable.removed and name not in env),
+        own_variables=own_variables,
+        sourced=state.sourced,
+        address_hints=tuple(hint for hint in hints if isinstance(hint, str)),
+        variable_lines={name: exported[name].source for name in env},
+        used_variables=context.used,
+    )
+    doubts = doubts.union(_list_value_doubts(context, values), state.wrappers)
+    context.findings.processes.append(FoundProcess(process, doubts, state.in_background, comment))
+
+
+def _list_value_doubts(context: RunContext, values: Iterable[str]) -> Iterable[Doubt]:
+    text = "\n".join(values)
+    yield from filter(None, map(context.unknown_parts.get, partial_values.list_unknown_parts(text)))
+    if not context.local_paths:
+        return
+    for path in _PATH.findall(text):
+        folders = path.split("/", _MAX_FOLDERS)
+        found = (context.local_paths.get("/".join(folders[:end])) for end in range(len(folders), 1, -1))
+        yield from list(filter(None, found))[:1]
+    # A path with blanks is not found as one word.
+    yield from (
+        doubt for path, doubt in list(context.local_paths.items())[:_MAX_FOLDERS] if " " in path and path in text
+    )

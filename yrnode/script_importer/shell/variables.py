@@ -1,0 +1,125 @@
+"""Read and write the variables of the present shell. What no script sets is an unknown part."""
+
+import os
+from collections.abc import Mapping
+
+from yrnode.script_importer.model import partial_values
+from yrnode.script_importer.shell.arithmetic import NotComputableError, evaluate_arithmetic
+from yrnode.script_importer.shell.context import RunContext
+from yrnode.script_importer.shell.state import Elements
+
+DEFAULT_SEPARATORS = " \t\n"
+_CHANGING = ("$", "!", "-", "RANDOM", "SECONDS", "BASHPID", "PPID", "LINENO", "EPOCHSECONDS", "PIPESTATUS")
+_FROM_HOST = ("HOME", "PATH", "USER", "HOSTNAME", "UID", "EUID", "OSTYPE", "BASH_VERSION", "FUNCNAME")
+_NOT_KNOWN = "not known before the script runs; write the value"
+_NO_ARGUMENTS = "read without arguments; to pass some, import a script that calls it too"
+
+
+class VariableAccess:
+    def __init__(self, context: RunContext) -> None:
+        self._context = context
+        self.target = ""
+        """The variable whose new value is being expanded."""
+
+    def read(self, name: str) -> str | Elements | None:
+        """Return the value of a variable or parameter, or None if no script has set it."""
+        context = self._context
+        state = context.state
+        context.used.add(name)
+        variable = state.get(name)
+        if variable.doubts:
+            context.doubts |= variable.doubts
+        if not variable.inherited:
+            return variable.value
+        if name in ("0", "BASH_SOURCE"):
+            path = os.path.abspath(state.script if name == "0" else context.source.file)
+            context.mark_local(os.path.dirname(path), f"${name}")
+            return path
+        if name.isdecimal():
+            position = int(name[:9]) - 1
+            return state.arguments[position] if state.arguments and 0 <= position < len(state.arguments) else None
+        if name in ("@", "*", "#"):
+            if state.arguments is None:
+                context.drop(_NO_ARGUMENTS, f"${name}")
+            return str(len(state.arguments or ())) if name == "#" else dict(enumerate(state.arguments or (), 1))
+        if name == "?":
+            context.doubts |= state.status.doubts
+            return str(state.status.code)
+        if name in _CHANGING:
+            return context.mark_unknown(f"${name}", _NOT_KNOWN)
+        if name in _FROM_HOST:
+            return partial_values.mark_unknown(partial_values.VARIABLE, name)
+        return {"IFS": DEFAULT_SEPARATORS}.get(name) if name != "PWD" else context.read_directory("$PWD")
+
+    def read_text(self, name: str) -> str | None:
+        value = self.read(name)
+        return value.get(0) if isinstance(value, Mapping) else value
+
+    def read_elements(self, name: str) -> Elements:
+        value = self.read(name)
+        return {} if value is None else {0: value} if isinstance(value, str) else value
+
+    def describe_unset(self, name: str) -> str:
+        """Return the text of a variable without a value: empty, unless the operator may provide one."""
+        context = self._context
+        if name.isdecimal():
+            is_given = context.state.arguments is not None
+            return "" if is_given else partial_values.mark_unknown(partial_values.PARAMETER, name)
+        may_be_sourced = any("/Ascend/" not in path for path in context.state.sourced)
+        is_internal = not may_be_sourced and name in context.scripts[context.source.file].internal_variables
+        if is_internal or not context.state.get(name).inherited:
+            return ""
+        return partial_values.mark_unknown(partial_values.VARIABLE, name)
+
+    def write(self, name: str, value: str | Elements) -> None:
+        context = self._context
+        if not isinstance(value, str):
+            context.budget.spend(len(value) / 200)
+        elif isinstance(context.state.get(name).value, Mapping):
+            self.write_element(name, 0, value)
+            return
+        context.state.assign(name, value, context.source, context.doubts)
+
+    def write_element(self, name: str, key: int | str, value: str) -> None:
+        old = self.read_elements(name)
+        elements = {**old, key: value}
+        if isinstance(key, int) and key not in old and old and key < int(next(reversed(list(old)))):
+            self._context.budget.spend(len(old) / 10)
+            elements = dict(sorted(elements.items()))
+        self.write(name, elements)
+
+    def is_associative(self, name: str) -> bool:
+        return "A" in self._context.state.get(name).attributes
+
+    def find_key(self, name: str, index: str) -> int | str:
+        """Return the key for `name[index]`. Raises NotComputableError if it is not known."""
+        if not partial_values.is_known(index):
+            raise NotComputableError
+        if self.is_associative(name):
+            return index
+        number = self.compute(index)
+        return number if number >= 0 else self.find_end(self.read_elements(name)) + number
+
+    def find_end(self, elements: Elements) -> int:
+        """Return the index after the last element."""
+        last = list(elements)[-1] if elements else -1
+        return last + 1 if isinstance(last, int) else 0
+
+    def compute(self, expression: str) -> int:
+        if not partial_values.is_known(expression):
+            raise NotComputableError
+        return evaluate_arithmetic(expression, self, self._context.budget)
+
+    def read_number_text(self, name: str, index: str | None, is_counter: bool) -> str:
+        text = self.read_text(name) if index is None else self.read_elements(name).get(self.find_key(name, index))
+        if text is None and not is_counter and name != self.target:
+            text = self.describe_unset(name)
+        if not partial_values.is_known(text or ""):
+            raise NotComputableError
+        return text or "0"
+
+    def write_number(self, name: str, index: str | None, value: int) -> None:
+        if index is None:
+            self.write(name, str(value))
+        else:
+            self.write_element(name, self.find_key(name, index), str(value))
