@@ -2,7 +2,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from yrnode.config.yaml import MAX_BYTES, Document, format_key_path, parse_yaml
+from yrnode.config.limits import MAX_BYTES
+from yrnode.config.yaml import Document, format_key_path, parse_yaml
 from yrnode.model.errors import UsageError
 
 
@@ -92,11 +93,11 @@ BROKEN = [
     (b"a: 1\n? [b]\n: 2\n", "c.yaml:2: a key is no text; write a name, then a colon"),
     (b"a: 1\n: 2\n", "c.yaml:2: a key is no text; write a name, then a colon"),
     (b"a:\n  <<: 5\n", "c.yaml:2: << takes a mapping; write << : *name of one"),
-    (b"a: &a [*a]\n", "c.yaml:1: values or aliases unfold to too much; write it flatter, with fewer aliases"),
-    (b"- " * 3000, "c.yaml: the values are nested too deeply; write them flatter"),
+    (b"a: &a [*a]\n", "c.yaml:1: the values are nested in more than 40 levels; write them flatter"),
+    (b"- " * 3000, "c.yaml:1: the values are nested in more than 40 levels; write them flatter"),
     (
         b"a: " + b"x" * MAX_BYTES,
-        "c.yaml: the file has more than 256 KB; is it a cluster file? Make it smaller",
+        "c.yaml: the file has more than 1 MB; is it a cluster file? Make it smaller",
     ),
 ]
 
@@ -111,10 +112,10 @@ def test_invalid_yaml_is_explained_in_one_line(content: bytes, line: str) -> Non
 def test_an_alias_bomb_is_rejected() -> None:
     rows = ["a0: &a0 [1,1,1,1,1,1,1,1,1,1]"]
     rows += [f"a{n}: &a{n} [{','.join([f'*a{n - 1}'] * 10)}]" for n in range(1, 9)]
-    with pytest.raises(UsageError, match="unfold to too much"):
+    with pytest.raises(UsageError, match="more than 50,000 values, counting each use of an alias"):
         read("\n".join(rows))
     maps = ["m0: &m0 {k: 1}"] + [f"m{n}: &m{n} {{<<: [{','.join([f'*m{n - 1}'] * 20)}]}}" for n in range(1, 9)]
-    with pytest.raises(UsageError, match="unfold to too much"):
+    with pytest.raises(UsageError, match="more than 50,000 values, counting each use of an alias"):
         read("\n".join(maps))
 
 

@@ -15,6 +15,7 @@ from yrnode.api.request_limits import Handler, create_error_response
 from yrnode.api.request_types import CONTROL_VERBS, DRILLS, TIMED_REQUESTS, ControlRequest, NotifyRequest
 from yrnode.api.routes import NODE, READ_METHODS, REJECTION_LOG, create_app, get_full_name
 from yrnode.api.socket_peer import get_socket_peer
+from yrnode.config.limits import MAX_BYTES
 from yrnode.deprecated import reload
 from yrnode.deprecated.json_keys import add_deprecated_keys, translate_body, translate_request
 from yrnode.model.cause import Cause, Reason
@@ -34,7 +35,7 @@ REVISION_REQUESTS = ("apply", "rollout", "replace", "revisions", "config", "reco
 REQUESTS = (*CONTROL_VERBS, "drain", *REVISION_REQUESTS, "cleaned", "notify", *(f"drill-{drill}" for drill in DRILLS))
 BODY_TIMEOUT_S = 5.0
 
-MAX_APPLY_BYTES = 2 * 1024**2
+MAX_APPLY_BYTES = 4 * MAX_BYTES
 """The longest cluster file, escaped for JSON."""
 T = TypeVar("T")
 

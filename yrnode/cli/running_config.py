@@ -127,7 +127,7 @@ def list_configured_secrets(location: DaemonLocation) -> list[str]:
         revisions = threads.call_with_timeout(lambda: list(map(files.load_text, files.list_ids())), _TIMEOUT_S)
         for revision in filter(None, revisions or ()):
             with contextlib.suppress(UsageError):
-                documents.append(parse_yaml(revision.text.encode(), location.file).data)
+                documents.append(parse_yaml(revision.text.encode(), location.file, is_stored=True).data)
     return [secret for data in documents for secret in list_file_secrets(data, location.file)]
 
 

@@ -1,5 +1,6 @@
 """Convert the errors of pydantic to one line each: file, line, key, what is wrong, and what to write."""
 
+import bisect
 import difflib
 import types
 import typing
@@ -12,9 +13,12 @@ from pydantic.fields import FieldInfo
 from yrnode.config.cluster import CHECK_PATTERN, NIC_PATTERN, Cluster
 from yrnode.config.datasystem import NODE_LIST_PATTERN
 from yrnode.config.fields import NAME_PATTERN, USER_PATTERN
+from yrnode.config.limits import MAX_PROBLEMS
 from yrnode.config.router import URL_PATH_PATTERN
 from yrnode.config.yaml import Document, KeyPath
 
+_COMPARED_WORDS = 200
+_COMPARED_LENGTH = 200
 _PATTERN_ADVICE = {
     NAME_PATTERN: "write letters, digits, - _ or ., and begin with a letter or digit",
     USER_PATTERN: "write the name of a user of the host, such as yrnode-etcd",
@@ -44,12 +48,16 @@ def suggest_word(word: object, words: Iterable[str]) -> str:
 
 
 def _find_similar(word: object, words: Iterable[str]) -> str:
-    return next(iter(difflib.get_close_matches(str(word), list(words), n=1, cutoff=0.6)), "")
+    """Of many words, only its neighbours in the alphabet are compared."""
+    known = sorted(words)
+    at = bisect.bisect(known, str(word))
+    near = known[max(0, at - _COMPARED_WORDS) : at + _COMPARED_WORDS]
+    return next(iter(difflib.get_close_matches(str(word)[:_COMPARED_LENGTH], near, n=1, cutoff=0.6)), "")
 
 
 def format_validation_errors(error: ValidationError, document: Document) -> list[str]:
     """Format each error as one line, in the order of the file."""
-    items = error.errors(include_url=False)
+    items = error.errors(include_url=False)[:MAX_PROBLEMS]
     # A misspelt key is unknown and missing. Only the first is reported.
     misspelt = {_find_intended_key(item["loc"]) for item in items if item["type"] == "extra_forbidden"}
     lines: dict[str, tuple[int, bool]] = {}

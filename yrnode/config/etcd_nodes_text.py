@@ -15,12 +15,12 @@ from yrnode.model.errors import UsageError
 def set_etcd_node(text: str, node: str) -> str:
     """Return the text with this node as the only member. UsageError if the text is no YAML."""
     text = text.removeprefix("\ufeff")
-    document = parse_yaml(text.encode(), "")
+    document = parse_yaml(text.encode(), "", is_stored=True)
     data = document.data
     expected = {**data, "etcd": {**(data.get("etcd") or {}), "nodes": [node]}}
     edited = _edit_text(text, f"nodes: [{json.dumps(node)}]")
     with contextlib.suppress(UsageError):
-        if parse_yaml(edited.encode(), "").data == expected:
+        if parse_yaml(edited.encode(), "", is_stored=True).data == expected:
             return edited
     # With an alias, the edit may have changed other keys too.
     return _format_value(expected, (), document.unquoted) + "\n"

@@ -7,8 +7,8 @@ from ipaddress import IPv4Address
 from yrnode.config import layout
 from yrnode.config.arguments import list_env_layers
 from yrnode.config.cluster import Cluster
-from yrnode.config.derived import derive_once
 from yrnode.config.yaml import KeyPath
+from yrnode.model.derived import derive_once
 
 BASE_PORT = "HCCL_IF_BASE_PORT"
 PORT_RANGE = "HCCL_HOST_SOCKET_PORT_RANGE"

@@ -13,10 +13,10 @@ from typing import Any
 
 from yrnode.config.arguments import get_rank_settings, merge_rank_args
 from yrnode.config.cluster import Api, Cluster
-from yrnode.config.derived import derive_once
 from yrnode.config.group import FAULT_TOLERANCE_FLAGS, Group
 from yrnode.config.router import Router
 from yrnode.config.service import Service
+from yrnode.model.derived import derive_once
 from yrnode.model.routing import Backend, Role
 
 LOOPBACK = "127.0.0.1"

@@ -4,6 +4,7 @@ import os
 import stat
 from collections.abc import Iterator
 from dataclasses import dataclass
+from itertools import islice
 from pathlib import Path
 from typing import Any
 
@@ -15,11 +16,13 @@ from yrnode.config.decoding import clean_text, decode_leniently, decode_text
 from yrnode.config.doubtful_values import find_doubtful_values
 from yrnode.config.error_messages import format_validation_errors
 from yrnode.config.file_permissions import find_world_writable_files
+from yrnode.config.limit_problems import find_exceeded_limit
+from yrnode.config.limits import MAX_BYTES, MAX_PROBLEMS
 from yrnode.config.paths import find_file
 from yrnode.config.readings import SecondReading
 from yrnode.config.spellings import normalize_spellings
 from yrnode.config.validation import find_problems
-from yrnode.config.yaml import MAX_BYTES, Document, KeyPath, KeyProblem, parse_yaml, reject_large_file
+from yrnode.config.yaml import Document, KeyPath, KeyProblem, parse_yaml, reject_large_file
 from yrnode.deprecated.cluster_file import translate_file_keys
 from yrnode.model.errors import UsageError
 from yrnode.model.versions import FIRST_VERSION, SECOND_VERSION
@@ -62,21 +65,28 @@ def read_text(file: str) -> str:
     return decode_leniently(read_content(file))
 
 
-def parse_cluster_file(content: bytes, file: str, base: Path, reading: str = SECOND_VERSION) -> ClusterFile:
-    """`file`: its name in messages. Relative paths begin at `base`. Raises UsageError."""
+def parse_cluster_file(
+    content: bytes, file: str, base: Path, reading: str = SECOND_VERSION, *, is_stored: bool = False
+) -> ClusterFile:
+    """`file`: its name in messages. Relative paths begin at `base`. Raises UsageError.
+
+    `is_stored`: it is a revision, which no limit may reject that was added later.
+    """
     reject_large_file(content, file)
     text = decode_text(content, file)
+    # A revision has it in UTF-8, which may be longer.
+    reject_large_file(text.encode(), file)
     # Before the parser, which would report a later line.
     characters.reject_misleading_characters(clean_text(text), file)
-    written = normalize_spellings(translate_file_keys(parse_yaml(content, file)))
+    written = normalize_spellings(translate_file_keys(parse_yaml(content, file, is_stored=is_stored)))
     second = SecondReading(written)
-    cluster = _validate_values(written if reading == FIRST_VERSION else second.document, base, reading)
+    cluster = _validate_values(written if reading == FIRST_VERSION else second.document, base, reading, is_stored)
     kept = f"this text keeps the reading of yrnode {FIRST_VERSION}"
     differences = [(path, f"{kept}: {problem}") for path, problem in second.differences]
     problems = [
         *(differences if reading == FIRST_VERSION else second.guesses),
         *find_doubtful_values(second.document),
-    ]
+    ][:MAX_PROBLEMS]
     lines = [*written.slips.items(), *((written.line(path), written.format_problem(path, p)) for path, p in problems)]
     warnings = tuple(dict.fromkeys(line for _, line in sorted(lines)))
     return ClusterFile(Path(file), cluster, text, reading if differences else FIRST_VERSION, warnings)
@@ -103,8 +113,8 @@ def load_cluster_to_run(given: str | os.PathLike[str] | None = None) -> Cluster:
 def parse_leniently(file: str) -> Any:
     """Return the values of a file that may be invalid. Return an empty mapping if it is not YAML."""
     try:
-        return parse_yaml(Path(file).read_bytes(), file).data
-    except (OSError, UsageError):
+        return parse_yaml(read_content(file), file).data
+    except UsageError:
         return {}
 
 
@@ -113,23 +123,26 @@ def validate_cluster(document: Document, base: Path) -> Cluster:
     return _validate_values(SecondReading(normalize_spellings(document)).document, base, SECOND_VERSION)
 
 
-def _validate_values(document: Document, base: Path, reading: str) -> Cluster:
+def _validate_values(document: Document, base: Path, reading: str, is_stored: bool = False) -> Cluster:
     """If a typing error is in the line of a problem or in the next one, the problems are probably its effects."""
     try:
-        return _build_cluster(document, base, reading)
+        return _build_cluster(document, base, reading, is_stored)
     except UsageError as error:
         numbers = {int(line.removeprefix(f"{document.file}:").partition(":")[0]) for line in error.lines}
         slips = [slip for number, slip in document.slips.items() if numbers & {number, number - 1}]
         raise UsageError(*(slips or error.lines)) from None
 
 
-def _build_cluster(document: Document, base: Path, reading: str) -> Cluster:
-    if lines := [document.format_problem(*problem) for problem in _find_control_characters(document.data, ())]:
+def _build_cluster(document: Document, base: Path, reading: str, is_stored: bool) -> Cluster:
+    controls = islice(_find_control_characters(document.data, ()), MAX_PROBLEMS)
+    if lines := [document.format_problem(*problem) for problem in controls]:
         raise UsageError(*lines)
     try:
         cluster = Cluster.model_validate(document.data, context={"base": base, "reading": reading})
     except ValidationError as error:
         raise UsageError(*format_validation_errors(error, document)) from None
+    if not is_stored and (exceeded := find_exceeded_limit(cluster)):
+        raise UsageError(document.format_problem(*exceeded))
     problems = sorted(find_problems(cluster), key=lambda problem: document.line(problem[0]))
     if problems:
         raise UsageError(*dict.fromkeys(document.format_problem(*problem) for problem in problems))

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Callable, Iterator, Mapping
 
+from yrnode.config import hccl
 from yrnode.config.characters import has_look_alikes
 from yrnode.config.cluster import Cluster
 from yrnode.config.decoding import clean_text
 from yrnode.config.kv_connectors import KV_TRANSFER_KEY, has_mixed_roles
+from yrnode.config.limits import format_length
 from yrnode.config.served_models import divide_by_model
 from yrnode.config.spellings import normalize_spellings
 from yrnode.config.value_kinds import list_values
@@ -15,12 +18,22 @@ from yrnode.config.yaml import Document, format_key_path, parse_yaml, repair_spa
 from yrnode.deprecated.cluster_file import translate_file_keys
 from yrnode.model.versions import SECOND_VERSION, is_before
 
+_FIRST_MAX_BYTES = 255 * 1024
+"""Of a text in JSON. With the other fields of its revision, 0.1.0 reads 256 KB."""
+_FIRST_MAX_VALUES = 20_000
+
 
 def _list_second_version(cluster: Cluster, text: str) -> Iterator[str]:
-    document = parse_yaml(text.encode(), "")
+    document = parse_yaml(text.encode(), "", is_stored=True)
     if translate_file_keys(document).data != document.data:
         yield "a deprecated key"
     yield from _list_newer_spellings(cluster, document, text)
+    if len(json.dumps(text, ensure_ascii=False).encode()) > _FIRST_MAX_BYTES:
+        yield f"a file of more than {format_length(_FIRST_MAX_BYTES)}"
+    if document.value_count > _FIRST_MAX_VALUES:
+        yield f"a file with more than {_FIRST_MAX_VALUES:,} values"
+    if hccl.reuses_ranges(cluster):
+        yield "this number of groups that share nodes"
     if "services" in cluster.model_fields_set:
         yield "services"
     router_keys = cluster.router.model_fields_set if cluster.router else set()

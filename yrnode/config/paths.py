@@ -8,10 +8,11 @@ import re
 from collections.abc import Mapping
 from pathlib import Path
 
+from yrnode.config.limits import MAX_BYTES
+
 DEFAULT_FILE = "/etc/yrnode/cluster.yaml"
 DEFAULT_RUN_DIR = Path("/run/yrnode")
 _RUN_DIR = re.compile(r"^run_dir: *([\w./-]+) *(?:#.*)?$", re.MULTILINE)
-_MAX_BYTES = 1 << 20
 
 
 def get_given_file(given: str | os.PathLike[str] | None, environ: Mapping[str, str]) -> str:
@@ -36,7 +37,7 @@ def find_run_dir(given: str | None, environ: Mapping[str, str]) -> Path | None:
     """Find run_dir without parsing the file. If the default file does not exist, return the default directory."""
     path = Path(find_file(given, environ))
     try:
-        if not path.is_file() or path.stat().st_size > _MAX_BYTES:
+        if not path.is_file() or path.stat().st_size > MAX_BYTES:
             return None if get_given_file(given, environ) or path.exists() else DEFAULT_RUN_DIR
         return parse_run_dir(path.read_text("utf-8"), path.absolute().parent)
     except (OSError, ValueError):

@@ -3,11 +3,11 @@
 from collections.abc import Iterator
 
 from yrnode.config.cluster import Cluster
-from yrnode.config.derived import derive_once
 from yrnode.config.error_messages import suggest_word
 from yrnode.config.group import Group
 from yrnode.config.served_models import collect_served_names, divide_by_model
 from yrnode.config.yaml import KeyProblem
+from yrnode.model.derived import derive_once
 
 
 def find_peer(cluster: Cluster, name: str) -> str | None:

@@ -5,8 +5,8 @@ from collections.abc import Iterator
 from yrnode.config import layout
 from yrnode.config.arguments import merge_node_args, merge_node_env
 from yrnode.config.cluster import Cluster
-from yrnode.config.derived import derive_once
 from yrnode.config.group import Group
+from yrnode.model.derived import derive_once
 
 
 @derive_once

@@ -3,6 +3,7 @@
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
 from ipaddress import IPv4Address
+from itertools import chain, islice
 from pathlib import Path
 from urllib.parse import urlsplit
 
@@ -12,6 +13,7 @@ from yrnode.config.cluster import Cluster
 from yrnode.config.datasystem import ETCD_TABLES
 from yrnode.config.error_messages import suggest_word
 from yrnode.config.group import FAULT_TOLERANCE_FLAGS, Group
+from yrnode.config.limits import MAX_PROBLEMS
 from yrnode.config.notify import find_receiver_problems
 from yrnode.config.peers import find_peer_problems
 from yrnode.config.router_problems import find_router_problems
@@ -59,19 +61,26 @@ _ETCD_FLAGS = {
 
 
 def find_problems(cluster: Cluster) -> list[KeyProblem]:
-    """List every contradiction between values. The list is empty if the file can work."""
-    problems = [*_check_names(cluster), *_check_nodes(cluster), *_check_etcd(cluster), *_check_datasystem(cluster)]
-    problems += [*_check_worker_login(cluster), *_check_router(cluster), *_check_services(cluster)]
+    """List the contradictions between values. The list is empty if the file can work."""
+    problems = list(islice(_find_contradictions(cluster), MAX_PROBLEMS))
+    # Overlaps are checked last, because the other problems cause some of them.
+    overlaps = chain(ports.find_port_overlaps(cluster), _find_device_overlaps(cluster))
+    return problems or list(islice(overlaps, MAX_PROBLEMS))
+
+
+def _find_contradictions(cluster: Cluster) -> Iterator[KeyProblem]:
+    for check in (_check_names, _check_nodes, _check_etcd, _check_datasystem, _check_worker_login):
+        yield from check(cluster)
+    yield from _check_router(cluster)
+    yield from _check_services(cluster)
     if cluster.notify:
-        problems += find_receiver_problems(cluster.notify)
-        problems += _check_names_exist(("notify", "nodes"), "node", cluster.notify.nodes, cluster.nodes)
-    problems += find_spare_problems(cluster)
-    problems += group_problems.find_member_problems(cluster)
+        yield from find_receiver_problems(cluster.notify)
+        yield from _check_names_exist(("notify", "nodes"), "node", cluster.notify.nodes, cluster.nodes)
+    yield from find_spare_problems(cluster)
+    yield from group_problems.find_member_problems(cluster)
     for name, group in cluster.groups.items():
-        problems += _check_group(cluster, name, group)
-    problems += list(_check_variables(cluster)) or list(npu_copy.find_copy_problems(cluster))
-    # Overlaps are checked last, because the problems above cause some of them.
-    return problems or [*ports.find_port_overlaps(cluster), *_find_device_overlaps(cluster)]
+        yield from _check_group(cluster, name, group)
+    yield from list(_check_variables(cluster)) or list(npu_copy.find_copy_problems(cluster))
 
 
 def _check_names(cluster: Cluster) -> Iterator[KeyProblem]:

@@ -1,7 +1,7 @@
 """Parse YAML to plain values, with the line of every key.
 
 The rules are those of YAML 1.2: `yes` and `on` are text, `012` is twelve. Tags are rejected. Aliases and `<<` work,
-but the number of values that they expand to is limited.
+and what they expand to counts for the limits.
 """
 
 import functools
@@ -12,19 +12,23 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
+from yrnode.config import limits
 from yrnode.config.characters import describe_character, find_punctuation
 from yrnode.config.decoding import read_clean_text, replace_spaces
-from yrnode.config.yaml_errors import GLUED_KEY, describe_glued_key, explain_yaml_error
+from yrnode.config.yaml_errors import (
+    GLUED_KEY,
+    TOO_DEEP,
+    TOO_MANY_VALUES,
+    LimitExceeded,
+    describe_glued_key,
+    explain_yaml_error,
+)
 from yrnode.model.errors import UsageError
 
 KeyPath = tuple[str | int, ...]
 """Keys and list positions that lead to a value."""
 KeyProblem = tuple[KeyPath, str]
 """A key, and what is wrong with its value and what to write."""
-
-MAX_BYTES = 256 * 1024
-MAX_VALUES = 20_000
-MAX_DEPTH = 40
 
 _CORE = "tag:yaml.org,2002:"
 _KNOWN_TAGS = {_CORE + name for name in ("str", "int", "float", "bool", "null", "timestamp", "merge", "map", "seq")}
@@ -62,6 +66,7 @@ class Document:
     """The text of each value that has no quotes."""
     slips: Mapping[int, str] = field(default_factory=dict)
     """By line: a complete message about valid YAML that is probably a typing error."""
+    value_count: int = 0
 
     def get(self, path: KeyPath) -> Any:
         return functools.reduce(operator.getitem, path, self.data)
@@ -91,34 +96,44 @@ def is_plain_text(text: str) -> bool:
 
 
 def reject_large_file(content: bytes, file: str) -> None:
-    if len(content) > MAX_BYTES:
-        limit = f"{MAX_BYTES // 1024} KB"
+    if len(content) > limits.MAX_BYTES:
+        limit = limits.format_length(limits.MAX_BYTES)
         raise UsageError(f"{file}: the file has more than {limit}; is it a cluster file? Make it smaller")
 
 
-def parse_yaml(content: bytes, file: str) -> Document:
-    """Parse one YAML document, which must be a mapping. Raises UsageError with one line for each problem."""
+def parse_yaml(content: bytes, file: str, *, is_stored: bool = False) -> Document:
+    """Parse one YAML document, which must be a mapping. Raises UsageError with one line for each problem.
+
+    `is_stored`: it is a revision, to which only the limits apply that every version has had.
+    """
     reject_large_file(content, file)
-    text = read_clean_text(content, file)
+    try:
+        return _read_document(read_clean_text(content, file), file, is_stored)
+    except LimitExceeded as error:
+        line, problem = error.args
+        raise UsageError(f"{file}:{line}: {problem}") from None
+
+
+def _read_document(text: str, file: str, is_stored: bool) -> Document:
     node = _compose(text, file)
     if node is None or (node.value == "" and node.style is None):
         raise UsageError(f"{file}:1: the file is empty; write cluster, nodes and groups")
-    reader = _Reader(file, text)
+    reader = _Reader(file, text, is_stored)
     data = reader.read(node, (), 0)
     if reader.problems:
         raise UsageError(*reader.problems)
     if not isinstance(data, dict):
         line = node.start_mark.line + 1
         raise UsageError(f"{file}:{line}: the file is no mapping; write keys such as cluster: demo")
-    return Document(file, data, reader.lines, reader.unquoted, reader.slips)
+    return Document(file, data, reader.lines, reader.unquoted, reader.slips, reader.value_count)
 
 
 @functools.lru_cache(maxsize=2)
 def compose_text(text: str) -> Any:
     """Cached, because `apply` reads the current and the new text several times. The result is never changed."""
-    from ruamel.yaml import YAML
+    from yrnode.config.yaml_parser import create_parser
 
-    return YAML(typ="safe", pure=True).compose(repair_spaces(text))
+    return create_parser().compose(repair_spaces(text))
 
 
 def repair_spaces(text: str) -> str:
@@ -137,11 +152,12 @@ def repair_spaces(text: str) -> str:
 
 def _scan_literal_texts(text: str) -> list[tuple[int, int]] | None:
     """Return where the quoted texts and the lines of block scalars are, or None if the text is no YAML."""
-    from ruamel.yaml import YAML
     from ruamel.yaml.error import YAMLError
 
+    from yrnode.config.yaml_parser import create_parser
+
     try:
-        tokens = [token for token in YAML(typ="safe", pure=True).scan(text) if getattr(token, "style", None)]
+        tokens = [token for token in create_parser().scan(text) if getattr(token, "style", None)]
     except (YAMLError, ValueError):
         return None
     spans = ((token.start_mark.index, token.end_mark.index) for token in tokens)
@@ -160,34 +176,37 @@ def _compose(text: str, file: str) -> Any:
     except ReaderError as error:
         line = text.count("\n", 0, error.position) + 1
         raise UsageError(f"{file}:{line}: a control character is in the text; remove it") from None
-    except RecursionError:
-        raise UsageError(f"{file}: the values are nested too deeply; write them flatter") from None
     except (YAMLError, ValueError) as error:
         first = (str(error).splitlines() or ["unknown"])[0]
         raise UsageError(f"{file}: broken YAML: {first}; check the quotes and the indentation") from None
 
 
 class _Reader:
-    """Converts YAML nodes to values, and collects all problems instead of raising the first one."""
+    """Converts YAML nodes to values, and collects all problems instead of raising the first one.
 
-    def __init__(self, file: str, text: str) -> None:
+    Only a limit ends it at once, with LimitExceeded.
+    """
+
+    def __init__(self, file: str, text: str, is_stored: bool) -> None:
         self._file = file
         self._text = text
-        self._values_left = MAX_VALUES
+        self._is_stored = is_stored
+        self._text_length = 0
+        self.value_count = 0
         self.lines: dict[KeyPath, int] = {}
         self.unquoted: dict[KeyPath, str] = {}
         self.slips: dict[int, str] = {}
         self.problems: list[str] = []
 
     def read(self, node: Any, path: KeyPath, depth: int) -> Any:
-        if self._is_too_large(node, depth):
-            return None
+        self._count_value(node, depth)
         self.lines.setdefault(path, node.start_mark.line + 1)
         tag = str(node.tag)
         if tag not in _KNOWN_TAGS:
             self._report(node, f"the tag {tag.replace(_CORE, '!!')} is not allowed; write the plain value")
             return None
         if isinstance(node.value, str):
+            self._count_text(node)
             if not node.style and not self._text.startswith("!", node.start_mark.index):
                 self.unquoted[path] = node.value
             return _parse_scalar(node)
@@ -229,6 +248,7 @@ class _Reader:
         for key, item in node.value:
             line = key.start_mark.line + 1
             name = key.value
+            self._count_text(key)
             if key.tag == _CORE + "merge":
                 merged += item.value if str(item.tag).endswith(":seq") else [item]
             elif not isinstance(name, str) or not name:
@@ -242,22 +262,34 @@ class _Reader:
         for source in merged:
             if not str(source.tag).endswith(":map"):
                 self._report(source, "<< takes a mapping; write << : *name of one")
-            elif not self._is_too_large(source, depth):
+            else:
+                self._count_value(source, depth)
                 for name, key, item in self._list_entries(source, path, depth + 1):
                     if name not in seen:
                         seen[name] = key.start_mark.line + 1
                         yield name, key, item
 
-    def _is_too_large(self, node: Any, depth: int) -> bool:
-        self._values_left -= 1
-        if self._values_left >= 0 and depth <= MAX_DEPTH:
-            return False
-        if not any("unfold" in problem for problem in self.problems):
-            self._report(node, "values or aliases unfold to too much; write it flatter, with fewer aliases")
-        return True
+    def _count_value(self, node: Any, depth: int) -> None:
+        self.value_count += 1
+        if depth > limits.MAX_DEPTH:
+            raise LimitExceeded(node.start_mark.line + 1, TOO_DEEP)
+        if self.value_count > limits.MAX_VALUES:
+            raise LimitExceeded(node.start_mark.line + 1, TOO_MANY_VALUES)
+
+    def _count_text(self, node: Any) -> None:
+        if self._is_stored:
+            return
+        line = node.start_mark.line + 1
+        self._text_length += len(node.value) + len(": ,")
+        if self._text_length > limits.MAX_TEXT_LENGTH:
+            limit = limits.format_length(limits.MAX_TEXT_LENGTH)
+            raise LimitExceeded(line, f"aliases repeat more than {limit} of text; write it once, for all nodes")
+        if len(node.value) > limits.MAX_DIGITS and isinstance(node.value, str) and node.value.isdecimal():
+            raise LimitExceeded(line, f"a number has more than {limits.MAX_DIGITS} digits; write a smaller one")
 
     def _report(self, node: Any, text: str) -> None:
-        self.problems.append(f"{self._file}:{node.start_mark.line + 1}: {text}")
+        if len(self.problems) < limits.MAX_PROBLEMS:
+            self.problems.append(f"{self._file}:{node.start_mark.line + 1}: {text}")
 
 
 def _parse_scalar(node: Any) -> Any:

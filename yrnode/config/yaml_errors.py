@@ -3,10 +3,18 @@
 import re
 from typing import Any
 
+from yrnode.config.limits import MAX_DEPTH, MAX_VALUES
+
 GLUED_KEY = re.compile(r"[A-Za-z_-][\w.-]*(?::(?!//)\S|=)")
 """The beginning of `port:8000` or `PORT=8000`, which YAML reads as one word."""
 _GLUED_KEY_IN_LINE = re.compile(rf"(?:^ *(?:- +|export +)?|[{{,] *){GLUED_KEY.pattern}")
 _QUOTED = re.compile(r""""[^"]*"|'[^']*'""")
+TOO_DEEP = f"the values are nested in more than {MAX_DEPTH} levels; write them flatter"
+TOO_MANY_VALUES = f"the file has more than {MAX_VALUES:,} values, counting each use of an alias; write fewer"
+
+
+class LimitExceeded(Exception):
+    """Its arguments are the line and the problem."""
 
 
 def describe_glued_key(found: str) -> str:

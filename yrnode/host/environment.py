@@ -14,7 +14,9 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from yrnode.config import characters
+from yrnode.config.limits import MAX_COMMAND_LENGTH
 from yrnode.config.programs import resolve_program
+from yrnode.config.references import REFERENCE, TOO_LONG, measure_command
 from yrnode.model.errors import UsageError
 from yrnode.model.redaction import Redactor
 from yrnode.process.command_output import OutputTooLong, read_command_output
@@ -25,7 +27,6 @@ INHERITED = frozenset(
 INHERITED_BY_ENGINES = INHERITED | {"LD_LIBRARY_PATH", "PYTHONPATH", "LD_PRELOAD"}
 """Engines also need the paths that their container image sets."""
 ENGINE_PREFIXES = ("ASCEND_", "ATB_", "TOOLCHAIN_")
-_VARIABLE = re.compile(r"\$\{([A-Za-z_][A-Za-z0-9_]*)\}")
 _SCRIPT_TIMEOUT_S = 60
 _SHELL_PREFIXES = ("BASH_FUNC_", "PS1", "LESS_TERMCAP_")
 """Variables of shell profiles that contain colours or messages."""
@@ -42,11 +43,13 @@ def expand_variables(values: Mapping[str, str], env: Mapping[str, str]) -> dict[
     """`env` updated with `values`, in which `${NAME}` is replaced by the previous value of NAME, or by nothing.
 
     If the variable's name ends in PATH, empty parts are removed together with their colon: an empty path means the
-    working directory.
+    working directory. UsageError if the result would be too long for a process.
     """
+    if variable := measure_command((), values, env)[1]:
+        raise UsageError(f"{variable}: {TOO_LONG}")
     result = dict(env)
     for name, value in values.items():
-        parts = [(part, _VARIABLE.sub(lambda match: result.get(match[1], ""), part)) for part in value.split(":")]
+        parts = [(part, REFERENCE.sub(lambda match: result.get(match[1], ""), part)) for part in value.split(":")]
         is_path = name.endswith("PATH")
         result[name] = ":".join(expanded for part, expanded in parts if expanded or not part or not is_path)
     return result
@@ -54,7 +57,9 @@ def expand_variables(values: Mapping[str, str], env: Mapping[str, str]) -> dict[
 
 def expand_words(words: Sequence[str], env: Mapping[str, str]) -> tuple[str, ...]:
     """Replace `${NAME}`. An unset one stays: a shell may set it, and an empty password often means none."""
-    return tuple(_VARIABLE.sub(lambda match: env.get(match[1], match[0]), word) for word in words)
+    if measure_command(words, {}, env)[0] > MAX_COMMAND_LENGTH:
+        raise UsageError(f"argv: {TOO_LONG}")
+    return tuple(REFERENCE.sub(lambda match: env.get(match[1], match[0]), word) for word in words)
 
 
 def source_scripts(scripts: Sequence[Path], env: Mapping[str, str]) -> dict[str, str]:

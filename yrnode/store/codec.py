@@ -11,12 +11,15 @@ from pydantic import TypeAdapter, ValidationError
 from yrnode.model.cluster import PROTOCOL_VERSION
 from yrnode.model.formats import FORMAT, FORMAT_KEY, is_member_name, restore_additions, to_json_data
 from yrnode.model.limits import END
+from yrnode.model.revision import Revision
 from yrnode.model.substitutes import SUBSTITUTES
 
 T = TypeVar("T")
 
 MAX_VALUE_BYTES = 256 * 1024
-"""Of one value in etcd. The longest one that yrnode writes names all nodes of a cluster."""
+"""Of one value in etcd. Apart from revisions, the longest one names all nodes of a cluster."""
+MAX_REVISION_BYTES = 1400 * 1024
+"""Of a revision, which has the cluster file as a JSON text. etcd accepts requests of 1536 KB."""
 MAX_UNKNOWN_BYTES = MAX_VALUE_BYTES // 8
 """Of the unknown fields in one value. With more, the value that is written back could be too long."""
 _MARK = f'{{"{FORMAT_KEY}":{FORMAT},'.encode()
@@ -48,15 +51,16 @@ def encode(record: object) -> bytes:
 
 def decode_as(kind: type[T], value: bytes) -> T:
     """Convert a value of etcd to a record. Raises InvalidValueError."""
-    if value.startswith(_MARK) and len(value) <= MAX_VALUE_BYTES:
+    limit = MAX_REVISION_BYTES if kind is Revision else MAX_VALUE_BYTES
+    if value.startswith(_MARK) and len(value) <= limit:
         # Nearly every value has only known fields, and is read six times faster like this.
         with contextlib.suppress(ValidationError):
             return _get_adapter(kind).validate_json(b"{" + value.removeprefix(_MARK), strict=True, extra="forbid")
     data = _parse_json(value)
     if isinstance(data, dict):
         _reject_newer_format(data.pop(FORMAT_KEY, FORMAT))
-    if len(value) > MAX_VALUE_BYTES:
-        raise InvalidValueError(f"{len(value)} bytes, at most {MAX_VALUE_BYTES} are valid")
+    if len(value) > limit:
+        raise InvalidValueError(f"{len(value)} bytes, at most {limit} are valid")
     try:
         record = _get_adapter(kind).validate_json(value, strict=True)
     except ValidationError as e:

@@ -57,17 +57,19 @@ class Renderer:
     caller_env: Mapping[str, str]
     replacements: Replacements = field(default_factory=Replacements)
 
-    def parse_file(self, revision: Revision, name: str) -> ClusterFile:
+    def parse_file(self, revision: Revision, name: str, *, is_stored: bool = True) -> ClusterFile:
         """`name`: for messages. Raises UsageError."""
-        return parse_cluster_file(revision.text.encode(), name, Path(self.file).absolute().parent, revision.reading)
+        base = Path(self.file).absolute().parent
+        return parse_cluster_file(revision.text.encode(), name, base, revision.reading, is_stored=is_stored)
 
     def mark_reading(self, new: Revision, known: Iterable[str], name: str, latest: str = READINGS[-1]) -> Revision:
         """A text keeps the reading that it has in the `known` revisions. Raises UsageError.
 
         `latest`: the last reading that all nodes have. `name`: for messages.
         """
-        reading = min(find_reading(new.text, known) or latest, latest, key=parse_version)
-        return replace(new, reading=self.parse_file(replace(new, reading=reading), name).reading)
+        stored = find_reading(new.text, known)
+        new = replace(new, reading=min(stored or latest, latest, key=parse_version))
+        return replace(new, reading=self.parse_file(new, name, is_stored=stored is not None).reading)
 
     def parse_text(self, revision: Revision, name: str) -> Cluster:
         """Return its values as they are written. `name`: for messages. Raises UsageError."""
