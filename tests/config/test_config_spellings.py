@@ -177,6 +177,11 @@ def test_a_node_overrides_its_group(table: str, of_group: str, of_node: str, fir
     assert list_own_flags(found) == [first, second]
 
 
+def test_the_manual_lists_the_flags_that_false_switches_off() -> None:
+    page = (Path(__file__).parents[2] / "docs" / "spellings.md").read_text("utf-8")
+    assert [flag for flag in ON_BY_DEFAULT if f"`{flag}`" not in page] == []
+
+
 def test_yes_and_no_in_json_are_booleans_unless_they_are_quoted() -> None:
     found = read(FLAG, "additional-config: {a: yes, b: {c: [Off]}, d: 'no', e: !!str no}")
     assert list_own_flags(found)[0] == '--additional-config {"a":true,"b":{"c":[false]},"d":"no","e":"no"}'

@@ -11,6 +11,7 @@ from yrnode.cli.changes import format_change, format_changes
 from yrnode.cli.client import DaemonClient, locate_daemon
 from yrnode.cli.rollout import read_config
 from yrnode.cli.table import format_table, print_result, print_warnings, sanitize_text, shorten_names
+from yrnode.config.decoding import clean_text
 from yrnode.model.errors import CommandFailed, UsageError
 
 if TYPE_CHECKING:
@@ -66,7 +67,8 @@ def run(args: argparse.Namespace) -> int:
 
 def _format_text(text: str) -> list[str]:
     """Tabs stay, because a space in their place could change the indentation of a block scalar."""
-    return ["\t".join(part and sanitize_text(part) for part in line.split("\t")) for line in text.splitlines()]
+    lines = clean_text(text).removesuffix("\n").split("\n")
+    return ["\t".join(part and sanitize_text(part) for part in line.split("\t")) for line in lines]
 
 
 def _format_history(revisions: list[dict[str, Any]], config: ConfigJson) -> list[str]:

@@ -63,7 +63,7 @@ class GroupNode(Model):
     """Settings for one node of a group."""
 
     args: Args = Field(default={})
-    """Flags of `vllm serve` on this node. `false` removes a flag of the group."""
+    """Flags of `vllm serve` on this node. `false` removes a flag of the group, or switches it off."""
     env: Env = Field(default={})
     """Environment variables on this node."""
 
@@ -111,8 +111,8 @@ class Group(Model):
     rpc_port: Port | None = None
     """Port for data-parallel RPC. When left out, yrnode chooses a free port for each generation."""
     args: Args = Field(default={})
-    """Flags of `vllm serve`. true: a flag without a value. false: no flag. A mapping becomes JSON, a list many
-    words."""
+    """Flags of `vllm serve`. true: a flag without a value. false: no flag, or `--no-…` if vLLM has it on by
+    default. A mapping becomes JSON, a list many words."""
     env: Env = Field(default={})
     """Environment variables of these ranks."""
     unset: Seq[EnvName] = ()
