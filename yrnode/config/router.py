@@ -2,7 +2,7 @@
 
 from typing import Annotated, Literal
 
-from pydantic import Field, PlainValidator, WithJsonSchema
+from pydantic import Field, PlainSerializer, PlainValidator, WithJsonSchema
 
 from yrnode.config.fields import Address, Args, Argv, Env, FilePath, Model, Port, Seq, User
 
@@ -24,6 +24,7 @@ def _list_group_names(value: str | tuple[str, ...] | None) -> tuple[str, ...]:
 _GroupNames = Annotated[
     str | tuple[str, ...],
     PlainValidator(_parse_group_names),
+    PlainSerializer(lambda names: names),
     WithJsonSchema({"anyOf": [{"type": "string"}, {"type": "array", "items": {"type": "string"}, "minItems": 1}]}),
 ]
 

@@ -25,6 +25,7 @@ from yrnode.model.routing import Backend, DrainStatus
 from yrnode.node import background
 from yrnode.node.coordination.group_coordinator import GroupCoordinator
 from yrnode.node.operator import operator_requests
+from yrnode.node.routing.held_blocks import count_pending_transfers
 from yrnode.node.routing.router_access import RouterAccess, list_live_clients
 from yrnode.policy.cluster.operator_requests import (
     choose_draining_node,
@@ -157,6 +158,9 @@ class Draining:
             for rank, count in zip(ranks, counts, strict=True)
             if count != 0
         ]
+        if total == 0:
+            total = await count_pending_transfers(self._access.http, self._access.cluster, drain.groups)
+            busy += ["decode has yet to fetch their blocks"] if total else []
         if drain.target == self._node_state.node_name and self._is_router_stopping():
             # It exits after its last request, which may be one for a group on other nodes.
             total = total or None

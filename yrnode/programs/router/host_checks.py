@@ -5,6 +5,7 @@ from __future__ import annotations
 from yrnode.host.host import Host
 from yrnode.preflight import programs
 from yrnode.preflight.finding import Checks, Executable, Finding, PreflightContext, Stage
+from yrnode.process.paths import read_text
 from yrnode.programs.router import keepalived_spec
 from yrnode.programs.router.router_spec import find_program
 
@@ -31,12 +32,13 @@ def list_checks(stage: Stage) -> Checks:
 
 def check_script(context: PreflightContext) -> list[Finding]:
     router = context.host.cluster.router
-    if (
-        router is None
-        or context.host.node not in router.all_nodes
-        or router.script is None
-        or router.script.is_file()
-    ):
+    if router is None or context.host.node not in router.all_nodes or router.script is None:
         return []
-    message = f"router.script: there is no file {router.script}"
-    return [Finding.start_blocker(programs.NAME, message, "", "copy vllm-ascend's proxy there")]
+    if not router.script.is_file():
+        message = f"router.script: there is no file {router.script}"
+        return [Finding.start_blocker(programs.NAME, message, "", "copy vllm-ascend's proxy there")]
+    source = read_text(router.script)
+    if router.kind == "ascend-proxy" and "/v1/metaserver" in source and "/instances/add" not in source:
+        message = f"router.script: {router.script} is a layerwise proxy, which cannot add or remove backends"
+        return [Finding.blocker(programs.NAME, message, "", "write kind: layerwise-proxy")]
+    return []
