@@ -122,18 +122,18 @@ def test_the_right_file_has_only_intended_differences():
         (":${LD_LIBRARY_PATH}", "", {"LD_LIBRARY_PATH"}),
         ("    unset: [LD_PRELOAD]\n", "", {"LD_PRELOAD"}),
         ("/opt/env.sh", "/opt/other.sh", {"source /opt/env.sh", "source /opt/other.sh"}),
-        ("cluster: c", "cluster: c\nbin: {vllm: /opt/bin/vllm}", {"program"}),
+        ("cluster: c", "cluster: c\nbin: {vllm: /opt/bin/vllm}", {"the program"}),
         ("max-retries: 2", "max-retries: 3", {"--max-retries"}),
-        ("node: a, port: 7000", "node: b, port: 7000", {"node", "--host"}),
+        ("node: a, port: 7000", "node: b, port: 7000", {"the node", "--host"}),
         ("--port, 5000", "--port, 5001", {"--port"}),
         (f"x:{SECRET}@h", "x:other-5678@h", {"--url"}),
         (f"PGPASSWORD: {SECRET}", "PGPASSWORD: other-5678", {"PGPASSWORD"}),
         (", LEVEL: 1", "", {"LEVEL"}),
-        ("    nodes: [a]", "    nodes: [b]", {"node"}),
+        ("    nodes: [a]", "    nodes: [b]", {"the node"}),
         ("    nodes: [a]", "    nodes: [a, b]", {f"service/master on {B}"}),
         ("snapshot-count: 5", "snapshot-count: 6", {"--snapshot-count"}),
         ("etcd: {", "etcd: {client_port: 2479, ", {"--advertise-client-urls", "--etcd_address"}),
-        ("etcd: {nodes: [a]", "etcd: {nodes: [b]", {"node", "--etcd_address"}),
+        ("etcd: {nodes: [a]", "etcd: {nodes: [b]", {"the node", "--etcd_address"}),
         ("512MB", "256MB", {"--shared_memory_size_mb"}),
         ("512MB", "512MB, port: 18482", {"--worker_address"}),
         ("512MB", "512MB, huge_pages: true", {"--enable_huge_tlb"}),
@@ -233,6 +233,24 @@ router: {{kind: vllm-router, node: a, port: 30000, groups: [{groups}]}}
 def test_a_flag_that_overrides_the_config_file_is_reported():
     arguments = "vllm serve /m --config /etc/one.yaml", "args: {config: /etc/one.yaml, seed: 2}"
     assert prove_server(*arguments, one="seed: 1") == ["--seed"]
+
+
+def test_each_node_has_its_own_config_file():
+    scripts = {f"{address}/s.sh": "vllm serve /m --config /etc/c.yaml" for address in (A, B)}
+    scripts |= {f"{A}/c.yaml": "port: 7001", f"{B}/c.yaml": "port: 7002"}
+    group = "model: /m, port: 7001, args: {config: /etc/c.yaml}"
+    file = (
+        f"cluster: c\nnodes: {{a: {{address: {A}}}, b: {{address: {B}}}}}\netcd: {{nodes: [a]}}\ndatasystem: false\n"
+    )
+    file += f"groups: {{one: {{ranks: {{a: 1}}, {group}}}, two: {{ranks: {{b: 1}}, {group}}}}}"
+    assert [(note.file, note.text) for note in prove(scripts, file)[1]] == [(f"{B}/s.sh", "--port")]
+
+
+def test_a_note_about_another_command_of_the_line_hides_no_process():
+    notes = ImportNotes()
+    notes.dropped.add(ScriptLine(f"{A}/more.sh", 1), "sleep 3", "a reason")
+    (note,) = prove(SCRIPTS | {f"{A}/more.sh": "exporter & sleep 3"}, FILE, notes)[1]
+    assert note.text == "exporter"
 
 
 def test_a_worker_that_no_script_uses_is_reported():

@@ -2,7 +2,7 @@
 
 import os
 import re
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from ipaddress import IPv4Address
 
@@ -21,6 +21,8 @@ VLLM_ROUTER_LISTS = {Role.REGULAR: "--worker-urls", Role.PREFILL: "--prefill", R
 _PROXY_LISTS = ("--prefiller-hosts", "--decoder-hosts")
 SERVER_LISTS = (*_PROXY_LISTS, *VLLM_ROUTER_LISTS.values())
 """Their values are `host:port` of each server."""
+PROGRAM = "the program"
+"""The name of a setting. With its blank, it cannot be that of a variable."""
 UNSET = "(unset)"
 _OWN_HOST = re.compile(r"^(localhost|127\.0\.0\.1|0\.0\.0\.0)(?=:)")
 _ADDRESS_SETTINGS = (
@@ -40,13 +42,15 @@ class ComparedProcess:
     kind: str
     settings: Settings
     """The program, its arguments and flags, its variables, and `source FILE` for each sourced script."""
+    config: Sequence[str] | None
+    """The file of vLLM's `--config` as a command line. None if there is none, or it cannot be read."""
 
     @property
     def title(self) -> str:
         """What it runs, such as `vLLM`, `ray` or `proxy.py`."""
         if self.kind != COMMAND:
             return self.kind
-        program = self.settings["program"]
+        program = self.settings[PROGRAM]
         if is_python(program):
             program = self.settings.get("argument 1") or self.settings.get("-m", "python").partition(" ")[0]
         return os.path.basename(program)
@@ -59,14 +63,14 @@ class ComparedProcess:
         return list(dict.fromkeys(filter(_identifies_node, _IPV4.findall(" ".join(values)))))
 
 
-def describe_process(started: StartedProcess, config_files: Mapping[str, list[str]]) -> ComparedProcess:
+def describe_process(started: StartedProcess, config: Sequence[str] | None = None) -> ComparedProcess:
     program, *words = started.argv
     if is_python(program) and words[:2] == ["-m", "vllm_router.launch_router"]:
         program = os.path.join(os.path.dirname(program), "vllm-router")
         words = words[2:]
     name = os.path.basename(program)
     if started.serve_arguments is not None:
-        kind, flags = VLLM, read_vllm_settings(started, config_files)
+        kind, flags = VLLM, read_vllm_settings(started, config or ())
     elif name == "etcd" and words != ["--version"]:
         kind, flags = ETCD, read_command_line(words, lambda flag: f"--{flag.lstrip('-')}")
     elif name == "dscli" and words[:1] == ["start"]:
@@ -76,13 +80,13 @@ def describe_process(started: StartedProcess, config_files: Mapping[str, list[st
     else:
         kind, flags = COMMAND, _read_command_flags(program, words)
     settings = {
-        "program": program,
+        PROGRAM: program,
         **flags,
         **dict.fromkeys(started.unset, UNSET),
         **{name: _normalize_variable(name, value) for name, value in started.env.items()},
         **{f"source {os.path.normpath(path)}": "sourced" for path in started.sourced},
     }
-    return ComparedProcess(started, kind, settings)
+    return ComparedProcess(started, kind, settings, config)
 
 
 def _normalize_variable(name: str, value: str) -> str:

@@ -3,15 +3,13 @@
 A difference is either in the table of intended.py, or it becomes an `unresolved` note.
 """
 
-import os
 import re
-from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 
 from yrnode.model.errors import UsageError
 from yrnode.model.redaction import Redactor, find_secret_values, find_service_secrets, redact_service
-from yrnode.script_importer.model.import_notes import ALL_SCRIPTS, ImportNotes, ScriptLine
+from yrnode.script_importer.model.import_notes import ALL_SCRIPTS, ImportNote, ImportNotes, ScriptLine
 from yrnode.script_importer.model.partial_values import format_unknown, has_only_variables, is_known
 from yrnode.script_importer.model.started_process import StartedProcess
 from yrnode.script_importer.proof.compared_process import (
@@ -25,7 +23,7 @@ from yrnode.script_importer.proof.compared_process import (
 from yrnode.script_importer.proof.differences import SettingDifference, list_differences, pair_processes
 from yrnode.script_importer.proof.intended import ADDED_PROCESSES, ScriptFacts, find_intention
 from yrnode.script_importer.proof.rendered_processes import list_rendered_processes
-from yrnode.script_importer.proof.vllm_settings import read_config_files
+from yrnode.script_importer.proof.vllm_settings import read_config_file
 
 MAX_VALUE_LENGTH = 200
 _RELATIVE_PATH = re.compile(r"\.\.?(/.*)?|[\w-][\w./-]*\.(ya?ml|json|jinja2?|py|sh|conf|toml|txt|pem|crt|key)")
@@ -66,18 +64,14 @@ class _Comparison:
     def __init__(
         self, started: Sequence[StartedProcess], rendered: Sequence[StartedProcess], notes: ImportNotes
     ) -> None:
-        self._config_files = read_config_files(started)
-        self._scripts = [describe_process(process, self._config_files) for process in started if process.argv]
-        self._rendered = [describe_process(process, self._config_files) for process in rendered]
+        self._scripts = [describe_process(process, read_config_file(process)) for process in started]
+        self._rendered = [describe_process(process) for process in rendered]
         self._facts = ScriptFacts.collect(self._scripts)
         self._notes = notes
         self._proof = ImportProof()
         self._redact = Redactor(_list_secrets([*started, *rendered]))
-        self._dropped_lines = {note.source for note in notes.dropped}
-        self._open_texts: dict[ScriptLine, list[str]] = defaultdict(list)
-        """Of the notes that already need the operator."""
-        for note in (*notes.unresolved, *notes.not_read):
-            self._open_texts[note.source].append(note.text)
+        self._dropped = _index_notes(notes.dropped)
+        self._reported = _index_notes([*notes.unresolved, *notes.not_read])
 
     def run(self) -> ImportProof:
         partners = pair_processes(self._scripts, self._rendered, self._count_differences)
@@ -110,7 +104,7 @@ class _Comparison:
                 reason = "is relative, but each component runs in a directory of its own; write an absolute path"
                 self._report_setting(script, name, f"{self._format_value(name, value)} {reason}")
         config = script.settings.get("--config") if script.kind == VLLM else None
-        if config and os.path.basename(config) not in self._config_files:
+        if config and script.config is None:
             reason = (
                 "cannot be read, and yrnode's flags may override it; put a copy beside the script, and import again"
             )
@@ -136,15 +130,18 @@ class _Comparison:
         self._proof.unintended += 1
         source = script.started.variable_lines.get(name, script.started.source)
         value = format_unknown(script.settings.get(name, ""))
-        texts = self._open_texts.get(source, [])
-        if not any(text == value or name in re.split("[ =]", text) for text in texts):
+        # The importer's note about a model has only its path.
+        if (source, name) not in self._reported and not (name == "--model" and (source, value) in self._reported):
             self._notes.unresolved.add(source, self._redact(name), reason)
 
     def _report_missing(self, script: ComparedProcess) -> None:
         source = script.started.source
-        if script.kind == COMMAND and (source in self._open_texts or source in self._dropped_lines):
+        mentions = {(source, word) for word in (script.started.argv[0], *script.started.text.split()[:1])}
+        if script.kind == COMMAND and mentions & self._dropped:
             return
         self._proof.unintended += 1
+        if script.kind == COMMAND and mentions & self._reported:
+            return
         place = "".join(f" on {address}" for address in script.list_addresses()[:1])
         reason = f"the cluster file does not start this process{place}; add it, or accept that"
         self._notes.unresolved.add(source, self._redact(" ".join(script.started.argv)), reason)
@@ -156,6 +153,11 @@ class _Comparison:
             self._proof.unintended += 1
             text = f"{rendered.started.text} on {rendered.started.address}"
             self._notes.unresolved.add(ALL_SCRIPTS, text, "no script starts this process; remove it, or accept it")
+
+
+def _index_notes(notes: Iterable[ImportNote]) -> set[tuple[ScriptLine, str]]:
+    """Return the line of each note, with its text and with each word of it."""
+    return {(note.source, word) for note in notes for word in (note.text, *re.split("[ =]", note.text)) if word}
 
 
 def _list_secrets(processes: Sequence[StartedProcess]) -> set[str]:

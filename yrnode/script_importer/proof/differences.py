@@ -7,9 +7,9 @@ from dataclasses import dataclass
 from itertools import islice
 
 from yrnode.script_importer.model.partial_values import OWN_ADDRESS, VARIABLE, mark_unknown
-from yrnode.script_importer.proof.compared_process import SERVER_LISTS, UNSET, ComparedProcess
+from yrnode.script_importer.proof.compared_process import SERVER_LISTS, UNSET, ComparedProcess, describe_process
 
-NODE = "node"
+NODE = "the node"
 _IDENTIFYING = ("--data-parallel-rank", "--data-parallel-start-rank", "--node-rank", "--port")
 _MAX_CANDIDATES = 32
 """Both sides have about the same order, so the partner is among the first ones. This keeps the time linear."""
@@ -33,6 +33,8 @@ class SettingDifference:
 
 def list_differences(script: ComparedProcess, rendered: ComparedProcess) -> Iterator[SettingDifference]:
     address = rendered.started.address
+    if script.config:
+        rendered = describe_process(rendered.started, script.config)
     if (addresses := script.list_addresses()) and address not in addresses:
         yield SettingDifference(NODE, addresses[0], address, script, rendered)
     for name in script.settings | rendered.settings:

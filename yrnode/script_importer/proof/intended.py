@@ -14,7 +14,15 @@ from yrnode.model.spec import NIC_PLACEHOLDER
 from yrnode.programs.vllm.preflight.ascend_versions import CANN_SCRIPTS
 from yrnode.script_importer.model.partial_values import UNKNOWN_END, UNKNOWN_START, is_known
 from yrnode.script_importer.model.started_process import is_python
-from yrnode.script_importer.proof.compared_process import COMMAND, ETCD, SERVER_LISTS, VLLM, WORKER, ComparedProcess
+from yrnode.script_importer.proof.compared_process import (
+    COMMAND,
+    ETCD,
+    PROGRAM,
+    SERVER_LISTS,
+    VLLM,
+    WORKER,
+    ComparedProcess,
+)
 from yrnode.script_importer.proof.differences import SettingDifference
 from yrnode.script_importer.proof.vllm_settings import ALL_ADDRESSES, DEVICES
 
@@ -32,7 +40,7 @@ _UNKNOWN_PART = re.compile(f"{UNKNOWN_START}[^{UNKNOWN_END}]*{UNKNOWN_END}")
 _AMBIGUOUS_END = re.compile(rf"{UNKNOWN_END}[\w.{UNKNOWN_START}-]")
 """An unknown part without a separator after it, which could make a search take very long."""
 _PORT = re.compile(r":(\d+)")
-_HOST = re.compile(r"([\w.-]+):\d")
+_HOST = re.compile(r"(?<![\w.-])([\w.-]+):\d")
 
 
 @dataclass(frozen=True)
@@ -110,7 +118,7 @@ def _is_same_program(difference: SettingDifference, _: ScriptFacts) -> bool:
 
 
 def _has_program_directory(difference: SettingDifference, _: ScriptFacts) -> bool:
-    directory = os.path.dirname(difference.rendered.settings["program"])
+    directory = os.path.dirname(difference.rendered.settings[PROGRAM])
     old = set((difference.old or "").split(":")) - {""}
     added = set((difference.new or "").split(":")) - old
     return old <= set((difference.new or "").split(":")) and all(p == directory or not is_known(p) for p in added)
@@ -131,7 +139,7 @@ def _keeps_ports(difference: SettingDifference, _: ScriptFacts) -> bool:
 
 
 def _keeps_members(difference: SettingDifference, facts: ScriptFacts) -> bool:
-    old = set(_HOST.findall(difference.old or "")) - {"127.0.0.1", "localhost"}
+    old = set(_HOST.findall(difference.old or "")) - {"127.0.0.1", "localhost", ALL_ADDRESSES}
     new = {difference.address if host == "127.0.0.1" else host for host in _HOST.findall(difference.new or "")}
     return old <= new and _keeps_ports(difference, facts)
 
@@ -161,7 +169,7 @@ def _is_rank_variable_of_ray(difference: SettingDifference, facts: ScriptFacts) 
 INTENDED = (
     IntendedDifference(
         _ALL,
-        ("program",),
+        (PROGRAM,),
         _is_same_program,
         "a program without a path is searched beside yrnode and in its PATH. A proxy may get vLLM's Python, "
         "and `python -m vllm.entrypoints…` becomes `vllm serve`",
@@ -288,7 +296,7 @@ INTENDED = (
     ),
     IntendedDifference(
         (ETCD,),
-        ("--*-urls", "--initial-cluster"),
+        ("--*-urls",),
         _keeps_ports,
         "the same ports, but only on the node's address, or on loopback for a single node. With TLS on several nodes",
     ),
@@ -307,7 +315,9 @@ INTENDED = (
         _is_added,
         "added: a directory in `state_dir`, limits of its size, and protection",
     ),
-    IntendedDifference((WORKER,), ("--etcd_address",), _keeps_members, "all members of etcd"),
+    IntendedDifference(
+        (ETCD, WORKER), ("--initial-cluster", "--etcd_address"), _keeps_members, "all members of etcd"
+    ),
     IntendedDifference(
         (WORKER,),
         (

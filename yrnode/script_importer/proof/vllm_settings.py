@@ -57,20 +57,17 @@ _API_FLAGS = ("--host", "--port", "--api-server-count")
 _GROUP_FLAGS = ("address", "rpc-port", "rank", "start-rank", "size-local", "external-lb", "hybrid-lb")
 
 
-def read_config_files(processes: Sequence[StartedProcess]) -> dict[str, list[str]]:
-    """Read the files of `--config` as command lines, by their name. Those that cannot be read are left out."""
-    found = {}
-    for process in processes:
-        path = _read_flags(process.serve_arguments or ()).get("--config", "")
-        if not path or os.path.basename(path) in found:
-            continue
-        folders = [os.path.dirname(line.file) for line in (process.origin, process.source)]
-        copies = [os.path.join(folder, os.path.basename(path)) for folder in folders]
-        # The last one that can be read counts.
-        for candidate in (*copies, os.path.join(folders[0], process.directory, path)):
-            with contextlib.suppress(UsageError, ValueError):
-                found[os.path.basename(path)] = _format_config(parse_yaml(read_content(candidate), candidate).data)
-    return found
+def read_config_file(process: StartedProcess) -> list[str] | None:
+    """Read the file of `--config` as a command line: at its path, or else its copy beside the script."""
+    path = _read_flags(process.serve_arguments or ()).get("--config")
+    if path is None:
+        return None
+    folders = [os.path.dirname(line.file) for line in (process.origin, process.source)]
+    copies = [os.path.join(folder, os.path.basename(path)) for folder in reversed(folders)]
+    for candidate in (os.path.join(folders[0], process.directory, path), *copies):
+        with contextlib.suppress(UsageError, ValueError):
+            return _format_config(parse_yaml(read_content(candidate), candidate).data)
+    return None
 
 
 def _format_config(config: Mapping[str, object]) -> list[str]:
@@ -85,11 +82,10 @@ def _format_config(config: Mapping[str, object]) -> list[str]:
     return words
 
 
-def read_vllm_settings(process: StartedProcess, config_files: Mapping[str, list[str]]) -> Settings:
+def read_vllm_settings(process: StartedProcess, config: Sequence[str]) -> Settings:
     """Return the flags, and the NPUs that vLLM uses if the process does not name any."""
     flags = _read_flags(process.serve_arguments or ())
-    flags = _read_flags(config_files.get(os.path.basename(flags.get("--config", "")), ())) | flags
-    flags = _DEFAULTS | flags
+    flags = _DEFAULTS | _read_flags(config if "--config" in flags else ()) | flags
     if "vllm.entrypoints.openai.api_server" in process.argv:
         flags["--api-server-count"] = "1"
     flags = _derive_defaults(flags) | flags
