@@ -92,7 +92,9 @@ def pair_processes(
 
 
 def _build_key(process: ComparedProcess, address: str, names: Sequence[str]) -> tuple[str | None, ...]:
-    return process.title, address, *map(process.settings.get, names)
+    # Such as `start` or `stop`.
+    subcommand = os.path.basename(process.settings.get("argument 1", ""))
+    return process.title, subcommand, address, *map(process.settings.get, names)
 
 
 def _choose_partner(

@@ -156,6 +156,12 @@ def _is_not_its_variable(difference: SettingDifference, facts: ScriptFacts) -> b
     return name in facts.sourced or name in started.unset or (name in started.env and is_for_others)
 
 
+def _splits_no_rank(difference: SettingDifference, _: ScriptFacts) -> bool:
+    sizes = [difference.script.settings[name] for name in ("--nnodes", "--data-parallel-size")]
+    are_ranks_whole = all(re.fullmatch("[0-9]{1,6}", size) for size in sizes) and 1 < int(sizes[0]) <= int(sizes[1])
+    return are_ranks_whole and difference.rendered.settings["--nnodes"] == "1"
+
+
 def _has_open_ray_devices(difference: SettingDifference, _: ScriptFacts) -> bool:
     script = difference.script
     return script.settings.get("--distributed-executor-backend") == "ray" and DEVICES not in script.started.env
@@ -171,8 +177,8 @@ INTENDED = (
         _ALL,
         (PROGRAM,),
         _is_same_program,
-        "a program without a path is searched beside yrnode and in its PATH. A proxy may get vLLM's Python, "
-        "and `python -m vllm.entrypoints…` becomes `vllm serve`",
+        "a program without a path is searched beside yrnode and in its PATH. A proxy or service may get vLLM's "
+        "Python, and `python -m vllm.entrypoints…` becomes `vllm serve`",
     ),
     IntendedDifference(_ALL, ("PATH",), _has_program_directory, "begins with the directory of the program"),
     IntendedDifference(_ALL, ("no_proxy", "NO_PROXY"), _keeps_hosts, "all nodes are added"),
@@ -214,6 +220,12 @@ INTENDED = (
         ("--data-parallel-address", "--data-parallel-rpc-port", "--master-port"),
         _is_added,
         "added: the address of rank 0, and a port that no other group uses",
+    ),
+    IntendedDifference(
+        (VLLM,),
+        ("--nnodes", "--node-rank", "--master-addr", "--master-port"),
+        _splits_no_rank,
+        "if no rank spans nodes, the flags of data parallelism that vLLM would derive from them take their place",
     ),
     IntendedDifference((VLLM,), _OWN_ADDRESSES, _is_own_address, "added: the address of the node"),
     IntendedDifference(

@@ -104,6 +104,8 @@ def read_vllm_settings(process: StartedProcess, config: Sequence[str]) -> Settin
 def _read_flags(words: Sequence[str]) -> Settings:
     """Of a flag that is given twice, the last value counts."""
     leading, flags = split_flags([re.sub(r"^-O(?=\w)", "-O=", word) for word in words])
+    if not leading and not any(name in ("--model", "--config") for name, _ in flags):
+        leading = _pop_late_model(flags)
     found = {}
     for written, values in flags:
         name = _normalize_name(written)
@@ -114,6 +116,14 @@ def _read_flags(words: Sequence[str]) -> Settings:
         else:
             found[name] = join_values(values)
     return found | ({"--model": join_values(leading[:1])} if leading else {}) | number_arguments(leading[1:])
+
+
+def _pop_late_model(flags: list[tuple[str, list[str]]]) -> list[str]:
+    """Take the model from behind the flags. Most of them have one value, so a second one is more likely to be it."""
+    candidates = sorted(
+        (values for _, values in flags if values), key=lambda values: (len(values) > 1, "/" in values[-1])
+    )
+    return [candidates[-1].pop()] if candidates else []
 
 
 def _normalize_name(written: str) -> str:
