@@ -77,7 +77,7 @@ def test_json_output(run: Run, tmp_path: Path) -> None:
     assert note.pop("reason") == note.pop("why") != ""
     assert note == {"file": str(script), "line": 2, "text": "source ./more.sh"}
     assert [note["text"] for note in found["dropped"]] == ["sleep 1"]
-    assert {note["line"] for note in found["unresolved"]} == {None, 3}
+    assert {note["line"] for note in found["unresolved"]} == {3}
 
 
 @pytest.mark.parametrize("args", [[], ["/nowhere/x.sh"], [SCRIPTS], [__file__], ["--deployment", "x", *ONE_NODE]])
@@ -97,23 +97,11 @@ def test_deploy_env_with_two_deployments(run: Run) -> None:
     assert (code, out.splitlines()[0]) == (0, "cluster: qwen")
 
 
-def test_other_commands_do_not_load_the_parser() -> None:
+def test_other_commands_do_not_load_the_importer() -> None:
     code = "import sys; from yrnode.cli.main import main; main(['check', '--schema'])"
-    code += "; print('tree_sitter' in sys.modules)"
+    code += "; print('yrnode.script_importer' in sys.modules)"
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=60, check=True)
     assert done.stdout.splitlines()[-1] == "False"
-
-
-@pytest.mark.parametrize("package", ["tree_sitter", "tree_sitter_bash"])
-def test_a_missing_package_is_one_line_with_the_command_that_installs_it(package: str) -> None:
-    code = (
-        f"import sys; sys.modules[{package!r}] = None; from yrnode.cli.main import main; sys.exit(main(sys.argv[1:]))"
-    )
-    argv = [sys.executable, "-c", code, "import", *ONE_NODE]
-    done = subprocess.run(argv, capture_output=True, text=True, timeout=60, check=False)
-    assert (done.returncode, done.stdout) == (2, "")
-    assert len(done.stderr.splitlines()) == 1
-    assert "pip install 'yrnode[import]'" in done.stderr
 
 
 def test_what_needs_the_operator_is_first_and_repeated_notes_are_one_line(tmp_path: Path, run: Run) -> None:

@@ -5,8 +5,10 @@ import sys
 from dataclasses import asdict
 
 from yrnode.cli.table import print_result
-from yrnode.model.errors import UsageError
+from yrnode.script_importer.cluster_file import import_scripts
 from yrnode.script_importer.model.import_notes import format_notes
+from yrnode.script_importer.next_steps import list_copy_steps
+from yrnode.script_importer.proof.comparison import prove_import
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -18,16 +20,6 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 def run(args: argparse.Namespace) -> int:
     """Print the file to stdout, and the rest to stderr. Return 1 if the user has to complete it."""
-    try:
-        from yrnode.script_importer.cluster_file import import_scripts
-    except ModuleNotFoundError as error:
-        if error.name not in ("tree_sitter", "tree_sitter_bash"):
-            raise
-        message = "yrnode import needs two more packages; run: pip install 'yrnode[import]'"
-        raise UsageError(message) from None
-    from yrnode.script_importer.next_steps import list_copy_steps
-    from yrnode.script_importer.proof.comparison import prove_import
-
     result = import_scripts(args.files, args.deployment)
     notes = result.notes
     proof = prove_import(result.text, result.processes, notes)

@@ -85,7 +85,7 @@ def _format_config(config: Mapping[str, object]) -> list[str]:
 def read_vllm_settings(process: StartedProcess, config: Sequence[str]) -> Settings:
     """Return the flags, and the NPUs that vLLM uses if the process does not name any."""
     flags = _read_flags(process.serve_arguments or ())
-    flags = _DEFAULTS | _read_flags(config if "--config" in flags else ()) | flags
+    flags = _DEFAULTS | _read_flags(config if "--config" in flags else (), is_file=True) | flags
     if "vllm.entrypoints.openai.api_server" in process.argv:
         flags["--api-server-count"] = "1"
     flags = _derive_defaults(flags) | flags
@@ -101,10 +101,10 @@ def read_vllm_settings(process: StartedProcess, config: Sequence[str]) -> Settin
     return settings
 
 
-def _read_flags(words: Sequence[str]) -> Settings:
+def _read_flags(words: Sequence[str], *, is_file: bool = False) -> Settings:
     """Of a flag that is given twice, the last value counts."""
     leading, flags = split_flags([re.sub(r"^-O(?=\w)", "-O=", word) for word in words])
-    if not leading and not any(name in ("--model", "--config") for name, _ in flags):
+    if not (is_file or leading or any(name in ("--model", "--config") for name, _ in flags)):
         leading = _pop_late_model(flags)
     found = {}
     for written, values in flags:
