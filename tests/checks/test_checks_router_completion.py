@@ -211,3 +211,18 @@ async def test_nothing_is_sent_during_a_restart_and_a_new_test_follows_it(servic
     service.route = replace(route, generation=3)
     assert (await service.run(1))[0].measurements == {"route": 3}
     assert len(service.router.requests) == 3
+
+
+async def test_the_test_asks_for_the_model_that_serves(service: Service) -> None:
+    service.check.params["groups"] = {"dec": {"url": service.router.url, "model": "other", "key": ""}}
+    await service.run(1)
+    assert [request["model"] for request in service.router.requests] == ["other"]
+
+
+@pytest.mark.parametrize(("lacks_group", "expected"), [(True, OK), (False, FAIL)])
+async def test_a_starting_router_may_answer_503_while_a_group_is_missing(http, serve, lacks_group, expected) -> None:
+    url = await serve(web.route("*", "/{path:.*}", Server(status=503).handle))
+    context = create_context(http)
+    context.shared[RouterContext] = RouterContext(lacks_group=lambda: lacks_group)
+    check = create_check("router", CheckSpec("health", period_s=1.0, timeout_s=60.0, params={"url": url}), context)
+    assert (await check.probe(replace(RANK, is_ready=False))).status is expected

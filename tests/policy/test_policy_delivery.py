@@ -199,6 +199,7 @@ OTHER_GROUP = {
         ({"kv_targets": ("other",)}, "stops", stalled(180), HUNG),
         ({"kv_sources": ("other",)}, "starts", stalled(539), WAITS),
         ({"kv_sources": ("other",)}, "has returned", stalled(180), HUNG),
+        ({"kv_sources": ("other", "serve")}, "starts", stalled(180), HUNG),
         ({}, "stops", held(180), HUNG),
     ],
 )

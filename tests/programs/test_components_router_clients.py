@@ -148,3 +148,4 @@ async def test_the_client_depends_on_the_kind_of_router() -> None:
         assert found._models == {"p": "x", "d": "x"}
         assert made(kind="command", argv="x") is None
         assert made() is None
+        assert made(kind="layerwise-proxy", script="/p.py") is None
