@@ -186,6 +186,11 @@ def test_ssh_runs_a_script_on_another_node(read: Read) -> None:
     assert [(process.address, process.env) for process in found.processes] == [("10.0.0.1", {}), ("10.0.0.2", {})]
 
 
+def test_a_template_can_source_a_given_script(read: Read) -> None:
+    found = read({"env.sh": "M=/m", "run_dp_template.sh": "source ./env.sh\nvllm serve $M $4", "server.sh": LAUNCH})
+    assert (found.commands, found.reported) == ([f"{SERVE} 0", f"{SERVE} 1"], [])
+
+
 def test_launch_online_dp_runs_its_template_for_each_rank(read: Read) -> None:
     lines = f"export A=1\n{LAUNCH}\n# 10.0.0.2 P\n{LAUNCH} --dp-rank-start=2 --vllm-start-port 80\n"
     found = read({"run_dp_template.sh": TEMPLATE, "server.sh": lines})
@@ -236,7 +241,7 @@ def test_a_script_is_read_however_it_is_saved(read: Read, save: Callable[[str], 
         (f"for i in 1\uff1b do\n{SERVE}\ndone", "x.sh:1: column 11 has FULLWIDTH SEMICOLON"),
         (f"cat <<E\n{SERVE}\n  E\n", "x.sh:1: the here-document is not closed"),
         (f"{SERVE} --port <n>\n", "x.sh:1: syntax error: no file after >"),
-        (f"[ $# -eq 1 ] || exit 2\n{SERVE}", "x.sh:1: the script ends here"),
+        (f"[ $# -eq 1 ] || exit 2\n{SERVE}", "x.sh:1: exit 2: the script ends here"),
         (f"{SERVE} --port $1", "x.sh:1: vllm serve with parameters"),
         (LAUNCH, "run_dp_template.sh is missing"),
         ("echo a", "x.sh: starts neither"),

@@ -5,7 +5,6 @@ a command. It stays in the value between two marks, so that the known part, here
 """
 
 import re
-from collections.abc import Mapping
 
 UNKNOWN_START = "\ue000"
 UNKNOWN_END = "\ue001"
@@ -22,7 +21,6 @@ OWN_ADDRESS = f"{UNKNOWN_START}{PLACEHOLDER}address{UNKNOWN_END}"
 """The address of the node that runs the script."""
 
 _PART = re.compile(f"{UNKNOWN_START}([a-z])([^{UNKNOWN_START}{UNKNOWN_END}]*){UNKNOWN_END}")
-_WORD = re.compile(f"(?:{UNKNOWN_START}[^{UNKNOWN_END}]*{UNKNOWN_END}|[^ \\t\\n])+")
 _ANGLES = re.compile(r"(?<!<)<([^\s<>|&;$()\"'`\\]{1,80}(?: [^\s<>|&;$()\"'`\\]{1,80}){0,4})>")
 _PLACEHOLDER_TEXT = re.compile(
     r"[\u3000-\u9fff\uff00-\uffef]"
@@ -67,16 +65,6 @@ def has_only_variables(value: str) -> bool:
 def has_parameters(value: str) -> bool:
     """Whether the value contains parameters of the script, such as `$4`."""
     return any(kind == PARAMETER for kind, _ in _PART.findall(value))
-
-
-def split_words(value: str) -> list[str]:
-    """Split the value at blanks, except those in unknown parts."""
-    return _WORD.findall(value)
-
-
-def fill_parameters(value: str, parameters: Mapping[str, str]) -> str:
-    """Replace the parameters that are given."""
-    return _PART.sub(lambda m: parameters.get(m[2], m[0]) if m[1] == PARAMETER else m[0], value)
 
 
 def format_unknown(value: str) -> str:

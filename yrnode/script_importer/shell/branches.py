@@ -105,7 +105,7 @@ def _doubt_differences(kept: _Branch, other: _Branch, doubts: Doubts, defaulted:
             state.assumptions = {**state.assumptions, **dict.fromkeys(doubts, "exit")}
     skipped_by = {**other.state.assumptions}
     if other.jump and not (kept.jump and kept.jump.command == other.jump.command):
-        skipped_by |= dict.fromkeys(doubts, other.jump.command)
+        skipped_by |= dict.fromkeys(doubts, other.jump.command if other.jump.levels == 1 else "exit")
     if any(getattr(state, key) != getattr(other.state, key) for key in ("sourced", "functions", "directory")):
         skipped_by |= dict.fromkeys(doubts, "exit")
     if state.arguments != other.state.arguments:

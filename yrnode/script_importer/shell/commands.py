@@ -140,13 +140,20 @@ class CommandRunner:
         if reason := harmless.find_drop_reason(argv):
             return self.builtins.run_harmless(argv, reason)
         if find_serve_arguments(argv) is None and (start := find_inner_command(argv)):
-            wrappers = context.state.wrappers
-            context.state.wrappers += (Doubt(context.source, " ".join(argv[:start]), _WRAPPER),)
-            try:
-                return self._run_unwrapped(argv[start:], command)
-            finally:
-                context.state.wrappers = wrappers
+            return self._run_behind_program(argv, start, command)
         return self._start_program(argv, command)
+
+    def _run_behind_program(self, argv: tuple[str, ...], start: int, command: syntax.SimpleCommand) -> ExitStatus:
+        """Follow the words from `start` on, which an unknown program such as docker seems to run."""
+        context = self._context
+        wrappers = context.state.wrappers
+        wrapper = Doubt(context.source, " ".join(argv[:start]), _WRAPPER)
+        context.findings.unread.append(wrapper)
+        context.state.wrappers += (wrapper,)
+        try:
+            return self._run_unwrapped(argv[start:], command)
+        finally:
+            context.state.wrappers = wrappers
 
     def _start_program(self, argv: tuple[str, ...], command: syntax.SimpleCommand) -> ExitStatus:
         context = self._context

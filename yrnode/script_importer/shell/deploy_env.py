@@ -7,7 +7,7 @@ The file can describe two deployments. `merged` runs prefill and decode in one v
     SECONDARY_HOST_IP=10.0.0.2           worker and decode on 10.0.0.2
 """
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 
 from yrnode.model.errors import UsageError
 from yrnode.script_importer.model.import_notes import ImportNotes, ScriptLine
@@ -41,8 +41,12 @@ class _Settings:
         self.lines = {name: variable.source for name, variable in given.items()}
 
 
-def is_deploy_env(state: ShellState) -> bool:
-    return sum(state.get(name).value is not None for name in _TYPICAL) >= 2
+def is_deploy_env(state: ShellState, processes: Sequence[StartedProcess]) -> bool:
+    """`processes`: those that the script starts itself."""
+    if any(process.serve_arguments is not None for process in processes):
+        return False
+    has_nodes = any(state.get(f"{role}_HOST_IP").value for role in ("MERGED", "PRIMARY"))
+    return sum(state.get(name).value is not None for name in _TYPICAL) >= 2 and (has_nodes or not processes)
 
 
 def _choose_deployment(script: _Settings, wanted: str | None, notes: ImportNotes) -> str:

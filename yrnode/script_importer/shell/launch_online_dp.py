@@ -12,6 +12,7 @@ from collections import defaultdict
 from collections.abc import Iterable
 
 from yrnode.script_importer.model.import_notes import ImportNotes
+from yrnode.script_importer.model.partial_values import is_known
 from yrnode.script_importer.model.started_process import RankLaunch, StartedProcess, is_python
 from yrnode.script_importer.shell.script_files import GivenScript, is_host_address
 
@@ -38,7 +39,7 @@ _PARAMETER = re.compile(r"\$\{?[2-7]")
 
 def find_launcher(argv: tuple[str, ...]) -> int | None:
     """Return the position of launch_online_dp.py in a command."""
-    words = argv[:4] if is_python(argv[0]) or not argv[0].isascii() else argv[:1]
+    words = argv[:4] if is_python(argv[0]) or not is_known(argv[0]) else argv[:1]
     return next((at for at, word in enumerate(words) if os.path.basename(word) == LAUNCHER), None)
 
 
@@ -78,8 +79,12 @@ def list_parameters(launch: RankLaunch, local_rank: int) -> tuple[str, ...]:
     return tuple(map(str, (devices, *rank, launch.head_address, launch.rpc_port, launch.tensor_parallel)))
 
 
-def find_comment_address(comment: str) -> str:
-    return next(filter(is_host_address, _IPV4.findall(comment)), "")
+def find_node_address(process: StartedProcess, comment: str, launch: RankLaunch, has_other_calls: bool) -> str:
+    """Several calls in one file are usually one for each node, so there the comment counts more than the folder."""
+    written = _IPV4.findall(comment)
+    candidates = [*written, process.address] if has_other_calls else [process.address, *written]
+    candidates += [launch.head_address] if launch.first_rank == 0 else []
+    return next(filter(is_host_address, candidates), "")
 
 
 def is_template(script: GivenScript) -> bool:

@@ -1,5 +1,6 @@
 """Describe the process that a command would start in the present shell."""
 
+import os
 import re
 from collections.abc import Iterable
 
@@ -37,7 +38,9 @@ def add_process(context: RunContext, argv: tuple[str, ...], own_variables: tuple
         variable_lines={name: exported[name].source for name in env},
         used_variables=context.used,
     )
-    doubts = doubts.union(_list_value_doubts(context, values), state.wrappers)
+    # The cluster file has keys for numactl before the worker.
+    wrappers = () if os.path.basename(argv[0]) == "dscli" else state.wrappers
+    doubts = doubts.union(_list_value_doubts(context, values), wrappers)
     context.findings.processes.append(FoundProcess(process, doubts, state.in_background, comment))
 
 

@@ -6,8 +6,8 @@ script calls or sources it.
 
 import os
 import re
-from collections import Counter, defaultdict
-from collections.abc import Iterable, Sequence
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field, replace
 
 from yrnode.model.errors import UsageError
@@ -15,34 +15,33 @@ from yrnode.script_importer.model import partial_values
 from yrnode.script_importer.model.import_notes import ImportNote, ImportNotes, NoteList, ScriptLine
 from yrnode.script_importer.model.started_process import ADDRESS_VARIABLES, RankLaunch, StartedProcess
 from yrnode.script_importer.shell import deploy_env, launch_online_dp
-from yrnode.script_importer.shell.context import FoundProcess, RunContext, ShellJump
-from yrnode.script_importer.shell.interpreter import follow_script
+from yrnode.script_importer.shell.context import FoundProcess, RunContext
 from yrnode.script_importer.shell.limits import StepBudget
-from yrnode.script_importer.shell.script_files import GIVE_SCRIPTS, GivenScript, GivenScripts, is_host_address
+from yrnode.script_importer.shell.script_files import GIVE_SCRIPTS, GivenScript, GivenScripts
+from yrnode.script_importer.shell.script_run import ScriptRun, list_unused_variables, run_script
 from yrnode.script_importer.shell.state import Doubt, ShellState, ShellVariable
 
 _NO_CALLER = "no server.sh or other script gives it arguments; import that too, from the same directory"
-_RESTART = "the same command again, after it has ended; yrnode restarts a component itself"
-_TWICE = "started several times with the same words, and read once; give each its own port"
-_IN_TURN = "without &, each run starts only after the previous one has ended; they are read as running together"
+_OWN_LAUNCHER = "not read; it is assumed to be that of vllm-ascend, unchanged"
+_SHARED_ADDRESS = "several nodes run this template, so each gets its own address"
 
 
 @dataclass
 class _Launch:
-    found: FoundProcess
+    caller: FoundProcess
     ranks: RankLaunch
     template: GivenScript
     address: str
+    runs: list[ScriptRun] = field(default_factory=list)
+    """Of the template, one for each rank."""
 
 
 @dataclass
-class _Run:
-    """A script that the operator runs."""
+class _Entry:
+    """A script that the operator runs. Its notes do not count if another script turns out to call it."""
 
-    context: RunContext
-    exit: ShellJump | None
+    run: ScriptRun
     notes: ImportNotes = field(default_factory=ImportNotes)
-    """Notes that do not count if another script turns out to call this one."""
     started: list[FoundProcess | _Launch] = field(default_factory=list)
 
 
@@ -53,14 +52,14 @@ def list_started_processes(
 
     `deployment`: which one to take from deploy_env.sh.
     """
+    scripts = []
     for file in files:
         if os.path.basename(file) == launch_online_dp.LAUNCHER:
-            notes.unresolved.add(
-                ScriptLine(file, 0), "", "not read; it is assumed to be that of vllm-ascend, unchanged"
-            )
+            notes.unresolved.add(ScriptLine(file, 0), "", _OWN_LAUNCHER)
+        else:
+            scripts.append(file)
     budget = StepBudget()
-    given = [file for file in files if os.path.basename(file) != launch_online_dp.LAUNCHER]
-    return _Reader(GivenScripts(given, budget, notes), budget, notes).read(deployment)
+    return _Reader(GivenScripts(scripts, budget, notes), budget, notes).read(deployment)
 
 
 class _Reader:
@@ -69,155 +68,105 @@ class _Reader:
         self._budget = budget
         self._notes = notes
         self._templates = launch_online_dp.RankTemplates(scripts.values())
+        self._called: set[str] = set()
         self._dropped: dict[Doubt, None] = {}
         self._unread: dict[Doubt, None] = {}
         self._formatted: dict[Doubt, ImportNote] = {}
 
     def read(self, deployment: str | None) -> list[StartedProcess]:
-        runs = self._run_entry_scripts()
-        nodes = defaultdict(set)
-        for launch in (item for run in runs for item in run.started if isinstance(item, _Launch)):
-            nodes[launch.template.file].add(launch.address or launch.ranks.source)
+        entries = self._run_entries()
+        self._run_templates([item for entry in entries for item in entry.started if isinstance(item, _Launch)])
         processes = []
-        for run in runs:
-            for kind, found in vars(run.notes).items():
-                getattr(self._notes, kind).extend(found)
-            processes += self._list_tool_processes(run, deployment)
-            for item in run.started:
-                started = (
-                    self._run_template(item, len(nodes[item.template.file]) > 1)
-                    if isinstance(item, _Launch)
-                    else [item]
-                )
-                processes += [self._finish(found) for found in started]
+        for entry in entries:
+            if entry.run.context.origin.file not in self._called:
+                processes += self._list_processes(entry, deployment)
         self._notes.dropped.extend(dict.fromkeys(map(self._format, self._dropped)))
         self._notes.not_read.extend(dict.fromkeys(map(self._format, self._unread)))
         if not processes:
-            problem = next(iter(self._notes.not_read), None)
-            raise UsageError(str(problem or f"none of the files starts a process; {GIVE_SCRIPTS}"))
+            raise UsageError(str(next(iter(self._notes.not_read), f"no file starts a process; {GIVE_SCRIPTS}")))
         return processes
 
-    def _run_entry_scripts(self) -> list[_Run]:
+    def _run_entries(self) -> list[_Entry]:
         """Follow the scripts that no other one calls. Those that are probably called are tried last."""
         scripts = self._scripts
-        mentioned = Counter(
-            word
-            for script in scripts.values()
-            for word in set(re.findall(r"[\w.-]+", script.code)) - {os.path.basename(script.file)}
-        )
-        runs = {}
-        called: set[str] = set()
-        for script in sorted(
-            scripts.values(), key=lambda s: (launch_online_dp.is_template(s), os.path.basename(s.file) in mentioned)
-        ):
-            if script.file not in called:
+        mentioned: set[str] = set()
+        for script in scripts.values():
+            mentioned |= set(re.findall(r"[\w.-]+", script.code)) - {os.path.basename(script.file)}
+
+        def may_be_called(script: GivenScript) -> tuple[bool, bool]:
+            return os.path.basename(script.file) in mentioned, launch_online_dp.is_template(script)
+
+        entries = {}
+        for script in sorted(scripts.values(), key=may_be_called):
+            if script.file not in self._called:
                 state = ShellState(script.file, os.path.dirname(os.path.abspath(script.file)), script.address)
-                run = runs[script.file] = self._follow(state, ScriptLine(script.file, 0))
-                self._find_launches(run)
-                called |= run.context.called - {script.file}
-        return [runs[file] for file in scripts if file in runs and file not in called]
+                run = run_script(scripts, self._budget, state, ScriptLine(script.file, 0))
+                self._called |= run.context.called - {script.file}
+                entries[script.file] = self._find_launches(run)
+        return [entries[file] for file in scripts if file not in self._called]
 
-    def _follow(self, state: ShellState, origin: ScriptLine) -> _Run:
-        context = RunContext(self._scripts, self._budget, state, origin, source=ScriptLine(state.script, 0))
-        run = _Run(context, follow_script(context))
-        context.findings.output.clear()
-        run.started += _remove_repetitions(context)
-        return run
-
-    def _find_launches(self, run: _Run) -> None:
-        processes, run.started = [item for item in run.started if isinstance(item, FoundProcess)], []
-        launches = [found for found in processes if launch_online_dp.find_launcher(found.process.argv) is not None]
-        for found in processes:
+    def _find_launches(self, run: ScriptRun) -> _Entry:
+        entry = _Entry(run)
+        launch_count = sum(launch_online_dp.find_launcher(found.process.argv) is not None for found in run.processes)
+        for found in run.processes:
             process = found.process
             if process.serve_arguments is not None and any(map(partial_values.has_parameters, process.argv)):
-                run.notes.not_read.add(process.source, "vllm serve with parameters", _NO_CALLER)
+                entry.notes.not_read.add(process.source, "vllm serve with parameters", _NO_CALLER)
             elif launch_online_dp.find_launcher(process.argv) is None:
-                run.started.append(found)
-            elif template := self._templates.find(process, found.comment, run.notes):
-                run.context.called.add(template.file)
-                if ranks := launch_online_dp.parse_rank_launch(process, run.notes):
-                    written = launch_online_dp.find_comment_address(found.comment)
-                    # Several calls in one file are usually one for each node, wherever the file is.
-                    address = (written or process.address) if len(launches) > 1 else (process.address or written)
-                    if not address and ranks.first_rank == 0 and is_host_address(ranks.head_address):
-                        address = ranks.head_address
-                    run.started.append(_Launch(found, ranks, template, address))
+                entry.started.append(found)
+            elif template := self._templates.find(process, found.comment, entry.notes):
+                self._called |= {template.file} - {process.origin.file}
+                if ranks := launch_online_dp.parse_rank_launch(process, entry.notes):
+                    address = launch_online_dp.find_node_address(process, found.comment, ranks, launch_count > 1)
+                    entry.started.append(_Launch(found, ranks, template, address))
+        return entry
 
-    def _run_template(self, launch: _Launch, is_shared: bool) -> list[FoundProcess]:
-        """Follow the template for each rank. One that several nodes share has the address of only one of them."""
-        caller = launch.found.process
-        variables = {name: ShellVariable(removed=True) for name in caller.unset}
-        variables |= {
-            name: ShellVariable(value, True, caller.variable_lines[name]) for name, value in caller.env.items()
-        }
-        fixed = dict.fromkeys(ADDRESS_VARIABLES, launch.address or partial_values.OWN_ADDRESS) if is_shared else {}
-        started = []
-        for local_rank in range(launch.ranks.rank_count):
-            self._budget.spend(len(variables) / 100 + launch.ranks.tensor_parallel / 20)
-            state = ShellState(
-                launch.template.file,
-                os.path.abspath(os.path.join(os.path.dirname(caller.origin.file), caller.directory)),
-                launch.address,
-                changed_directory=caller.directory,
-                arguments=launch_online_dp.list_parameters(launch.ranks, local_rank),
-                variables=dict(variables),
-                fixed=fixed,
-                sourced=caller.sourced,
-            )
-            run = self._follow(state, caller.source)
-            self._collect_notes(run.context)
-            if not run.started:
-                self._unread[Doubt(caller.source, launch.template.file, "it starts nothing for one of the ranks")] = (
-                    None
-                )
-            for found in (item for item in run.started if isinstance(item, FoundProcess)):
-                process = replace(
-                    found.process, launch=launch.ranks, wrappers=caller.wrappers + found.process.wrappers
-                )
-                started.append(found._replace(process=process, doubts=found.doubts | launch.found.doubts))
-        return started
+    def _run_templates(self, launches: Sequence[_Launch]) -> None:
+        nodes = defaultdict(set)
+        for launch in launches:
+            nodes[launch.template.file].add(launch.address or launch.ranks.source)
+        for launch in launches:
+            for state in _build_rank_shells(launch, is_shared=len(nodes[launch.template.file]) > 1):
+                self._budget.spend(len(state.variables) / 100 + launch.ranks.tensor_parallel / 20)
+                launch.runs.append(run_script(self._scripts, self._budget, state, launch.ranks.source))
+                self._called |= launch.runs[-1].context.called
 
-    def _list_tool_processes(self, run: _Run, deployment: str | None) -> list[StartedProcess]:
-        """List the processes of deploy_env.sh. Raises UsageError for another script that starts nothing."""
-        context = run.context
-        state = context.state
-        if deploy_env.is_deploy_env(state) and not any(f.process.serve_arguments for f in context.findings.processes):
-            context.used.update(state.variables)
-            for variable in state.variables.values():
-                parts = partial_values.list_unknown_parts(str(variable.value))
-                context.findings.unread.extend(
-                    (*variable.doubts, *filter(None, map(context.unknown_parts.get, parts)))
-                )
-            self._collect_notes(context)
-            return deploy_env.list_tool_processes(state, deployment, self._notes)
-        if not context.findings.processes:
-            raise UsageError(self._explain_no_process(run))
-        if run.exit and run.exit.status.code and not run.exit.status.doubts:
-            reason = "the script ends here with an error, so the rest is not read; does it need arguments?"
-            self._unread[Doubt(run.exit.source, f"exit {run.exit.status.code}", reason)] = None
+    def _list_processes(self, entry: _Entry, deployment: str | None) -> list[StartedProcess]:
+        context = entry.run.context
+        processes = []
+        if deploy_env.is_deploy_env(context.state, [found.process for found in entry.run.processes]):
+            processes += deploy_env.list_tool_processes(context.state, deployment, self._notes)
+            context.used.update(context.state.variables)
+            context.findings.unread.extend(_list_variable_doubts(context))
+        elif not entry.run.processes and context.findings.unread:
+            raise UsageError(str(self._format(context.findings.unread[0])))
+        elif not entry.run.processes:
+            problem = "starts neither etcd, a worker, vLLM nor another program"
+            raise UsageError(f"{context.origin.file}: {problem}; {GIVE_SCRIPTS}")
+        self._notes.not_read.extend(entry.notes.not_read)
         self._collect_notes(context)
-        return []
+        for item in entry.started:
+            for found in self._list_ranks(item) if isinstance(item, _Launch) else [item]:
+                processes.append(replace(found.process, unread_parts=tuple(map(self._format, sorted(found.doubts)))))
+        return processes
 
-    def _explain_no_process(self, run: _Run) -> str:
-        context = run.context
-        if run.exit and run.exit.status.code:
-            advice = "if it needs arguments, import a script that calls it too"
-            return f"{run.exit.source}: the script ends here with an error before it starts anything; {advice}"
-        if context.findings.unread:
-            return str(self._format(context.findings.unread[0]))
-        return f"{context.origin.file}: starts neither etcd, a worker, vLLM nor another program; {GIVE_SCRIPTS}"
+    def _list_ranks(self, launch: _Launch) -> Iterator[FoundProcess]:
+        caller = launch.caller
+        for run in launch.runs:
+            self._collect_notes(run.context)
+            state = run.context.state
+            for name in state.fixed.keys() & state.variables.keys():
+                self._dropped[Doubt(state.get(name).source, name, _SHARED_ADDRESS)] = None
+            if not run.processes:
+                self._unread[Doubt(launch.ranks.source, launch.template.file, "it starts nothing for a rank")] = None
+            for found in run.processes:
+                wrappers = caller.process.wrappers + found.process.wrappers
+                process = replace(found.process, launch=launch.ranks, wrappers=wrappers)
+                yield found._replace(process=process, doubts=found.doubts | caller.doubts)
 
     def _collect_notes(self, context: RunContext) -> None:
-        self._dropped |= context.dropped
+        self._dropped |= context.dropped | dict.fromkeys(list_unused_variables(context))
         self._unread |= dict.fromkeys(context.findings.unread)
-        passed = {name for found in context.findings.processes for name in found.process.env}
-        for name, variable in context.state.variables.items():
-            if variable.value is not None and name not in context.used and name not in passed:
-                value = variable.value if isinstance(variable.value, str) else " ".join(variable.value.values())
-                self._dropped[Doubt(variable.source, f"{name}={value}", "set, but never used")] = None
-
-    def _finish(self, found: FoundProcess) -> StartedProcess:
-        return replace(found.process, unread_parts=tuple(map(self._format, sorted(found.doubts))))
 
     def _format(self, doubt: Doubt) -> ImportNote:
         if doubt not in self._formatted:
@@ -228,22 +177,26 @@ class _Reader:
         return self._formatted[doubt]
 
 
-def _remove_repetitions(context: RunContext) -> Iterable[FoundProcess]:
-    """Keep one of the runs of a command that are equal, and report servers that would not run together."""
-    distinct: dict[object, FoundProcess] = {}
-    in_foreground = set()
-    for found in context.findings.processes:
-        process = found.process
-        first = distinct.setdefault(found.identity, found)
-        distinct[found.identity] = first._replace(doubts=first.doubts | found.doubts)
-        if process.serve_arguments is None:
-            continue
-        if first is not found and not found.in_background:
-            context.dropped[Doubt(process.source, process.text, _RESTART)] = None
-        elif first is not found:
-            context.findings.unread.append(Doubt(process.source, process.text, _TWICE))
-        elif process.source in in_foreground:
-            context.findings.unread.append(Doubt(process.source, process.text, _IN_TURN))
-        elif not found.in_background:
-            in_foreground.add(process.source)
-    return distinct.values()
+def _build_rank_shells(launch: _Launch, is_shared: bool) -> Iterator[ShellState]:
+    """`is_shared`: whether several nodes run the template, which has the address of at most one of them."""
+    caller = launch.caller.process
+    variables = {name: ShellVariable(removed=True) for name in caller.unset}
+    variables |= {name: ShellVariable(value, True, caller.variable_lines[name]) for name, value in caller.env.items()}
+    for local_rank in range(launch.ranks.rank_count):
+        yield ShellState(
+            launch.template.file,
+            os.path.abspath(os.path.join(os.path.dirname(caller.origin.file), caller.directory)),
+            launch.address,
+            changed_directory=caller.directory,
+            arguments=launch_online_dp.list_parameters(launch.ranks, local_rank),
+            variables=dict(variables),
+            fixed=dict.fromkeys(ADDRESS_VARIABLES if is_shared else (), launch.address or partial_values.OWN_ADDRESS),
+            sourced=caller.sourced,
+        )
+
+
+def _list_variable_doubts(context: RunContext) -> Iterator[Doubt]:
+    for variable in context.state.variables.values():
+        values = [variable.value] if isinstance(variable.value, str) else (variable.value or {}).values()
+        yield from variable.doubts
+        yield from filter(None, map(context.unknown_parts.get, partial_values.list_unknown_parts(" ".join(values))))

@@ -89,7 +89,7 @@ class ShellState:
     hidden: list[dict[str, ShellVariable]] = field(default_factory=list)
     """For each running function and command, the variables that its own ones hide."""
     fixed: Mapping[str, str] = field(default_factory=dict)
-    """Values that replace those which the script assigns."""
+    """Values that replace those which the script assigns, unless it assigns an argument."""
     functions: Mapping[str, Statement] = field(default_factory=dict)
     assumptions: Mapping[Doubt, str] = field(default_factory=dict)
     """Doubts about whether the present line runs at all, each with the command that may have skipped it."""
@@ -115,7 +115,8 @@ class ShellState:
 
     def assign(self, name: str, value: str | Elements, source: ScriptLine, doubts: Doubts) -> None:
         old = self.get(name)
-        value = self.fixed.get(name, value)
+        if name in self.fixed and value not in (self.arguments or ()):
+            value = self.fixed[name]
         exported = old.exported or self.exports_all or (old.inherited and name in SEARCH_PATHS)
         self.changes += old.value != value
         self.variables[name] = ShellVariable(

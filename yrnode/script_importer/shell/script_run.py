@@ -1,0 +1,65 @@
+"""Follow one script from its first line, and complete the notes that need all of it."""
+
+from dataclasses import dataclass
+
+from yrnode.script_importer.model.import_notes import ScriptLine
+from yrnode.script_importer.shell.context import FoundProcess, RunContext, ShellJump
+from yrnode.script_importer.shell.interpreter import follow_script
+from yrnode.script_importer.shell.limits import StepBudget
+from yrnode.script_importer.shell.script_files import GivenScripts
+from yrnode.script_importer.shell.state import Doubt, ShellState
+
+_RESTART = "the same command again, after it has ended; yrnode restarts a component itself"
+_TWICE = "started several times with the same words, and read once; give each its own port"
+_IN_TURN = "without &, each run starts only after the previous one has ended; they are read as running together"
+_FAILS = "the script ends here with an error; if it needs arguments, import a script that calls it too"
+
+
+@dataclass
+class ScriptRun:
+    context: RunContext
+    processes: list[FoundProcess]
+
+
+def run_script(scripts: GivenScripts, budget: StepBudget, state: ShellState, origin: ScriptLine) -> ScriptRun:
+    context = RunContext(scripts, budget, state, origin, source=ScriptLine(state.script, 0))
+    _report_error(context, follow_script(context))
+    context.findings.output.clear()
+    return ScriptRun(context, _remove_repetitions(context))
+
+
+def list_unused_variables(context: RunContext) -> list[Doubt]:
+    used = context.used.union(*(found.process.env for found in context.findings.processes))
+    unused = []
+    for name, variable in context.state.variables.items():
+        if variable.value is not None and name not in used:
+            value = variable.value if isinstance(variable.value, str) else " ".join(variable.value.values())
+            unused.append(Doubt(variable.source, f"{name}={value}", "set, but never used"))
+    return unused
+
+
+def _report_error(context: RunContext, end: ShellJump | None) -> None:
+    if end and end.status.code and not end.status.doubts:
+        context.findings.unread.append(Doubt(end.source, f"exit {end.status.code}", _FAILS))
+
+
+def _remove_repetitions(context: RunContext) -> list[FoundProcess]:
+    """Keep one of the runs of a command that are equal, and report servers that would not run together."""
+    distinct: dict[object, FoundProcess] = {}
+    in_foreground = set()
+    for found in context.findings.processes:
+        process = found.process
+        identity = found.identity
+        first = distinct.get(identity)
+        distinct[identity] = first._replace(doubts=first.doubts | found.doubts) if first else found
+        if process.serve_arguments is None:
+            continue
+        if first and found.in_background:
+            context.findings.unread.append(Doubt(process.source, process.text, _TWICE))
+        elif first:
+            context.dropped[Doubt(process.source, process.text, _RESTART)] = None
+        elif (process.source, process.text) in in_foreground:
+            context.findings.unread.append(Doubt(process.source, process.text, _IN_TURN))
+        elif not found.in_background:
+            in_foreground.add((process.source, process.text))
+    return list(distinct.values())
