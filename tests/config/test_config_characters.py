@@ -45,7 +45,6 @@ def write_file(directory: Path, read: object, line: str) -> Path:
         (source, "export A=$(printf 'secret\\r')", "CARRIAGE RETURN"),
         (source, "export\xa0A=secret", "NO-BREAK SPACE"),
         (source, "export A=\u201csecret\u201d", "U+201C"),
-        (convert, "vllm\xa0serve /secret", "NO-BREAK SPACE"),
         (convert, "export A=\u201csecret\u201d", "U+201C"),
         (convert, "etcd \u2013-name secret", "EN DASH"),
     ],
@@ -69,6 +68,7 @@ def test_rejected(tmp_path: Path, read: Callable[[Path], object], line: str, nam
         (source, "echo \u201cready\u201d"),
         (source, "export LESS_TERMCAP_md=$'\\e[1m'"),
         (convert, "echo \u201cready\u201d"),
+        (convert, "export\xa0A=1"),
     ],
 )
 def test_accepted(tmp_path: Path, read: Callable[[Path], object], line: str) -> None:

@@ -382,7 +382,7 @@ def test_notes_contain_no_control_characters(import_texts: ImportTexts) -> None:
     assert all(str(note).isprintable() for notes in vars(found.notes).values() for note in notes)
 
 
-@pytest.mark.parametrize("text", ["echo hi\n", "X=1\n", "", "if true; then vllm serve /m; fi\n", "\x01\x02"])
+@pytest.mark.parametrize("text", ["echo hi\n", "X=1\n", "", "if false; then vllm serve /m; fi\n", "\x01\x02"])
 def test_a_script_that_starts_nothing_is_rejected(import_texts: ImportTexts, text: str) -> None:
     with pytest.raises(UsageError, match=r"x\.sh: ") as caught:
         import_texts(files={"x.sh": text})
