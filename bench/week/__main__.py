@@ -7,6 +7,7 @@ import dataclasses
 import json
 import re
 import shutil
+import subprocess
 import sys
 import time
 from collections.abc import Callable
@@ -65,7 +66,7 @@ def run_steps(site: Site, plan: Plan, week: Week) -> None:
             if len(site.powered) == len(site.nodes):
                 site.wait_for_full_strength()
             time.sleep(REST_S)
-        except AssertionError as e:
+        except (AssertionError, subprocess.TimeoutExpired) as e:
             step.problems.append(str(e))
             return
         finally:

@@ -49,7 +49,9 @@ def roll_out_broken_change(site: Site, step: Step) -> None:
     failure.write_text("raise")
     _set_flags(site, {"fake-busy-file": str(failure)})
     with _keeping_processes(site, step, "rank/green"):
-        site.apply("n2", exit_code=1)
+        output = site.apply("n2", exit_code=1)
+    if "too little memory" not in output:
+        step.problems.append(f"the rollout has ended for another reason: {output.splitlines()[-1]}")
     if (returned_to := site["n2"].status()["cluster_groups"]["blue"]["revision"]) != revision:
         step.problems.append(f"blue has returned to revision {returned_to} instead of {revision}")
     _set_in_groups(site, args=args)
