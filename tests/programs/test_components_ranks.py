@@ -28,7 +28,7 @@ def test_the_ranks_of_the_demo(demo_host: Host) -> None:
         "data-parallel-size": "2",
         "data-parallel-rank": "1",
         "data-parallel-address": "127.0.0.1",
-        "data-parallel-rpc-port": rank_spec.RPC_PORT_PLACEHOLDER,
+        "data-parallel-rpc-port": "<rpc_port>",
         "tensor-parallel-size": "1",
         "enable-server-load-tracking": "",
         "enable-mfu-metrics": "",

@@ -16,7 +16,7 @@ from yrnode.cli.client import DaemonClient, locate_daemon
 from yrnode.cli.table import print_result
 from yrnode.model.errors import CommandFailed, UsageError
 from yrnode.model.event import EventType
-from yrnode.model.layout import SERVICE
+from yrnode.model.layout import SERVICE, is_group_member
 from yrnode.process.pidfd import open_pidfd, send_signal
 
 if TYPE_CHECKING:
@@ -137,7 +137,7 @@ def _measure_repair(
 
 
 def _shows_recovery(event: dict[str, Any], target: str) -> bool:
-    if target.startswith(f"{SERVICE}/"):
+    if target.startswith(f"{SERVICE}/") and not is_group_member(target):
         # Its node may have been ready all the time.
         return bool(event["type"] == EventType.READY and event["target"] == target)
     return bool(event["type"] == EventType.NODE_READY)

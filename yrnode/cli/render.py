@@ -91,7 +91,8 @@ def render_node(cluster: Cluster, node: str, specs: Sequence[ComponentSpec]) -> 
             "directory": str(spec.working_dir),
             "unset": list(spec.unset_env),
             "files": {str(path): redact_text(content) for path, content in spec.files.items()},
-            "after": [other.name for other in specs if spec.starts_after(other)] + services.get(spec.group, []),
+            "after": [other.name for other in specs if spec.starts_after(other) or spec.has_part(other)]
+            + services.get(spec.group, []),
         }
         for spec in map(_hide_service_secrets, specs)
     ]

@@ -8,7 +8,7 @@ import time
 from pathlib import Path
 from typing import Any
 
-from yrnode.config.arguments import merge_node_args
+from yrnode.config.arguments import merge_rank_args
 from yrnode.config.cluster import Cluster
 from yrnode.config.layout import list_node_servers
 
@@ -25,7 +25,7 @@ def list_certificate_files(cluster: Cluster, node: str) -> tuple[Path, ...]:
     files: list[Any] = [tls.ca, tls.cert] if tls else []
     files.append(cluster.datasystem.args.get("etcd_cert"))
     for server in list_node_servers(cluster, node):
-        args = merge_node_args(cluster.groups[server.group], node)
+        args = merge_rank_args(cluster.groups[server.group], node, server.first_rank)
         files += [args.get("ssl-certfile"), args.get("ssl-ca-certs")]
     return tuple(dict.fromkeys(Path(file) for file in files if file and isinstance(file, str | Path)))
 

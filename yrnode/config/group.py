@@ -17,11 +17,14 @@ from yrnode.config.fields import (
     Seq,
     Text,
     User,
+    is_first_reading,
     require,
 )
 
 FAULT_TOLERANCE_FLAGS = ("enable-fault-tolerance", "fault-tolerance-config")
 """In vLLM, each of them alone enables fault tolerance."""
+CONFIG_FLAG = "config"
+"""It names a file with further flags."""
 
 
 class Mooncake(Model):
@@ -133,3 +136,22 @@ class Group(Model):
     per_rank: dict[_RankNumber, RankSettings] = Field(default={})
     """Settings for single ranks, by their number in the group, from 0. A server with several ranks has the number of
     its first one."""
+
+    _overrides_config_file: bool = False
+
+    @property
+    def overrides_config_file(self) -> bool:
+        """Whether it has vLLM's `--config` and gets all default flags nevertheless, as in a revision of 0.1.0."""
+        return self._overrides_config_file
+
+    @property
+    def has_config_file(self) -> bool:
+        tables = (
+            self.args,
+            *(own.args for own in self.nodes.values()),
+            *(own.args for own in self.per_rank.values()),
+        )
+        return any(args.get(CONFIG_FLAG) for args in tables)
+
+    def model_post_init(self, context: Any, /) -> None:
+        self._overrides_config_file = is_first_reading(context) and self.has_config_file

@@ -41,6 +41,8 @@ def find_part_problems(name: str, group: Group) -> Iterator[KeyProblem]:
 
 def find_per_rank_problems(name: str, group: Group) -> Iterator[KeyProblem]:
     """Each entry of `per_rank` must belong to a server."""
+    if not group.per_rank:
+        return
     servers = {str(server.first_rank): server for server in layout.list_group_servers(name, group) if not server.part}
     size = layout.get_data_parallel_size(group)
     for rank, settings in group.per_rank.items():

@@ -23,6 +23,7 @@ LOOPBACK = "127.0.0.1"
 PARALLEL_FLAGS = ("pipeline-parallel-size", "prefill-context-parallel-size")
 """Flags of `vllm serve` that multiply the devices of a rank, like tensor_parallel."""
 EXECUTOR_FLAG = "distributed-executor-backend"
+DEFAULT_MASTER_PORT = 29501
 
 
 @dataclass(frozen=True)
@@ -136,6 +137,12 @@ def is_spread_by_ray(group: Group) -> bool:
     return group.nodes_per_rank > 1 and group.args.get(EXECUTOR_FLAG) == "ray"
 
 
+def is_spread_by_vllm(group: Group) -> bool:
+    """Whether each part of a rank has a server of its own, with vLLM's `--nnodes`."""
+    return group.nodes_per_rank > 1 and not is_spread_by_ray(group)
+
+
+@derive_once
 def list_group_services(cluster: Cluster, name: str) -> dict[str, Service]:
     """Return the services that are a part of the group, by their key."""
     return {key: service for key, service in cluster.services.items() if service.part_of == name}
@@ -157,8 +164,18 @@ def has_fault_tolerance(group: Group) -> bool:
 
 
 def list_server_args(group: Group) -> list[dict[str, Any]]:
-    """List the `args` of each server of the group, in rank order."""
-    return [merge_rank_args(group, server.node, server.first_rank) for server in list_group_servers("", group)]
+    """List the `args` of each server of the group that may have its own, in rank order."""
+    return [merge_rank_args(group, server.node, server.first_rank) for server in list_distinct_servers(group)]
+
+
+@derive_once
+def list_distinct_servers(group: Group) -> tuple[Server, ...]:
+    """List the servers in `per_rank`, and the first other one of each node. They lack the name of their group."""
+    found: dict[tuple[str, int | None], Server] = {}
+    for server in list_group_servers("", group):
+        rank = server.first_rank if str(server.first_rank) in group.per_rank else None
+        found.setdefault((server.node, rank), server)
+    return tuple(found.values())
 
 
 def list_group_servers(name: str, group: Group, node: str | None = None) -> tuple[Server, ...]:
@@ -191,9 +208,16 @@ def find_api_server(group: Group, server: Server) -> Server:
     """Return the server that answers requests for this one's ranks. That is another one if it is headless."""
     if server.port is not None:
         return server
-    rank = 0 if group.mode == "headless" else server.first_rank
-    node = list_group_nodes(group)[rank * group.nodes_per_rank]
-    return next(_list_servers_from(server.group, group, node, rank, 0))
+    if group.mode == "headless":
+        return next(_list_servers_from(server.group, group, get_head_node(group), 0, 0))
+    node = list_group_nodes(group)[server.first_rank * group.nodes_per_rank]
+    return next(_list_servers_from(server.group, group, node, server.first_rank, 0))
+
+
+def find_master_port(group: Group) -> int | None:
+    """Return the port on the first node at which all parts meet, with vLLM's `--nnodes`."""
+    port = str(merge_rank_args(group, get_head_node(group), 0).get("master-port") or DEFAULT_MASTER_PORT)
+    return int(port) if is_spread_by_vllm(group) and port.isdecimal() else None
 
 
 def list_node_servers(cluster: Cluster, node: str) -> tuple[Server, ...]:

@@ -4,7 +4,9 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 
 from yrnode.config import hccl, layout
+from yrnode.config.arguments import get_rank_settings
 from yrnode.config.cluster import Cluster
+from yrnode.config.group import Group
 from yrnode.config.yaml import KeyPath, KeyProblem, format_key_path
 
 LAST_PORT = 65535
@@ -74,16 +76,35 @@ def list_group_port_usages(cluster: Cluster, name: str, node: str) -> Iterator[P
     group = cluster.groups[name]
     count = group.ranks.get(node, 0)
     is_head = count > 0 and layout.get_head_node(group) == node
-    if servers := int(is_head) if group.mode == "headless" else count:
-        yield PortUsage(group.port, group.port + servers - 1, f"group {name}", ("groups", name, "port"))
+    yield from _list_server_ports(name, group, node)
+    if is_head and (port := layout.find_master_port(group)):
+        yield PortUsage(port, port, f"the master port of {name}", ("groups", name, "args", "master-port"))
     if group.rpc_port and is_head and layout.get_data_parallel_size(group) > 1:
         yield PortUsage(group.rpc_port, group.rpc_port, f"the rpc port of {name}", ("groups", name, "rpc_port"))
     if group.kv_connector.mooncake and group.ranks.get(node):
         # Each device listens on kv_port plus its number in the whole group.
-        width = layout.get_devices_per_rank(group)
+        width = layout.get_devices_per_part(group)
         first = group.kv_connector.mooncake.kv_port + layout.get_first_rank(group, node) * width
         path = ("groups", name, "kv_connector", "mooncake", "kv_port")
         yield PortUsage(first, first + group.ranks[node] * width - 1, f"Mooncake of {name}", path)
+
+
+def _list_server_ports(name: str, group: Group, node: str) -> Iterator[PortUsage]:
+    """Consecutive ports of the same key are one range."""
+    uses: list[PortUsage] = []
+    for server in layout.list_group_servers(name, group, node):
+        if server.port is None:
+            continue
+        path = get_port_key(group, server)
+        is_next = uses and (uses[-1].path, uses[-1].last + 1) == (path, server.port)
+        uses.append(PortUsage(uses.pop().first if is_next else server.port, server.port, f"group {name}", path))
+    yield from uses
+
+
+def get_port_key(group: Group, server: layout.Server) -> KeyPath:
+    """Return the key from which the port of a server follows."""
+    has_own = get_rank_settings(group, server.first_rank).port is not None
+    return ("groups", server.group, *(("per_rank", str(server.first_rank)) if has_own else ()), "port")
 
 
 def get_random_mooncake_ports(highest_device: int) -> range:

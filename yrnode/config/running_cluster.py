@@ -23,7 +23,7 @@ def combine_revisions(
         key: service
         for name, cluster in by_target.items()
         for key, service in cluster.services.items()
-        if name == name_service(key)
+        if name == (service.part_of or name_service(key))
     }
     router = routed.router
     known = tuple(node for node in router_nodes if node in nodes)

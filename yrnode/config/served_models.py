@@ -3,7 +3,7 @@
 from collections.abc import Iterator
 
 from yrnode.config import layout
-from yrnode.config.arguments import merge_node_args, merge_node_env
+from yrnode.config.arguments import merge_rank_args, merge_rank_env
 from yrnode.config.cluster import Cluster
 from yrnode.config.group import Group
 from yrnode.model.derived import derive_once
@@ -11,14 +11,15 @@ from yrnode.model.derived import derive_once
 
 @derive_once
 def collect_served_names(group: Group) -> frozenset[str]:
-    values = (merge_node_args(group, node).get("served-model-name") or group.model for node in _list_heads(group))
+    values = (merge_rank_args(group, *head).get("served-model-name") or group.model for head in _list_heads(group))
     return frozenset(word for value in values for word in _list_words(value))
 
 
 def collect_api_keys(cluster: Cluster, group: Group) -> frozenset[str]:
     values = (
-        merge_node_args(group, node).get("api-key") or merge_node_env(cluster, group, node).get("VLLM_API_KEY", "")
-        for node in _list_heads(group)
+        merge_rank_args(group, node, rank).get("api-key")
+        or merge_rank_env(cluster, group, node, rank).get("VLLM_API_KEY", "")
+        for node, rank in _list_heads(group)
         if node in cluster.nodes
     )
     return frozenset(word for value in values for word in _list_words(value))
@@ -33,9 +34,9 @@ def divide_by_model(cluster: Cluster, names: tuple[str, ...]) -> dict[frozenset[
     return {served: tuple(groups) for served, groups in models.items()}
 
 
-def _list_heads(group: Group) -> tuple[str, ...]:
-    """List the nodes whose servers accept requests."""
-    return layout.list_group_nodes(group)[: 1 if group.mode == "headless" else None]
+def _list_heads(group: Group) -> list[tuple[str, int]]:
+    """List the node and the rank of servers that accept requests."""
+    return [(server.node, server.first_rank) for server in layout.list_distinct_servers(group) if server.port]
 
 
 def _list_words(value: object) -> Iterator[str]:

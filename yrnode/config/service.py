@@ -10,6 +10,7 @@ from pydantic import AfterValidator, BeforeValidator, Field
 from yrnode.config.fields import Argv, Env, Model, PositiveDuration, Seq, User, require, to_text
 
 ADDRESS_PLACEHOLDER = "<address>"
+HEAD_PLACEHOLDER = "<head_address>"
 _CHECK = re.compile(r"(?P<scheme>tcp|https?)://(?P<host>[^:/]+):(?P<port>[0-9]{1,5})(?P<path>/[!-~]*)?")
 
 
@@ -52,7 +53,7 @@ class Service(Model):
     """The groups that start only when it is ready on all its nodes."""
     part_of: str | None = None
     """The group with which it starts, stops and restarts, as Ray's daemons must. It gets the variables and the NPUs
-    that the group has on its node."""
+    that the group has on its node. `<head_address>` stands for the address of the group's first node."""
     start_timeout: PositiveDuration = Field(default="60s", validate_default=True)
     """The longest time that it may take to become ready."""
 

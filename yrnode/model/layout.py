@@ -23,9 +23,15 @@ BlockFormat = Mapping[str, frozenset[str]]
 """The settings that determine a group's blocks in the external cache: by name, the values on its nodes."""
 
 
-def name_service(key: str) -> str:
-    """Return the name of the component, and of the rollout target, for a key under `services`."""
-    return f"{SERVICE}/{key}"
+def name_service(key: str, group: str | None = None) -> str:
+    """Return the name of the component for a key under `services`. It also names the rollout target, unless the
+    service is a part of a group."""
+    return f"{SERVICE}/{group}/{key}" if group else f"{SERVICE}/{key}"
+
+
+def is_group_member(component: str) -> bool:
+    """Whether it restarts only with its group: `rank/serve/0` or `service/serve/ray`."""
+    return component.count("/") == 2
 
 
 @dataclass(frozen=True)
@@ -54,6 +60,8 @@ class GroupLayout:
     """Its blocks end with a restart of the cache, because they are in no other store."""
     served_names: frozenset[str] = frozenset()
     """The models that requests can name."""
+    start_timeout_s: float = 0.0
+    """Of its ranks."""
     transfer_format: BlockFormat = field(default_factory=dict)
     """Only with peers: the settings that determine the blocks that it exchanges with them."""
 

@@ -161,6 +161,8 @@ class ComponentSpec:
     """For a rank and etcd: how many words of `argv` are those of `bin`."""
     stack_dir: Path | None = None
     """For the stack dumps of a rank. None if the cluster file has its own setting for them."""
+    metrics_dir: Path | None = None
+    """Where several API servers of a rank share their metrics."""
     earlier_commands: tuple[EarlierCommand, ...] = ()
     """The oldest one is first."""
 
@@ -172,6 +174,10 @@ class ComponentSpec:
     def starts_after(self, other: ComponentSpec) -> bool:
         """Whether the tiers order the two. Services are outside of that order: `needed_by` lists what waits."""
         return other.tier.order < self.tier.order and Tier.SERVICE not in (self.tier, other.tier)
+
+    def has_part(self, other: ComponentSpec) -> bool:
+        """Whether this is a rank, and the other one a service that is a part of its group."""
+        return self.tier is Tier.ENGINE and other.tier is Tier.SERVICE and other.group == self.group
 
     @property
     def needs_etcd(self) -> bool:

@@ -73,7 +73,7 @@ def check_accounts(context: PreflightContext) -> list[Finding]:
 def get_user_key(spec: ComponentSpec) -> str:
     """The key of the cluster file that names the component's user."""
     if spec.kind == SERVICE:
-        return f"services.{spec.name.partition('/')[2]}.user"
+        return f"services.{spec.name.rpartition('/')[2]}.user"
     return f"groups.{spec.group}.user" if spec.group else f"{spec.kind}.user"
 
 

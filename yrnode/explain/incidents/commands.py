@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
+from yrnode.model.layout import is_group_member
 from yrnode.model.snapshot import Snapshot
 
 _HOST_COMMANDS = ("journalctl", "systemctl", "npu-smi", "yrnode collect", "yrnode status ", "yrnode notify")
@@ -29,7 +30,7 @@ def _place_command(command: str, node: str, snapshot: Snapshot) -> tuple[str, st
             return None
         case ["yrnode", "logs", name]:
             return _place_logs(name, _choose_node(component_nodes.get(name, ()), node), snapshot)
-        case ["yrnode", "start" | "restart", name] if name in component_nodes and not name.startswith("rank/"):
+        case ["yrnode", "start" | "restart", name] if name in component_nodes and not is_group_member(name):
             return _choose_node(component_nodes[name], node), command
         case ["yrnode", "fence", name, *_] if name in snapshot.cluster.fences:
             return here, _choose_removal_step(name, snapshot)

@@ -80,7 +80,7 @@ def apply_reports(incident: Incident, reports: Sequence[FaultReport], snapshot: 
         certainty = Certainty.PROBABLE
     elif culprits[0].is_symptom:
         culprits = culprits[:1]
-        certainty = Certainty.CERTAIN if layout and layout.rank_count == 1 else Certainty.UNKNOWN
+        certainty = Certainty.CERTAIN if layout and layout.rank_count == len(layout.nodes) == 1 else Certainty.UNKNOWN
     elif not (nodes or independent or with_error or snapshot.cluster_synced) and layout and len(layout.nodes) > 1:
         # The reports of the other nodes cannot be read.
         certainty = Certainty.UNKNOWN

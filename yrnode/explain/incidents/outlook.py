@@ -12,7 +12,7 @@ from yrnode.model.cause import HOST_PROBLEMS, Cause, Reason
 from yrnode.model.group import GroupRecord, GroupState, Phase
 from yrnode.model.incident import Affected, IncidentSummary, NodeTime, Problem
 from yrnode.model.known_errors import KNOWN_ERRORS, is_victim
-from yrnode.model.layout import ETCD_COMPONENT
+from yrnode.model.layout import ETCD_COMPONENT, is_group_member
 from yrnode.model.lifecycle import ComponentState
 from yrnode.model.repetition import Repetition
 from yrnode.model.snapshot import Snapshot
@@ -148,7 +148,7 @@ def create_advice(cause: Cause, snapshot: Snapshot, target: str) -> Advice:
         cause = Cause(Reason.ETCD_MEMBERS_LOST, "", node=", ".join(snapshot.etcd_search.lost_members))
     # Only for a value in etcd, such as a kind of a later version: a test requires advice for the known ones.
     kind = cause.reason if cause.reason in ADVICE else Reason.INTERNAL_ERROR
-    is_single = cause.component and not cause.component.startswith("rank/")
+    is_single = cause.component and not is_group_member(cause.component)
     values = {
         "target": cause.component if is_single else target,
         "etcd": ", ".join(snapshot.names.component_nodes.get(ETCD_COMPONENT, ())) or "the hosts",

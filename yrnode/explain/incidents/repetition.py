@@ -105,7 +105,8 @@ def _compare_places(compared: Sequence[Occurrence], layouts: Sequence[GroupLayou
     last = compared[-1]
     if last.target.node or not last.node:
         return
-    ranks = sum(layout.rank_count for layout in layouts)
+    # A rank on several nodes has a component on each.
+    ranks = sum(max(layout.rank_count, len(layout.nodes)) for layout in layouts if layout.rank_count)
     devices = sum(name.startswith("NPU") for one in layouts for names in one.resources.values() for name in names)
     nodes = len({node for layout in layouts for node in layout.nodes})
     on_node = [o for o in compared if o.node == last.node]

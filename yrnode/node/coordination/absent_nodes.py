@@ -9,7 +9,7 @@ from collections.abc import Mapping
 
 from yrnode.checks.http import classify_request_error
 from yrnode.config.cluster import Cluster
-from yrnode.config.layout import Server, get_server_address, get_server_socket, list_group_servers
+from yrnode.config.layout import Server, get_server_address, get_server_socket, list_group_servers, list_node_groups
 from yrnode.model.check_result import CheckStatus
 from yrnode.model.snapshot import Connection
 from yrnode.node.state import NodeState
@@ -21,8 +21,10 @@ TIMEOUT_S = 2.0
 
 def list_group_ports(cluster: Cluster, node: str) -> Mapping[str, list[int]]:
     """The ports of a node's servers, by group. For one without a port at the node's address, that of its worker."""
-    servers = {name: list_group_servers(name, group, node) for name, group in cluster.groups.items()}
-    return {name: [get_open_port(cluster, s) for s in found] for name, found in servers.items() if found}
+    groups = list_node_groups(cluster, node).items()
+    ports = {name: [get_open_port(cluster, s) for s in list_group_servers(name, g, node)] for name, g in groups}
+    # Ray runs a part of a rank without a server.
+    return {name: found or [cluster.datasystem.port] for name, found in ports.items()}
 
 
 def get_open_port(cluster: Cluster, server: Server) -> int:

@@ -60,8 +60,8 @@ class EngineMonitor:
     @property
     def _canary(self) -> CheckSpec:
         """Of this node's first rank. Its settings change without a restart."""
-        rank = self._node_state.components[self._node_state.groups[self._name].members[0]]
-        return next(check for check in rank.spec.checks if check.name == "canary")
+        members = (self._node_state.components[name] for name in self._node_state.groups[self._name].members)
+        return next(check for member in members for check in member.spec.checks if check.name == "canary")
 
     def _create_server(self, backend: Backend) -> ModelServer:
         """A key from a script of `env_from` is known only on this node, and is probably the same on all."""

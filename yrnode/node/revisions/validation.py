@@ -135,7 +135,11 @@ class RevisionValidator:
         times = await self._weights_lane.run(read_change_times, models) if models else {}
         self._record_check(RevisionCheck(revision, "", flags, weights_changed_at=times))
         for name in changed:
-            ranks = (view.spec for view in self._state.components.values() if view.spec.group == name)
+            ranks = (
+                view.spec
+                for view in self._state.components.values()
+                if view.spec.group == name and view.spec.rank is not None
+            )
             flags = {**flags, name: await self._flags_lane.run(heads[name], next(ranks, None))}
             self._record_check(replace(self._state.revisions.check, flags=flags))
 

@@ -149,7 +149,9 @@ def describe_start_blockers(component: ComponentView, snapshot: Snapshot) -> lis
     if component.state in (ComponentState.STARTING, ComponentState.STOPPING):
         return [str(outage) for outage in mounts.list_outages(component, snapshot)]
     waits = component.state in (ComponentState.STOPPED, ComponentState.BACKOFF, ComponentState.CLEANING)
-    return find_unready_dependencies(component, snapshot) if waits and should_run(component, snapshot) else []
+    if not waits or not should_run(component, snapshot):
+        return []
+    return find_unready_dependencies(component, snapshot) + services.list_unready_parts(component, snapshot)
 
 
 def find_failure(component: ComponentView, snapshot: Snapshot) -> Cause | None:
@@ -310,6 +312,7 @@ def _decide_when_clean(component: ComponentView, snapshot: Snapshot) -> Componen
         return _fail_with_group(component, group, snapshot)
     is_allowed = own_group is None or may_start(component, own_group, snapshot)
     is_allowed = is_allowed and (cache_group is None or cache.may_start_worker(component, cache_group, snapshot))
+    is_allowed = is_allowed and not services.list_unready_parts(component, snapshot)
     # A dependency may have failed during the cleanup.
     if not component.cleanup_done or not is_allowed or find_unready_dependencies(component, snapshot):
         return None

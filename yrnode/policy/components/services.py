@@ -12,6 +12,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Iterator
 
+from yrnode.model.group import GroupState
 from yrnode.model.lifecycle import ComponentState
 from yrnode.model.revision import ComponentRollout
 from yrnode.model.snapshot import ComponentView, Snapshot
@@ -83,6 +84,16 @@ def _is_broken(service: str, node: str, snapshot: Snapshot) -> bool:
     if found is None:
         return False
     return not found.should_run or found.state in (ComponentState.BACKOFF, ComponentState.FAILED)
+
+
+def list_unready_parts(component: ComponentView, snapshot: Snapshot) -> list[str]:
+    """Return the services of its own group on this node that a rank waits for, once the group starts. Without a
+    running Ray, vLLM would start one of its own."""
+    group = snapshot.groups.get(component.spec.group or "")
+    if group is None or group.record.state is not GroupState.RUNNING:
+        return []
+    parts = (member for member in snapshot.list_members(group) if component.spec.has_part(member.spec))
+    return [f"{part.name} ({part.state.value})" for part in parts if part.state is not ComponentState.READY]
 
 
 def describe_unready_services(group: str | None, snapshot: Snapshot, *, takes_current: bool = False) -> Iterator[str]:

@@ -66,7 +66,10 @@ def _find_missing_member(member: ComponentView, group: GroupView) -> Cause | Non
 
 def _find_late_node(group: GroupView, snapshot: Snapshot) -> Cause | None:
     """Return a cause if a node is present, but neither ready in time nor able to report the timeout itself."""
-    timeouts = (member.spec.start_timeout_s for member in snapshot.list_members(group))
+    timeouts = [member.spec.start_timeout_s for member in snapshot.list_members(group)]
+    if layout := snapshot.group_layouts.get(group.name):
+        # This node may have only a service of the group.
+        timeouts.append(layout.start_timeout_s)
     timeout_s = max(timeouts, default=0.0) + START_TIMEOUT_MARGIN_S
     if snapshot.now < group.record_read_at + timeout_s:
         return None

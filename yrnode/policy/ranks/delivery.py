@@ -248,4 +248,5 @@ def _is_group_idle(rank: ComponentView, snapshot: Snapshot) -> bool:
 def _list_group_members(rank: ComponentView, snapshot: Snapshot) -> list[ComponentView]:
     """The members of the rank's group on this node, without lost ranks, whose checks are outdated."""
     group = snapshot.groups.get(rank.spec.group or "")
-    return (snapshot.list_remaining_members(group) if group else []) or [rank]
+    members = snapshot.list_remaining_members(group) if group else []
+    return [member for member in members if member.tier is Tier.ENGINE] or [rank]

@@ -10,6 +10,7 @@ from yrnode.programs.base.exit_causes import explain_by_last_message
 from yrnode.programs.base.process_check import PROCESS
 from yrnode.programs.base.program import CheckDescription, Program
 from yrnode.programs.command import service_checks, service_spec
+from yrnode.programs.command.hooks import ServiceHooks
 from yrnode.programs.command.rollout import ROLLOUT
 
 CHECKS = (
@@ -28,4 +29,5 @@ PROGRAM = Program(
     explain_exit=explain_by_last_message,
     checks=CHECKS,
     list_executables=service_spec.list_executables,
+    create_hooks=ServiceHooks,
 )

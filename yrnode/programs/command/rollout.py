@@ -11,7 +11,9 @@ from yrnode.programs.base.rollout import RolloutRules, TargetSettings
 
 
 def _describe_targets(cluster: Cluster, nodes: tuple[str, ...]) -> dict[str, TargetSettings]:
-    return {name_service(key): _describe_service(key, service) for key, service in cluster.services.items()}
+    """A part of a group changes with that group."""
+    services = cluster.services.items()
+    return {name_service(key): _describe_service(key, service) for key, service in services if not service.part_of}
 
 
 def _describe_service(key: str, service: Service) -> TargetSettings:

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from urllib.parse import urlsplit
 
-from yrnode.config.service import ADDRESS_PLACEHOLDER, Service
+from yrnode.config import layout
+from yrnode.config.service import ADDRESS_PLACEHOLDER, HEAD_PLACEHOLDER, Service
 from yrnode.host import environment, proxy_variables
 from yrnode.host.account import build_login_variables, find_account
 from yrnode.host.host import Host
@@ -14,6 +15,7 @@ from yrnode.model.lifecycle import Tier
 from yrnode.model.spec import ComponentSpec, RequiredPort
 from yrnode.preflight.finding import Executable
 from yrnode.programs.command.service_checks import build_checks
+from yrnode.programs.vllm.spec import group_services
 
 
 def list_node_services(host: Host) -> dict[str, Service]:
@@ -33,18 +35,24 @@ def build_specs(host: Host) -> list[ComponentSpec]:
 
 
 def _build_spec(host: Host, key: str, service: Service) -> ComponentSpec:
-    name = name_service(key)
-    account = find_account(service.user)
-    login = build_login_variables(account, host.get_working_dir(name))
-    own = {variable: _fill_address(host, value) for variable, value in service.env.items()}
-    variables = environment.expand_variables(own, {**host.engine_env, **login})
-    words = environment.expand_words([_fill_address(host, word) for word in service.argv], variables)
+    name = name_service(key, service.part_of)
+    group = host.cluster.groups.get(service.part_of or "")
+    account = find_account(service.user or (group.user if group else None))
+    base = (
+        group_services.build_variables(host, service.part_of, name, service.argv)
+        if service.part_of
+        else host.engine_env
+    )
+    base = {**base, **build_login_variables(account, host.get_working_dir(name))}
+    own = {variable: _fill_addresses(host, service, value) for variable, value in service.env.items()}
+    variables = environment.expand_variables(own, base)
+    words = environment.expand_words([_fill_addresses(host, service, word) for word in service.argv], variables)
     argv = _find_program(host, words)
     # Otherwise Python's setproctitle overwrites the environment, which contains yrnode's mark.
-    inherited = environment.prepend_program_dir({**host.engine_env, **login, "SPT_NOENV": "1"}, argv)
-    url = _fill_address(host, service.check or "")
+    inherited = environment.prepend_program_dir({**base, "SPT_NOENV": "1"}, argv)
+    url = _fill_addresses(host, service, service.check or "")
     address = urlsplit(url).hostname or ""
-    return ComponentSpec(
+    spec = ComponentSpec(
         name,
         SERVICE,
         Tier.SERVICE,
@@ -60,6 +68,7 @@ def _build_spec(host: Host, key: str, service: Service) -> ComponentSpec:
         url=url,
         account=account,
     )
+    return group_services.join_group(host, service.part_of, spec) if service.part_of else spec
 
 
 def _find_program(host: Host, words: tuple[str, ...]) -> tuple[str, ...]:
@@ -71,5 +80,7 @@ def _find_program(host: Host, words: tuple[str, ...]) -> tuple[str, ...]:
     return environment.find_program((python or words[0], *words[1:]), host.engine_env)
 
 
-def _fill_address(host: Host, text: str) -> str:
+def _fill_addresses(host: Host, service: Service, text: str) -> str:
+    if group := host.cluster.groups.get(service.part_of or ""):
+        text = text.replace(HEAD_PLACEHOLDER, layout.get_head_address(host.cluster, group))
     return text.replace(ADDRESS_PLACEHOLDER, host.address)

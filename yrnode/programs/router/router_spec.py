@@ -13,9 +13,9 @@ from urllib.parse import urlsplit
 
 import aiohttp
 
-from yrnode.config.arguments import format_arguments, merge_node_args
+from yrnode.config.arguments import format_arguments, merge_rank_args
 from yrnode.config.cluster import Cluster
-from yrnode.config.layout import get_router_health, get_router_url, list_backends, list_router_groups
+from yrnode.config.layout import get_head_node, get_router_health, get_router_url, list_backends, list_router_groups
 from yrnode.config.routed_groups import build_router_layout, list_roles
 from yrnode.config.router import Router
 from yrnode.config.vllm_arguments import is_encoder_group
@@ -202,7 +202,9 @@ def create_client(
     models = {}
     for name in list_router_groups(cluster):
         group = cluster.groups[name]
-        models[name] = rank_spec.get_served_name(group, merge_node_args(group, next(iter(group.ranks))))
+        models[name] = (
+            rank_spec.get_served_name(group, merge_rank_args(group, get_head_node(group), 0)) or group.model
+        )
     return VllmRouter(http, url, models if _needs_gateway(layout) else {})
 
 

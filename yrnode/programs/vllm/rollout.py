@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from yrnode.config import hccl, layout
-from yrnode.config.arguments import merge_node_args, merge_node_env
+from yrnode.config.arguments import merge_node_args, merge_node_env, merge_rank_args
 from yrnode.config.cluster import Cluster
 from yrnode.config.group import Group
 from yrnode.config.peers import find_peer, list_peers
 from yrnode.config.ports import list_group_port_usages
 from yrnode.model.flag_check import FlagCheck
-from yrnode.model.layout import GroupLayout
+from yrnode.model.layout import GroupLayout, name_service
 from yrnode.model.lifecycle import Tier
 from yrnode.model.rollout_target import RolloutTarget, StatePlace
 from yrnode.model.spec import ComponentSpec
@@ -28,9 +28,11 @@ def _describe_targets(cluster: Cluster, nodes: tuple[str, ...]) -> dict[str, Tar
 
 def _describe_group(cluster: Cluster, name: str) -> TargetSettings:
     servers = layout.list_group_servers(name, cluster.groups[name])
+    parts = layout.list_group_services(cluster, name).items()
+    services = {name_service(key, name): service.nodes for key, service in parts}
     target = RolloutTarget(
         tier=Tier.ENGINE,
-        component_nodes={server.name: (server.node,) for server in servers},
+        component_nodes={server.name: (server.node,) for server in servers} | services,
         state_place=StatePlace.GROUP_RECORD,
         uses_scripts=True,
     )
@@ -51,6 +53,10 @@ def _select_group(cluster: Cluster, name: str) -> Settings:
         f"node of rank 0 of {name}": nodes[0],
         f"first HCCL port of {name}": hccl.get_derived_base(cluster, name),
     }
+    for key, service in layout.list_group_services(cluster, name).items():
+        settings[f"services.{key}"] = service.model_dump(mode="json")
+    if group.has_config_file and not group.overrides_config_file:
+        settings[f"default flags of {name}"] = "left to its config file"
     if group.kv_connector.ascend_store is not None:
         settings[f"Remote H2D of {name}"] = bool(cluster.datasystem.remote_h2d)
     if group.kv_connector.mooncake is not None:
@@ -85,7 +91,7 @@ def _build_layouts(cluster: Cluster, nodes: tuple[str, ...]) -> dict[str, GroupL
 def _build_layout(cluster: Cluster, name: str, group: Group) -> GroupLayout:
     nodes = layout.list_group_nodes(group)
     blocks = compute_block_format(cluster, group)
-    served = merge_node_args(group, nodes[0]).get("served-model-name") or group.model
+    served = merge_rank_args(group, nodes[0], 0).get("served-model-name") or group.model
     peers = list_peers(cluster, name)
     return GroupLayout(
         nodes,
@@ -98,6 +104,7 @@ def _build_layout(cluster: Cluster, name: str, group: Group) -> GroupLayout:
         key_name=get_key_name(group, blocks),
         stores_in_workers=stores_in_workers(cluster, blocks),
         served_names=frozenset(map(str, served if isinstance(served, tuple) else (served,))),
+        start_timeout_s=group.start_timeout,
     )
 
 

@@ -58,6 +58,8 @@ class ModelServer:
     rank: int | None = None
     is_decode: bool = False
     is_encoder: bool = False
+    first_rank: int = 0
+    """With hybrid balancing, a request counts the engines from the server's first one, and the metrics from 0."""
     learned: _LearnedKind = field(default_factory=_LearnedKind, init=False, compare=False, repr=False)
 
     @property
@@ -82,7 +84,7 @@ class ModelServer:
     @property
     def headers(self) -> dict[str, str]:
         headers = {"Authorization": f"Bearer {self.key}"} if self.key else {}
-        return headers if self.rank is None else {**headers, "X-data-parallel-rank": str(self.rank)}
+        return headers if self.rank is None else {**headers, "X-data-parallel-rank": str(self.rank - self.first_rank)}
 
 
 @dataclass(frozen=True)
@@ -94,8 +96,9 @@ class Prompt:
 
 
 def create_server(params: Mapping[str, Any]) -> ModelServer:
-    """`params`: `url` (with root path), `model`, `key`, and optionally `rank`, `is_decode` and `is_encoder`."""
+    """`params`: `url` (with root path), `model`, `key`, and optionally the other fields of `ModelServer`."""
     server = ModelServer(params["url"], params["model"], params["key"], params.get("rank"))
+    server = replace(server, first_rank=params.get("first_rank", 0))
     return replace(server, is_decode=params.get("is_decode", False), is_encoder=params.get("is_encoder", False))
 
 

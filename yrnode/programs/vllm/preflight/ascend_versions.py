@@ -34,7 +34,7 @@ def check_ascend_versions(context: PreflightContext) -> list[Finding]:
 
 
 def check_cann_environment(context: PreflightContext) -> list[Finding]:
-    ranks = context.select_specs("rank")
+    ranks = [spec for spec in context.specs if spec.group]
     if not ranks or not npus.has_npus(context):
         return [Finding.not_applicable(CANN_ENVIRONMENT, "no rank with NPUs")]
     variable = HOME_VARIABLES[0]

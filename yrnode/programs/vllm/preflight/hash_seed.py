@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 
-from yrnode.config.arguments import merge_node_env
+from yrnode.config.arguments import merge_rank_env
 from yrnode.config.cluster import Cluster
-from yrnode.config.layout import list_group_nodes
+from yrnode.config.layout import list_distinct_servers
 from yrnode.preflight.finding import Finding, PreflightContext
 from yrnode.programs.vllm.spec import rank_spec
 
@@ -34,7 +34,7 @@ def list_sharing_groups(cluster: Cluster) -> list[list[str]]:
 def _share_blocks(cluster: Cluster, first: str, second: str) -> bool:
     a = cluster.groups[first]
     b = cluster.groups[second]
-    return a.model == b.model or a.peer == second or b.peer == first
+    return a.model.rstrip("/") == b.model.rstrip("/") or a.peer == second or b.peer == first
 
 
 def list_hash_seeds(cluster: Cluster, groups: Iterable[str]) -> dict[str, str]:
@@ -42,9 +42,11 @@ def list_hash_seeds(cluster: Cluster, groups: Iterable[str]) -> dict[str, str]:
     seeds = {}
     for name in groups:
         group = cluster.groups[name]
-        for node in list_group_nodes(group):
-            env = {HASH_SEED_VARIABLE: rank_spec.HASH_SEED, **merge_node_env(cluster, group, node)}
-            seeds[f"{name} on {node}"] = "" if HASH_SEED_VARIABLE in group.unset else env[HASH_SEED_VARIABLE]
+        for server in list_distinct_servers(group):
+            rank = server.first_rank
+            env = {HASH_SEED_VARIABLE: rank_spec.HASH_SEED, **merge_rank_env(cluster, group, server.node, rank)}
+            place = f"rank {rank} of {name}" if str(rank) in group.per_rank else f"{name} on {server.node}"
+            seeds[place] = "" if HASH_SEED_VARIABLE in group.unset else env[HASH_SEED_VARIABLE]
     # Other variables are only known on their host.
     return {place: seed for place, seed in seeds.items() if "${" not in seed}
 

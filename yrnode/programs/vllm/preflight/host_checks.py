@@ -10,6 +10,7 @@ from yrnode.preflight.parallel import QUICK_TIMEOUT_S, run_concurrently
 from yrnode.programs.vllm.preflight import (
     ascend_versions,
     compiled_files,
+    config_files,
     fault_tolerance,
     hash_seed,
     model_files,
@@ -39,6 +40,7 @@ def list_checks(stage: Stage) -> Checks:
                 transfer_ports.HCCL: transfer_ports.check_hccl_ports,
                 transfer_ports.MOONCAKE: transfer_ports.check_mooncake_ports,
                 rank_devices.NAME: rank_devices.check_rank_devices,
+                config_files.NAME: config_files.check_config_files,
                 rank_servers.ADDRESS: rank_servers.check_listen_addresses,
                 rank_servers.METRICS: rank_servers.check_metrics,
                 "network": rank_network.check_network_variables,

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from yrnode.config import layout
-from yrnode.config.arguments import merge_node_args
+from yrnode.config.arguments import get_rank_settings, merge_rank_args
 from yrnode.config.cluster import Cluster
 from yrnode.config.group import Group
 from yrnode.preflight.finding import Finding, PreflightContext
@@ -25,12 +25,14 @@ def evaluate_rank_devices(cluster: Cluster) -> list[Finding]:
 
 def _evaluate_group(name: str, group: Group) -> Iterator[Finding]:
     given = layout.get_devices_per_rank(group)
-    for node in layout.list_group_nodes(group):
-        args = merge_node_args(group, node)
+    for server in layout.list_distinct_servers(group):
+        args = merge_rank_args(group, server.node, server.first_rank)
         if (nodes := str(args.get("nnodes"))).isdecimal() and int(nodes) > 1:
             message = f"{name} has nnodes: {nodes}, but each rank gets all its NPUs on one node and starts only there"
-            yield Finding.blocker(NAME, message, "", "remove nnodes, and choose sizes with which a rank fits a node")
+            yield Finding.blocker(NAME, message, "", f"remove nnodes, and write nodes_per_rank in groups.{name}")
         elif (needed := layout.count_devices(group, args)) != given:
-            message = f"with groups.{name}.nodes.{node}.args a rank uses {needed} NPUs, and it gets {given}"
+            is_own = not get_rank_settings(group, server.first_rank).args.keys().isdisjoint(layout.PARALLEL_FLAGS)
+            table = f"per_rank.{server.first_rank}" if is_own else f"nodes.{server.node}"
+            message = f"with groups.{name}.{table}.args a rank uses {needed} NPUs, and it gets {given}"
             advice = f"write {' and '.join(layout.PARALLEL_FLAGS)} only in groups.{name}.args"
             yield (Finding.blocker if needed > given else Finding.warning)(NAME, message, "", advice)

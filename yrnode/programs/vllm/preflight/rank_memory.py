@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from collections.abc import Iterable
 
-from yrnode.config.layout import get_devices_per_rank, list_node_servers
+from yrnode.config.layout import get_devices_per_part, list_node_servers
 from yrnode.host import memory
 from yrnode.model.standby import STANDBY_BYTES
 from yrnode.policy.ranks.read_ahead import compute_budget
@@ -52,7 +52,7 @@ def check_queue_memory(context: PreflightContext) -> list[Finding]:
     cluster = context.host.cluster
     devices = []
     for server in list_node_servers(cluster, context.host.node):
-        devices += [get_devices_per_rank(cluster.groups[server.group])] * server.rank_count
+        devices += [get_devices_per_part(cluster.groups[server.group])] * server.rank_count
     try:
         disk = os.statvfs(context.root / "dev/shm")
     except OSError as e:

@@ -15,7 +15,7 @@ ADDRESS_VARIABLES = ("HCCL_IF_IP", "VLLM_HOST_IP")
 
 
 def check_network_variables(context: PreflightContext) -> list[Finding]:
-    envs = {rank.name: rank.env for rank in context.select_specs("rank")}
+    envs = {rank.name: rank.env for rank in context.specs if rank.group}
     return evaluate_network_variables(envs, list_interfaces())
 
 

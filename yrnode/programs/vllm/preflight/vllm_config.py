@@ -20,7 +20,7 @@ def check_vllm_config(context: PreflightContext, announce: Callable[[str], None]
     """`announce`: called with a line for the operator before the slow import."""
     # The ranks of a group on one node differ only in their numbers, ports and devices.
     first_ranks: dict[str, ComponentSpec] = {}
-    for spec in context.specs:
+    for spec in context.select_specs("rank"):
         if spec.group:
             first_ranks.setdefault(spec.group, spec)
     ranks = list(first_ranks.values())

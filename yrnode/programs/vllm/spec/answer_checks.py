@@ -25,18 +25,17 @@ def build_answer_checks(
     group = cluster.groups[name]
     replicas = build_router_layout(cluster).get_pool(name)
     size = layout.get_data_parallel_size(group)
-    has_own_servers = group.mode == "external"
+    has_own_servers = group.mode != "headless"
     is_prefill = is_prefill_group(group)
     params = {**canary.params, "is_prefill": is_prefill}
     role = " (decode)" if params["is_decode"] else " (prefill)" if is_prefill else ""
     servers = {server.name: server.node for server in layout.list_group_servers(name, group)}
     node = servers[spec.name]
-    nodes = list(servers.values())
     answers = {
         "weights": group.model + role,
         "block_size": block_size or DEFAULT_BLOCK_SIZE,
-        "nodes": len(layout.list_group_nodes(group)) if has_own_servers else 1,
-        "shares_cache": spec.uses_external_cache and (nodes.count(node) if has_own_servers else size) > 1,
+        "nodes": len(layout.list_group_nodes(group)) // group.nodes_per_rank if has_own_servers else 1,
+        "shares_cache": spec.uses_external_cache and (group.ranks[node] if has_own_servers else size) > 1,
     }
     speed = {
         "command": hashlib.sha256(repr(spec.argv).encode()).hexdigest()[:12],

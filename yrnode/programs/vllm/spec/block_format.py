@@ -7,7 +7,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 from yrnode.config import layout
-from yrnode.config.arguments import merge_node_args, merge_node_env
+from yrnode.config.arguments import merge_rank_args, merge_rank_env
 from yrnode.config.cluster import Cluster
 from yrnode.config.group import Group
 from yrnode.config.kv_connectors import KV_TRANSFER_KEY
@@ -26,18 +26,19 @@ _FAKE_VLLM_PREFIX = "fake-"
 
 def compute_block_format(cluster: Cluster, group: Group) -> BlockFormat:
     """Empty if no rank reads or writes blocks. Nodes with equal settings count once, so their number is harmless."""
-    nodes = [found for node in layout.list_group_nodes(group) if (found := _select_settings(cluster, group, node))]
+    servers = layout.list_distinct_servers(group)
+    nodes = [found for server in servers if (found := _select_settings(cluster, group, server))]
     return _merge_nodes(nodes)
 
 
 def compute_transfer_format(cluster: Cluster, group: Group) -> BlockFormat:
     """The same for the blocks that go from prefill to decode. Another vLLM may also have another protocol."""
     nodes = []
-    for node in layout.list_group_nodes(group):
-        flags = parse_flags(merge_node_args(group, node))
+    for server in layout.list_distinct_servers(group):
+        flags = parse_flags(merge_rank_args(group, server.node, server.first_rank))
         transfer = flags.pop(KV_TRANSFER_KEY, None) or build_transfer_config(group, None, 0)
         own = {"bin.vllm": repr(cluster.bin.vllm), "connectors": " ".join(_list_connector_names(transfer))}
-        nodes.append(own | _select_harmful_settings(cluster, group, node, flags, ()))
+        nodes.append(own | _select_harmful_settings(cluster, group, server, flags, ()))
     return _merge_nodes(nodes)
 
 
@@ -70,25 +71,25 @@ def stores_in_workers(cluster: Cluster, block_format: BlockFormat) -> bool:
     return cluster.datasystem.enabled and block_format.get(f"{_STORE}.backend") == frozenset({json.dumps("yuanrong")})
 
 
-def _select_settings(cluster: Cluster, group: Group, node: str) -> dict[str, str]:
-    flags = parse_flags(merge_node_args(group, node))
+def _select_settings(cluster: Cluster, group: Group, server: layout.Server) -> dict[str, str]:
+    flags = parse_flags(merge_rank_args(group, server.node, server.first_rank))
     transfer = flags.pop(KV_TRANSFER_KEY, None) or build_transfer_config(group, None, 0)
     stores = list(_list_store_settings(transfer))
     may_have_store_in_file = "config" in flags and not transfer and cluster.datasystem.enabled
     if not stores and not may_have_store_in_file:
         return {}
-    return _select_harmful_settings(cluster, group, node, flags, stores)
+    return _select_harmful_settings(cluster, group, server, flags, stores)
 
 
 def _select_harmful_settings(
-    cluster: Cluster, group: Group, node: str, flags: dict[str, Any], stores: Sequence[Mapping[str, Any]]
+    cluster: Cluster, group: Group, server: layout.Server, flags: dict[str, Any], stores: Sequence[Mapping[str, Any]]
 ) -> dict[str, str]:
     # The cluster file rejects any value but that of `tensor_parallel`.
     flags.pop("tensor-parallel-size", None)
     settings = {"model": group.model, "tensor_parallel": str(group.tensor_parallel)}
     for name, value in (*flags.items(), *((_STORE, store) for store in stores)):
         settings.update(_list_harmful_values(name, value))
-    return settings | _select_variables(cluster, group, node)
+    return settings | _select_variables(cluster, group, server)
 
 
 def _list_store_settings(connector: Any) -> Iterator[Mapping[str, Any]]:
@@ -116,8 +117,9 @@ def _list_harmful_values(flag: str, value: Any) -> Iterator[tuple[str, str]]:
         yield flag, json.dumps(value)
 
 
-def _select_variables(cluster: Cluster, group: Group, node: str) -> dict[str, str]:
-    env = expand_variables(merge_node_env(cluster, group, node), {"PYTHONHASHSEED": HASH_SEED})
+def _select_variables(cluster: Cluster, group: Group, server: layout.Server) -> dict[str, str]:
+    env = merge_rank_env(cluster, group, server.node, server.first_rank)
+    env = expand_variables(env, {"PYTHONHASHSEED": HASH_SEED})
     return {name: value for name, value in env.items() if _is_harmful_variable(name) and name not in group.unset}
 
 

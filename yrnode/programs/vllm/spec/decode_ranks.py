@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from typing import Any
 
-from yrnode.config.arguments import merge_node_args
+from yrnode.config.arguments import merge_rank_args
 from yrnode.config.cluster import Cluster
 from yrnode.config.group import Group
 from yrnode.config.kv_connectors import KV_TRANSFER_KEY
-from yrnode.config.layout import list_group_backends, list_group_nodes
+from yrnode.config.layout import list_distinct_servers, list_group_backends
 from yrnode.config.peers import list_peers
 from yrnode.config.vllm_arguments import parse_flags
 from yrnode.model.routing import Backend, Role
@@ -59,10 +59,13 @@ def _has_handshake(group: Group) -> bool:
 
 
 def _list_configs(group: Group) -> list[dict[str, Any]]:
-    """The values of `--kv-transfer-config`: one for each node with flags of its own, and one for all other nodes."""
+    """The values of `--kv-transfer-config`: one for each node or rank with flags of its own, and one for the rest."""
     derived = {"kv_connector": "MooncakeConnectorV1"} if group.kv_connector.mooncake else {}
-    nodes = {node if node in group.nodes else "" for node in list_group_nodes(group)}
-    values = (parse_flags(merge_node_args(group, node)).get(KV_TRANSFER_KEY, derived) for node in nodes)
+    places = {
+        (s.node if s.node in group.nodes else "", s.first_rank if str(s.first_rank) in group.per_rank else -1)
+        for s in list_distinct_servers(group)
+    }
+    values = (parse_flags(merge_rank_args(group, *place)).get(KV_TRANSFER_KEY, derived) for place in places)
     return [value if isinstance(value, dict) else {} for value in values]
 
 

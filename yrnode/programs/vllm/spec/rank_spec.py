@@ -8,22 +8,23 @@ from dataclasses import replace
 from functools import partial
 from typing import Any
 
-from yrnode.config import layout
-from yrnode.config.arguments import format_arguments, merge_node_args, merge_node_env, merge_rank_args, merge_rank_env
+from yrnode.config import layout, ports
+from yrnode.config.arguments import format_arguments, merge_rank_args, merge_rank_env
 from yrnode.config.cluster import CheckSettings, Cluster
 from yrnode.config.fields import to_json
 from yrnode.config.first_defaults import FIRST_MODULE_PATH
-from yrnode.config.group import Group
+from yrnode.config.group import CONFIG_FLAG, Group
 from yrnode.config.layout import Server
 from yrnode.config.peers import find_peer
 from yrnode.config.vllm_arguments import is_encoder_group
+from yrnode.config.yaml import format_key_path
 from yrnode.host import environment, proxy_variables
 from yrnode.host.account import build_login_variables, find_account
 from yrnode.host.host import Host
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.lifecycle import Tier
 from yrnode.model.routing import Backend
-from yrnode.model.spec import RPC_PORT_PLACEHOLDER, CheckSpec, ComponentSpec, EarlierCommand, RequiredPort
+from yrnode.model.spec import CheckSpec, ComponentSpec, EarlierCommand, RequiredPort
 from yrnode.model.versions import COMMAND_CHANGES, SECOND_VERSION
 from yrnode.model.weights import WeightSource
 from yrnode.policy.ranks.error_causes import classify_rank_error
@@ -35,10 +36,11 @@ from yrnode.programs.vllm.client.completion import LONG_PROMPT_WORDS, ModelServe
 from yrnode.programs.vllm.client.handshake import NO_HANDSHAKE
 from yrnode.programs.vllm.client.verification import RankToVerify
 from yrnode.programs.vllm.logs.engine_errors import find_root_cause
-from yrnode.programs.vllm.spec import datasystem_client, decode_ranks, kv_connectors
+from yrnode.programs.vllm.spec import config_file, datasystem_client, decode_ranks, kv_connectors
 from yrnode.programs.vllm.spec.answer_checks import build_answer_checks
 from yrnode.programs.vllm.spec.misplaced_variables import reject_service_link
 from yrnode.programs.vllm.spec.network import build_network_variables
+from yrnode.programs.vllm.spec.parallel_arguments import derive_parallel_arguments, list_engine_ranks
 
 SHUTDOWN_TIMEOUT_S = 10
 DEFAULT_MEMORY_SHARE = 0.9
@@ -70,12 +72,12 @@ def _build_spec(host: Host, server: Server, group: Group) -> ComponentSpec:
     cluster = host.cluster
     name = server.name
     program = environment.find_program(cluster.bin.vllm, host.engine_env)
-    args = _merge_arguments(host, server, group)
+    file_args = config_file.find_file_args(merge_rank_args(group, host.node, server.first_rank))
+    args = _merge_arguments(host, server, group, file_args)
     argv = (*program, "serve", group.model, *format_arguments(args))
-    stack_dir = None if "watchdog-config" in args else host.get_working_dir(name) / "stacks"
-    # `false` removes a flag, so nothing else may be derived from it.
-    args = {flag: value for flag, value in args.items() if value is not False}
-    env = _build_environment(host, server, group, program)
+    stack_dir = None if "watchdog-config" in args | (file_args or {}) else host.get_working_dir(name) / "stacks"
+    args = _select_effective_args(group, args, file_args)
+    env = build_environment(host, server, name, program)
     run_dir = host.get_run_dir(name)
     head = layout.find_api_server(group, server)
     reads_ahead = cluster.restarts.read_ahead and group.model.startswith("/")
@@ -97,7 +99,7 @@ def _build_spec(host: Host, server: Server, group: Group) -> ComponentSpec:
         start_timeout_s=group.start_timeout,
         stop_grace_s=_get_number(args, "shutdown-timeout", SHUTDOWN_TIMEOUT_S) + 10.0,
         required_ports=tuple(_list_required_ports(host, server, group, args)),
-        device_shares=dict.fromkeys(server.devices, _get_memory_share(args)),
+        device_shares=dict.fromkeys(server.devices, get_memory_share(args)),
         weights=WeightSource(group.model, str(args.get("load-format", "auto"))) if reads_ahead else None,
         compile_dir=cluster.restarts.compile_dir or host.directories.state_dir / "compiled",
         created_dirs=(run_dir,),
@@ -107,40 +109,60 @@ def _build_spec(host: Host, server: Server, group: Group) -> ComponentSpec:
         url=layout.get_server_url(cluster, head),
         account=find_account(group.user),
         stack_dir=stack_dir,
-        earlier_commands=tuple(_build_earlier_commands(host, server, group, program)),
+        metrics_dir=run_dir if _has_several_api_servers(server, group, args) else None,
+        earlier_commands=tuple(_build_earlier_commands(host, server, group, program, file_args)),
     )
     return replace(spec, checks=tuple(_build_checks(host, server, group, args, spec)))
 
 
 def _build_earlier_commands(
-    host: Host, server: Server, group: Group, program: tuple[str, ...]
+    host: Host, server: Server, group: Group, program: tuple[str, ...], file_args: Mapping[str, Any] | None
 ) -> Iterator[EarlierCommand]:
     """While a node of the group runs an earlier yrnode, all its ranks start as that one starts them."""
     for at, version in enumerate(COMMAND_CHANGES):
         earlier = replace(host, left_out=COMMAND_CHANGES[at:])
-        argv = (*program, "serve", group.model, *format_arguments(_merge_arguments(earlier, server, group)))
-        yield EarlierCommand(version, argv, _build_environment(earlier, server, group, program))
+        argv = (
+            *program,
+            "serve",
+            group.model,
+            *format_arguments(_merge_arguments(earlier, server, group, file_args)),
+        )
+        yield EarlierCommand(version, argv, build_environment(earlier, server, server.name, program))
 
 
-def _merge_arguments(host: Host, server: Server, group: Group) -> dict[str, Any]:
-    args = {**_derive_arguments(host, server, group), **merge_rank_args(group, host.node, server.first_rank)}
+def _merge_arguments(host: Host, server: Server, group: Group, file_args: Mapping[str, Any] | None) -> dict[str, Any]:
+    derived = derive_arguments(host, server, group)
+    own = merge_rank_args(group, host.node, server.first_rank)
+    if own.get(CONFIG_FLAG) and not group.overrides_config_file:
+        derived = config_file.leave_to_file(derived, file_args)
+    args = derived | own
     if server.port is None:
         # The setting is for the head of the group. vLLM rejects it together with --headless.
         args.pop("api-server-count", None)
     return args
 
 
-def _build_environment(host: Host, server: Server, group: Group, program: tuple[str, ...]) -> dict[str, str]:
+def _select_effective_args(
+    group: Group, args: Mapping[str, Any], file_args: Mapping[str, Any] | None
+) -> dict[str, Any]:
+    """The flags that vLLM uses. `false` removes a flag, so nothing else may be derived from it."""
+    known = {} if file_args is None else {"served-model-name": group.model, **file_args}
+    return known | {flag: value for flag, value in args.items() if value is not False}
+
+
+def build_environment(host: Host, server: Server, name: str, program: tuple[str, ...]) -> dict[str, str]:
+    """`name`: the component that runs the server's engine processes."""
+    group = host.cluster.groups[server.group]
     env = {
         **build_network_variables(host, server.group),
         **host.engine_env,
-        **build_login_variables(find_account(group.user), host.get_working_dir(server.name)),
+        **build_login_variables(find_account(group.user), host.get_working_dir(name)),
         "PYTHONHASHSEED": HASH_SEED,
         "ASCEND_RT_VISIBLE_DEVICES": ",".join(map(str, server.devices)),
-        "VLLM_RPC_BASE_PATH": str(host.get_run_dir(server.name)),
+        "VLLM_RPC_BASE_PATH": str(host.get_run_dir(name)),
         # Otherwise vLLM's process titles overwrite the environment, which contains yrnode's mark.
         "SPT_NOENV": "1",
-        **(datasystem_client.build_client_variables(host, server.name) if group.kv_connector.ascend_store else {}),
+        **(datasystem_client.build_client_variables(host, name) if group.kv_connector.ascend_store else {}),
     }
     env = environment.prepend_program_dir(env, program)
     env = environment.expand_variables(merge_rank_env(host.cluster, group, host.node, server.first_rank), env)
@@ -153,13 +175,16 @@ def _build_environment(host: Host, server: Server, group: Group, program: tuple[
 def _list_required_ports(host: Host, server: Server, group: Group, args: Mapping[str, Any]) -> Iterator[RequiredPort]:
     if server.port is not None:
         if "uds" not in args:
-            yield RequiredPort(str(args.get("host", host.address)), server.port, f"groups.{server.group}.port")
+            key = format_key_path(ports.get_port_key(group, server))
+            yield RequiredPort(str(args.get("host", host.address)), server.port, key)
         if group.rpc_port is not None and server.first_rank == 0 and layout.get_data_parallel_size(group) > 1:
             # Rank 0 listens on it while the group starts.
             yield RequiredPort(host.address, group.rpc_port, f"groups.{server.group}.rpc_port")
+        if server.first_rank == 0 and (port := layout.find_master_port(group)):
+            yield RequiredPort(host.address, port, f"groups.{server.group}.args.master-port")
 
 
-def _derive_arguments(host: Host, server: Server, group: Group) -> dict[str, Any]:
+def derive_arguments(host: Host, server: Server, group: Group) -> dict[str, Any]:
     """The arguments that follow from the cluster file. The `args` of the group override them."""
     args: dict[str, Any] = {"tensor-parallel-size": str(group.tensor_parallel)}
     args["shutdown-timeout"] = str(SHUTDOWN_TIMEOUT_S)
@@ -171,29 +196,7 @@ def _derive_arguments(host: Host, server: Server, group: Group) -> dict[str, Any
         args |= {"host": address, "port": str(server.port), "enable-server-load-tracking": True}
     if SECOND_VERSION not in host.left_out:
         args["enable-mfu-metrics"] = True
-    size = layout.get_data_parallel_size(group)
-    if size > 1:
-        args |= {
-            "data-parallel-size": str(size),
-            "data-parallel-address": layout.get_head_address(host.cluster, group),
-            "data-parallel-rpc-port": str(group.rpc_port) if group.rpc_port else RPC_PORT_PLACEHOLDER,
-        }
-        if group.mode == "external":
-            args["data-parallel-rank"] = str(server.first_rank)
-        else:
-            args["data-parallel-size-local"] = str(server.rank_count)
-            if server.port is not None:
-                args["api-server-count"] = "1"
-            if server.port is None or group.mode == "hybrid":
-                args["data-parallel-start-rank"] = str(server.first_rank)
-            if group.mode == "hybrid":
-                args["data-parallel-hybrid-lb"] = True
-    if group.nodes_per_rank > 1 and not layout.is_spread_by_ray(group):
-        args |= {
-            "nnodes": str(size * group.nodes_per_rank),
-            "node-rank": str(server.first_rank * group.nodes_per_rank + server.part),
-            "master-addr": layout.get_head_address(host.cluster, group),
-        }
+    args |= derive_parallel_arguments(host.cluster, server, group)
     module_path = FIRST_MODULE_PATH if SECOND_VERSION in host.left_out else None
     peer = host.cluster.groups.get(find_peer(host.cluster, server.group) or "")
     transfer = kv_connectors.build_transfer_config(group, peer, server.first_rank, module_path)
@@ -206,18 +209,19 @@ def _build_checks(
     is_head = server.port is not None
     url = spec.url
     own_settings = get_served_name(group, args), get_api_key(args, spec.env)
-    model, key = own_settings if is_head else get_request_settings(host, group)
+    model, key = own_settings if is_head else get_request_settings(host, group, layout.find_api_server(group, server))
     ranks = list_engine_ranks(server, group)
     by_rank = {"ranks": ranks} if ranks else {}
     # A headless server sends canaries to its engines, through the head, only while it starts and when one of them
     # seems to have stopped.
     prompts = {"url": url, "model": model, "key": key, "group": server.group, "idle": is_head, **by_rank}
+    if ranks and group.mode == "hybrid":
+        prompts["first_rank"] = server.first_rank
     prompts["stack_dir"] = str(spec.stack_dir or "")
     is_decode = decode_ranks.is_decode_group(group)
     prompts |= {"is_decode": is_decode, "is_encoder": is_encoder_group(group)}
-    # Several API servers count their requests separately. A head without the flag has one server for each rank.
-    has_one_server = str(args.get("api-server-count", 0 if ranks else 1)) == "1"
-    tracks_load = has_one_server and "enable-server-load-tracking" in args
+    # Several API servers count their requests separately.
+    tracks_load = not _has_several_api_servers(server, group, args) and "enable-server-load-tracking" in args
     load = {"url": url, "load": tracks_load, "stall_timeout_s": STALL_TIMEOUT_S, **by_rank}
     load |= {"group": server.group, "kv_sources": decode_ranks.list_prefill_groups(host.cluster, server.group)}
     load["kv_targets"] = decode_ranks.list_decode_groups(host.cluster, server.group)
@@ -228,7 +232,7 @@ def _build_checks(
     load["abort_timeout_s"] = _get_number(spec.env, "VLLM_MOONCAKE_ABORT_REQUEST_TIMEOUT", 0) or ABORT_TIMEOUT_S
     # All ranks of a group wait for the slowest one, which may run on another node.
     size = layout.get_data_parallel_size(group)
-    alone = size == 1 or set(layout.list_group_nodes(group)) == {host.node}
+    alone = layout.list_group_nodes(group) == (host.node,)
     # None of these signals is reliable alone. `policy.ranks.delivery` combines them.
     signal = partial(CheckSpec, failure_threshold=1, is_signal=True)
     test = partial(CheckSpec, period_s=30.0, timeout_s=10.0, failure_threshold=2, gate=True, is_signal=True)
@@ -287,14 +291,10 @@ def _get_seats(args: Mapping[str, Any], env: Mapping[str, str]) -> int:
     return _get_number(args, "max-num-seqs", 0) or DEFAULT_SEATS
 
 
-def list_engine_ranks(server: Server, group: Group) -> tuple[int, ...]:
-    """The ranks that requests through a head must name: all of the group for the head, its own for a headless server.
-    Empty if every rank has an API server."""
-    size = layout.get_data_parallel_size(group)
-    if group.mode == "external" or size == 1:
-        return ()
-    own = range(server.first_rank, server.first_rank + server.rank_count)
-    return tuple(range(size) if server.port is not None else own)
+def _has_several_api_servers(server: Server, group: Group, args: Mapping[str, Any]) -> bool:
+    """Without the flag, vLLM starts one for each engine."""
+    count = args.get("api-server-count", len(list_engine_ranks(server, group)) or 1)
+    return server.port is not None and str(count) != "1"
 
 
 def create_rank_to_verify(spec: ComponentSpec) -> RankToVerify:
@@ -307,22 +307,25 @@ def create_rank_to_verify(spec: ComponentSpec) -> RankToVerify:
 def create_model_server(cluster: Cluster, backend: Backend) -> ModelServer:
     """A server on any node. Its key is empty if only that node knows it, from a script of `env_from`."""
     group = cluster.groups[backend.group]
-    args = merge_node_args(group, backend.node)
-    env = merge_node_env(cluster, group, backend.node)
+    rank = int(backend.rank.rpartition("/")[2])
+    args = merge_rank_args(group, backend.node, rank)
+    env = merge_rank_env(cluster, group, backend.node, rank)
     key = get_api_key(args, {name: value for name, value in env.items() if "$" not in value})
     return ModelServer(backend.url, get_served_name(group, args), key, is_encoder=is_encoder_group(group))
 
 
-def get_request_settings(host: Host, group: Group) -> tuple[str, str]:
-    """The model's name and the API key for requests to the head of the group."""
-    head = layout.get_head_node(group)
-    args = merge_node_args(group, head)
-    return get_served_name(group, args), get_api_key(args, merge_node_env(host.cluster, group, head))
+def get_request_settings(host: Host, group: Group, server: Server | None = None) -> tuple[str, str]:
+    """The model's name and the API key for requests to a server of the group, by default to its head."""
+    node, rank = (server.node, server.first_rank) if server else (layout.get_head_node(group), 0)
+    args = merge_rank_args(group, node, rank)
+    args = _select_effective_args(group, args, config_file.find_file_args(args))
+    return get_served_name(group, args), get_api_key(args, merge_rank_env(host.cluster, group, node, rank))
 
 
 def get_served_name(group: Group, args: Mapping[str, Any]) -> str:
-    """The model's name in requests: the first served name, else the model as given."""
-    return _get_first(args.get("served-model-name", group.model))
+    """The model's name in requests: the first served name, else the model as given. Empty if the name may be in a
+    file of `--config` that was not read. vLLM then takes its own model."""
+    return _get_first(args.get("served-model-name") or ("" if args.get(CONFIG_FLAG) else group.model))
 
 
 def get_api_key(args: Mapping[str, Any], env: Mapping[str, str]) -> str:
@@ -330,7 +333,7 @@ def get_api_key(args: Mapping[str, Any], env: Mapping[str, str]) -> str:
     return _get_first(args.get("api-key", env.get("VLLM_API_KEY", "")))
 
 
-def _get_memory_share(args: Mapping[str, Any]) -> float:
+def get_memory_share(args: Mapping[str, Any]) -> float:
     try:
         return float(str(args.get("gpu-memory-utilization")))
     except ValueError:

@@ -1,0 +1,61 @@
+"""Read the file of vLLM's `--config`. Each flag of the command line overrides its value there."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Mapping
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from yrnode import threads
+from yrnode.config.fields import to_text
+from yrnode.config.group import CONFIG_FLAG
+from yrnode.config.limits import MAX_BYTES
+from yrnode.config.yaml import parse_yaml
+from yrnode.model.errors import UsageError
+from yrnode.process.paths import open_regular
+
+READ_TIMEOUT_S = 5.0
+"""The daemon must adopt its ranks even if the file's mount does not answer."""
+OPTIONAL_FLAGS = ("shutdown-timeout", "api-server-count")
+"""yrnode's defaults from which nothing else follows."""
+_VLLM_DEFAULTS = {"tensor-parallel-size": "1", "host": "0.0.0.0"}  # noqa: S104
+
+
+def leave_to_file(derived: Mapping[str, Any], file_args: Mapping[str, Any] | None) -> dict[str, Any]:
+    """Return yrnode's flags without the defaults that may override the file. `file_args`: of `find_file_args`."""
+    left = {flag for flag in OPTIONAL_FLAGS if file_args is None or flag in file_args}
+    left |= {flag for flag, value in _VLLM_DEFAULTS.items() if derived.get(flag) == value}
+    return {flag: value for flag, value in derived.items() if flag not in left}
+
+
+def find_file_args(args: Mapping[str, Any]) -> dict[str, Any] | None:
+    """The flags in the file that `args` names: none without one, and None if this host cannot read it."""
+    try:
+        return read_file_args(str(args[CONFIG_FLAG])) if args.get(CONFIG_FLAG) else {}
+    except (OSError, UsageError):
+        return None
+
+
+def read_file_args(path: str) -> dict[str, Any]:
+    """In the form of `args`. Raises OSError, or UsageError if it is no mapping in YAML."""
+    if not os.path.isabs(path):
+        raise OSError("a rank looks for it in its own working directory")
+    content = threads.call_with_timeout(partial(_read_file, path), READ_TIMEOUT_S)
+    if content is None:
+        raise TimeoutError(f"no answer within {READ_TIMEOUT_S:g} s")
+    # vLLM ignores false and an empty list.
+    values = parse_yaml(content, path).data.items()
+    return {key.replace("_", "-"): _convert(value) for key, value in values if value is not False and value != []}
+
+
+def _read_file(path: str) -> bytes:
+    with open_regular(Path(os.path.realpath(path))) as file:
+        return file.read(MAX_BYTES + 1)
+
+
+def _convert(value: object) -> object:
+    if isinstance(value, list):
+        return tuple(str(_convert(item)) for item in value)
+    return value if isinstance(value, bool | dict) else "None" if value is None else to_text(value)
