@@ -121,17 +121,11 @@ def _check_models(router: Router, roles: list[dict[frozenset[str], tuple[str, ..
         owners: dict[str, str] = {}
         for served, (name, *_) in role.items():
             other = next((owners[word] for word in sorted(served) if word in owners), None)
+            differ = f"{name} and {other or next(iter(owners.values()), '')} differ in served-model-name"
             if other is not None:
-                yield (
-                    name,
-                    f"{name} and {other} differ in served-model-name; write the same in the args of both groups",
-                )
+                yield name, f"{differ}; write the same in the args of both groups"
             elif owners and router.is_sample_proxy:
-                text = f"{name} and {next(iter(owners.values()))} differ in served-model-name"
-                yield (
-                    name,
-                    f"{text}, and {router.kind} serves one model; write the same, or kind: vllm-router",
-                )
+                yield name, f"{differ}, and {router.kind} serves one model; write the same, or kind: vllm-router"
             elif router.kind == "vllm-router" and len(served) > 1:
                 yield name, f"{name} has several served names, and vllm-router routes each model by one; keep one"
             elif router.kind == "vllm-router" and any(served not in other_role for other_role in roles):
