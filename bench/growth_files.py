@@ -23,7 +23,8 @@ from yrnode.node.revisions.library import RevisionLibrary
 from yrnode.node.revisions.startup import create_library, find_local_config, load_revisions
 from yrnode.programs.known_secrets import KnownSecrets, create_redactor
 
-SHAPES = ("one group", "groups of 4")
+SHAPES = ("one group", "groups of 4", "prefill and decode")
+"""The last one has groups of 4 nodes too, half for each role."""
 NODE = "n1"
 """It has a member of etcd, a worker, services, ranks and a router."""
 Work = Callable[[], object]
@@ -39,13 +40,18 @@ def format_cluster_file(nodes: int, shape: str, directory: Path, setting: int = 
     for number, name in enumerate(names):
         lines.append(f"  {name}: {{address: 10.{100 + number // 100}.0.{100 + number % 100}, nic: eth0}}")
     lines += ["etcd: {nodes: [n0, n1, n2]}", "groups:"]
-    for name, members in groups.items():
+    has_roles = shape == SHAPES[2]
+    connector = "{mooncake: {}, ascend_store: {}}" if has_roles else "{ascend_store: {}}"
+    for number, (name, members) in enumerate(groups.items()):
         lines += [f"  {name}:", f"    ranks: {{{', '.join(f'{node}: 2' for node in members)}}}"]
-        lines += ["    model: /models/m", "    tensor_parallel: 4", "    kv_connector: {ascend_store: {}}"]
+        lines += ["    model: /models/m", "    tensor_parallel: 4", f"    kv_connector: {connector}"]
+        lines += [f"    role: {'consumer' if number % 2 else 'producer'}"] if has_roles else []
         lines += ["    args: {served-model-name: m, max-model-len: 4096}", "    nodes:"]
         own = f"{{args: {{max-num-seqs: {setting}}}, env: {{OMP_NUM_THREADS: {setting}}}}}"
         lines += [f"      {node}: {own}" for node in members]
-    lines.append(f"router: {{nodes: [n0, n1], address: 10.1.0.1, kind: vllm-router, groups: [{', '.join(groups)}]}}")
+    routed = {"prefill": list(groups)[::2], "decode": list(groups)[1::2]} if has_roles else {"groups": list(groups)}
+    lines += ["router:", "  nodes: [n0, n1]", "  address: 10.1.0.1", "  kind: vllm-router"]
+    lines += [f"  {key}: [{', '.join(members)}]" for key, members in routed.items()]
     lines += ["services:", f"  exporter: {{argv: [exporter, v{setting}], nodes: [{', '.join(names)}]}}"]
     for name, members in groups.items():
         check = '"tcp://<address>:9000"'

@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from yrnode.config.arguments import list_arg_tables
 from yrnode.config.cluster import Cluster
 from yrnode.config.group import Group, Mooncake
+from yrnode.config.layout import list_group_nodes, list_node_groups
 from yrnode.config.peers import find_peer, list_peers
 from yrnode.config.yaml import KeyPath, KeyProblem
 
@@ -65,18 +66,16 @@ def _check_mooncake(cluster: Cluster, name: str, own: Mooncake) -> Iterator[KeyP
     group = cluster.groups[name]
     for key in own.extra.keys() & {"prefill", "decode"}:
         yield (*path, "extra", key), "it follows from ranks and tensor_parallel of the two groups; remove it"
-    for peer_name in list_peers(cluster, name):
-        peer = cluster.groups[peer_name]
-        other = peer.kv_connector.mooncake
-        other_path = f"groups.{peer_name}.kv_connector"
-        if other is None:
-            if peer_name == find_peer(cluster, name):
-                yield path, f"{other_path} has none, and one group transfers to the other; write it there too"
-        elif group.role == "consumer":
-            shared = [node for node, count in group.ranks.items() if count and peer.ranks.get(node)]
-            if shared and own.kv_port == other.kv_port:
-                text = f"{own.kv_port} is {other_path}.mooncake.kv_port too, and both groups are on {shared[0]}"
-                yield (*path, "kv_port"), f"{text}; write another port for each"
+    peer = find_peer(cluster, name)
+    if peer in cluster.groups and cluster.groups[peer].kv_connector.mooncake is None:
+        yield path, f"groups.{peer}.kv_connector has none, and one group transfers to the other; write it there too"
+    nodes = list_group_nodes(group) if group.role == "consumer" else ()
+    neighbours = {other: node for node in reversed(nodes) for other in list_node_groups(cluster, node)}
+    for other, node in neighbours.items():
+        theirs = cluster.groups[other].kv_connector.mooncake
+        if theirs and theirs.kv_port == own.kv_port and other in list_peers(cluster, name):
+            text = f"{own.kv_port} is groups.{other}.kv_connector.mooncake.kv_port too, and both groups are on {node}"
+            yield (*path, "kv_port"), f"{text}; write another port for each"
 
 
 def _find_config_problem(name: str, group: Group, value: object) -> str:

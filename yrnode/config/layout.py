@@ -145,7 +145,15 @@ def is_spread_by_vllm(group: Group) -> bool:
 @derive_once
 def list_group_services(cluster: Cluster, name: str) -> dict[str, Service]:
     """Return the services that are a part of the group, by their key."""
-    return {key: service for key, service in cluster.services.items() if service.part_of == name}
+    return _index_group_services(cluster).get(name, {})
+
+
+@derive_once
+def _index_group_services(cluster: Cluster) -> dict[str | None, dict[str, Service]]:
+    by_group: dict[str | None, dict[str, Service]] = {}
+    for key, service in cluster.services.items():
+        by_group.setdefault(service.part_of, {})[key] = service
+    return by_group
 
 
 def count_devices(group: Group, args: Mapping[str, object]) -> int:

@@ -15,10 +15,11 @@ def find_peer(cluster: Cluster, name: str) -> str | None:
     return cluster.groups[name].peer or next(iter(_list_routed_peers(cluster, name)), None)
 
 
+@derive_once
 def list_peers(cluster: Cluster, name: str) -> tuple[str, ...]:
     """List the decode groups of a prefill group, or the prefill groups of a decode group."""
     peers = (*_index_named_peers(cluster).get(name, ()), *_list_routed_peers(cluster, name))
-    return tuple(dict.fromkeys(other for other in peers if other in cluster.groups))
+    return tuple(dict.fromkeys(filter(cluster.groups.__contains__, peers)))
 
 
 @derive_once
@@ -32,6 +33,7 @@ def _index_named_peers(cluster: Cluster) -> dict[str, list[str]]:
     return peers
 
 
+@derive_once
 def _list_routed_peers(cluster: Cluster, name: str) -> tuple[str, ...]:
     """The router's groups of the other role. Of several models, those with the same one."""
     router = cluster.router

@@ -11,6 +11,7 @@ from yrnode.config.arguments import format_arguments, merge_node_args
 from yrnode.config.group import Group
 from yrnode.config.kv_connectors import KV_TRANSFER_KEY
 from yrnode.config.layout import list_group_nodes
+from yrnode.model.derived import derive_once
 
 _FLAG = re.compile(r"--?(?P<name>[A-Za-z][^.=\s]*)(?P<keys>(?:\.[^.=\s]+)*)(?:=(?P<value>.*))?", re.DOTALL)
 
@@ -34,6 +35,7 @@ def parse_flags(args: Mapping[str, Any]) -> dict[str, Any]:
     return whole | dotted
 
 
+@derive_once
 def is_encoder_group(group: Group) -> bool:
     """Whether its ranks run only the encoder of a multimodal model."""
     flags = parse_flags(merge_node_args(group, next(iter(list_group_nodes(group)), "")))

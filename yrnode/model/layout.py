@@ -74,6 +74,10 @@ class GroupLayout:
     def node_set(self) -> frozenset[str]:
         return frozenset(self.nodes)
 
+    @cached_property
+    def peer_set(self) -> frozenset[str]:
+        return frozenset(self.peers)
+
     def find_overlap(self, other: GroupLayout) -> str:
         """Return a port or device that both use, such as "NPU 3 on a", or an empty string."""
         shared = ((node, own & other.resources.get(node, frozenset())) for node, own in self.resources.items())

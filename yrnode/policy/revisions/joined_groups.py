@@ -82,24 +82,31 @@ def _find_reasons(
     for other in list_groups_on(new.nodes, snapshot):
         if other in others and (overlap := new.find_overlap(others[other])):
             reasons[other] = f"{name} needs its {overlap}"
-    for other in (*old.peers, *new.peers):
-        if other in others and _must_change_together((name, other), get_next, snapshot):
-            reasons[other] = f"it is the peer of {name}"
+    if _changes(snapshot, name, get_next(name)):
+        for other in (others.keys() & old.peer_set) | (others.keys() & new.peer_set):
+            if _must_change_together(name, other, get_next, snapshot):
+                reasons[other] = f"it is the peer of {name}"
     return reasons | {other: f"it restarts with {name}" for other in old.coupled_groups if other in others}
 
 
-def _must_change_together(peers: tuple[str, str], get_next: Callable[[str], str], snapshot: Snapshot) -> bool:
+def _must_change_together(name: str, peer: str, get_next: Callable[[str], str], snapshot: Snapshot) -> bool:
     """Without replicas, that is one outage instead of two. With them it is needed only if their blocks change."""
-    if not all(_changes(name, get_next, snapshot) for name in peers):
+    if not _changes(snapshot, peer, get_next(peer)):
         return False
-    if not any(name in snapshot.router_layout.replicas for name in peers):
+    if name not in snapshot.router_layout.replicas and peer not in snapshot.router_layout.replicas:
         return True
-    layouts = ((snapshot.group_layouts[name], snapshot.revisions.get_layout(get_next(name), name)) for name in peers)
-    return any(new is not None and new.transfer_format != old.transfer_format for old, new in layouts)
+    return _changes_transfer(snapshot, name, get_next(name)) or _changes_transfer(snapshot, peer, get_next(peer))
 
 
-def _changes(name: str, get_next: Callable[[str], str], snapshot: Snapshot) -> bool:
-    return snapshot.revisions.is_different(name, get_group_rollout(name, snapshot).revision, get_next(name))
+@derive_once
+def _changes(snapshot: Snapshot, name: str, revision: str) -> bool:
+    return snapshot.revisions.is_different(name, get_group_rollout(name, snapshot).revision, revision)
+
+
+@derive_once
+def _changes_transfer(snapshot: Snapshot, name: str, revision: str) -> bool:
+    new = snapshot.revisions.get_layout(revision, name)
+    return new is not None and new.transfer_format != snapshot.group_layouts[name].transfer_format
 
 
 def list_block_changes(old: GroupLayout | None, new: GroupLayout | None) -> list[str]:

@@ -20,7 +20,7 @@ from yrnode.programs.vllm.spec import group_services
 
 def list_node_services(host: Host) -> dict[str, Service]:
     """By their key under `services`."""
-    return {key: service for key, service in host.cluster.services.items() if host.node in service.nodes}
+    return layout.list_node_services(host.cluster, host.node)
 
 
 def list_executables(host: Host) -> list[Executable]:

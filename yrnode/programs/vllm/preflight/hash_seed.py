@@ -7,6 +7,7 @@ from collections.abc import Iterable, Mapping
 from yrnode.config.arguments import merge_rank_env
 from yrnode.config.cluster import Cluster
 from yrnode.config.layout import list_distinct_servers
+from yrnode.policy.group.coupling import resolve_coupled_groups
 from yrnode.preflight.finding import Finding, PreflightContext
 from yrnode.programs.vllm.spec import rank_spec
 
@@ -21,20 +22,16 @@ def check_hash_seed(context: PreflightContext) -> list[Finding]:
 
 def list_sharing_groups(cluster: Cluster) -> list[list[str]]:
     """Groups that share blocks in the external cache: those of one model, and prefill and decode groups of a pair."""
-    sets: list[list[str]] = []
-    for name, group in cluster.groups.items():
-        if group.kv_connector.ascend_store is None:
-            continue
-        matching = [names for names in sets if any(_share_blocks(cluster, name, other) for other in names)]
-        sets = [names for names in sets if names not in matching]
-        sets.append([*(other for names in matching for other in names), name])
-    return sets
-
-
-def _share_blocks(cluster: Cluster, first: str, second: str) -> bool:
-    a = cluster.groups[first]
-    b = cluster.groups[second]
-    return a.model.rstrip("/") == b.model.rstrip("/") or a.peer == second or b.peer == first
+    models = {name: g.model.rstrip("/") for name, g in cluster.groups.items() if g.kv_connector.ascend_store}
+    peer_models: dict[str, list[str]] = {model: [] for model in models.values()}
+    for name, model in models.items():
+        if (peer := cluster.groups[name].peer) in models:
+            peer_models[model].append(models[peer])
+    joined = resolve_coupled_groups(peer_models)
+    sets: dict[str, list[str]] = {}
+    for name, model in models.items():
+        sets.setdefault(min((model, *joined[model])), []).append(name)
+    return list(sets.values())
 
 
 def list_hash_seeds(cluster: Cluster, groups: Iterable[str]) -> dict[str, str]:

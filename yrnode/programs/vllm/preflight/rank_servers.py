@@ -11,7 +11,9 @@ from yrnode.config import layout
 from yrnode.config.arguments import merge_node_args
 from yrnode.config.cluster import Cluster
 from yrnode.config.layout import Server
+from yrnode.config.peers import list_peers
 from yrnode.config.vllm_arguments import parse_flags
+from yrnode.model.derived import derive_once
 from yrnode.preflight.directories import MAX_SOCKET_PATH_BYTES, check_socket_path
 from yrnode.preflight.finding import Finding, PreflightContext
 from yrnode.programs.vllm.spec.decode_ranks import list_handshake_groups
@@ -64,16 +66,22 @@ def _find_excluded_client(cluster: Cluster, server: Server) -> str:
     flag, place = ("uds", "a Unix socket") if socket else ("host", address)
     router = cluster.router
     reason = ""
-    decode_groups = [name for name in cluster.groups if server.group in list_handshake_groups(cluster, name)]
-    nodes = {n for name in (server.group, *decode_groups) for n in layout.list_group_nodes(cluster.groups[name])}
-    if router is not None and server.group in layout.list_router_groups(cluster):
-        nodes.update(router.all_nodes)
-        if socket and router.kind != "command":
-            reason = f"its router ({router.kind}) needs a TCP port"
-    if not reason and (others := sorted(nodes - {server.node})):
-        reason = f"node {others[0]} has to send it requests"
+    if router and socket and router.kind != "command" and server.group in layout.list_router_groups(cluster):
+        reason = f"its router ({router.kind}) needs a TCP port"
+    elif other := next((node for node in _list_client_nodes(cluster, server.group) if node != server.node), None):
+        reason = f"node {other} has to send it requests"
     problem = f"group {server.group} listens on {place} on node {server.node}, but {reason}"
     return f"{problem}; remove {flag} from groups.{server.group}.args" if reason else ""
+
+
+@derive_once
+def _list_client_nodes(cluster: Cluster, group: str) -> list[str]:
+    """The nodes that send requests to the servers of the group, sorted."""
+    decode_groups = [name for name in list_peers(cluster, group) if group in list_handshake_groups(cluster, name)]
+    nodes = {node for name in (group, *decode_groups) for node in layout.list_group_nodes(cluster.groups[name])}
+    if cluster.router is not None and group in layout.list_router_groups(cluster):
+        nodes.update(cluster.router.all_nodes)
+    return sorted(nodes)
 
 
 def _find_socket_problems(cluster: Cluster, servers: list[Server]) -> Iterator[str]:

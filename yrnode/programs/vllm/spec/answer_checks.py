@@ -8,7 +8,9 @@ from dataclasses import replace
 
 from yrnode.config import layout
 from yrnode.config.cluster import Cluster
+from yrnode.config.group import Group
 from yrnode.config.routed_groups import build_router_layout
+from yrnode.model.derived import derive_once
 from yrnode.model.spec import CheckSpec, ComponentSpec
 from yrnode.programs.vllm.spec.decode_ranks import is_prefill_group
 
@@ -23,14 +25,12 @@ def build_answer_checks(
     """`canary`: it has the address of the rank. `block_size`: 0 for the default."""
     name = canary.params["group"]
     group = cluster.groups[name]
-    replicas = build_router_layout(cluster).get_pool(name)
     size = layout.get_data_parallel_size(group)
     has_own_servers = group.mode != "headless"
     is_prefill = is_prefill_group(group)
     params = {**canary.params, "is_prefill": is_prefill}
     role = " (decode)" if params["is_decode"] else " (prefill)" if is_prefill else ""
-    servers = {server.name: server.node for server in layout.list_group_servers(name, group)}
-    node = servers[spec.name]
+    node = _index_servers(group, name)[spec.name]
     answers = {
         "weights": group.model + role,
         "block_size": block_size or DEFAULT_BLOCK_SIZE,
@@ -39,7 +39,7 @@ def build_answer_checks(
     }
     speed = {
         "command": hashlib.sha256(repr(spec.argv).encode()).hexdigest()[:12],
-        "replicas": tuple(other for other in replicas if other != name),
+        "replicas": _list_other_replicas(cluster, name),
     }
     report = CheckSpec(
         "answers",
@@ -54,3 +54,14 @@ def build_answer_checks(
     yield replace(report, is_signal=True, params=params | answers)
     yield replace(report, name="speed", params=params | speed)
     yield replace(report, name="template", params=params | {"ranks": ()})
+
+
+@derive_once
+def _list_other_replicas(cluster: Cluster, name: str) -> tuple[str, ...]:
+    return tuple(filter(name.__ne__, build_router_layout(cluster).get_pool(name)))
+
+
+@derive_once
+def _index_servers(group: Group, name: str) -> dict[str, str]:
+    """The node of each."""
+    return {server.name: server.node for server in layout.list_group_servers(name, group)}

@@ -11,6 +11,7 @@ from yrnode.config.kv_connectors import KV_TRANSFER_KEY
 from yrnode.config.layout import list_distinct_servers, list_group_backends
 from yrnode.config.peers import list_peers
 from yrnode.config.vllm_arguments import parse_flags
+from yrnode.model.derived import derive_once
 from yrnode.model.routing import Backend, Role
 from yrnode.policy.ranks.kv_connectors import list_connectors
 
@@ -18,11 +19,13 @@ HANDSHAKE_CONNECTORS = ("MooncakeConnectorV1", "MooncakeHybridConnector", "NixlC
 """Decode fetches the blocks that prefill names in its answer. Other connectors need a router between the two."""
 
 
+@derive_once
 def is_decode_group(group: Group) -> bool:
     """Whether its ranks may be unable to compute a prompt. The role is enough: a file or wrapper may add the flag."""
     return group.role == "consumer" or any(config.get("kv_role") == "kv_consumer" for config in _list_configs(group))
 
 
+@derive_once
 def is_prefill_group(group: Group) -> bool:
     """Whether its ranks may be unable to generate more than one token."""
     return group.role == "producer" or any(config.get("kv_role") == "kv_producer" for config in _list_configs(group))
@@ -44,8 +47,13 @@ def list_handshake_groups(cluster: Cluster, name: str) -> tuple[str, ...]:
     """The prefill groups through which a decode group is tested: the connectors of both have the handshake."""
     if not is_decode_group(cluster.groups[name]) or not _has_handshake(cluster.groups[name]):
         return ()
-    peers = {other: cluster.groups[other] for other in list_peers(cluster, name)}
-    return tuple(other for other, group in peers.items() if _has_handshake(group) and not is_decode_group(group))
+    return _select_handshake_prefills(cluster, list_peers(cluster, name))
+
+
+@derive_once
+def _select_handshake_prefills(cluster: Cluster, names: tuple[str, ...]) -> tuple[str, ...]:
+    groups = {name: cluster.groups[name] for name in names}
+    return tuple(name for name, group in groups.items() if _has_handshake(group) and not is_decode_group(group))
 
 
 def list_prefill_backends(cluster: Cluster, name: str) -> tuple[Backend, ...]:
@@ -54,6 +62,7 @@ def list_prefill_backends(cluster: Cluster, name: str) -> tuple[Backend, ...]:
     return tuple(backend for group in groups for backend in list_group_backends(cluster, group, Role.PREFILL))
 
 
+@derive_once
 def _has_handshake(group: Group) -> bool:
     return all(map(_names_handshake_connector, _list_configs(group)))
 

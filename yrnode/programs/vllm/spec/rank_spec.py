@@ -63,7 +63,7 @@ ROUTER_TEST_PERIOD_S = 8.0
 def build_rank_specs(host: Host) -> list[ComponentSpec]:
     return [
         _build_spec(host, server, group)
-        for name, group in host.cluster.groups.items()
+        for name, group in layout.list_node_groups(host.cluster, host.node).items()
         for server in layout.list_group_servers(name, group, host.node)
     ]
 
