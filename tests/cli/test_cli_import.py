@@ -97,6 +97,25 @@ def test_deploy_env_with_two_deployments(run: Run) -> None:
     assert (code, out.splitlines()[0]) == (0, "cluster: qwen")
 
 
+@pytest.mark.parametrize(
+    "line",
+    [
+        'curl -H "Authorization: Bearer {}" http://192.0.2.1',
+        "PGPASSWORD={} psql",
+        "client --token={}",
+        'client --settings \'{{"api_key": "{}"}}\'',
+        "git clone https://me:{}@192.0.2.1/x",
+        "vllm serve /n --port 8001 --api-key other {}",
+    ],
+)
+def test_no_note_has_a_secret(run: Run, tmp_path: Path, line: str) -> None:
+    script = tmp_path / "x.sh"
+    script.write_text(f"{line.format('hush-1234-hush')}\nvllm serve /m\n")
+    _, out, err = run("import", script, "-o", "json")
+    notes = err + json.dumps(json.loads(out) | {"file": ""})
+    assert ("***" in err, "hush" in notes) == (True, False)
+
+
 def test_other_commands_do_not_load_the_importer() -> None:
     code = "import sys; from yrnode.cli.main import main; main(['check', '--schema'])"
     code += "; print('yrnode.script_importer' in sys.modules)"

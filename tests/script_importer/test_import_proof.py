@@ -201,6 +201,8 @@ TWO_RANKS = "ranks: {a: 2}, mode: headless"
         ("vllm serve /m -dp 2", TWO_RANKS, ["--api-server-count"]),
         ("vllm serve /m --chat-template a/t.jinja", "args: {chat-template: a/t.jinja}", ["--chat-template"]),
         ("cd /srv; vllm serve /m --chat-template ./t.jinja", "args: {chat-template: /srv/t.jinja}", []),
+        ("PATH=/opt/venv/bin:$PATH vllm serve /m", "env: {PATH: '/opt/venv/bin:${PATH}'}", ["PATH"]),
+        ("PATH=/usr/local/bin:$PATH vllm serve /m", "env: {PATH: '/usr/local/bin:${PATH}'}", []),
         ("A=./a vllm serve /m", "env: {A: ./a}", ["A"]),
         ("A=$OUTSIDE vllm serve /m", "env: {A: '${OUTSIDE}'}", ["A"]),
         ("A=$ASCEND_HOME_PATH vllm serve /m", "env: {A: '${ASCEND_HOME_PATH}'}", []),
@@ -208,7 +210,7 @@ TWO_RANKS = "ranks: {a: 2}, mode: headless"
         ("HCCL_IF_IP=<your_ip> GLOO_SOCKET_IFNAME=<nic> vllm serve /m", "", []),
         ("vllm serve /m --config /etc/absent.yaml", "args: {config: /etc/absent.yaml}", ["--config"]),
         ("vllm serve /m --config /etc/two.yaml", "tensor_parallel: 2, args: {config: /etc/two.yaml}", []),
-        ("vllm serve /m --config /etc/two.yaml -tp 1", "args: {config: /etc/two.yaml}", []),
+        ("vllm serve /m --config /etc/two.yaml -tp 4", "tensor_parallel: 4, args: {config: /etc/two.yaml}", []),
     ],
 )
 def test_flags_are_compared_by_their_effect(command, group, reported):

@@ -11,8 +11,8 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 
-from yrnode.model.redaction import redact_service
-from yrnode.model.secrets import REDACTED, is_secret_name, redact_argv, redact_text
+from yrnode.model.redaction import Redactor, redact_service
+from yrnode.model.secrets import REDACTED, is_secret_name, redact_argv
 from yrnode.script_importer.model.partial_values import format_unknown
 
 MAX_TEXT_LENGTH = 120
@@ -90,7 +90,7 @@ def _merge_notes(notes: list[ImportNote]) -> str:
 
 
 def _shorten(text: str) -> str:
-    words = redact_text(format_unknown(text).replace("\\\n", " ")).split()
+    words = Redactor()(format_unknown(text).replace("\\\n", " ")).split()
     line = " ".join(redact_service(redact_argv([_redact_assignment(word) for word in words])))
     return line if len(line) <= MAX_TEXT_LENGTH else line[: MAX_TEXT_LENGTH - 1] + "…"
 

@@ -15,6 +15,7 @@ from yrnode.script_importer.model.started_process import StartedProcess
 from yrnode.script_importer.proof.compared_process import (
     COMMAND,
     ETCD,
+    PROGRAM,
     VLLM,
     WORKER,
     ComparedProcess,
@@ -27,6 +28,8 @@ from yrnode.script_importer.proof.vllm_settings import read_config_file
 
 MAX_VALUE_LENGTH = 200
 _RELATIVE_PATH = re.compile(r"\.\.?(/.*)?|[\w-][\w./-]*\.(ya?ml|json|jinja2?|py|sh|conf|toml|txt|pem|crt|key)")
+_OWN_INSTALLATION = re.compile(r"(?!/usr/local/Ascend/|(/usr(/local)?)?/bin$).*/bin/?")
+"""Such as a virtual environment."""
 
 
 @dataclass
@@ -98,11 +101,20 @@ class _Comparison:
                     self._proof.relative_scripts[difference.old or ""] = None
             else:
                 self._report_setting(script, difference.name, self._describe(difference))
-        # The following settings are equal as text, but may not have the same effect.
+        self._report_other_effects(script, rendered)
+
+    def _report_other_effects(self, script: ComparedProcess, rendered: ComparedProcess) -> None:
+        """Report the settings that are equal as text, but may not have the same effect."""
         for name, value in script.settings.items():
             if rendered.settings.get(name) == value and _RELATIVE_PATH.fullmatch(value):
                 reason = "is relative, but each component runs in a directory of its own; write an absolute path"
                 self._report_setting(script, name, f"{self._format_value(name, value)} {reason}")
+        program = script.settings[PROGRAM]
+        first = script.settings.get("PATH", "").partition(":")[0]
+        is_searched = "/" not in program and not rendered.settings[PROGRAM].startswith(f"{first}/")
+        if is_searched and _OWN_INSTALLATION.fullmatch(first):
+            reason = f"yrnode does not look for {program} in {first}; if it is there, write its path into the file"
+            self._report_setting(script, "PATH", reason)
         config = script.settings.get("--config") if script.kind == VLLM else None
         if config and script.config is None:
             reason = (
