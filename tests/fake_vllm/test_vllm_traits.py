@@ -15,6 +15,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.ascend import RELEASES
+from tests.support.etcd import free_port
 from tests.support.exits import explain_exit
 from yrnode.model.cause import Reason
 from yrnode.model.rank_start import StartPhase
@@ -706,3 +707,50 @@ def test_a_headless_server_can_be_stopped_while_loading(vllm_lab, vllm_helpers):
     vllm_helpers.wait_for(lambda: "VLLM::EngineCor" in server.members().values(), vllm_lab.patience)
     server.proc.terminate()
     assert server.gone(vllm_lab.grace) == 0
+
+
+# a rank on two nodes, and hybrid balancing
+
+
+def split_rank(lab):
+    """Both halves, after a request."""
+    port = free_port()
+    flags = ("--tensor-parallel-size", 2, "--nnodes", 2, "--master-addr", "127.0.0.1", "--master-port", port)
+    first, second = lab.start(*flags), lab.start(*flags, "--node-rank", 1, "--headless")
+    assert first.ready().serves()
+    second.shm = second.mapped()
+    return first, second
+
+
+def test_the_second_half_of_a_rank_is_missed_only_by_the_next_request(vllm_lab, vllm_helpers, needs_faults):
+    first, second = split_rank(vllm_lab)
+    assert not second.listening()
+    assert not any("Engine" in comm for comm in second.members().values())
+    assert vllm_helpers.stat(second.worker())[0] == second.pid
+    os.kill(second.worker(), signal.SIGKILL)
+    assert second.gone(vllm_lab.grace) == 0
+    assert first.get("/health")[0] == 200
+    assert first.fails()
+    assert first.gone(vllm_lab.grace) == 0
+
+
+def test_the_second_half_of_a_rank_outlives_the_first(vllm_lab, vllm_helpers, needs_faults):
+    first, second = split_rank(vllm_lab)
+    with stopped(second.worker()):
+        assert first.hangs()
+    os.kill(first.engine(), signal.SIGKILL)
+    assert first.gone(vllm_lab.grace) == 0
+    time.sleep(3 if vllm_lab.real else 0.5)  # Nothing should happen.
+    assert second.worker()
+    second.proc.kill()
+    assert second.gone(vllm_lab.grace) == -signal.SIGKILL
+
+
+def test_a_hybrid_server_counts_engines_from_its_own_but_not_in_its_metrics(vllm_lab, vllm_helpers, needs_faults):
+    flags = ("-dp", 4, "-dpl", 2, "-dpa", "127.0.0.1", "-dpp", free_port(), "--data-parallel-hybrid-lb")
+    flags += ("--api-server-count", 1, "--distributed-executor-backend", "uni")
+    servers = [vllm_lab.start(*flags, "-dpr", first, model="moe") for first in (0, 2)]
+    second = [server.ready() for server in servers][1]
+    assert second.complete(vllm_helpers.unique(), 60, RANK[1])[0] == 200
+    assert [second.metric("vllm:generation_tokens_total", engine=str(n)) for n in (2, 3)] == [0, 1]
+    assert second.complete(vllm_helpers.unique(), 60, RANK[2])[0] == 400

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import contextlib
+import ctypes
 import os
+import signal
 import socket
 import time
 import traceback
@@ -11,6 +13,8 @@ from collections.abc import Callable, Iterable
 from typing import Any
 
 from yrnode.fake_vllm.process_titles import write_log_record
+
+PR_SET_PDEATHSIG = 1
 
 
 def fork_child(run: Callable[..., int], *args: Any, close: Iterable[socket.socket]) -> int:
@@ -26,6 +30,10 @@ def fork_child(run: Callable[..., int], *args: Any, close: Iterable[socket.socke
     except BaseException:
         write_log_record("ERROR", traceback.format_exc())
     os._exit(exit_code)
+
+
+def end_with_parent() -> None:
+    ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)
 
 
 def list_descendants(pid: int) -> list[int]:

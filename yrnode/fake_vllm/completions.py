@@ -196,7 +196,7 @@ async def read_body(options: VllmOptions, request: web.Request) -> dict[str, Any
         raise BadRequest(f"JSON decode error: {error}") from None
     if not isinstance(body, dict):
         raise BadRequest("the body must be a JSON object")
-    if body.get("model") is None:
+    if not body.get("model"):
         body["model"] = options.served_model_name[0]
     if body["model"] not in options.served_model_name:
         raise BadRequest(f"The model `{body['model']}` does not exist.", "NotFoundError", 404, "model")

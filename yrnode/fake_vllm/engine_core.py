@@ -24,6 +24,7 @@ from yrnode.fake_vllm.faults import Faults
 from yrnode.fake_vllm.link import Link, Message
 from yrnode.fake_vllm.options import VllmOptions
 from yrnode.fake_vllm.process_titles import set_prefix, set_title, write_log_record
+from yrnode.fake_vllm.remote_workers import accept_workers
 from yrnode.fake_vllm.scheduler import Scheduler
 from yrnode.fake_vllm.watchdog import dump_stack_if_slow
 from yrnode.fake_vllm.worker_process import run_worker
@@ -46,6 +47,7 @@ class EngineCore:
         self._group: DataParallelGroup | None = None
         self._workers: list[Link] = []
         self._is_spinning = False
+        self._remote_workers: list[Link] = []
         self._fault_tolerance: FaultTolerance | None = None
         self._sending = threading.Lock()
         self._faults = Faults(options.fake_faults, rank)
@@ -84,7 +86,7 @@ class EngineCore:
         self._send_to_frontend({"op": "ready"})
 
     def _start_workers(self) -> None:
-        for tp_rank in range(self._options.tensor_parallel_size):
+        for tp_rank in range(self._options.workers_per_node):
             own_end, worker_end = socket.socketpair()
             links = [*self._workers, *(self._group.list_open_links() if self._group else [])]
             links += [self._frontend] if self._frontend else []
@@ -92,7 +94,9 @@ class EngineCore:
             fork_child(run_worker, self._options, self._rank, tp_rank, Link(worker_end), close=inherited)
             worker_end.close()
             self._workers.append(Link(own_end))
-        if any(link.receive() is None for link in self._workers):
+        if self._options.nodes_per_rank > 1:
+            self._remote_workers = accept_workers(self._options, self._rank)
+        if any(link.receive() is None for link in (*self._workers, *self._remote_workers)):
             raise RuntimeError(
                 "WorkerProc initialization failed due to an exception in a background process. "
                 "See stack trace for root cause."
@@ -251,7 +255,7 @@ class EngineCore:
         blocks = self._scheduler.blocks_to_save
         self._scheduler.blocks_to_save = []
         if blocks and self._saves_blocks:
-            for link in self._workers:
+            for link in (*self._workers, *self._remote_workers):
                 link.send({"op": "save", "blocks": blocks})
         if step or outputs or has_new_requests:
             self._publish([[r.id, "!" if effect == "garbage" else text, reason] for r, text, reason in outputs])
@@ -265,12 +269,13 @@ class EngineCore:
                 self._frontend.send(message)
 
     def _request_from_workers(self, message: Message) -> list[Message]:
-        """Send a request to all Workers and wait for the replies."""
+        """Send a request to all Workers and wait for the replies. Only this finds a dead one on another node."""
         deadline = time.monotonic() + EXECUTE_TIMEOUT_S
-        for link in self._workers:
+        workers = (*self._workers, *self._remote_workers)
+        for link in workers:
             link.send(message)
         replies = []
-        for link in self._workers:
+        for link in workers:
             try:
                 reply = link.receive(max(0.0, deadline - time.monotonic()))
             except TimeoutError:

@@ -146,7 +146,7 @@ class Frontend:
         return calls[0].result()
 
     def submit_request(self, message: Message, rank: int | None) -> PendingRequest:
-        """Send a request to the engine of a rank, or to the least loaded one.
+        """Send a request to the engine of a rank, counted from this server's first one, or to the least loaded one.
 
         Raises EngineDeadError, RuntimeError while stopping, or LookupError if the rank does not exist.
         """
@@ -155,7 +155,7 @@ class Frontend:
         if self.is_stopping:
             raise RuntimeError("cannot schedule new futures after shutdown")
         count = len(self.engines)
-        candidates = [e for e in self.engines if count == 1 or rank in (None, e.metrics.rank)]
+        candidates = [engine for index, engine in enumerate(self.engines) if count == 1 or rank in (None, index)]
         if not candidates:
             raise LookupError(f"data_parallel_rank {rank} is out of range [0, {count}).")
         engine = min(candidates, key=lambda e: (len(e.pending_requests), e.request_count))

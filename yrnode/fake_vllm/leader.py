@@ -16,6 +16,7 @@ from yrnode.fake_vllm.faults import Faults
 from yrnode.fake_vllm.link import Link
 from yrnode.fake_vllm.options import RELEASE, VERSION, VllmOptions, parse_options
 from yrnode.fake_vllm.process_titles import set_comm, set_prefix, set_title, write_line, write_log_record
+from yrnode.fake_vllm.worker_process import run_remote_worker
 
 
 class StartError(RuntimeError):
@@ -31,6 +32,7 @@ class Leader:
     def __init__(self, options: VllmOptions) -> None:
         self.options = options
         self.engine_pids: list[int] = []
+        """Or those of the Workers, if this is a further part of a rank on several nodes."""
         self.links: dict[int, Link] = {}
         """Connections to the engines, by data-parallel rank."""
         self._http_socket: socket.socket | None = None
@@ -54,6 +56,11 @@ class Leader:
 
     def start_engines(self) -> None:
         options = self.options
+        if options.part:
+            first = options.part * options.workers_per_node
+            workers = range(first, first + options.workers_per_node)
+            self.engine_pids = [fork_child(run_remote_worker, options, tp_rank, close=()) for tp_rank in workers]
+            return
         self._leftovers = EngineLeftovers(len(options.local_ranks))
         head = (options.data_parallel_address, options.data_parallel_rpc_port)
         listener = None
@@ -160,7 +167,8 @@ def wait_for_headless_engine(leader: Leader) -> None:
     """Wait until the first engine ends, or for SIGTERM. The death of the head is not detected."""
     for number in (signal.SIGTERM, signal.SIGINT):
         signal.signal(number, signal.default_int_handler)
-    write_log_record("INFO", f"Launching {len(leader.engine_pids)} data parallel engine(s) in headless mode")
+    engines = f"{len(leader.engine_pids)} data parallel engine(s) in headless mode"
+    write_log_record("INFO", f"Launching {'a headless executor' if leader.options.part else engines}")
     try:
         pid = 0
         while pid not in leader.engine_pids:

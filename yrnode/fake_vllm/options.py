@@ -7,6 +7,7 @@ import json
 import os
 import re
 from collections.abc import Callable
+from pathlib import Path
 from typing import Any, NoReturn, get_type_hints
 
 import yrnode.fake_vllm
@@ -22,13 +23,13 @@ IGNORED_WITH_VALUE = (
     "disable-access-log-for-endpoints", "distributed-executor-backend", "distributed-timeout-seconds", "dtype",
     "generation-config", "gpu-memory-utilization", "hf-overrides", "kv-cache-dtype", "kv-events-config",
     "limit-mm-per-prompt", "load-format", "long-prefill-token-threshold", "max-log-len", "max-lora-rank",
-    "max-num-partial-prefills", "nnodes", "node-rank", "master-addr", "master-port", "mm-processor-kwargs",
-    "override-generation-config", "pipeline-parallel-size", "prefill-context-parallel-size",
+    "max-num-partial-prefills", "mm-processor-kwargs",
+    "override-generation-config", "prefill-context-parallel-size",
     "decode-context-parallel-size", "profiler-config", "quantization", "revision",
     "scheduling-policy", "seed", "speculative-config", "swap-space", "tokenizer", "tokenizer-mode",
     "tool-call-parser", "uvicorn-log-level",
 )  # fmt: skip
-IGNORED_TYPES = {"api-server-count": int, "gpu-memory-utilization": float, "pipeline-parallel-size": int, "seed": int}
+IGNORED_TYPES = {"api-server-count": int, "gpu-memory-utilization": float, "seed": int}
 IGNORED_CHOICES = {"dtype": ("auto", "bfloat16", "float", "float16", "float32", "half")}
 IGNORED_SWITCHES = (
     "async-scheduling", "calculate-kv-scales", "data-parallel-external-lb", "disable-cascade-attn",
@@ -41,6 +42,7 @@ IGNORED_SWITCHES = (
 )  # fmt: skip
 SHORT_NAMES = {
     "tensor_parallel_size": "-tp",
+    "pipeline_parallel_size": "-pp",
     "data_parallel_size": "-dp",
     "data_parallel_rank": "-dpn",
     "data_parallel_size_local": "-dpl",
@@ -68,6 +70,11 @@ class VllmOptions(argparse.Namespace):
     mm_encoder_only: bool = False
     ec_transfer_config: dict[str, Any] | None = None
     tensor_parallel_size: int = 1
+    pipeline_parallel_size: int = 1
+    nnodes: int = 1
+    node_rank: int = 0
+    master_addr: str = "127.0.0.1"
+    master_port: int = 29501
     data_parallel_size: int = 1
     data_parallel_rank: int | None = None
     data_parallel_size_local: int | None = None
@@ -128,9 +135,27 @@ class VllmOptions(argparse.Namespace):
         """Data-parallel ranks whose engines this process runs."""
         if self.data_parallel_rank is not None:
             return [self.data_parallel_rank]
+        if self.nodes_per_rank > 1:
+            return [self.node_rank // self.nodes_per_rank]
         start = self.data_parallel_start_rank or 0
         local = self.data_parallel_size_local
         return list(range(start, start + (self.data_parallel_size if local is None else local)))
+
+    @property
+    def nodes_per_rank(self) -> int:
+        return max(1, self.nnodes // self.data_parallel_size)
+
+    @property
+    def workers_per_node(self) -> int:
+        """Of one rank. On a single node, the stages of a pipeline share their Workers."""
+        if self.nodes_per_rank == 1:
+            return self.tensor_parallel_size
+        return self.tensor_parallel_size * self.pipeline_parallel_size // self.nodes_per_rank
+
+    @property
+    def part(self) -> int:
+        """The position of this node among those of its rank. Only part 0 has an engine."""
+        return self.node_rank % self.nodes_per_rank
 
     @property
     def remote_engines(self) -> int:
@@ -217,6 +242,22 @@ def _normalize_flag(word: str) -> str:
     return name.replace("_", "-") + equals + value if word.startswith("--") else word
 
 
+def _insert_config_file(argv: list[str]) -> list[str]:
+    """The flags of the file come first, so that those of the command line override them."""
+    if "--config" not in argv:
+        return argv
+    # Imported here, because it would delay every start.
+    from ruamel.yaml import YAML
+
+    at = argv.index("--config")
+    words = []
+    for flag, value in YAML(typ="safe").load(Path(argv[at + 1])).items():
+        values = [] if isinstance(value, bool) else value if isinstance(value, list) else [value]
+        texts = [json.dumps(item) if isinstance(item, dict) else str(item) for item in values]
+        words += [f"--{flag}", *texts] if texts or value is True else []
+    return [*argv[:2], *words, *argv[2:at], *argv[at + 2 :]]
+
+
 def parse_options(argv: list[str]) -> VllmOptions:
     """Parse the command line. Raises SystemExit(2) with vLLM's message if it is wrong."""
     parser = VllmArgumentParser(prog="vllm", allow_abbrev=False)
@@ -229,7 +270,7 @@ def parse_options(argv: list[str]) -> VllmOptions:
     )
     serve.add_argument("model_tag", nargs="?")
     _add_options(serve)
-    options = parser.parse_args([_normalize_flag(word) for word in argv], VllmOptions())
+    options = parser.parse_args([_normalize_flag(word) for word in _insert_config_file(argv)], VllmOptions())
     if not 0 <= (options.data_parallel_rank or 0) < options.data_parallel_size:
         parser.error(f"data_parallel_rank must be in range [0, {options.data_parallel_size})")
     options.model = options.model_tag or options.model or "Qwen/Qwen3-0.6B"

@@ -7,11 +7,13 @@ import signal
 import time
 import traceback
 
+from yrnode.fake_vllm.child_processes import end_with_parent
 from yrnode.fake_vllm.external_cache import ExternalCache, find_yuanrong_connector
 from yrnode.fake_vllm.faults import Faults, use_cpu
 from yrnode.fake_vllm.link import Link
 from yrnode.fake_vllm.options import VllmOptions
 from yrnode.fake_vllm.process_titles import set_prefix, set_title, write_line, write_log_record
+from yrnode.fake_vllm.remote_workers import connect_to_engine
 from yrnode.fake_vllm.watchdog import dump_stack_if_slow
 
 SHARDS = 4
@@ -96,3 +98,13 @@ def run_worker(options: VllmOptions, rank: int, tp_rank: int, link: Link) -> int
         return 1
     worker.run()
     return 0
+
+
+def run_remote_worker(options: VllmOptions, tp_rank: int) -> int:
+    """Run a Worker whose EngineCore is on another node. It outlives that, but not its own `vllm serve`."""
+    end_with_parent()
+    [rank] = options.local_ranks
+    code = run_worker(options, rank, tp_rank, connect_to_engine(options, rank))
+    while code == 0:
+        signal.pause()
+    return code

@@ -5,7 +5,12 @@ import time
 from typing import Any
 
 import torch
-from vllm.distributed import ensure_model_parallel_initialized, get_dp_group, init_distributed_environment
+from vllm.distributed import (
+    ensure_model_parallel_initialized,
+    get_dp_group,
+    get_tp_group,
+    init_distributed_environment,
+)
 from vllm.distributed import kv_transfer as transfer
 from vllm.forward_context import ForwardContext, override_forward_context
 from vllm.v1.kv_cache_interface import FullAttentionSpec
@@ -69,6 +74,8 @@ class NPUWorker(worker_base.WorkerBase):  # type: ignore[misc]
     def execute_dummy_batch(self) -> None:
         # The ranks of a model with experts meet in every step, so one that stops holds up all others.
         torch.distributed.all_reduce(torch.zeros(1), group=get_dp_group().cpu_group)
+        # So do the workers of one rank.
+        torch.distributed.all_reduce(torch.zeros(1), group=get_tp_group().cpu_group)
         time.sleep(float(os.environ.get("ASCEND_LAB_STEP_SECONDS", "0.02")))
 
     def execute_model(self, step: Any) -> ModelRunnerOutput | None:
