@@ -67,6 +67,17 @@ def test_a_planned_reboot_of_the_holder_costs_no_request(nodes: SeveralRouters) 
     client.assert_nothing_lost()
 
 
+def test_a_router_that_was_cut_off_leaves_the_address_to_the_other(nodes: SeveralRouters) -> None:
+    """n0 has the higher priority, and keeps serving with blue."""
+    nodes.wait_serving()
+    nodes.switch.cut("n0")
+    nodes.wait("two holders", lambda: nodes.list_holders() == ["n0", "n1"] and nodes.get_routers()["n0"] != "ready")
+    nodes.wait("a node without etcd", lambda: not nodes["n0"].status()["etcd"]["available"])
+    nodes.switch.mend("n0")
+    assert nodes.wait_serving() == "n1"
+    nodes.wait("the address", nodes.can_connect)
+
+
 def test_routers_join_and_leave_while_the_others_keep_running(nodes: SeveralRouters) -> None:
     holder = nodes.wait_serving()
     other = get_other(holder)

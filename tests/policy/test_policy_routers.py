@@ -13,13 +13,13 @@ from tests.policy.test_policy_ladder import SPLIT, carry_out, create_service, fa
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.check_result import CheckHistory
 from yrnode.model.cluster import OperatorRequest
-from yrnode.model.layout import KEEPALIVED, ROUTER, RouterLayout
+from yrnode.model.layout import KEEPALIVED, ROUTER, GroupLayout, RouterLayout
 from yrnode.model.lifecycle import ComponentState
 from yrnode.model.revision import ComponentRollout, RevisionReport, RolloutState
-from yrnode.model.snapshot import Connection, Snapshot
+from yrnode.model.snapshot import Connection, ReplicaFailure, Snapshot
 from yrnode.policy.components import routers
 from yrnode.policy.components.component import should_run
-from yrnode.policy.routing.shared_address import may_hold_address
+from yrnode.policy.routing.shared_address import may_be_cut_off, may_hold_address
 
 READY, STOPPED, BACKOFF = ComponentState.READY, ComponentState.STOPPED, ComponentState.BACKOFF
 SERVE = ("serve",)
@@ -153,3 +153,31 @@ def test_a_router_gets_time_for_its_requests_only_while_another_serves(
 )
 def test_which_node_may_hold_the_address(s: Snapshot, routed: tuple[str, ...] | None, expected: bool | None) -> None:
     assert may_hold_address(routed, s) is expected
+
+
+def probe_replicas(**connections: Connection) -> Snapshot:
+    """blue is on this node and n1, green on n2."""
+    layouts = {"blue": GroupLayout((ME, "n1")), "green": GroupLayout(("n2",))}
+    return replace(
+        create_own(),
+        router_layout=RouterLayout((ME, "s"), tuple(layouts), tuple(layouts)),
+        group_layouts=layouts,
+        replica_failures=tuple(ReplicaFailure("", node, found) for node, found in connections.items()),
+    )
+
+
+@pytest.mark.parametrize(
+    ("s", "expected"),
+    [
+        (probe_replicas(), False),
+        (probe_replicas(n1=Connection.NO_ANSWER), False),
+        (probe_replicas(n1=Connection.NO_ANSWER, n2=Connection.REFUSED), False),
+        (probe_replicas(n1=Connection.NO_ANSWER, n2=Connection.NO_ANSWER), True),
+        (create_own(), False),
+        (change_cluster(create_own(), nodes={}), True),
+        (create_own(cluster_synced=False, router_connections={"s": Connection.ACCEPTED}), False),
+        (create_own(cluster_synced=False, router_connections={"s": Connection.NO_ANSWER}), True),
+    ],
+)
+def test_a_node_may_be_cut_off_if_no_other_answers(s: Snapshot, expected: bool) -> None:
+    assert may_be_cut_off(s) is expected

@@ -22,11 +22,12 @@ from yrnode.node.coordination.absent_nodes import probe_port
 from yrnode.node.state import NodeState
 from yrnode.policy.components.routers import list_other_serving_routers
 from yrnode.policy.published_health import list_routed_groups
-from yrnode.policy.routing.shared_address import may_hold_address
+from yrnode.policy.routing.shared_address import may_be_cut_off, may_hold_address
 from yrnode.process.instance import Instance
 from yrnode.process.paths import make_passable, read_text
 from yrnode.process.termination import signal_processes
-from yrnode.programs.router.keepalived_spec import WITHDRAWN_FILE, build_reload_command
+from yrnode.programs.router.address_files import CUT_OFF_FILE, WITHDRAWN_FILE
+from yrnode.programs.router.keepalived_spec import build_reload_command
 from yrnode.threads import Lane
 from yrnode.timing import Backoff
 
@@ -34,6 +35,8 @@ HAND_OVER_TIMEOUT_S = 10.0
 POLL_PERIOD_S = 0.1
 SETTLE_S = 1.0
 """For clients that have not yet received the announcement of the next holder."""
+AFTER_CUT_S = 15.0
+"""The low priority lasts this long after a cut, so that two holders have received each other's advertisements."""
 RELOAD_TIMEOUT_S = 30.0
 MIN_RETRY_DELAY_S = 0.5
 MAX_RETRY_DELAY_S = 10.0
@@ -71,7 +74,9 @@ class SharedAddress:
 
     def __init__(self, node_state: NodeState) -> None:
         self._node_state = node_state
-        self._withdrawal = _Update(_write_withdrawal)
+        self._withdrawal = _Update(_write_flag)
+        self._demotion = _Update(_write_flag)
+        self._demoted_until = -math.inf
         self._reload = _Update(_reload_files)
 
     def follow_router(self, snapshot: Snapshot, keepalived: Instance | None) -> None:
@@ -80,9 +85,13 @@ class SharedAddress:
         self._node_state.holds_router_address = _is_local(self._find_address())
         if view is None:
             return
+        directory = view.spec.created_dirs[0]
         may_hold = may_hold_address(list_routed_groups(snapshot), snapshot)
         if may_hold is not None:
-            self._withdrawal.follow(snapshot.now, view.spec.created_dirs[0] / WITHDRAWN_FILE, not may_hold)
+            self._withdrawal.follow(snapshot.now, directory / WITHDRAWN_FILE, not may_hold)
+        if may_be_cut_off(snapshot):
+            self._demoted_until = snapshot.now + AFTER_CUT_S
+        self._demotion.follow(snapshot.now, directory / CUT_OFF_FILE, snapshot.now < self._demoted_until)
         if keepalived is not None and view.state is ComponentState.READY:
             self._reload.follow(snapshot.now, view.spec, keepalived)
 
@@ -114,9 +123,9 @@ def _is_local(address: tuple[str, int] | None) -> bool:
     return False
 
 
-def _write_withdrawal(file: Path, is_withdrawn: bool) -> None:
+def _write_flag(file: Path, is_set: bool) -> None:
     make_passable(file.parent)
-    file.write_text(f"{is_withdrawn:d}\n")
+    file.write_text(f"{is_set:d}\n")
 
 
 def _reload_files(spec: ComponentSpec, keepalived: Instance) -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from yrnode.model.layout import ROUTER
 from yrnode.model.lifecycle import IN_SERVICE
-from yrnode.model.snapshot import Snapshot
+from yrnode.model.snapshot import Connection, Snapshot
 from yrnode.policy.components.routers import list_other_serving_routers
 
 NAME_CHECK = "name"
@@ -31,6 +31,17 @@ def find_unserved_reason(routed: tuple[str, ...] | None, snapshot: Snapshot) -> 
         return "the backends of the router have not been read yet"
     can_serve = routed and snapshot.router_layout.can_serve_with(routed)
     return "" if can_serve else "the router lacks backends, or fails its checks"
+
+
+def may_be_cut_off(snapshot: Snapshot) -> bool:
+    """Whether no other node answers. This one still takes the address, because it may be the last one that runs."""
+    own = {snapshot.node_name}
+    probed = {node for name in snapshot.router_layout.replicas for node in snapshot.group_layouts[name].nodes} - own
+    if probed:
+        return probed <= {f.node for f in snapshot.replica_failures if f.connection is Connection.NO_ANSWER}
+    if snapshot.cluster_synced:
+        return snapshot.cluster.nodes.keys() <= own
+    return set(snapshot.router_connections.values()) == {Connection.NO_ANSWER}
 
 
 def may_hold_address(routed: tuple[str, ...] | None, snapshot: Snapshot) -> bool | None:

@@ -19,6 +19,10 @@ ADVERTISEMENT_PERIOD_S = 0.5
 """Another node takes the address after three to four periods without one."""
 HAND_OVER_TIME = "1h"
 """How long packets are passed on to the previous holder. Its next ordinary advertisement ends that."""
+WITHDRAWN_FILE = "withdrawn"
+"""Has 0 while this node may hold the address, else 1."""
+CUT_OFF_FILE = "cut-off"
+"""With 1, this node has the lowest priority. Of two holders, the other one then keeps the address."""
 _HIGHEST_PRIORITY = 250
 _PRIORITY_STEP = 40
 """The next node waits 80 ms longer, so that no two take the address at once."""
@@ -45,8 +49,8 @@ class AddressSettings:
         return IPv4Address(self.shared).packed[-1] or 255
 
 
-def format_keepalived_config(settings: AddressSettings, withdrawn_file: Path, repair_script: Path) -> str:
-    """`withdrawn_file`: has 0 while this node may hold the address. It stays when the daemon ends."""
+def format_keepalived_config(settings: AddressSettings, directory: Path, repair_script: Path) -> str:
+    """`directory`: of the files that the daemon writes. They stay when it ends."""
     priority = max(_HIGHEST_PRIORITY - _PRIORITY_STEP * settings.position, 1)
     peers = "".join(f"        {peer}\n" for peer in settings.peers)
     return f"""\
@@ -54,14 +58,20 @@ global_defs {{
     vrrp_version 3
     vrrp_priority -20
     vrrp_garp_master_refresh 10
+    vrrp_higher_prio_send_advert true
     max_auto_priority -1
     script_user root
     enable_script_security
 }}
 track_file withdrawn {{
-    file "{withdrawn_file}"
+    file "{directory / WITHDRAWN_FILE}"
     weight 0
     init_file 1
+}}
+track_file cut_off {{
+    file "{directory / CUT_OFF_FILE}"
+    weight -{_HIGHEST_PRIORITY - 1}
+    init_file 0
 }}
 # For a router that ends while yrnode does not run.
 vrrp_script listens {{
@@ -91,6 +101,7 @@ vrrp_instance router {{
     }}
     track_file {{
         withdrawn
+        cut_off
     }}
     track_script {{
         listens

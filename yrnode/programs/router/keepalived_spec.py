@@ -20,7 +20,6 @@ from yrnode.programs.router.address_files import (
     format_rules,
 )
 
-WITHDRAWN_FILE = "withdrawn"
 _LOADING_WORDS = 4
 """Of the command line, in front of keepalived's own."""
 
@@ -78,7 +77,7 @@ def build_specs(host: Host) -> list[ComponentSpec]:
         created_dirs=(directory,),
         stale_paths=(pid_file, vrrp_pid_file),
         files={
-            config: format_keepalived_config(settings, directory / WITHDRAWN_FILE, repair_script),
+            config: format_keepalived_config(settings, directory, repair_script),
             rules: format_rules(settings),
             repair_script: format_repair_script(settings, nft, rules),
         },
