@@ -160,7 +160,7 @@ def probe_replicas(**connections: Connection) -> Snapshot:
     layouts = {"blue": GroupLayout((ME, "n1")), "green": GroupLayout(("n2",))}
     return replace(
         create_own(),
-        router_layout=RouterLayout((ME, "s"), tuple(layouts), tuple(layouts)),
+        router_layout=RouterLayout((ME, "s"), tuple(layouts), (tuple(layouts),)),
         group_layouts=layouts,
         replica_failures=tuple(ReplicaFailure("", node, found) for node, found in connections.items()),
     )
