@@ -269,6 +269,7 @@ def test_a_clear_value_gets_no_warning(old: str, written: str) -> None:
         ("port: 1025", "port:\t10:\t25", "a second ': '"),
         (FLAG, "--seed: 1\n      seed: 2", "is no flag"),
         (FLAG, "--seed:", "it has no value"),
+        ("# 两台", "```yaml\n# 两台", "fence of a code block"),
         ("500GB", "500X", "is not a size"),
         ("90m", "1h30", "is not a duration"),
     ],

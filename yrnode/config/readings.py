@@ -56,10 +56,12 @@ class SecondReading:
         if isinstance(value, bool) and text != text.lower():
             self.differences.append((path, f'{text} becomes {text.lower()}; write "{text}"'))
             return text
+        if not isinstance(value, str) or "$" not in value:
+            return value
         name = str(path[-1])
         # Only its own name is certain to be a reference. A password or `$ORIGIN` must stay as it is.
         own_reference = re.compile(rf"(?<![\\$])\${re.escape(name)}(?![A-Za-z0-9_])")
-        if isinstance(value, str) and own_reference.search(value):
+        if own_reference.search(value):
             self.differences.append((path, f"${name} is not replaced by the previous value; write ${{{name}}}"))
             return own_reference.sub(lambda _: f"${{{name}}}", value)
         return value

@@ -36,6 +36,8 @@ def explain_yaml_error(error: Any, text: str) -> tuple[int, str]:
         return line, "a backslash in double quotes begins an escape; write two, or use single quotes"
     if re.match(r" *\t", rows[line - 1]) and "flow" not in context:
         return line, "a tab indents this line; use spaces"
+    if rows[line - 1].startswith("```"):
+        return line, "this line is the fence of a code block in Markdown; remove it"
     if "single document" in context:
         return line, "a second document begins here; keep one document in the file"
     if "undefined alias" in problem:
@@ -46,7 +48,7 @@ def explain_yaml_error(error: Any, text: str) -> tuple[int, str]:
     if "simple key" in context:
         return opened, "this line has no key; write a name, a colon and a space before the value"
     if "flow" in context:
-        return line, f"{problem}; close the bracket opened on line {opened}"
+        return line, f"{problem}; add the comma, or close the bracket opened on line {opened}"
     if "mapping values are not allowed" in problem:
         advice = "put the value in quotes or fix the indentation"
         return line, f"a second ': ' on this line, or wrong indentation; {advice}"

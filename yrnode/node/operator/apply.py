@@ -115,7 +115,7 @@ async def apply_revision(
             "revision": new.revision.number if is_changed else current.revision.number,
             "compared": _describe_compared(stored) if stored else None,
             "changes": changes,
-            "warnings": [*map(state.redact, doubts), *warnings],
+            "warnings": [f"warning: {state.redact(line)}" for line in doubts] + warnings,
             "replacements": await asyncio.to_thread(_describe_replacements, sync.library, new.revision),
             "older_revision": None if request.number else _find_older_revision(known, current.revision, request.text),
         }
