@@ -72,7 +72,8 @@ BROKEN = [
     (b"a: 'x\nb: 1\n", "c.yaml:3: broken YAML: a quote opened on line 1 is not closed; close it"),
     (
         b"a: [1, 2\nb: 3\n",
-        "c.yaml:2: broken YAML: expected ',' or ']', but got ':'; add the comma, or close the bracket opened on line 1",
+        "c.yaml:2: broken YAML: expected ',' or ']', but got ':'; "
+        "add the comma, or close the bracket opened on line 1",
     ),
     (
         b"a: b: c\n",

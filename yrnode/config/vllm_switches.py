@@ -14,8 +14,9 @@ ON_BY_DEFAULT = _list_names(
 WITH_SEVERAL_VALUES = _list_names(
     """allowed-media-domains api-key cpu-offload-params cudagraph-capture-sizes ignore-patterns
     kv-cache-dtype-skip-layers logits-processors lora-modules lora-target-modules offload-params served-model-name
-    numa-bind-nodes device-ids"""
+    numa-bind-nodes"""
 )
+"""Except for those whose single values may contain commas."""
 _SWITCH_PREFIXES = ("enable-", "disable-", "no-", "use-", "skip-", "trust-")
 _OTHER_SWITCHES = _list_names(
     """aggregate-engine-logging allow-credentials allow-deprecated-quantization calculate-kv-scales cudagraph-metrics
@@ -29,4 +30,6 @@ _OTHER_SWITCHES = _list_names(
 
 def is_switch(flag: str) -> bool:
     """Whether the flag takes no value. Its name has dashes, not underscores."""
-    return flag in ON_BY_DEFAULT or flag in _OTHER_SWITCHES or (flag.startswith(_SWITCH_PREFIXES) and "." not in flag)
+    if "." in flag or flag == "disable-access-log-for-endpoints":
+        return False
+    return flag.startswith(_SWITCH_PREFIXES) or flag in ON_BY_DEFAULT or flag in _OTHER_SWITCHES
