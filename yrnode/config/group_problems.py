@@ -7,6 +7,7 @@ from yrnode.config.arguments import list_arg_tables
 from yrnode.config.cluster import Cluster
 from yrnode.config.error_messages import suggest_word
 from yrnode.config.group import FAULT_TOLERANCE_FLAGS, Group
+from yrnode.config.service import HEAD_PLACEHOLDER
 from yrnode.config.yaml import KeyPath, KeyProblem
 
 
@@ -61,9 +62,11 @@ def find_per_rank_problems(name: str, group: Group) -> Iterator[KeyProblem]:
 def find_member_problems(cluster: Cluster) -> Iterator[KeyProblem]:
     """Check `part_of` of the services, and that Ray runs on each node of a rank that needs it."""
     for key, service in cluster.services.items():
-        if service.part_of is None:
-            continue
         path: KeyPath = ("services", key)
+        if service.part_of is None:
+            if any(HEAD_PLACEHOLDER in text for text in (*service.argv, *service.env.values())):
+                yield path, f"{HEAD_PLACEHOLDER} is an address of its group; write part_of, or the address itself"
+            continue
         group = cluster.groups.get(service.part_of)
         if group is None:
             advice = suggest_word(service.part_of, cluster.groups)
