@@ -203,6 +203,7 @@ TWO_RANKS = "ranks: {a: 2}, mode: headless"
         ("cd /srv; vllm serve /m --chat-template ./t.jinja", "args: {chat-template: /srv/t.jinja}", []),
         ("PATH=/opt/venv/bin:$PATH vllm serve /m", "env: {PATH: '/opt/venv/bin:${PATH}'}", ["PATH"]),
         ("PATH=/usr/local/bin:$PATH vllm serve /m", "env: {PATH: '/usr/local/bin:${PATH}'}", []),
+        ("VLLM_TORCH_PROFILER_DIR=./a vllm serve /m", "env: {VLLM_TORCH_PROFILER_DIR: ./a}", []),
         ("A=./a vllm serve /m", "env: {A: ./a}", ["A"]),
         ("A=$OUTSIDE vllm serve /m", "env: {A: '${OUTSIDE}'}", ["A"]),
         ("A=$ASCEND_HOME_PATH vllm serve /m", "env: {A: '${ASCEND_HOME_PATH}'}", []),

@@ -95,18 +95,25 @@ class _Comparison:
 
     def _compare(self, script: ComparedProcess, rendered: ComparedProcess) -> None:
         for difference in list_differences(script, rendered):
-            if row := find_intention(difference, self._facts):
-                self._proof.intended[self._redact(f"{script.title}: {difference.name}")] = row.reason
-                if difference.name == "argument 1":
-                    self._proof.relative_scripts[difference.old or ""] = None
-            else:
+            if not self._record_if_intended(difference):
                 self._report_setting(script, difference.name, self._describe(difference))
         self._report_other_effects(script, rendered)
+        self._proof.unintended += len(script.started.unread_parts)
+
+    def _record_if_intended(self, difference: SettingDifference) -> bool:
+        row = find_intention(difference, self._facts)
+        if row is None:
+            return False
+        self._proof.intended[self._redact(f"{difference.script.title}: {difference.name}")] = row.reason
+        if difference.name == "argument 1":
+            self._proof.relative_scripts[difference.old or ""] = None
+        return True
 
     def _report_other_effects(self, script: ComparedProcess, rendered: ComparedProcess) -> None:
         """Report the settings that are equal as text, but may not have the same effect."""
         for name, value in script.settings.items():
-            if rendered.settings.get(name) == value and _RELATIVE_PATH.fullmatch(value):
+            is_relative = rendered.settings.get(name) == value and _RELATIVE_PATH.fullmatch(value)
+            if is_relative and not self._record_if_intended(SettingDifference(name, value, value, script, rendered)):
                 reason = "is relative, but each component runs in a directory of its own; write an absolute path"
                 self._report_setting(script, name, f"{self._format_value(name, value)} {reason}")
         program = script.settings[PROGRAM]

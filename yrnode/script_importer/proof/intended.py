@@ -227,6 +227,12 @@ INTENDED = (
         _splits_no_rank,
         "if no rank spans nodes, the flags of data parallelism that vLLM would derive from them take their place",
     ),
+    IntendedDifference(
+        (VLLM,),
+        ("--profiler-config.torch_profiler_dir", "VLLM_TORCH_PROFILER_DIR"),
+        lambda d, _: d.old == d.new,
+        "with a relative path, profiles are written below the rank's directory in `state_dir`",
+    ),
     IntendedDifference((VLLM,), _OWN_ADDRESSES, _is_own_address, "added: the address of the node"),
     IntendedDifference(
         (VLLM,),
