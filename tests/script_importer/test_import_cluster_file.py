@@ -14,6 +14,7 @@ from yrnode.host.environment import filter_environment
 from yrnode.model.errors import UsageError
 from yrnode.programs.vllm.preflight.ascend_versions import CANN_SCRIPTS
 from yrnode.script_importer.cluster_file import ImportResult, import_scripts
+from yrnode.script_importer.proof.comparison import prove_import
 from yrnode.script_importer.rank_settings import INHERITED_VARIABLES
 from yrnode.script_importer.yaml_writer import write_yaml
 
@@ -32,7 +33,9 @@ def import_texts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> ImportTexts
         for name, content in given.items():
             Path(name).parent.mkdir(parents=True, exist_ok=True)
             Path(name).write_text(content)
-        return import_scripts(list(given), deployment)
+        found = import_scripts(list(given), deployment)
+        prove_import(found.text, found.processes, found.notes)
+        return found
 
     return run
 
@@ -207,7 +210,7 @@ def test_values_of_single_nodes_are_written_per_node(import_texts: ImportTexts) 
 
 def test_ranks_of_one_node_keep_their_own_values(import_texts: ImportTexts) -> None:
     found = import_texts(files=pd(d__run_dp_template=("--seed 1024", "--seed $4")))
-    assert data(found)["groups"]["decode"]["per_rank"] == {n: {"args": {"seed": n}} for n in range(8)}
+    assert data(found)["groups"]["decode"]["per_rank"] == {str(n): {"args": {"seed": n}} for n in range(8)}
     assert is_complete(found)
 
 
@@ -484,6 +487,7 @@ def test_any_script_is_imported_or_rejected(tmp_path: Path, texts: list[str]) ->
     except UsageError as error:
         assert len([line for line in error.lines if "\n" not in line]) == 1  # noqa: PT017  either end is good
     else:
+        prove_import(found.text, found.processes, found.notes)
         document = parse_yaml(found.text.encode(), "c.yaml")
         passes = not has_note(found, "unresolved", "yrnode check")
         if passes:

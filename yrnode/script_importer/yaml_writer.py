@@ -7,6 +7,7 @@ env:
 
 import io
 import re
+import unicodedata
 from collections.abc import Mapping
 from typing import Any
 
@@ -20,6 +21,7 @@ MAX_INLINE_CHARS = 100
 _MIN_SHARED_VALUES = 4
 _MAX_BASES = 8
 _NUMBER = re.compile(r"-?(0|[1-9][0-9]{0,17})(\.[0-9]{1,17})?")
+_NOT_ASCII = re.compile(r"[^\x00-\x7f]")
 _PLAIN_TEXT = re.compile(r"(--)?[A-Za-z0-9_/][A-Za-z0-9_./@%+=:-]*(?<!:)")
 _YAML_1_1_BOOLEAN = re.compile(r"y|n|yes|no|on|off", re.IGNORECASE)
 _OWN_FLAG_DEPTH = len(("groups", "name", "nodes", "node", "args", "flag"))
@@ -38,7 +40,15 @@ def write_yaml(data: Mapping[str, Any], comments: Mapping[KeyPath, str]) -> str:
     for key in _TEXT_SECTIONS:
         _share_tables(styled.get("groups", {}), key)
     yaml.dump(styled, out)
-    return out.getvalue()
+    # Such characters occur only in double quotes.
+    return _NOT_ASCII.sub(lambda found: _escape_look_alike(found[0]), out.getvalue())
+
+
+def _escape_look_alike(char: str) -> str:
+    """yrnode would replace or reject a no-break space, a full-width colon and the like."""
+    if char.isalpha() and unicodedata.is_normalized("NFKC", char):
+        return char
+    return f"\\u{ord(char):04X}" if ord(char) <= 0xFFFF else f"\\U{ord(char):08X}"
 
 
 def _share_tables(groups: Mapping[str, Any], key: str) -> None:
