@@ -146,6 +146,8 @@ def test_each_node_can_have_its_own_scripts(import_texts: ImportTexts) -> None:
     del files["proxy.sh"]
     found, whole = import_texts(files=files), data(import_texts(files=pd()))
     del whole["router"]
+    whole["groups"]["prefill"]["peer"] = "decode"
+    whole["groups"]["decode"]["peer"] = "prefill"
     assert data(found) == whole
     assert is_complete(found)
 

@@ -73,9 +73,8 @@ def test_the_module_names_the_environment_of_vllm(convert: Import) -> None:
 def test_the_datasystem_stays_if_a_connector_uses_it(convert: Import) -> None:
     extra = {"backend": "yuanrong"}
     config = {"kv_connector": "AscendStoreConnector", "kv_role": "kv_both", "kv_connector_extra_config": extra}
-    assert (
-        convert({f"{A}/run.sh": f"vllm serve /m --kv-transfer-config '{json.dumps(config)}'"})["datasystem"] is True
-    )
+    file = convert({f"{A}/run.sh": f"vllm serve /m --kv-transfer-config '{json.dumps(config)}'"})
+    assert file["datasystem"] is True
 
 
 def test_the_layout_comes_from_the_config_file(convert: Import, tmp_path: Path) -> None:
@@ -247,8 +246,15 @@ def test_similar_groups_share_their_flags(convert: Import) -> None:
     command = "vllm serve /m --max-model-len 99 --max-num-seqs 4 --block-size 16 --enforce-eager --seed"
     file = convert({f"{host}/run.sh": f"{command} {seed}" for host, seed in ((A, 1), (B, 2), (C, 1))})
     assert file["text"].count("max-model-len") == 1
-    assert [(g["args"]["seed"], g["args"]["block-size"]) for g in file["groups"].values()] == [
-        (1, 16),
-        (2, 16),
-        (1, 16),
-    ]
+    tables = [group["args"] for group in file["groups"].values()]
+    assert [(args["seed"], args["block-size"]) for args in tables] == [(1, 16), (2, 16), (1, 16)]
+
+
+def test_another_command_in_the_background_may_be_a_service(convert: Import) -> None:
+    file = convert({f"{A}/run.sh": "nohup /x/agent &\nvllm serve /m"}, note="imported as a service")
+    assert file["services"] == {"agent": {"argv": ["/x/agent"], "nodes": ["n0"], "needed_by": ["serve"]}}
+
+
+def test_the_host_of_ssh_is_not_the_node_of_the_script(convert: Import) -> None:
+    file = convert({"run.sh": f"ssh {B} vllm serve /m &\nvllm serve /m"}, note="nodes.n1.address")
+    assert file["nodes"]["n0"] == {"address": B}

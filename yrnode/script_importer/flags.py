@@ -14,7 +14,6 @@ HostPort: TypeAlias = tuple[str, int | None]
 _COLLECTING_FLAGS = ("--middleware", "--pd-kv-events")
 """With these, each value counts."""
 _NEGATIVE_NUMBER = re.compile(r"-[0-9.]+")
-_WRAPPERS = ("nohup", "exec", "env", "sudo", "setsid", "time", "command")
 
 
 class ParsedFlags(dict[str, FlagValue]):
@@ -91,18 +90,6 @@ def format_flag(name: str, value: FlagValue) -> str:
 def parse_number(value: object) -> int | None:
     """Parse a number below a million."""
     return int(value) if isinstance(value, str) and re.fullmatch(r"[0-9]{1,6}", value) else None
-
-
-def strip_wrappers(words: Sequence[str]) -> tuple[dict[str, str], list[str]]:
-    """Remove `nohup`, `env A=1` and the like from a command. Return the variables that they set, and the rest."""
-    rest = list(words)
-    variables = {}
-    while rest and rest[0] in _WRAPPERS:
-        wrapper = rest.pop(0)
-        while wrapper == "env" and rest and re.match(r"[A-Za-z_][A-Za-z0-9_]*=", rest[0]):
-            name, _, value = rest.pop(0).partition("=")
-            variables[name] = value
-    return variables, rest
 
 
 def parse_host_port(text: str) -> HostPort:

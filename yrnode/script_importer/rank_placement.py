@@ -15,7 +15,7 @@ from yrnode.script_importer.vllm import ServeCommand
 
 def place_processes(processes: Sequence[StartedProcess], notes: ImportNotes) -> list[StartedProcess]:
     """Return the processes, each with the address of its node if the scripts contain it anywhere."""
-    placement = _Placement(processes, classify_processes(processes, ImportNotes()))
+    placement = _Placement(classify_processes(processes, ImportNotes()))
     placement.use_proxy_lists(notes)
     placement.use_folders()
     return [process.place_on(address) if (address := placement.get(process)) else process for process in processes]
@@ -24,7 +24,7 @@ def place_processes(processes: Sequence[StartedProcess], notes: ImportNotes) -> 
 class _Placement:
     """A process without an address of its own runs on the node of the other processes of its script."""
 
-    def __init__(self, processes: Sequence[StartedProcess], contents: ScriptContents) -> None:
+    def __init__(self, contents: ScriptContents) -> None:
         self._contents = contents
         self._others = [*(proxy.process for proxy in contents.proxies), *contents.services]
         self._listed = dict(_find_in_proxies(contents))
@@ -36,19 +36,21 @@ class _Placement:
         self._has_network = not all(map(is_loopback, hosts))
         for process, found in candidates:
             self._set(process, next(filter(self._identifies_node, found), ""))
-        for process in processes:
-            self._set(process, process.address)
 
     def _identifies_node(self, address: str) -> bool:
         return not (self._has_network and is_loopback(address))
 
     def _set(self, process: StartedProcess, address: str) -> None:
-        if address:
-            self._by_id[id(process)] = self._by_origin[process.origin] = address
+        if not address:
+            return
+        self._by_id[id(process)] = address
+        # An address that is known from the start may be that of ssh, which is not the script's node.
+        if not process.address and self._by_origin.setdefault(process.origin, address) != address:
+            self._by_origin[process.origin] = ""
 
     def get(self, process: StartedProcess) -> str:
         """Return an empty string if the address is not known."""
-        return self._by_id.get(id(process)) or self._by_origin.get(process.origin, "")
+        return process.address or self._by_id.get(id(process)) or self._by_origin.get(process.origin, "")
 
     def use_proxy_lists(self, notes: ImportNotes) -> None:
         taken = {self.get(server.process) for server in self._contents.servers}

@@ -57,8 +57,7 @@ def classify_processes(processes: Sequence[StartedProcess], notes: ImportNotes) 
             notes.not_read.add(process.source, process.text, reason)
     with_env = [command.process for command in (*contents.servers, *contents.proxies)] + contents.services
     without_env = [command.process for command in (*contents.etcds, *contents.workers)]
-    for process in (*with_env, *without_env):
-        notes.not_read += [note for note in process.unread_parts if note not in notes.not_read]
+    notes.not_read += dict.fromkeys(note for process in (*with_env, *without_env) for note in process.unread_parts)
     _report_lost_variables(without_env, with_env, notes)
     return contents
 

@@ -44,7 +44,7 @@ def is_service(process: StartedProcess, served_ports: Set[int | None]) -> bool:
     if name in _DEFAULT_PORTS:
         return True
     port = find_port(process)
-    return port not in served_ports if port else getattr(process, "in_background", False)
+    return port not in served_ports if port else process.in_background
 
 
 def is_known_to_keep_running(process: StartedProcess) -> bool:

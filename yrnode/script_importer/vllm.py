@@ -9,7 +9,6 @@ from typing import Any, Literal, TypeAlias
 from yrnode.config.kv_connectors import KV_TRANSFER_KEY
 from yrnode.config.layout import PARALLEL_FLAGS
 from yrnode.script_importer import kv_connectors
-from yrnode.script_importer.addresses import is_address as is_address  # noqa: PLC0414  for shell/
 from yrnode.script_importer.flags import FlagValue, ParsedFlags, format_flag, get_flag_words, parse_number
 from yrnode.script_importer.model import partial_values
 from yrnode.script_importer.model.import_notes import ImportNotes, ScriptLine
