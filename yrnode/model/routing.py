@@ -80,6 +80,7 @@ class DrainStatus:
 
     `deregistered`: the router has removed the backends of the groups, as far as that is known.
     `unfinished_requests`: None if a rank does not report them. `idle_polls`: consecutive polls without a request.
+    `transfer_goals`: see `count_pending_transfers`.
     """
 
     since: float
@@ -88,3 +89,4 @@ class DrainStatus:
     unfinished_requests: int | None = None
     idle_polls: int = 0
     detail: str = ""
+    transfer_goals: Mapping[str, float] = field(default_factory=dict)

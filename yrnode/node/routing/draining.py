@@ -158,8 +158,10 @@ class Draining:
             for rank, count in zip(ranks, counts, strict=True)
             if count != 0
         ]
-        if total == 0:
-            total = await count_pending_transfers(self._access.http, self._access.cluster, drain.groups)
+        goals = status.transfer_goals if total == 0 else {}
+        # At the first idle poll, the last request may still be on its way to decode.
+        if total == 0 and (status.idle_polls or goals):
+            total, goals = await count_pending_transfers(self._access.http, self._access.cluster, drain.groups, goals)
             busy += ["decode has yet to fetch their blocks"] if total else []
         if drain.target == self._node_state.node_name and self._is_router_stopping():
             # It exits after its last request, which may be one for a group on other nodes.
@@ -171,6 +173,7 @@ class Draining:
             unfinished_requests=total,
             idle_polls=status.idle_polls + 1 if total == 0 else 0,
             detail=self._node_state.redact(error) or ", ".join(busy),
+            transfer_goals=goals,
         )
 
     def _is_router_stopping(self) -> bool:

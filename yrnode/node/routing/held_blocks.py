@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Mapping
 
 import aiohttp
 
@@ -15,23 +15,31 @@ from yrnode.programs.vllm.spec.decode_ranks import list_decode_groups
 READ_TIMEOUT_S = 2.0
 
 
-async def count_pending_transfers(http: aiohttp.ClientSession, cluster: Cluster, groups: Collection[str]) -> int:
-    """Return how many requests may still need the blocks of these groups, which have no requests themselves.
+async def count_pending_transfers(
+    http: aiohttp.ClientSession, cluster: Cluster, groups: Collection[str], goals: Mapping[str, float]
+) -> tuple[int, Mapping[str, float]]:
+    """Return how many requests may still need the blocks of these idle groups, and the `goals` for the next call.
 
-    Neither sign is enough alone: the blocks of an aborted request stay for minutes, and a request that waits at
-    decode may come from another prefill group.
+    Held blocks alone are no reason to wait, because those of an aborted request stay for minutes. Only the requests
+    that wait at decode during the first call can need them. A goal is the number of requests that a decode server
+    has admitted when these are through.
     """
     targets = {name: list_decode_groups(cluster, name) for name in groups if name in cluster.groups}
-    prefill = [name for name, decode in targets.items() if decode]
-    if not any(reading.cache_usage for reading in await _read_groups(http, cluster, prefill)):
-        return 0
-    decode = {name for names in targets.values() for name in names}
-    return sum(reading.waiting for reading in await _read_groups(http, cluster, decode))
+    prefill = await _read_groups(http, cluster, (name for name, decode in targets.items() if decode))
+    if not any(reading.cache_usage for reading in prefill.values()):
+        return 0, goals
+    decode = await _read_groups(http, cluster, {name for names in targets.values() for name in names})
+    admitted = {url: reading.successes + reading.engine_errors + reading.running for url, reading in decode.items()}
+    goals = {url: goals.get(url, admitted[url] + reading.waiting) for url, reading in decode.items()}
+    pending = (min(reading.waiting, int(goals[url] - admitted[url])) for url, reading in decode.items())
+    return sum(max(0, count) for count in pending), goals
 
 
-async def _read_groups(http: aiohttp.ClientSession, cluster: Cluster, groups: Iterable[str]) -> list[EngineReading]:
-    urls = (backend.url for name in groups for backend in list_group_backends(cluster, name))
-    return await asyncio.gather(*(_read_server(http, url) for url in urls))
+async def _read_groups(
+    http: aiohttp.ClientSession, cluster: Cluster, groups: Iterable[str]
+) -> dict[str, EngineReading]:
+    urls = [backend.url for name in groups for backend in list_group_backends(cluster, name)]
+    return dict(zip(urls, await asyncio.gather(*(_read_server(http, url) for url in urls)), strict=True))
 
 
 async def _read_server(http: aiohttp.ClientSession, url: str) -> EngineReading:
