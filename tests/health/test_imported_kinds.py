@@ -1,0 +1,124 @@
+"""Imported servers that need special checks, and the master of a pool, are supervised on one real node.
+
+test_four_rules.py has the server that sleeps.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import signal
+import sys
+import urllib.request
+
+import pytest
+from ruamel.yaml import YAML
+
+from tests.support.cluster import address, free_everywhere
+from tests.support.crowd import crowd
+from tests.support.deployments import copy_deployment, run_command
+from tests.support.node import yrnode
+from tests.support.rank_client import check
+
+pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
+KINDS = ("check-encoder", "check-listen-address", "check-no-stats", "check-pooling", "pool-service")
+ADDRESS = address(1)
+"""Not the address on which `check-listen-address` listens."""
+MASTER = f"""#!{sys.executable}
+import socket, sys
+server = socket.create_server(("{ADDRESS}", int(sys.argv[2])))
+while True:
+    server.accept()[0].close()
+"""
+CHECKS = {
+    "rank.progress": {"period": "1s", "stall_timeout": "20s"},
+    "rank.canary": {"timeout": "5s"},
+    "rank.answers": {"mode": "off"},
+}
+
+
+@pytest.fixture(scope="module")
+def directory(tmp_path_factory):
+    return tmp_path_factory.mktemp("kinds")
+
+
+@pytest.fixture(scope="module")
+def first_port():
+    return free_everywhere(2, len(KINDS) + 4)
+
+
+@pytest.fixture(scope="module")
+def node(directory, first_port):
+    """Each group has the name of its kind."""
+    etcd, peer, api, master = range(first_port + len(KINDS), first_port + len(KINDS) + 4)
+    (directory / "mooncake_master").write_text(MASTER)
+    (directory / "mooncake_master").chmod(0o755)
+    scripts = []
+    for at, kind in enumerate(KINDS):
+        replacements = {
+            r"192\.0\.2\.21": ADDRESS,
+            "DEVICES=0": f"DEVICES={at}",
+            r"/srv/w/\S+": "demo",
+            "--port 7301(?= --host)": "--port PORT",
+            "--port 7301": f"--host {ADDRESS} --port PORT",
+            "PORT": f"{first_port + at} --fake-faults {directory / kind}",
+            "mooncake_master --port 51234": f"{directory}/mooncake_master --port {master}",
+        }
+        scripts += copy_deployment(kind, directory, replacements)
+    file = YAML(typ="safe").load(run_command("import", *scripts)["file"])
+    names = {name: KINDS[group["port"] - first_port] for name, group in file["groups"].items()}
+    file["groups"] = {names[name]: group for name, group in file["groups"].items()}
+    (service,) = file["services"].values()
+    file["services"] = {"master": service | {"needed_by": [names[name] for name in service["needed_by"]]}}
+    file["etcd"] |= {"client_port": etcd, "peer_port": peer}
+    file |= {"env_from": [], "bin": {"vllm": ["python", "-m", "yrnode.fake_vllm"]}, "checks": CHECKS}
+    file |= {f"{kind}_dir": f"./{kind}" for kind in ("state", "run", "log")}
+    text = "".join(f"{key}: {json.dumps(value)}\n" for key, value in file.items())
+    with yrnode(f'api: {{listen: "127.0.0.1:{api}"}}\n{text}') as node:
+        node.wait_ready(240)
+        yield node
+
+
+def get_generation(node, kind):
+    return node.status()["groups"][kind]["generation"]
+
+
+def test_the_master_starts_before_its_rank_and_again_after_an_exit(node):
+    assert "worker" not in node.status()["components"]
+    ready = node.wait_for_event("service/master", "ready")
+    assert ready["seq"] < node.wait_for_event("rank/pool-service/0", "starting")["seq"]
+    assert check(node, "health", "service/master")[0] == "ok"
+    old = node.pids()["service/master"]
+    os.kill(old, signal.SIGKILL)
+    node.wait("a new master", lambda: (c := node.component("service/master"))["state"] == "ready" and c["pid"] != old)
+
+
+@pytest.mark.parametrize(
+    ("kind", "path", "body"),
+    [
+        ("check-pooling", "embeddings", {"input": "a text"}),
+        ("check-no-stats", "completions", {"prompt": "a text", "max_tokens": 4}),
+    ],
+)
+def test_a_server_restarts_only_when_its_engine_hangs(node, directory, first_port, kind, path, body):
+    def send():
+        url = f"http://{ADDRESS}:{first_port + KINDS.index(kind)}/v1/{path}"
+        data = json.dumps({"model": "demo", **body}).encode()
+        request = urllib.request.Request(url, data, {"Content-Type": "application/json"})
+        with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(request, timeout=30) as answer:
+            return json.load(answer)
+
+    with crowd(2, send) as results:
+        node.wait("answers", lambda: sum(results) >= 20, 120)
+        assert get_generation(node, kind) == 1
+        (directory / kind / "0.engine").write_text("hang")
+        node.wait("the restart", lambda: get_generation(node, kind) == 2, 240)
+    assert node.wait_for_event(kind, "group-restarting")["reason"] == "hung"
+    node.wait_ready(180)
+    assert send()
+
+
+@pytest.mark.parametrize("kind", ["check-encoder", "check-listen-address", "pool-service"])
+def test_a_healthy_server_is_ready_and_was_never_restarted(node, kind):
+    node.wait("an answer", lambda: check(node, "canary", f"rank/{kind}/0")[0] == "ok")
+    assert (node.component(f"rank/{kind}/0")["state"], get_generation(node, kind)) == ("ready", 1)
