@@ -85,7 +85,9 @@ def run_declaration(
             elif re.fullmatch(r"-[xrgiaAfp-]+|\+x", text) or (text, command) == ("-n", "export"):
                 options += "n" if text == "+x" else text
             else:
-                context.report_unread("not understood; write NAME=value, without spaces around =")
+                context.report_unread(
+                    "bash rejects this; write NAME=value, with no - in the name and without spaces around ="
+                )
                 return
     for name, given in declared:
         if "f" in options:
@@ -106,8 +108,8 @@ def _declare(
     if is_local and "g" not in options:
         state.make_local(name)
     variable = state.get(name)
-    attributes = "".join(sorted({*variable.attributes, *options} & set("Ai")))
-    if attributes != variable.attributes or "n" in options:
+    if "A" in options or "i" in options or "n" in options:
+        attributes = "".join(sorted({*variable.attributes, *options} & set("Ai")))
         state.variables[name] = variable._replace(
             attributes=attributes, exported=variable.exported and "n" not in options
         )

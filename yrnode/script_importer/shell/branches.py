@@ -46,6 +46,7 @@ def follow_branches(
     first, second = (_try_branch(context, run) for run in runs)
     kept, other = (second, first) if second.preference > first.preference else (first, second)
     context.state = kept.state
+    context.budget.spend(5 + len(kept.state.variables) / 20)
     doubts = condition.doubts
     is_expected = condition.basis == EXPECTED and kept is first
     processes = kept.findings.processes

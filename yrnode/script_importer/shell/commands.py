@@ -162,7 +162,7 @@ class CommandRunner:
             context.report_unread(_STRAY_FLAG)
         elif argv[0].endswith(".sh"):
             context.report_unread(_NOT_GIVEN)
-        elif argv[1:2] and argv[1].startswith("="):
+        elif argv[1:2] and re.fullmatch(r"=[^= ]*", argv[1]):
             context.report_unread("bash runs this as a command; write NAME=value, without spaces around =")
         elif state.in_substitution and not state.in_background and find_serve_arguments(argv) is None:
             context.report_unread("it is run for its output, which is not known; write the value")

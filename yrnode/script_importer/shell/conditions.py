@@ -131,10 +131,9 @@ class _Test:
         if sign in _NUMERIC:
             return self._compare_numbers(left, sign, right)
         if sign == "=~":
-            regex = patterns.compile_regex(right, left)
+            regex = patterns.compile_regex(right, left, budget)
             if regex is None:
                 return None
-            budget.spend(len(left))
             found = regex.search(left)
             self._context.used.add("BASH_REMATCH")
             expander.variables.write("BASH_REMATCH", dict(enumerate((found[0], *found.groups("")) if found else ())))

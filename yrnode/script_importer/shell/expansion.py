@@ -20,6 +20,7 @@ _NO_OUTPUT = "the output of this command is not known; write the value"
 _NOT_COMPUTED = "its value cannot be computed from the scripts; write the value"
 _PATTERN = "bash replaces this pattern by the names of files; write them out, or quote it"
 _NO_ORDER = "the order of an associative array depends on the version of bash; check the result"
+_SPECIAL = re.compile(r"[{*?]")
 _ADDRESS_QUERY = re.compile(r"(\$\(|`)\s*(/\S*/)?(ifconfig|ip( -\w+)* (a|addr|address|r|route))\b.*\|", re.DOTALL)
 _ADDRESS_NAME = re.compile(r"(?i)(^|_)(local|host|node|my|own|self|if|current|cur)_?(ip|addr|address)$|^(ip|host)$")
 
@@ -47,10 +48,21 @@ class ShellExpander:
     def expand_words(self, words: Iterable[Word]) -> list[str]:
         """Expand the words of a command, a loop or an array."""
         budget = self._context.budget
-        return [text for word in words for variant in expand_braces(word, budget) for text in self._split(variant)]
+        fields = []
+        for word in words:
+            text = _get_constant(word)
+            if text is not None and not _SPECIAL.search(text):
+                budget.spend(0.5 + len(text) / 100)
+                fields.append(text)
+            else:
+                fields += [field for variant in expand_braces(word, budget) for field in self._split(variant)]
+        return fields
 
     def expand_text(self, word: Word, quote: Callable[[str], str] = str) -> str:
         """Expand a word that is not split, such as the value of an assignment. `quote` converts its quoted text."""
+        if quote is str and (text := _get_constant(word)) is not None:
+            self._context.budget.spend(0.2 + len(text) / 100)
+            return text
         return "".join(quote(text) if kind is _Kind.QUOTED else text for text, kind in self._list_pieces(word))
 
     def expand_pattern(self, word: Word) -> str:
@@ -85,8 +97,7 @@ class ShellExpander:
         for piece in self._expand_parts(word, quoted=False):
             pieces.append(piece)
             length += len(piece[0]) + 1
-            if len(pieces) % 64 == 0:
-                self._context.budget.spend_chars(length)
+            self._context.budget.check_chars(length)
         self._context.budget.spend_chars(length)
         return pieces
 
@@ -248,6 +259,16 @@ class ShellExpander:
             return [patterns.replace_pattern(value, operator, pattern, replacement, budget) for value in values]
         convert = str.upper if operator[0] == "^" else str.lower
         return [convert(value) if len(operator) == 2 else convert(value[:1]) + value[1:] for value in values]
+
+
+def _get_constant(word: Word) -> str | None:
+    """Return the text of a word that is a single text. Most words are, and need no expansion."""
+    if len(word) != 1:
+        return None
+    part = word[0]
+    if isinstance(part, syntax.QuotedPart):
+        return _get_constant(part.parts)
+    return part.text if isinstance(part, syntax.TextPart) else None
 
 
 def _may_be_several(values: Iterable[str]) -> bool:

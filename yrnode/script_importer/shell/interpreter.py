@@ -20,6 +20,7 @@ from yrnode.script_importer.shell.limits import ScriptLimitError
 from yrnode.script_importer.shell.patterns import match_pattern
 from yrnode.script_importer.shell.state import COMPUTED, FAILURE, NO_DOUBTS, SUCCESS, Doubt, ExitStatus, StandardInput
 
+_NO_LEVEL = (syntax.CommandSequence, syntax.RedirectedCommand)
 _Step = Callable[[], ExitStatus]
 _UNKNOWN_LIST = "the values of this loop are not known, so it is read once; write them out"
 _ENDLESS = "an endless loop; yrnode restarts and checks the components itself"
@@ -32,7 +33,7 @@ def follow_script(context: RunContext) -> ShellJump | None:
     except ShellJump as jump:
         return jump
     except RecursionError:
-        raise ScriptLimitError(context.source, "blocks or calls are nested too deeply") from None
+        raise ScriptLimitError(context.source, "conditions or calls are nested deeper than Python's stack") from None
     return None
 
 
@@ -47,7 +48,7 @@ class _Interpreter:
     def run(self, statement: syntax.Statement) -> ExitStatus:
         context = self._context
         context.budget.spend(1 + len(context.state.assumptions) / 10)
-        is_level = not isinstance(statement, syntax.CommandSequence | syntax.RedirectedCommand)
+        is_level = not isinstance(statement, _NO_LEVEL)
         self._depth += is_level
         try:
             context.budget.check_depth(self._depth)

@@ -8,7 +8,7 @@ from yrnode.script_importer.model.import_notes import ScriptLine
 MAX_FILES = 5000
 MAX_FILE_BYTES = 1024 * 1024
 MAX_TOTAL_BYTES = 16 * 1024 * 1024
-MAX_STEPS = 2_000_000
+MAX_STEPS = 2_500_000
 """A step is a word that is parsed or expanded, a command that is followed, or a comparable amount of work."""
 MAX_ITERATIONS = 100_000
 """Of one loop, and numbers of one range."""
@@ -48,9 +48,12 @@ class StepBudget:
 
     def spend_chars(self, count: int) -> None:
         """Count a value of this length."""
+        self.check_chars(count)
+        self.spend(1 + count / _CHARS_PER_STEP)
+
+    def check_chars(self, count: int) -> None:
         if count > MAX_VALUE_CHARS:
             raise ScriptLimitError(self.source, f"a value is longer than {MAX_VALUE_CHARS} characters")
-        self.spend(1 + count / _CHARS_PER_STEP)
 
     def count_process(self) -> None:
         self._processes += 1

@@ -1,5 +1,6 @@
 """Patterns of `case`, `[[ … ]]` and `${X%pattern}`. The characters `*?[` that are quoted are written as `[*]`."""
 
+import math
 import re
 from collections.abc import Iterable
 from fnmatch import fnmatchcase
@@ -8,8 +9,8 @@ from yrnode.script_importer.shell.limits import StepBudget
 
 _CLASSES = {"digit": "0-9", "alpha": "A-Za-z", "alnum": "A-Za-z0-9", "upper": "A-Z", "lower": "a-z"}
 _CLASSES |= {"space": " \t\n\r", "blank": " \t"}
-_MAX_REGEX_SUBJECT = 200
-_MAX_REPETITIONS = 4
+_MAX_REGEX_CHARS = 200
+_MAX_ATTEMPTS = 20_000_000
 
 
 def quote_pattern(text: str) -> str:
@@ -42,7 +43,9 @@ def replace_pattern(text: str, operator: str, pattern: str, replacement: str, bu
         rest = remove_affix(text, operator[1] * 2, pattern, budget)
         if rest == text and not match_pattern("", pattern, budget):
             return text
+        budget.spend_chars(len(replacement) + len(rest))
         return replacement + rest if operator == "/#" else rest + replacement
+    budget.spend(len(replacement) / 100)
     if not text:
         return replacement if pattern and match_pattern("", pattern, budget) else ""
     longest = len(text) if "*" in pattern.replace("[*]", "") else len(pattern)
@@ -59,16 +62,18 @@ def replace_pattern(text: str, operator: str, pattern: str, replacement: str, bu
     return "".join(pieces) + text[at:]
 
 
-def compile_regex(regex: str, subject: str) -> re.Pattern[str] | None:
+def compile_regex(regex: str, subject: str, budget: StepBudget) -> re.Pattern[str] | None:
     """Compile a regular expression. Return None if it is invalid, or if matching the subject could take long."""
     regex = replace_classes(regex)
-    repeats_group = re.search(r"\)(?:[*+]|\{(?![1-7]\}))", regex)
-    choices = len(re.findall(r"[*+]|,\}|[0-9]{2}\}", regex)) + len(re.findall(r"[?|{]", regex)) / 4
-    if repeats_group or choices > _MAX_REPETITIONS or len(subject) > _MAX_REGEX_SUBJECT or "[[" in regex:
+    if len(regex) > _MAX_REGEX_CHARS or "[[" in regex or re.search(r"\)(?:[*+]|\{(?![1-7]\}))|\(\?", regex):
         return None
-    # A repeated group multiplies the choices inside it.
-    if "){" in regex and choices > 2 and len(subject) > 20:
+    copies = math.prod(map(int, re.findall(r"\)\{([1-7])", regex)))
+    repetitions = min(copies * len(re.findall(r"[*+,]", regex)), _MAX_REGEX_CHARS)
+    alternatives = min(copies * len(re.findall(r"[?|]", regex)), _MAX_REGEX_CHARS)
+    attempts = math.comb(len(subject) + repetitions + 1, repetitions + 1) * 2**alternatives
+    if attempts > _MAX_ATTEMPTS:
         return None
+    budget.spend(5 + min(attempts / 100, 200))
     try:
         return re.compile(regex)
     except (re.error, OverflowError):

@@ -37,7 +37,8 @@ def format_printf(arguments: Sequence[str], budget: StepBudget) -> str | None:
                 return None
             output.append(text)
             length += len(text)
-            budget.spend_chars(length if len(output) % 256 == 0 else 0)
+            budget.spend()
+            budget.check_chars(length)
         if len(values) in (0, count):
             return "".join(output)
 

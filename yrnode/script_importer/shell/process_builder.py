@@ -19,7 +19,7 @@ def add_process(context: RunContext, argv: tuple[str, ...], own_variables: tuple
     exported = {name: variable for name, variable in state.variables.items() if variable.exported or variable.removed}
     env = {name: own.value for name, own in exported.items() if own.exported and isinstance(own.value, str)}
     values = [*argv, *env.values()]
-    context.budget.spend(5 + len(state.variables) / 5 + sum(map(len, values)) / 100)
+    context.budget.spend(5 + len(state.variables) / 20 + len(exported) / 2 + sum(map(len, values)) / 100)
     doubts = context.doubts.union(state.assumptions, *(variable.doubts for variable in exported.values()))
     hints = (state.get(name).value for name in ADDRESS_VARIABLES)
     process = StartedProcess(
