@@ -69,6 +69,7 @@ def read(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Read:
         'if [ -z "$M" ]; then M=/m; fi\nvllm serve $M "$@"',
         f'if [ 1 = 2 ]; then extra=--headless; fi\nARGS="$ARGS "\n{SERVE} $extra $ARGS',
         f'log() {{ echo "$1"; }}\nlog "[INFO]\uff1a\u201cok\u201d"\necho "\uff1a" | tee a.log\n{SERVE} \\',
+        "source /usr/local/Ascend/ascend-toolkit/set_env.sh\n. /venv/bin/activate\nvllm serve ${M:-/m}",
         f"PID=$({SERVE} >log & echo $!)",
     ],
 )
@@ -110,6 +111,8 @@ def test_ordinary_surroundings_need_no_note(read: Read, text: str) -> None:
         (f"export A = 1\n{SERVE}", 1, "without spaces"),
         (f"bash other.sh 1\n{SERVE}", 1, "not among the files"),
         (f"source ./env.sh\n{SERVE}", 1, "env_from"),
+        (f"source /site.sh\n{SERVE} --port ${{PORT:-1}}", 2, "/site.sh may set it"),
+        (f'source /site.sh\n[ -z "$P" ] && P=1\n{SERVE} --port $P', 2, "/site.sh may set it"),
         (f"curl a | bash\n{SERVE}", 1, "not known"),
         (f'eval "$(cat commands)"\n{SERVE}', 1, "not known"),
         (f"cat >/a/pool.json <<E\n{{}}\nE\n{SERVE}", 1, "does not write this file"),
@@ -177,6 +180,14 @@ def test_a_called_script_is_found_in_the_folder_of_its_caller_first(read: Read) 
         (f"10.0.0.{n}", f"10.0.0.{n}/all.sh") for n in (1, 2)
     ]
     assert found.reported == []
+
+
+def test_a_script_in_the_folder_of_a_node_belongs_to_that_node(read: Read) -> None:
+    found = read({"all.sh": "bash 10.0.0.1/a.sh 1", "10.0.0.1/a.sh": f"{SERVE} $1"})
+    assert ([process.address for process in found.processes], found.reported) == (["10.0.0.1"], [])
+    found = read({"10.0.0.2/all.sh": "bash a.sh 1", "10.0.0.1/a.sh": f"{SERVE} $1"})
+    assert [process.address for process in found.processes] == ["10.0.0.2"]
+    assert "of another node" in found.reported[0].reason
 
 
 def test_ssh_runs_a_script_on_another_node(read: Read) -> None:

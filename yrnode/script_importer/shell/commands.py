@@ -23,7 +23,6 @@ from yrnode.script_importer.shell.state import (
     SUCCESS,
     Doubt,
     ExitStatus,
-    ShellState,
     ShellVariable,
 )
 from yrnode.script_importer.shell.word_parser import ScriptSyntaxError
@@ -67,11 +66,6 @@ class CommandRunner:
             return self._run_words(argv, command)
         finally:
             context.state.leave_scope()
-
-    def run_script(self, script: GivenScript, state: ShellState) -> ExitStatus:
-        if script.file != self._context.state.script:
-            self._context.called.add(script.file)
-        return self._context.run_shell(state, lambda: self._run(script.body))
 
     def _set_for_command(self, name: str, value: str | None, appends: bool = False) -> None:
         context = self._context
@@ -200,7 +194,10 @@ class CommandRunner:
         context = self._context
         if needs_path and "/" not in path and not path.endswith(".sh"):
             return None
-        return context.scripts.find(path, context.source.file, context.state.directory, context.state.address)
+        script = context.scripts.find(path, context.source.file, context.state.directory, context.state.address)
+        if script and script.address and context.state.address not in ("", script.address):
+            context.report_unread(f"read from {script.file}, in the folder of another node; check that it fits")
+        return script
 
     def _source(self, arguments: list[str]) -> ExitStatus:
         context = self._context
@@ -239,7 +236,10 @@ class CommandRunner:
     def _start_script(self, script: GivenScript, arguments: list[str]) -> ExitStatus:
         context = self._context
         with context.assume(context.doubts):
-            return self.run_script(script, context.start_child(script.file, tuple(arguments)))
+            child = context.start_child(script.file, tuple(arguments))
+            child.address = child.address or script.address
+            context.called |= {script.file} - {context.state.script}
+            return context.run_shell(child, lambda: self._run(script.body))
 
     def _start_shell(self, arguments: list[str]) -> ExitStatus:
         context = self._context

@@ -115,6 +115,8 @@ class _Test:
         if not (names or partial_values.has_parameters(text)) or set(names) & {*SEARCH_PATHS, "HOME"}:
             return None
         self._unset += names or [""]
+        for name in names:
+            self._expander.variables.assume_unset(name)
         return True
 
     def _compare(self, left_word: Word, sign: str, right_word: Word) -> bool | None:

@@ -170,8 +170,10 @@ class ShellExpander:
         if part.operator[-1:] in ("-", "=", "+"):
             is_set = any(values) if part.operator[0] == ":" else bool(values)
             # A search path is extended with `${X:+:$X}` or `${X:-}`, and keeps what the node has in it.
-            if name in SEARCH_PATHS and self._context.state.get(name).inherited:
+            if name in (*SEARCH_PATHS, "LD_PRELOAD") and self._context.state.get(name).inherited:
                 is_set = part.operator[-1] == "+" or not part.operand
+            elif not values:
+                variables.assume_unset(name)
             if is_set == (part.operator[-1] == "+"):
                 yield from self._expand_alternative(name, part, kind)
                 return

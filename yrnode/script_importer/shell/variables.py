@@ -1,6 +1,7 @@
 """Read and write the variables of the present shell. What no script sets is an unknown part."""
 
 import os
+import re
 from collections.abc import Mapping
 
 from yrnode.script_importer.model import partial_values
@@ -11,6 +12,7 @@ from yrnode.script_importer.shell.state import Elements
 DEFAULT_SEPARATORS = " \t\n"
 _CHANGING = ("$", "!", "-", "RANDOM", "SECONDS", "BASHPID", "PPID", "LINENO", "EPOCHSECONDS", "PIPESTATUS")
 _FROM_HOST = ("HOME", "PATH", "USER", "HOSTNAME", "UID", "EUID", "OSTYPE", "BASH_VERSION", "FUNCNAME")
+_INSTALLED_SCRIPT = re.compile(r"/Ascend/|/bin/activate$|/conda\.sh$")
 _NOT_KNOWN = "not known before the script runs; write the value"
 _NO_ARGUMENTS = "read without arguments; to pass some, import a script that calls it too"
 
@@ -65,11 +67,21 @@ class VariableAccess:
         if name.isdecimal():
             is_given = context.state.arguments is not None
             return "" if is_given else partial_values.mark_unknown(partial_values.PARAMETER, name)
-        may_be_sourced = any("/Ascend/" not in path for path in context.state.sourced)
-        is_internal = not may_be_sourced and name in context.scripts[context.source.file].internal_variables
+        is_internal = name in context.scripts[context.source.file].internal_variables and not self._find_settings()
         if is_internal or not context.state.get(name).inherited:
             return ""
         return partial_values.mark_unknown(partial_values.VARIABLE, name)
+
+    def assume_unset(self, name: str) -> None:
+        """Record that a default is used, although a sourced script that is not given may set the variable."""
+        if name.isidentifier() and self._context.state.get(name).inherited and (path := self._find_settings()):
+            self._context.add_doubt(name, f"read as not set, but {path} may set it; import that script too")
+
+    def _find_settings(self) -> str:
+        """Find a sourced script that is not given, and may contain the operator's settings."""
+        sourced = self._context.state.sourced
+        self._context.budget.spend(len(sourced) / 10)
+        return next((path for path in sourced if not _INSTALLED_SCRIPT.search(path)), "")
 
     def write(self, name: str, value: str | Elements) -> None:
         context = self._context
