@@ -11,13 +11,13 @@ import re
 from collections import defaultdict
 from collections.abc import Iterable
 
+from yrnode.config.limits import MAX_DEVICES, MAX_NODE_DEVICES
 from yrnode.script_importer.model.import_notes import ImportNotes
 from yrnode.script_importer.model.partial_values import is_known
 from yrnode.script_importer.model.started_process import RankLaunch, StartedProcess, is_python
 from yrnode.script_importer.shell.script_files import GivenScript, is_host_address
 
 LAUNCHER = "launch_online_dp.py"
-MAX_RANKS = 1024
 _TEMPLATE = "run_dp_template.sh"
 _DEFAULTS = {
     "--dp-size": "",
@@ -58,8 +58,9 @@ def parse_rank_launch(process: StartedProcess, notes: ImportNotes) -> RankLaunch
         notes.not_read.add(process.source, process.text, "its sizes are not known; write them as numbers")
         return None
     size, tensor_parallel, local_size, first_rank, port = map(int, numbers)
-    if not (1 <= size <= MAX_RANKS and 1 <= tensor_parallel <= MAX_RANKS):
-        notes.not_read.add(process.source, process.text, f"its sizes are not between 1 and {MAX_RANKS}")
+    if not (1 <= size <= MAX_DEVICES and 1 <= tensor_parallel <= MAX_NODE_DEVICES):
+        reason = f"a group has 1 to {MAX_DEVICES:,} ranks, each with 1 to {MAX_NODE_DEVICES:,} NPUs"
+        notes.not_read.add(process.source, process.text, reason)
         return None
     count = size if local_size < 0 else local_size
     if first_rank + count > size:
