@@ -62,6 +62,7 @@ REFUSED: dict[str, tuple[Callable[[], str], str]] = {
         "aliases repeat more than 16 MB",
     ),
     "digits": (lambda: format_file(rest=f"env: {{HCCL_IF_BASE_PORT: {'9' * 5000}}}"), "more than 300 digits"),
+    "digits of a duration": (lambda: format_file(f"start_timeout: {'9' * 5000}s"), "more than 300 digits"),
     "JSON": (lambda: format_file(f"args: {{kv-transfer-config: '{'[' * 5000}'}}"), "more than 40 levels"),
     "dots": (lambda: format_file(f"args: {{{'a.' * 400}a: 1}}"), "more than 40 levels"),
     "nodes": (lambda: format_file(nodes=5001), "nodes: there are 5,001, and the limit is 5,000"),

@@ -34,6 +34,7 @@ _CORE = "tag:yaml.org,2002:"
 _KNOWN_TAGS = {_CORE + name for name in ("str", "int", "float", "bool", "null", "timestamp", "merge", "map", "seq")}
 _INT = re.compile(r"[-+]?[0-9]+|0o[0-7]+|0x[0-9a-fA-F]+")
 _FLOAT = re.compile(r"[-+]?(\.[0-9]+|[0-9]+(\.[0-9]*)?)([eE][-+]?[0-9]+)?")
+_LONG_NUMBER = re.compile(rf"(?<!\d)\d{{{limits.MAX_DIGITS + 1}}}")
 _SEPARATING_TAB = re.compile(r"^([ \t]*)(?=[^ \t#\r\n])|\t", re.MULTILINE)
 """The indentation of a line is matched only to skip it."""
 _WORDS = {
@@ -284,7 +285,7 @@ class _Reader:
         if self._text_length > limits.MAX_TEXT_LENGTH:
             limit = limits.format_length(limits.MAX_TEXT_LENGTH)
             raise LimitExceeded(line, f"aliases repeat more than {limit} of text; write it once, for all nodes")
-        if len(node.value) > limits.MAX_DIGITS and isinstance(node.value, str) and node.value.isdecimal():
+        if isinstance(node.value, str) and _LONG_NUMBER.search(node.value):
             raise LimitExceeded(line, f"a number has more than {limits.MAX_DIGITS} digits; write a smaller one")
 
     def _report(self, node: Any, text: str) -> None:
