@@ -22,7 +22,7 @@ _MIN_LENGTH_WITHIN_WORD = 8
 _HARMLESS = re.compile(r"true|false|none|null|\d{1,5}", re.IGNORECASE)
 
 # Names of files with secrets are not secret themselves, and neither is the shell's variable PWD.
-_NAME = rf"(?<![a-z0-9])(?!(?<![\w-])(?-i:PWD)=){SECRET_NAMES}(?:[-_.](?!(?:file|path|dir)\b)[\w.-]*)?"
+_NAME = rf"(?<![a-z0-9])(?!(?<![\w-])(?-i:PWD)=){SECRET_NAMES}(?:[-_.](?!(?:file|path|dir)\b)[\w.-]{{0,255}})?"
 _HARMLESS_NAME = re.compile(r"[-_.](?:file|path|dir)$|key[-_.]prefix$", re.IGNORECASE)
 _SERVICE_SECRET_NAME = re.compile(r"(?i:passw(?:or)?d)$|(?:^|_)(?:AUTH|PASS|PW)$")
 """Further names, such as PGPASSWORD. Only for services: elsewhere, they would make valid files invalid."""
@@ -36,8 +36,9 @@ _VALUE = (
     r"|[^\s\"'\\,;&)}\]]+)"
 )
 _ASSIGNMENT = re.compile(rf"({_NAME}\\*[\"']?\s{{0,3}}(?:=>|[:=])\s{{0,3}}){_VALUE}", re.IGNORECASE)
-# The value of a flag may be the next word, also in a list of words.
-_FLAG = re.compile(rf"(--?[\w-]*{_NAME}(?:\\*[\"']\s*,\s*|\s+))(?!-){_VALUE}", re.IGNORECASE)
+# The value of a flag may be the next word, also in a list of words. A match that began at each dash of a long word
+# would take quadratic time.
+_FLAG = re.compile(rf"((?<![\w-])\w*-[\w-]*{_NAME}(?:\\*[\"']\s*,\s*|\s+))(?!-){_VALUE}", re.IGNORECASE)
 _URL_CREDENTIALS = re.compile(r"(://)([^/\s\"']+)@")
 _KNOWN_FORM = re.compile(
     r"(\bbearer\s+)[\w.~+/=-]{8,}"
