@@ -108,8 +108,8 @@ def test_a_node_that_was_off_while_spares_replaced_all_members_finds_them() -> N
             members[new] = members.pop(old)
             c.wait_for_members(*members)
         c.power_on("n3")
-        c.wait_for_event("n3", "has later replacements of nodes; this node follows it")
         c.wait_for_target()
+        c.wait_for_event("n3", "has later replacements of nodes; this node follows it")
         assert get_config(c["n3"])["revision"] == 1
 
 

@@ -77,14 +77,27 @@ def test_each_change_is_reported_once(tmp_path: Path) -> None:
 
             return machines.wait("an active sender", find_sender, DEADLINE_S)
 
+        def wait_for_record(message: Arrival, node: str) -> None:
+            """A sender that dies before it has passed on the receiver's answer causes a repetition."""
+
+            def has_record() -> bool:
+                receiver = read_senders(machines[node]).get("receivers", {}).get("json", {})
+                return (receiver.get("accepted_at") or 0.0) >= message.at - 0.001
+
+            machines.wait(f"the record on {node}", has_record, DEADLINE_S)
+
         machines.wait_ready(DEADLINE_S)
         assert chat.arrivals == []
 
         # The sender that has reported a need for action dies, and another one reports its end.
         machines.run("n2", "pause", "decode")
-        first = wait_for_message(state="serving", action_needed=True).body["node"]
+        paused = wait_for_message(state="serving", action_needed=True)
+        first = paused.body["node"]
+        for name in set(NODES) - {first}:
+            wait_for_record(paused, name)
         machines[first].kill()
         machines[first].start()
+        machines[first].wait_for_etcd()
         wait_for_sender(*NODES)
         machines.run("n2", "resume", "decode")
         wait_for_message(over=True)
@@ -118,10 +131,10 @@ def test_each_change_is_reported_once(tmp_path: Path) -> None:
         assert "etcd" in second.text
 
         # Without etcd, the last node takes over from that sender, with its record.
-        machines[second.body["node"]].kill()
         (last,) = set(NODES) - {"n0", second.body["node"]}
+        wait_for_record(second, last)
+        machines[second.body["node"]].kill()
         wait_for_sender(last)
-        assert read_senders(machines[last])["receivers"]["json"]["accepted_at"] >= second.at - 0.001
         machines[second.body["node"]].start()
         machines.power_on("n0")
         wait_for_message(over=True)
