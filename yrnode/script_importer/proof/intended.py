@@ -152,7 +152,8 @@ def _is_moved_key(difference: SettingDifference, _: ScriptFacts) -> bool:
 def _is_not_its_variable(difference: SettingDifference, facts: ScriptFacts) -> bool:
     started = difference.script.started
     name = difference.name
-    is_for_others = name in started.used_variables or (name in facts.rank_variables and not name.startswith("ETCD_"))
+    is_own_setting = difference.script.kind == ETCD and name.startswith("ETCD_")
+    is_for_others = name in started.used_variables or (name in facts.rank_variables and not is_own_setting)
     return name in facts.sourced or name in started.unset or (name in started.env and is_for_others)
 
 
