@@ -11,10 +11,11 @@ URL_PATH_PATTERN = r"^/[!-~]*$"
 
 def _parse_group_names(value: object) -> str | tuple[str, ...]:
     """A list of one becomes its name, so that the two spellings need no rollout."""
-    names = value if isinstance(value, list | tuple) else [value]
-    if not names or not all(isinstance(name, str) for name in names):
+    items = value if isinstance(value, list | tuple) else [value]
+    names = tuple(item for item in items if isinstance(item, str))
+    if not names or len(names) < len(items):
         raise ValueError("it names no group; write a name, or a list such as [a, b]")
-    return names[0] if len(names) == 1 else tuple(names)
+    return names[0] if len(names) == 1 else names
 
 
 def _list_group_names(value: str | tuple[str, ...] | None) -> tuple[str, ...]:
