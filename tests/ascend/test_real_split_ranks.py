@@ -1,0 +1,44 @@
+"""A real rank on two nodes, and a real server with vLLM's own number of API servers."""
+
+import os
+import signal
+from pathlib import Path
+
+import pytest
+
+from tests.support import netns
+from tests.support.ascend_cluster import RANK_PORT, READY_S, build_cluster_file, build_group, running
+from tests.support.split_ranks import expect_one_restart, find_worker
+
+pytestmark = [pytest.mark.ascend, pytest.mark.timeout(1800)]
+
+URL = f"http://{netns.address(0)}:{RANK_PORT}"
+
+
+def test_either_half_of_a_rank_is_killed_and_both_restart_once(lab):
+    group = build_group(lab, {"n0": 1, "n1": 1}, model="dense", nodes_per_rank=2, tensor_parallel=2)
+    with running(build_cluster_file(lab, {"serve": group}, env=lab.quick_env), 2) as cluster:
+        assert cluster["n1"].chat(URL) == "aaaa"
+        for node, name in (("n1", "rank/serve/0.1"), ("n0", "rank/serve/0")):
+            pid = cluster[node].pids()[name]
+            worker = find_worker(pid)
+            with expect_one_restart(cluster, f"{name} on {node}", seconds=READY_S):
+                os.kill(pid, signal.SIGKILL)
+            assert not os.path.exists(f"/proc/{worker}/exe")
+            assert cluster["n1"].chat(URL) == "aaaa"
+
+
+def test_one_frozen_api_server_of_several_restarts_the_group_once(lab, tmp_path):
+    (tmp_path / "vllm.yaml").write_text("served-model-name: heron\n")
+    args = {"api-server-count": False, "served-model-name": False, "config": str(tmp_path / "vllm.yaml")}
+    group = build_group(lab, {"n0": 2}, model="dense", mode="headless", args=args)
+    with running(build_cluster_file(lab, {"serve": group}, env=lab.quick_env), 1) as cluster:
+        node = cluster["n0"]
+        assert node.chat(URL, "heron") == "aaaa"
+        assert node.component("rank/serve/0")["checks"]["canary"]["status"] == "ok"
+        metrics = set(Path(cluster.dir, "n0/run/rank-serve-0").glob("*.db"))
+        assert metrics
+        with expect_one_restart(cluster, "rank/serve/0", seconds=READY_S):
+            os.kill(find_worker(node.pids()["rank/serve/0"], "VLLM::API"), signal.SIGSTOP)
+        assert not any(file.exists() for file in metrics)
+        assert node.chat(URL, "heron") == "aaaa"
