@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import signal
 import urllib.request
 
@@ -49,6 +50,19 @@ def test_a_fault_of_either_half_restarts_both_once():
         assert verified.returncode == 0, verified.stdout + verified.stderr
         for node in reversed(nodes.nodes.values()):
             assert (node.stop(), node.left()) == (0, [])
+
+
+def test_a_half_that_is_gone_with_its_daemon_is_found_without_a_worker():
+    text = re.sub(r"datasystem: .*", "datasystem: false", build_file(2, {"serve": build_split_group(2)}))
+    with cluster(text, 2) as nodes:
+        nodes.wait_ready()
+        with expect_one_restart(nodes, ""):
+            half = nodes["n1"].pids()["rank/serve/0.1"]
+            nodes["n1"].kill()
+            nodes.wait("the absence of n1", lambda: not nodes["n0"].status()["peers"]["n1"]["present"], 180)
+            os.kill(half, signal.SIGKILL)
+            nodes.wait("the end of the rank", lambda: not nodes["n0"].pids()["rank/serve/0"], 180)
+            nodes["n1"].start()
 
 
 def test_split_ranks_with_data_parallelism():

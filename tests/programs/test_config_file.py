@@ -9,6 +9,7 @@ from tests.programs.conftest import by_name, flags
 from yrnode.config.cluster import Cluster
 from yrnode.model.versions import FIRST_VERSION
 from yrnode.preflight.finding import PreflightContext
+from yrnode.programs.base.spec_secrets import list_spec_secrets
 from yrnode.programs.vllm.preflight.config_files import check_config_files
 from yrnode.programs.vllm.spec.rank_spec import get_request_settings
 
@@ -67,6 +68,15 @@ def test_no_default_overrides_the_file(configure, text, passed):
     )
 
 
+def test_a_written_key_overrides_the_file(configure):
+    host = configure("tensor-parallel-size: 2", tensor_parallel=1)
+    assert (flags(by_name(host)["rank/serve/0"].argv)["tensor-parallel-size"], list_findings(host)) == ("1", [])
+
+
+def test_the_key_in_the_file_is_a_secret(configure):
+    assert "a-long-key-1234" in list_spec_secrets(by_name(configure("api-key: a-long-key-1234")).values())
+
+
 def test_a_revision_of_the_first_version_keeps_its_command(configure, tmp_path):
     host = configure("tensor-parallel-size: 4\nshutdown-timeout: 60")
     data = json.loads((tmp_path / "cluster.yaml").read_text())
@@ -81,7 +91,7 @@ def test_a_revision_of_the_first_version_keeps_its_command(configure, tmp_path):
     [
         ("tensor-parallel-size: 4", {}, "correct groups.serve.tensor_parallel"),
         ("port: 8000", {}, "correct groups.serve.port"),
-        ("port: 8000", {"port": 8000}, ""),
+        ("port: 8000", {"port": 7301}, ""),
         ("data_parallel_size: 2", {}, "correct groups.serve.ranks"),
         ("data-parallel-size: 1\nheadless: false\nhost: 0.0.0.0\ndata-parallel-rpc-port: 1", {}, ""),
         ("nnodes: 2", {}, "correct groups.serve.nodes_per_rank"),

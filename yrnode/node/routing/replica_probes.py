@@ -13,7 +13,7 @@ import struct
 from dataclasses import dataclass
 
 from yrnode.config.cluster import Cluster
-from yrnode.config.layout import list_group_servers
+from yrnode.config.layout import is_spread_by_ray, list_group_nodes, list_group_servers
 from yrnode.model.snapshot import Connection, ReplicaFailure
 from yrnode.node.coordination.absent_nodes import get_open_port
 from yrnode.node.routing.router_access import RouterAccess
@@ -95,6 +95,9 @@ class ReplicaProbes:
             for server in list_group_servers(name, cluster.groups[name]):
                 if server.name not in lost:
                     ports.setdefault((name, server.node), []).append(get_open_port(cluster, server))
+            # Ray runs a part of a rank without a server.
+            for node in list_group_nodes(cluster.groups[name]) if is_spread_by_ray(cluster.groups[name]) else ():
+                ports.setdefault((name, node), [cluster.datasystem.port])
         known = {(target.group, target.node, target.address): target for target in self._targets}
         self._targets = []
         for (group, node), own in ports.items():

@@ -13,6 +13,8 @@ def list_spec_secrets(specs: Iterable[ComponentSpec]) -> list[str]:
     """Includes the secrets from `env_from`, which are not in the cluster file."""
     found = []
     for spec in specs:
+        # The API key of a test request may come from vLLM's config file.
+        found += find_secret_values([{"api-key": check.params.get("key", "")} for check in spec.checks])
         for data in (spec.argv, spec.env):
             found += find_secret_values(data)
             found += find_service_secrets(data) if spec.kind == SERVICE else []

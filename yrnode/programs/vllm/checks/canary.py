@@ -41,7 +41,7 @@ LATE_ANSWER_S = 720.0
 
 
 class CanaryCheck(PeriodicCompletionCheck):
-    """params: those of `PromptCheck`, `stack_dir` (may be empty).
+    """params: those of `PromptCheck`, `stack_dir` (may be empty), `is_split` (the rank has several nodes).
 
     measurements: `missed`, the number of consecutive timeouts. `refused`: the server rejects canaries. `errors_s`
     and `clients_succeed`: once the errors in a row have reached the threshold of the check.
@@ -107,7 +107,8 @@ class CanaryCheck(PeriodicCompletionCheck):
             if now - activity.worked_for_clients_at < suspicious_s and (has_queue or elapsed_s < BUSY_PERIOD_S):
                 return ok(f"no canary needed: {activity.client_requests} in flight, making progress")
             group = self.params["group"]
-            if unready := self.shared.describe_other_unready_nodes(group):
+            # If another part of this rank is gone with its node, nothing else may show that.
+            if not self.params.get("is_split") and (unready := self.shared.describe_other_unready_nodes(group)):
                 return self.repeat_result(f"; next canary postponed: {unready}")
             lock = self.shared.activities.canary_locks[group]
             if not lock.locked():

@@ -12,14 +12,12 @@ from yrnode.config.kv_connectors import KV_TRANSFER_KEY
 from yrnode.config.vllm_arguments import parse_flags
 from yrnode.model.errors import UsageError
 from yrnode.preflight.finding import Finding, PreflightContext
-from yrnode.programs.vllm.spec.config_file import OPTIONAL_FLAGS, read_file_args
+from yrnode.programs.vllm.spec.config_file import OPTIONAL_FLAGS, OWN_KEYS, list_written_flags, read_file_args
 from yrnode.programs.vllm.spec.rank_spec import derive_arguments
 
 NAME = "config file of vLLM"
 _GROUP_KEYS = {
-    "tensor-parallel-size": "tensor_parallel",
-    "port": "port",
-    "data-parallel-rpc-port": "rpc_port",
+    **OWN_KEYS,
     **dict.fromkeys(("data-parallel-size", "data-parallel-size-local"), "ranks"),
     **dict.fromkeys(("data-parallel-rank", "data-parallel-start-rank"), "ranks"),
     **dict.fromkeys(("headless", "data-parallel-hybrid-lb"), "mode"),
@@ -61,12 +59,13 @@ def check_config_files(context: PreflightContext) -> list[Finding]:
 def list_conflicts(
     key: str, group: Group, file_args: Mapping[str, Any], args: Mapping[str, Any], derived: Mapping[str, Any]
 ) -> Iterator[tuple[str, str]]:
-    """List what the cluster file lacks, each with advice. `args` may override the file: an operator wrote them."""
+    """List what the cluster file lacks, each with advice."""
+    written = list_written_flags(group) | {flag for flag, value in args.items() if value is not False}
     for flag, value in file_args.items():
         assumed = derived.get(flag, _DEFAULTS.get(flag))
         is_needed = flag in _GROUP_KEYS or flag in _SHARED_FLAGS or (flag in derived and flag not in OPTIONAL_FLAGS)
         is_unused = ("headless" in derived and flag in _API_FLAGS) or (assumed is None and flag.endswith("rpc-port"))
-        if is_needed and not is_unused and args.get(flag, False) is False and value != assumed:
+        if is_needed and not is_unused and flag not in written and value != assumed:
             own = _GROUP_KEYS.get(flag)
             setting = f"{flag}: {value}" if isinstance(value, str) else flag
             advice = f"correct {key}.{own}" if own else f"write it in {key}.args too"

@@ -10,7 +10,7 @@ from typing import Any
 
 from yrnode import threads
 from yrnode.config.fields import to_text
-from yrnode.config.group import CONFIG_FLAG
+from yrnode.config.group import CONFIG_FLAG, Group
 from yrnode.config.limits import MAX_BYTES
 from yrnode.config.yaml import parse_yaml
 from yrnode.model.errors import UsageError
@@ -20,14 +20,22 @@ READ_TIMEOUT_S = 5.0
 """The daemon must adopt its ranks even if the file's mount does not answer."""
 OPTIONAL_FLAGS = ("shutdown-timeout", "api-server-count")
 """yrnode's defaults from which nothing else follows."""
+OWN_KEYS = {"tensor-parallel-size": "tensor_parallel", "port": "port", "data-parallel-rpc-port": "rpc_port"}
+"""By flag, the key of a group that stands for it."""
 _VLLM_DEFAULTS = {"tensor-parallel-size": "1", "host": "0.0.0.0"}  # noqa: S104
 
 
-def leave_to_file(derived: Mapping[str, Any], file_args: Mapping[str, Any] | None) -> dict[str, Any]:
+def leave_to_file(group: Group, derived: Mapping[str, Any], file_args: Mapping[str, Any] | None) -> dict[str, Any]:
     """Return yrnode's flags without the defaults that may override the file. `file_args`: of `find_file_args`."""
     left = {flag for flag in OPTIONAL_FLAGS if file_args is None or flag in file_args}
     left |= {flag for flag, value in _VLLM_DEFAULTS.items() if derived.get(flag) == value}
+    left -= list_written_flags(group)
     return {flag: value for flag, value in derived.items() if flag not in left}
+
+
+def list_written_flags(group: Group) -> set[str]:
+    """Those whose key the cluster file has. Like `args`, they are meant to override the file."""
+    return {flag for flag, key in OWN_KEYS.items() if key in group.model_fields_set}
 
 
 def find_file_args(args: Mapping[str, Any]) -> dict[str, Any] | None:

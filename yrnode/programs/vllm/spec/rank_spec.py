@@ -134,7 +134,7 @@ def _merge_arguments(host: Host, server: Server, group: Group, file_args: Mappin
     derived = derive_arguments(host, server, group)
     own = merge_rank_args(group, host.node, server.first_rank)
     if own.get(CONFIG_FLAG) and not group.overrides_config_file:
-        derived = config_file.leave_to_file(derived, file_args)
+        derived = config_file.leave_to_file(group, derived, file_args)
     args = derived | own
     if server.port is None:
         # The setting is for the head of the group. vLLM rejects it together with --headless.
@@ -217,6 +217,8 @@ def _build_checks(
     prompts = {"url": url, "model": model, "key": key, "group": server.group, "idle": is_head, **by_rank}
     if ranks and group.mode == "hybrid":
         prompts["first_rank"] = server.first_rank
+    if group.nodes_per_rank > 1:
+        prompts["is_split"] = True
     prompts["stack_dir"] = str(spec.stack_dir or "")
     is_decode = decode_ranks.is_decode_group(group)
     prompts |= {"is_decode": is_decode, "is_encoder": is_encoder_group(group)}
