@@ -49,6 +49,7 @@ REFUSED: dict[str, tuple[Callable[[], str], str]] = {
     "bytes": (lambda: format_file(rest="#" * limits.MAX_BYTES), "the file has more than 1 MB"),
     "brackets": (lambda: format_file(rest="x: " + "[" * 100_000), "nested in more than 40 levels"),
     "brackets after a tab": (lambda: "x:\t" + "[" * 100_000, "nested in more than 40 levels"),
+    "commas": (lambda: format_file(rest=f"x: [{'1,' * 400_000}]"), "more than 50,000 values"),
     "aliases of a list": (
         lambda: format_file(rest=f"a: &a [{repeat('1', 300)}]\nb: [{repeat('*a', 300)}]"),
         "more than 50,000 values",

@@ -134,6 +134,9 @@ def compose_text(text: str) -> Any:
     """Cached, because `apply` reads the current and the new text several times. The result is never changed."""
     from yrnode.config.yaml_parser import create_parser
 
+    if text.count(",") + text.count("\n") > limits.MAX_VALUES:
+        # The scanner alone reaches a limit in less than half the time.
+        _scan_literal_texts(text)
     return create_parser().compose(repair_spaces(text))
 
 
