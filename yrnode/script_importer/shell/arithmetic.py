@@ -31,7 +31,7 @@ def _divide(left: int, right: int) -> int:
 def _raise_to_power(base: int, exponent: int) -> int:
     if exponent < 0:
         raise NotComputableError
-    return pow(base, exponent, 2**_BITS)
+    return pow(base, exponent, 1 << _BITS)
 
 
 _LEVELS: tuple[dict[str, Callable[[int, int], int]], ...] = (

@@ -56,7 +56,7 @@ def _expand_elements(context: RunContext, expander: ShellExpander, array: ShellA
             key = variables.find_key(array.name, expander.expand_text(element.index or ()))
             elements[key] = expander.expand_text(element.value)
             end = key + 1 if isinstance(key, int) else end
-            has_keys = True
+            has_keys = isinstance(key, int)
         elif variables.is_associative(array.name):
             raise NotComputableError
         else:

@@ -82,7 +82,8 @@ class _Interpreter:
             case syntax.Subshell():
                 status = self._run_subshell(statement)
             case syntax.IfCommand():
-                status = self._choose([(test and partial(self.run, test), body) for test, body in statement.clauses])
+                clauses = [(partial(self.run, test) if test else None, body) for test, body in statement.clauses]
+                status = self._choose(clauses)
             case syntax.CaseCommand():
                 status = self._run_case(statement)
             case syntax.ForLoop():

@@ -133,7 +133,7 @@ def _remove_spans(text: str, spans: Iterable[tuple[int, int]]) -> str:
 
 
 def _list_internal_variables(code: str) -> frozenset[str]:
-    assigned = set()
+    assigned: set[str] = set()
     external = {
         *SEARCH_PATHS,
         *(word for line in _EXPORT.findall(code) for word in re.findall(r"(?<![\w${])\w+", line)),

@@ -35,7 +35,7 @@ def compute_output(program: str, arguments: Sequence[str], text: str | None, bud
 
 def _parse_options(arguments: Sequence[str], with_value: str, switches: str = "") -> tuple[dict[str, str], list[str]]:
     """Return the short options and the other words. An unknown option is among the other words."""
-    options = {}
+    options: dict[str, str] = {}
     others = []
     rest = list(reversed(arguments))
     while rest:

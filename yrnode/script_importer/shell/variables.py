@@ -55,7 +55,7 @@ class VariableAccess:
 
     def read_text(self, name: str) -> str | None:
         value = self.read(name)
-        return value.get(0) if isinstance(value, Mapping) else value
+        return value.get(0, value.get("0")) if isinstance(value, Mapping) else value
 
     def read_elements(self, name: str) -> Elements:
         value = self.read(name)
@@ -88,7 +88,7 @@ class VariableAccess:
         if not isinstance(value, str):
             context.budget.spend(len(value) / 200)
         elif isinstance(context.state.get(name).value, Mapping):
-            self.write_element(name, 0, value)
+            self.write_element(name, self.find_key(name, "0"), value)
             return
         context.state.assign(name, value, context.source, context.doubts)
 
