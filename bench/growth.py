@@ -9,8 +9,10 @@ from __future__ import annotations
 import argparse
 import asyncio
 import json
+import math
 import resource
 import sys
+import tempfile
 import time
 import tracemalloc
 from collections.abc import Callable, Mapping, Sequence
@@ -26,6 +28,7 @@ from bench.growth_clusters import (
     make,
     measure_keys,
 )
+from bench.growth_files import SHAPES, WORK, Work
 from bench.growth_real import cluster, processes, repeated
 from bench.growth_status import list_idle_writes, measure_status
 from bench.slopes import steepest
@@ -38,6 +41,10 @@ from yrnode.node.coordination.node_registrar import (
 COMPONENTS = (1, 10, 50, 100, 200, 500)
 NODES = (8, 64, 256, 1024, 4096)
 PROCESSES = (1, 10, 50, 100, 200, 300)
+FILE_NODES = (80, 800)
+RENDER_STEEPEST = round(math.log10(12), 2)
+"""Ten times as many nodes may take twelve times as long."""
+FILE_ROUNDS = 2
 REAL_NODES = (8, 16, 32, 64, 128, 256)
 QUIET_S = 10.0
 STEEPEST = 1.25
@@ -100,6 +107,29 @@ def decisions_of_nodes() -> Table:
     rows.append(_row("the state of a node in memory", "KiB", {n: measure_state(n) / 1024 for n in NODES}))
     rows.append(_row("all keys in etcd", "KiB", {n: measure_keys(make("quiet", nodes=n)) / 1024 for n in NODES}))
     return [{**row, "with": "simulated nodes"} for row in rows]
+
+
+def of_files() -> Table:
+    """The commands that read a cluster file."""
+    rows = []
+    for command, create in WORK.items():
+        for shape in SHAPES:
+            with tempfile.TemporaryDirectory() as directory:
+                work = {n: create(n, shape, Path(tempfile.mkdtemp(dir=directory))) for n in FILE_NODES}
+                rounds = [{n: _time_calls(work[n], max(work) // n) for n in work} for _ in range(FILE_ROUNDS)]
+            by_size = {n: 1000 * min(times[n] for times in rounds) for n in work}
+            rows.append(
+                _row(f"{command}, {shape}", "ms", by_size, RENDER_STEEPEST if "render" in command else STEEPEST)
+            )
+    return [{**row, "with": "nodes in the cluster file"} for row in rows]
+
+
+def _time_calls(work: Work, count: int) -> float:
+    """The mean CPU seconds. A small size needs many calls: a single one may fall into a moment without other load."""
+    began = time.process_time()
+    for _ in range(count):
+        work()
+    return (time.process_time() - began) / count
 
 
 def of_processes() -> Table:
@@ -208,7 +238,7 @@ def _log(words: str) -> None:
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m bench.growth", description=__doc__)
     parser.add_argument(
-        "--seconds", type=float, default=540.0, help="maximum duration; larger sizes are omitted if necessary (540)"
+        "--seconds", type=float, default=900.0, help="maximum duration; larger sizes are omitted if necessary (900)"
     )
     parser.add_argument(
         "--nodes",
@@ -229,7 +259,8 @@ def main() -> int:
     most = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
     resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
     rows: Table = []
-    for name, part in (("components", decisions), ("nodes", decisions_of_nodes), ("processes", of_processes)):
+    parts = {"components": decisions, "nodes": decisions_of_nodes, "files": of_files, "processes": of_processes}
+    for name, part in parts.items():
         _log(f"{name} …")
         rows += part()
     _log("status …")

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import contextlib
+import io
 import os
 from collections.abc import Callable
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
 from yrnode.cli.main import main
@@ -38,7 +40,7 @@ def format_cluster_file(nodes: int, shape: str, directory: Path, setting: int = 
     lines = ["cluster: growth", *(f"{key}: {directory}" for key in ("state_dir", "log_dir")), "run_dir: /run/growth"]
     lines.append("nodes:")
     for number, name in enumerate(names):
-        lines.append(f"  {name}: {{address: 10.{100 + number // 100}.0.{100 + number % 100}, nic: eth0}}")
+        lines.append(f"  {name}: {{address: {_get_address(number)}, nic: eth0}}")
     lines += ["etcd: {nodes: [n0, n1, n2]}", "groups:"]
     has_roles = shape == SHAPES[2]
     connector = "{mooncake: {}, ascend_store: {}}" if has_roles else "{ascend_store: {}}"
@@ -69,17 +71,46 @@ def create_command(*words: str) -> Callable[[int, str, Path], Work]:
     """The work of a command without the start of Python and the imports."""
 
     def create(nodes: int, shape: str, directory: Path) -> Work:
-        argv = [*words, "--config", str(write_cluster_file(nodes, shape, directory))]
-
-        def run() -> None:
-            compose_text.cache_clear()
-            with open(os.devnull, "w") as sink, contextlib.redirect_stdout(sink):
-                if code := main(argv):
-                    raise RuntimeError(f"yrnode {' '.join(argv)} has exited with {code}")
-
-        return run
+        return partial(_run_command, *words, "--config", str(write_cluster_file(nodes, shape, directory)))
 
     return create
+
+
+def _run_command(*argv: str) -> None:
+    compose_text.cache_clear()
+    errors = io.StringIO()
+    with open(os.devnull, "w") as sink, contextlib.redirect_stdout(sink), contextlib.redirect_stderr(errors):
+        code = main(argv)
+    if code:
+        raise RuntimeError(f"yrnode {argv[0]} has exited with {code}: {errors.getvalue()[:2000]}")
+
+
+def create_import(nodes: int, shape: str, directory: Path) -> Work:
+    """One script for each node, in a folder with its address."""
+    size = nodes if shape == SHAPES[0] else 4
+    scripts = [directory / _get_address(number) / "start.sh" for number in range(nodes)]
+    for number, script in enumerate(scripts):
+        group, rank = divmod(number, size)
+        words = ["vllm serve /models/m --host 0.0.0.0 --port 7100 --tensor-parallel-size 8"]
+        words.append(f"--data-parallel-size {size} --data-parallel-rank {rank} --data-parallel-rpc-port 7000")
+        words.append(f"--data-parallel-address {_get_address(group * size)}")
+        if shape == SHAPES[2]:
+            role = "kv_consumer" if group % 2 else "kv_producer"
+            words.append(f"""--kv-transfer-config '{{"kv_connector": "NixlConnector", "kv_role": "{role}"}}'""")
+        script.parent.mkdir(exist_ok=True)
+        script.write_text(f"export OMP_NUM_THREADS={number + 1}\n{' '.join(words)} &\n")
+    urls = [f"http://{_get_address(number)}:7100" for number in range(nodes)]
+    servers = f"--worker-urls {' '.join(urls)}"
+    if shape == SHAPES[2]:
+        flags = (f"--{'decode' if number // size % 2 else 'prefill'} {url}" for number, url in enumerate(urls))
+        servers = f"--vllm-pd-disaggregation {' '.join(flags)}"
+    router = scripts[0].with_name("router.sh")
+    router.write_text(f"vllm-router --host {_get_address(0)} --port 8000 {servers}\n")
+    return partial(_run_command, "import", *map(str, scripts), str(router))
+
+
+def _get_address(node: int) -> str:
+    return f"10.{100 + node // 100}.0.{100 + node % 100}"
 
 
 def create_show(nodes: int, shape: str, directory: Path) -> Work:
@@ -148,4 +179,5 @@ WORK = {
     "check": create_command("check", "--node", NODE),
     "config show": create_show,
     "apply --dry-run": create_preview,
+    "import": create_import,
 }

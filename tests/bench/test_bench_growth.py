@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+import cProfile
 import sys
+from collections import Counter
 from collections.abc import Callable
+from itertools import product
+from pathlib import Path
 from typing import ClassVar
 
 import pytest
@@ -17,6 +21,7 @@ from bench.growth_clusters import (
     create_update,
     make,
 )
+from bench.growth_files import SHAPES, WORK
 from bench.slopes import steepest
 from yrnode.model.group import GroupOperation
 from yrnode.model.lifecycle import ComponentOperation
@@ -24,6 +29,7 @@ from yrnode.policy.plan import decide_actions
 
 SIZES = (16, 32, 64, 128, 256, 512)
 LINEAR = 1.1
+FILE_SIZES = (16, 64)
 
 
 class Name(str):
@@ -104,3 +110,23 @@ def test_each_simulated_cluster_needs_the_expected_operations(
         if a.operation is not GroupOperation.PUBLISH_PHASE
     ]
     assert found == operations
+
+
+# The preview tests each prefill group with each decode group.
+@pytest.mark.parametrize(
+    ("command", "shape"), [*product(["render --all"], SHAPES), *product(["apply --dry-run"], SHAPES[:2])]
+)
+def test_no_function_is_called_for_each_pair_of_nodes(command: str, shape: str, tmp_path: Path) -> None:
+    """The sum of all calls would hide that behind those of the YAML parser."""
+    few, many = (count_own_calls(WORK[command](nodes, shape, tmp_path)) for nodes in FILE_SIZES)
+    factor = 1.5 * FILE_SIZES[1] / FILE_SIZES[0]
+    steep = {name for name, count in many.items() if count > max(factor * few[name], 12 * FILE_SIZES[1])}
+    assert not steep
+
+
+def count_own_calls(work: Callable[[], object]) -> Counter[str]:
+    """By function of yrnode. Each step of a generator counts."""
+    profile = cProfile.Profile()
+    profile.runcall(work)
+    entries = (entry for entry in profile.getstats() if "/yrnode/" in getattr(entry.code, "co_filename", ""))
+    return Counter({repr(entry.code): entry.callcount for entry in entries})

@@ -1,0 +1,23 @@
+"""The largest cluster file passes through a real etcd."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.support.cluster import cluster, cluster_of
+from tests.support.revisions import apply_edit, remove_datasystem, run_command
+from yrnode.config.limits import MAX_BYTES
+
+pytestmark = [pytest.mark.timeout(400), pytest.mark.long]
+
+
+def test_another_node_reads_the_largest_file_and_a_larger_one_is_refused() -> None:
+    with cluster(remove_datasystem(cluster_of(2, args=", max-num-seqs: 8")), 2) as nodes:
+        nodes.wait_ready()
+        n0, n1 = nodes["n0"], nodes["n1"]
+        line = '# "一行注释", which JSON makes longer\n'
+        count = (MAX_BYTES - n0.config.stat().st_size) // len(line.encode())
+        assert "revision 2 is current" in apply_edit(n0, "groups:", f"{line * count}groups:")
+        n1.wait("revision 2", lambda: n1.status()["config"]["revision"] == 2)
+        assert run_command(n1, "config", "show").count(line) == count
+        assert "the file has more than 1 MB" in apply_edit(n0, "groups:", f"{line}groups:", code=2)
