@@ -131,7 +131,7 @@ def _render_additions(cluster: Cluster, node: str, spec: ComponentSpec) -> Addit
 
 def format_text(rendered: RenderedNodeJson) -> list[str]:
     """A shell script."""
-    lines = []
+    lines: list[str] = []
     for component in rendered["components"]:
         after = f", after {', '.join(component['after'])}" if component["after"] else ""
         comments = [f"{rendered['node']}: {component['name']} ({component['tier']}{after})"]

@@ -231,7 +231,8 @@ def _check_group(cluster: Cluster, name: str, group: Group) -> Iterator[KeyProbl
     yield from _check_names_exist((*path, "restart_with"), "group", group.restart_with, cluster.groups)
     if name in group.restart_with:
         yield (*path, "restart_with", group.restart_with.index(name)), "the group names itself; remove it"
-    variables = set(group.env).union(*(own.env for own in (*group.nodes.values(), *group.per_rank.values())))
+    variables = set(group.env).union(*(own.env for own in group.nodes.values()))
+    variables.update(*(own.env for own in group.per_rank.values()))
     for index, variable in enumerate(group.unset):
         if variable in variables:
             yield (*path, "unset", index), f"{variable} is set in this group's env too; keep one of the two"
