@@ -59,7 +59,7 @@ def test_a_half_that_is_gone_with_its_daemon_is_found_without_a_worker():
         with expect_one_restart(nodes, ""):
             half = nodes["n1"].pids()["rank/serve/0.1"]
             nodes["n1"].kill()
-            nodes.wait("the absence of n1", lambda: not nodes["n0"].status()["peers"]["n1"]["present"], 180)
+            nodes.wait("the absence of n1", lambda: nodes["n0"].status()["peers"]["n1"]["up"] is False, 180)
             os.kill(half, signal.SIGKILL)
             nodes.wait("the end of the rank", lambda: not nodes["n0"].pids()["rank/serve/0"], 180)
             nodes["n1"].start()

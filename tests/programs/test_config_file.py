@@ -74,7 +74,7 @@ def test_a_written_key_overrides_the_file(configure):
 
 
 def test_the_key_in_the_file_is_a_secret(configure):
-    assert "a-long-key-1234" in list_spec_secrets(by_name(configure("api-key: a-long-key-1234")).values())
+    assert set(list_spec_secrets(by_name(configure("api-key: a-long-key-1234")).values())) == {"a-long-key-1234"}
 
 
 def test_a_revision_of_the_first_version_keeps_its_command(configure, tmp_path):

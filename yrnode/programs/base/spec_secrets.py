@@ -14,7 +14,7 @@ def list_spec_secrets(specs: Iterable[ComponentSpec]) -> list[str]:
     found = []
     for spec in specs:
         # The API key of a test request may come from vLLM's config file.
-        found += find_secret_values([{"api-key": check.params.get("key", "")} for check in spec.checks])
+        found += find_secret_values([{"api-key": c.params["key"]} for c in spec.checks if c.name == "canary"])
         for data in (spec.argv, spec.env):
             found += find_secret_values(data)
             found += find_service_secrets(data) if spec.kind == SERVICE else []
