@@ -16,7 +16,7 @@ from yrnode.config.vllm_arguments import parse_flags
 from yrnode.model.derived import derive_once
 from yrnode.preflight.directories import MAX_SOCKET_PATH_BYTES, check_socket_path
 from yrnode.preflight.finding import Finding, PreflightContext
-from yrnode.programs.vllm.spec.decode_ranks import list_handshake_groups
+from yrnode.programs.vllm.spec.decode_ranks import list_prefill_groups
 
 _ENGINE_SOCKET = "00000000-0000-0000-0000-000000000000"
 ADDRESS = "listen address"
@@ -77,7 +77,7 @@ def _find_excluded_client(cluster: Cluster, server: Server) -> str:
 @derive_once
 def _list_client_nodes(cluster: Cluster, group: str) -> list[str]:
     """The nodes that send requests to the servers of the group, sorted."""
-    decode_groups = [name for name in list_peers(cluster, group) if group in list_handshake_groups(cluster, name)]
+    decode_groups = [name for name in list_peers(cluster, group) if group in list_prefill_groups(cluster, name)]
     nodes = {node for name in (group, *decode_groups) for node in layout.list_group_nodes(cluster.groups[name])}
     if cluster.router is not None and group in layout.list_router_groups(cluster):
         nodes.update(cluster.router.all_nodes)
