@@ -6,7 +6,6 @@ and what they expand to counts for the limits.
 
 import functools
 import math
-import operator
 import re
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
@@ -70,7 +69,10 @@ class Document:
     value_count: int = 0
 
     def get(self, path: KeyPath) -> Any:
-        return functools.reduce(operator.getitem, path, self.data)
+        value: Any = self.data
+        for part in path:
+            value = value[part]
+        return value
 
     def line(self, path: KeyPath) -> int:
         """Return the line of a key, or of the nearest parent in the file."""

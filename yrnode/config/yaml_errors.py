@@ -63,7 +63,7 @@ def _list_suspect_lines(rows: list[str], line: int, opened: int, problem: str, c
     if "mapping values are not allowed" not in problem and "block" not in context:
         return []
     # Lines without `: ` are read as one text, which ends at the next key or comment.
-    suspects = []
+    suspects: list[int] = []
     for number in range(line - 1, 0, -1):
         code = rows[number - 1].partition("#")[0]
         if re.search(r":( |$)", code):
