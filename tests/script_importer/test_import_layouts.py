@@ -258,3 +258,8 @@ def test_another_command_in_the_background_may_be_a_service(convert: Import) -> 
 def test_the_host_of_ssh_is_not_the_node_of_the_script(convert: Import) -> None:
     file = convert({"run.sh": f"ssh {B} vllm serve /m &\nvllm serve /m"}, note="nodes.n1.address")
     assert file["nodes"]["n0"] == {"address": B}
+
+
+def test_a_folder_with_the_scripts_of_several_nodes_is_no_node(convert: Import) -> None:
+    file = convert({f"{A}/run_{host}.sh": f"export HCCL_IF_IP={host}\nvllm serve /m" for host in (A, B)})
+    assert file["nodes"] == {"n0": {"address": A}, "n1": {"address": B}}

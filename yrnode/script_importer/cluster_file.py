@@ -119,7 +119,7 @@ def _build_sections(contents: ScriptContents, notes: ImportNotes) -> tuple[YamlT
 
 def _list_env_scripts(contents: ScriptContents, comments: dict[KeyPath, str]) -> list[str]:
     """List the sourced scripts. The guides rely on .bashrc for those of CANN, which a daemon does not read."""
-    processes = [command.process for command in (*contents.servers, *contents.proxies)] + contents.services
+    processes = contents.list_processes_with_env()
     sourced = dict.fromkeys(path for process in processes for path in process.sourced)
     scripts = [path for path in sourced if partial_values.is_known(path) and path.startswith("/")]
     if any(_TOOLKIT_SCRIPT.search(path) for path in scripts):

@@ -24,8 +24,8 @@ def group_servers(servers: Sequence[ServeCommand], notes: ImportNotes) -> list[l
         else:
             twins.append({position: server})
     groups = [[group[position] for position in sorted(group)] for twins in by_key.values() for group in twins]
-    for group in groups:
-        _report_missing_ranks(group, notes)
+    for members in groups:
+        _report_missing_ranks(members, notes)
     return sorted(groups, key=lambda group: _ROLE_ORDER.index(group[0].role))
 
 

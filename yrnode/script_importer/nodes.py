@@ -89,5 +89,5 @@ def assign_nodes(groups: Iterable[list[ServeCommand]], contents: ScriptContents)
     for servers in groups:
         for server in servers:
             nodes.assign(server.process, _LETTERS.get(server.role, "n"))
-    nodes.complete_address(command.host for command in (*contents.workers, *contents.etcds))
+    nodes.complete_address([worker.host for worker in contents.workers] + [member.host for member in contents.etcds])
     return nodes

@@ -30,6 +30,11 @@ class ScriptContents:
     proxies: list[proxy.ProxyCommand] = field(default_factory=list)
     services: list[StartedProcess] = field(default_factory=list)
 
+    def list_processes_with_env(self) -> list[StartedProcess]:
+        """List those that get variables from the cluster file, unlike etcd and the workers."""
+        proxies = [found.process for found in self.proxies]
+        return [*(server.process for server in self.servers), *proxies, *self.services]
+
 
 def classify_processes(processes: Sequence[StartedProcess], notes: ImportNotes) -> ScriptContents:
     """A process that becomes no component gets a note."""
@@ -55,8 +60,8 @@ def classify_processes(processes: Sequence[StartedProcess], notes: ImportNotes) 
         else:
             reason = "if it is needed, run it before yrnode starts; if it keeps running, add it to services"
             notes.not_read.add(process.source, process.text, reason)
-    with_env = [command.process for command in (*contents.servers, *contents.proxies)] + contents.services
-    without_env = [command.process for command in (*contents.etcds, *contents.workers)]
+    with_env = contents.list_processes_with_env()
+    without_env = [member.process for member in contents.etcds] + [worker.process for worker in contents.workers]
     notes.not_read += dict.fromkeys(note for process in (*with_env, *without_env) for note in process.unread_parts)
     _report_lost_variables(without_env, with_env, notes)
     return contents

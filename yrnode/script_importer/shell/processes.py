@@ -59,7 +59,16 @@ def list_started_processes(
         else:
             scripts.append(file)
     budget = StepBudget()
-    return _Reader(GivenScripts(scripts, budget, notes), budget, notes).read(deployment)
+    return _clear_shared_addresses(_Reader(GivenScripts(scripts, budget, notes), budget, notes).read(deployment))
+
+
+def _clear_shared_addresses(processes: list[StartedProcess]) -> list[StartedProcess]:
+    """A folder whose scripts have different values of HCCL_IF_IP holds those of several nodes, whatever its name."""
+    stated = defaultdict(set)
+    for process in processes:
+        if (own := process.env.get("HCCL_IF_IP")) and partial_values.is_known(own):
+            stated[process.address].add(own)
+    return [replace(process, address="") if len(stated[process.address]) > 1 else process for process in processes]
 
 
 class _Reader:
