@@ -35,6 +35,8 @@ class NPUWorker(worker_base.WorkerBase):  # type: ignore[misc]
         torch._C._get_accelerator = lambda: torch.device("cpu")  # Or a barrier would look for the NPU.
         init_ascend_config(self.vllm_config)
         parallel = self.parallel_config
+        # vLLM concludes from it which workers are on the node of their engine.
+        torch.npu.device_count = lambda: parallel.local_world_size
         faults.worker = parallel.data_parallel_rank, self.rank
         faults.reach("device")
         init_distributed_environment(
