@@ -17,6 +17,7 @@ from yrnode.model.errors import UsageError
 SCHEMA = Cluster.model_json_schema()
 # Keys that the author of the file chooses, by the key above them.
 NAMES = {"nodes": "n0", "groups": "serve", "ranks": "n0", "devices": "n0", "checks": "rank.canary", "env": "A"}
+NAMES |= {"per_rank": "0"}
 # A valid value of each required key.
 GOOD: dict[str, Any] = {
     "cluster": "demo",
