@@ -10,8 +10,7 @@ lock() {
     printf 'hatchling\neditables\n' | uv pip compile -q --universal --python-version 3.10 --generate-hashes --no-annotate \
         --no-header --no-emit-index-url ${UV_ARGS:-} "$@" -o "$out" pyproject.toml -
 }
-# The packages contain everything that an ordinary host uses, so `import` is in each list.
-lock base --extra import
-lock local --extra import --extra local
-lock dev --extra import --extra local --extra etcd3 --extra dev
-lock packages --extra import --extra packages
+lock base
+lock local --extra local
+lock dev --extra local --extra etcd3 --extra dev
+lock packages --extra packages

@@ -156,7 +156,7 @@ def test_reading_the_cluster_file_imports_no_slow_package() -> None:
     argv = [sys.executable, "-c", code, str(EXAMPLES / "local-demo.yaml")]
     modules = set(subprocess.run(argv, capture_output=True, text=True, check=True, timeout=60).stdout.split())
     assert "pydantic" in modules
-    assert modules.isdisjoint({"aiohttp", "rich", "prometheus_client", "tree_sitter"})
+    assert modules.isdisjoint({"aiohttp", "rich", "prometheus_client"})
 
 
 @pytest.mark.parametrize(
