@@ -29,8 +29,7 @@ def check_etcd_version(context: PreflightContext) -> list[Finding]:
 
 
 def can_lose_data(version: str) -> bool:
-    is_known = parse_version(version) is not None
-    return is_known and is_at_least(version, FIRST_LOSSY) and is_at_least(LAST_LOSSY, version)
+    return bool(is_at_least(version, FIRST_LOSSY) and is_at_least(LAST_LOSSY, version))
 
 
 def evaluate_etcd_version(result: CommandResult, members: int) -> Finding:
