@@ -115,7 +115,7 @@ WRONG_VALUES = {
     group("ranks: {n0: 1}\n    tensor_parallel: 0"): "7: groups.serve.tensor_parallel: 0 is out of range; "
     "write 1 or more",
     group("ranks: {n0: 1}\n    mode: internal"): '7: groups.serve.mode: "internal" is not known; '
-    "write one of external, headless",
+    "write one of external, headless, hybrid",
     group("ranks: {n0: 1}\n    args: {max-len: }"): "7: groups.serve.args.max-len: it has no value; "
     "write true for a flag without one",
     group("ranks: {n0: 1}\n    args: {max-len: 1, max_len: 2}"): "7: groups.serve.args: max_len is given twice, "
@@ -259,8 +259,10 @@ CONTRADICTIONS = {
         group(
             f"ranks: {{n0: 1, n1: 1}}\n    mode: headless\n    args: {{{flag}: true}}"
         ): f"8: groups.serve.args.{flag}: it needs a server for each rank; remove it, or write mode: external"
-        for flag in ("data-parallel-external-lb", "data-parallel-hybrid-lb", "enable-fault-tolerance")
+        for flag in ("data-parallel-external-lb", "enable-fault-tolerance")
     },
+    group("ranks: {n0: 1, n1: 1}\n    mode: headless\n    args: {data-parallel-hybrid-lb: true}"): "8: "
+    "groups.serve.args.data-parallel-hybrid-lb: it has its own key; write mode: hybrid, and remove it",
     group("ranks: {n0: 1, n1: 1}\n    mode: headless\n    args: {data-parallel-backend: ray}"): "8: "
     "groups.serve.args.data-parallel-backend: ray starts the other ranks itself; remove it",
     group("ranks: {n0: 1, n1: 1}\n    mode: headless\n    nodes: {n1: {args: {api-server-count: 2}}}"): "8: "
