@@ -26,7 +26,8 @@ def explain_yaml_error(error: Any, text: str) -> tuple[int, str]:
     """Return the line of the cause, and the cause with advice. `error`: a MarkedYAMLError."""
     mark = error.problem_mark or error.context_mark
     line = mark.line + 1 if mark else 1
-    rows = [*text.split("\n"), ""]
+    # The parser also counts a carriage return alone as the end of a line.
+    rows = [*re.split(r"\r\n?|\n", text), ""]
     problem = str(error.problem)
     context = error.context or ""
     opened = error.context_mark.line + 1 if error.context_mark else line
