@@ -68,7 +68,7 @@ BROKEN = [
     (b"a: 1\na: 2\n", "c.yaml:2: a is written twice, on lines 1 and 2; keep one"),
     (b"a:\n  b: 1\n  c: 2\n  b: 3\n", "c.yaml:4: a.b is written twice, on lines 2 and 4; keep one"),
     (b"a:\n\tb: 1\n", "c.yaml:2: broken YAML: a tab indents this line; use spaces"),
-    (b"# a\r\r\ra:\r\tb: 1\n", "c.yaml:5: broken YAML: a tab indents this line; use spaces"),
+    (b"#\r\r\rb: 1\r---\n", "c.yaml:5: broken YAML: a second document begins here; keep one document in the file"),
     (b"a: 1\n---\nb: 1\n", "c.yaml:2: broken YAML: a second document begins here; keep one document in the file"),
     (b"a: 'x\nb: 1\n", "c.yaml:3: broken YAML: a quote opened on line 1 is not closed; close it"),
     (
