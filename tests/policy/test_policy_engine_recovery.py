@@ -24,6 +24,7 @@ from yrnode.node.transitions import apply_operation
 from yrnode.policy import plan
 from yrnode.policy.group import decision
 from yrnode.policy.ranks.delivery import find_fault
+from yrnode.policy.ranks.engine_recovery import list_polled_ranks
 from yrnode.programs.vllm.client.fault_tolerance import parse_engine_status
 
 PLACES = {f"rank/serve/{number}": NODES[number // 2] for number in range(6)}
@@ -214,6 +215,15 @@ def test_a_node_that_is_ready_again_names_its_lost_rank() -> None:
     reduced = create(REDUCED, [], view(RANKS[1], ComponentState.STOPPED))
     event = list_events(create(NONE, [], KILLED), reduced, target="yrnode")[-1]
     assert event.message == "after 0.0 s, but without rank/serve/1"
+
+
+def test_a_service_of_the_group_is_not_polled() -> None:
+    s = create(NONE, [])
+    rank = s.components[RANKS[0]]
+    service = replace(rank, spec=replace(rank.spec, name="service/serve/store"))
+    s = replace(s, components={**s.components, service.name: service})
+    group = replace(s.groups["serve"], members=(service.name, *RANKS))
+    assert list_polled_ranks(group, s) == list(RANKS)
 
 
 def test_the_mask_has_several_numbers_for_a_rank_with_tensor_parallelism() -> None:

@@ -71,13 +71,14 @@ def is_orchestrator(group: GroupView, snapshot: Snapshot) -> bool:
 
 
 def list_polled_ranks(group: GroupView, snapshot: Snapshot) -> list[str]:
-    if group.record.state is not GroupState.RUNNING or not get_tolerant_ranks(group, snapshot):
+    ranks = get_tolerant_ranks(group, snapshot)
+    if group.record.state is not GroupState.RUNNING or not ranks:
         return []
     if is_orchestrator(group, snapshot):
         return list(get_remaining_ranks(group, snapshot))
-    return [
-        m.name for m in snapshot.list_remaining_members(group) if m.state in IN_SERVICE and not group.must_stop(m)
-    ]
+    # A service of the group has no engine.
+    own = (member for member in snapshot.list_remaining_members(group) if member.name in ranks)
+    return [rank.name for rank in own if rank.state in IN_SERVICE and not group.must_stop(rank)]
 
 
 def list_recipients(group: GroupView, snapshot: Snapshot) -> list[str]:
