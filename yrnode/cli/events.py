@@ -19,6 +19,7 @@ from yrnode.deprecated.json_keys import add_deprecated_keys
 from yrnode.migration.event_log import convert_event_log
 from yrnode.migration.format_mark import reject_later_format
 from yrnode.model.event import Event, EventType
+from yrnode.model.layout import is_group_member
 from yrnode.telemetry.event_file import EVENTS_FILE, read_events
 
 _RECONNECT_PERIOD_S = 0.5
@@ -75,7 +76,7 @@ def _list_names(event: dict[str, Any]) -> set[str]:
     if summary := event.get("incident"):
         names |= {affected["name"] for affected in summary["affected"]}
         names |= {cause[key] for cause in summary["incident"]["culprits"] for key in ("component", "node")}
-    groups = {name.split("/")[1] for name in names if name.startswith("rank/")}
+    groups = {name.split("/")[1] for name in names if is_group_member(name)}
     return names | groups | ({"cache"} if "worker" in names else set())
 
 
