@@ -130,6 +130,17 @@ def test_what_is_not_known_gets_a_note(read: Read, text: str, line: int, words: 
     assert [note for note in found.reported if note.line == line and words in str(note)], found.reported
 
 
+@pytest.mark.parametrize(
+    ("text", "is_reported"),
+    [("pkill vllm", False), ("export A=1", True), (f"if [ $# -gt 0 ]; then {SERVE}; fi", True)],
+)
+def test_a_script_that_starts_nothing_does_not_stop_the_import(read: Read, text: str, is_reported: bool) -> None:
+    found = read({"start.sh": SERVE, "other.sh": text})
+    assert (found.commands, bool(found.reported)) == ([SERVE], is_reported)
+    (note,) = found.reported or found.notes.dropped
+    assert str(note).startswith("other.sh: starts neither")
+
+
 def test_only_a_part_of_a_word_is_unknown(read: Read) -> None:
     found = read("ip=<IP_ADDRESS>\nrun $ip:1 <your ip> http://<您的节点IP>:1 $(date +'%F %T'):2 $X $4")
     assert found.commands == ["run <IP_ADDRESS>:1 <your ip> http://<您的节点IP>:1 $(date +'%F %T'):2 ${X} $4"]

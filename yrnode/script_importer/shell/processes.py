@@ -24,6 +24,8 @@ from yrnode.script_importer.shell.state import Doubt, ShellState, ShellVariable
 _NO_CALLER = "no server.sh or other script gives it arguments; import that too, from the same directory"
 _OWN_LAUNCHER = "not read; it is assumed to be that of vllm-ascend, unchanged"
 _SHARED_ADDRESS = "several nodes run this template, so each gets its own address"
+_STARTS_NOTHING = "starts neither etcd, a worker, vLLM nor another program"
+_MAY_BE_NEEDED = f"{_STARTS_NOTHING}; if it needs arguments or sets up others, import a script that calls it too"
 
 
 @dataclass
@@ -48,7 +50,7 @@ class _Entry:
 def list_started_processes(
     files: Sequence[str], notes: ImportNotes, deployment: str | None = None
 ) -> list[StartedProcess]:
-    """List the processes in the order of the files. Raises UsageError for a file that is invalid or starts nothing.
+    """List the processes in the order of the files. Raises UsageError for an invalid file, or if nothing starts.
 
     `deployment`: which one to take from deploy_env.sh.
     """
@@ -92,7 +94,8 @@ class _Reader:
         self._notes.dropped.extend(dict.fromkeys(map(self._format, self._dropped)))
         self._notes.not_read.extend(dict.fromkeys(map(self._format, self._unread)))
         if not processes:
-            raise UsageError(str(next(iter(self._notes.not_read), f"no file starts a process; {GIVE_SCRIPTS}")))
+            problem = f"{next(iter(self._scripts))}: {_STARTS_NOTHING}" if self._scripts else "no script is given"
+            raise UsageError(str(next(iter(self._notes.not_read), f"{problem}; {GIVE_SCRIPTS}")))
         return processes
 
     def _run_entries(self) -> list[_Entry]:
@@ -150,8 +153,11 @@ class _Reader:
         elif not entry.run.processes and context.findings.unread:
             raise UsageError(str(self._format(context.findings.unread[0])))
         elif not entry.run.processes:
-            problem = "starts neither etcd, a worker, vLLM nor another program"
-            raise UsageError(f"{context.origin.file}: {problem}; {GIVE_SCRIPTS}")
+            if _may_be_needed(context):
+                self._notes.not_read.add(context.origin, "", _MAY_BE_NEEDED)
+            else:
+                self._notes.dropped.add(context.origin, "", _STARTS_NOTHING)
+            return []
         self._notes.not_read.extend(entry.notes.not_read)
         self._collect_notes(context)
         for item in entry.started:
@@ -184,6 +190,14 @@ class _Reader:
             notes.add(*doubt)
             self._formatted[doubt] = notes[0]
         return self._formatted[doubt]
+
+
+def _may_be_needed(context: RunContext) -> bool:
+    """Whether a script that starts nothing could do so with arguments, or may be sourced by hand before others."""
+    state = context.state
+    has_arguments = any(name in ("@", "*", "#") or (name.isdecimal() and name != "0") for name in context.used)
+    exports = any(variable.exported or variable.removed for variable in state.variables.values())
+    return has_arguments or exports or bool(state.sourced or context.called)
 
 
 def _build_rank_shells(launch: _Launch, is_shared: bool) -> Iterator[ShellState]:
