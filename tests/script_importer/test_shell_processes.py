@@ -119,6 +119,7 @@ def test_ordinary_surroundings_need_no_note(read: Read, text: str) -> None:
         (f"echo 1 | sudo tee /sys/a\n{SERVE}", 1, "does not write this file"),
         (f"OUT=$(ray start --head)\n{SERVE}", 1, "for its output"),
         (f"export A=${{PWD}}/a.json\n{SERVE}", 1, "where the script is now"),
+        (f"D=$PWD\nexport A=$D/a.json\n{SERVE}", 2, "$PWD in A: read as"),
         (f'export A=$(cd "$(dirname $0)/.."; pwd)/a\n{SERVE}', 1, "where the script is now"),
         (f"export A=$(hostname -I)\n{SERVE}", 1, "several addresses"),
         (f"{SERVE} &\nexit 1\n{SERVE} -x", 2, "ends here"),

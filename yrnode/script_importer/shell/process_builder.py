@@ -3,6 +3,7 @@
 import os
 import re
 from collections.abc import Iterable
+from itertools import islice
 
 from yrnode.script_importer.model import partial_values
 from yrnode.script_importer.model.started_process import ADDRESS_VARIABLES, StartedProcess
@@ -40,20 +41,29 @@ def add_process(context: RunContext, argv: tuple[str, ...], own_variables: tuple
     )
     # The cluster file has keys for numactl before the worker.
     wrappers = () if os.path.basename(argv[0]) == "dscli" else state.wrappers
-    doubts = doubts.union(_list_value_doubts(context, values), wrappers)
+    doubts = doubts.union(_list_unknown_doubts(context, values), _list_local_doubts(context, process), wrappers)
     context.findings.processes.append(FoundProcess(process, doubts, state.in_background, comment))
 
 
-def _list_value_doubts(context: RunContext, values: Iterable[str]) -> Iterable[Doubt]:
-    text = "\n".join(values)
-    yield from filter(None, map(context.unknown_parts.get, partial_values.list_unknown_parts(text)))
+def _list_unknown_doubts(context: RunContext, values: Iterable[str]) -> Iterable[Doubt]:
+    return filter(None, map(context.unknown_parts.get, partial_values.list_unknown_parts("\n".join(values))))
+
+
+def _list_local_doubts(context: RunContext, process: StartedProcess) -> Iterable[Doubt]:
+    """List the paths that follow from where the script is, each with the variable that contains it."""
     if not context.local_paths:
         return
+    yield from _find_local_paths(context, "\n".join(process.argv))
+    for name, value in process.env.items():
+        for doubt in _find_local_paths(context, value) if "/" in value else ():
+            yield Doubt(process.variable_lines[name], f"{doubt.text} in {name}", doubt.reason)
+
+
+def _find_local_paths(context: RunContext, text: str) -> Iterable[Doubt]:
     for path in _PATH.findall(text):
         folders = path.split("/", _MAX_FOLDERS)
         found = (context.local_paths.get("/".join(folders[:end])) for end in range(len(folders), 1, -1))
         yield from list(filter(None, found))[:1]
     # A path with blanks is not found as one word.
-    yield from (
-        doubt for path, doubt in list(context.local_paths.items())[:_MAX_FOLDERS] if " " in path and path in text
-    )
+    first_paths = islice(context.local_paths.items(), _MAX_FOLDERS)
+    yield from (doubt for path, doubt in first_paths if " " in path and path in text)
