@@ -205,6 +205,8 @@ TWO_RANKS = "ranks: {a: 2}, mode: headless"
         ("PATH=/usr/local/bin:$PATH vllm serve /m", "env: {PATH: '/usr/local/bin:${PATH}'}", []),
         ("VLLM_TORCH_PROFILER_DIR=./a vllm serve /m", "env: {VLLM_TORCH_PROFILER_DIR: ./a}", []),
         ("A=./a vllm serve /m", "env: {A: ./a}", ["A"]),
+        ("PYTHONPATH=/a:. vllm serve /m", 'env: {PYTHONPATH: "/a:."}', ["PYTHONPATH"]),
+        ("vllm serve /m --lora-modules a=./b", "args: {lora-modules: a=./b}", ["--lora-modules"]),
         ("A=$OUTSIDE vllm serve /m", "env: {A: '${OUTSIDE}'}", ["A"]),
         ("A=$ASCEND_HOME_PATH vllm serve /m", "env: {A: '${ASCEND_HOME_PATH}'}", []),
         ("vllm serve /m --seed $SEED", "args: {seed: '${SEED}'}", ["--seed"]),

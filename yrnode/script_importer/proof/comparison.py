@@ -27,7 +27,10 @@ from yrnode.script_importer.proof.rendered_processes import list_rendered_proces
 from yrnode.script_importer.proof.vllm_settings import read_config_file
 
 MAX_VALUE_LENGTH = 200
-_RELATIVE_PATH = re.compile(r"\.\.?(/.*)?|[\w-][\w./-]*\.(ya?ml|json|jinja2?|py|sh|conf|toml|txt|pem|crt|key)")
+_RELATIVE_PATH = re.compile(
+    r"(^|[:= ])\.\.?/|(^|:)\.\.?(:|$)|^[\w-][\w./-]*\.(ya?ml|json|jinja2?|py|sh|conf|toml|txt|pem|crt|key)$"
+)
+"""Also as a part of a search path, or of `--lora-modules name=path`."""
 _OWN_INSTALLATION = re.compile(r"(?!/usr/local/Ascend/|(/usr(/local)?)?/bin$).*/bin/?")
 """Such as a virtual environment."""
 
@@ -112,7 +115,7 @@ class _Comparison:
     def _report_other_effects(self, script: ComparedProcess, rendered: ComparedProcess) -> None:
         """Report the settings that are equal as text, but may not have the same effect."""
         for name, value in script.settings.items():
-            is_relative = rendered.settings.get(name) == value and _RELATIVE_PATH.fullmatch(value)
+            is_relative = rendered.settings.get(name) == value and _RELATIVE_PATH.search(value)
             if is_relative and not self._record_if_intended(SettingDifference(name, value, value, script, rendered)):
                 reason = "is relative, but each component runs in a directory of its own; write an absolute path"
                 self._report_setting(script, name, f"{self._format_value(name, value)} {reason}")
