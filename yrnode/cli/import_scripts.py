@@ -4,7 +4,7 @@ import argparse
 import sys
 from dataclasses import asdict
 
-from yrnode.cli.table import print_result
+from yrnode.cli.table import print_result, sanitize_text
 from yrnode.script_importer.cluster_file import import_scripts
 from yrnode.script_importer.model.import_notes import format_notes
 from yrnode.script_importer.next_steps import list_copy_steps
@@ -39,5 +39,5 @@ def run(args: argparse.Namespace) -> int:
         *format_notes("dropped", notes.dropped),
         f"compared: {proof.describe()}",
     ]
-    print(*lines, sep="\n", file=sys.stderr)
+    print(*map(sanitize_text, lines), sep="\n", file=sys.stderr)
     return 1 if notes.not_read or notes.unresolved else 0
