@@ -4,13 +4,14 @@ from collections import defaultdict
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
+from yrnode.script_importer.addresses import NIC_VARIABLES
 from yrnode.script_importer.flags import ParsedFlags, parse_host_port
 from yrnode.script_importer.model.import_notes import ImportNotes
 from yrnode.script_importer.model.started_process import StartedProcess
 from yrnode.script_importer.services import RAY_HEAD, RAY_WORKER, name_service
 from yrnode.script_importer.vllm import DEVICES, ServeCommand, parse_devices
 
-_NODE_VARIABLES = ("HCCL_IF_IP", "VLLM_HOST_IP", "HCCL_SOCKET_IFNAME", "GLOO_SOCKET_IFNAME", "TP_SOCKET_IFNAME")
+_NODE_VARIABLES = ("HCCL_IF_IP", "VLLM_HOST_IP", *NIC_VARIABLES)
 
 
 @dataclass

@@ -8,14 +8,13 @@ from yrnode.script_importer import etcd_and_worker, proxy, services, vllm
 from yrnode.script_importer.model.import_notes import ImportNotes
 from yrnode.script_importer.model.partial_values import is_known
 from yrnode.script_importer.model.started_process import StartedProcess
+from yrnode.script_importer.shell.harmless import CHECKED, STOPPED
 
-_STOPPED_BY_YRNODE = "yrnode stops what it has started"
-_CHECKED_BY_YRNODE = "yrnode checks that each component works, and repeats the checks"
 _NO_ENV = "etcd and the worker do not get this variable; the cluster file has no key for it"
 _NOT_NEEDED = {
-    "etcdctl": dict.fromkeys(("put", "get", "del", "endpoint", "version", "member"), _CHECKED_BY_YRNODE),
-    "dscli": {"stop": _STOPPED_BY_YRNODE},
-    "ray": {"stop": _STOPPED_BY_YRNODE, "status": _CHECKED_BY_YRNODE, "list": _CHECKED_BY_YRNODE},
+    "etcdctl": dict.fromkeys(("put", "get", "del", "endpoint", "version", "member"), CHECKED),
+    "dscli": {"stop": STOPPED},
+    "ray": {"stop": STOPPED, "status": CHECKED, "list": CHECKED},
 }
 """By program and subcommand, why yrnode does without it."""
 

@@ -29,10 +29,6 @@ class RankLaunch:
     port: int
     """Port of the first rank of the node."""
 
-    @property
-    def group_key(self) -> str:
-        return f"{self.head_address} {self.rpc_port} {self.group_size}"
-
 
 @dataclass(frozen=True)
 class StartedProcess:

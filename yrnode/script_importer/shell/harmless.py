@@ -10,7 +10,7 @@ OUTPUT_IN_LOG_DIR = "yrnode writes the output to log_dir"
 CHECKED = "yrnode checks that each component works, and repeats the checks"
 QUERY = "it only reads or prints information"
 _OWN_FILES = "yrnode creates its own directories and removes its own leftovers"
-_STOPPED = "yrnode stops what it has started"
+STOPPED = "yrnode stops what it has started"
 _QUERIES = (
     "awk basename bc cat clear cut date df dirname du egrep expr file find free getconf getent grep head hostname "
     "id jobs jq logger ls lscpu lsof lspci netstat nproc paste pgrep pidof printenv ps pwd readlink realpath sed "
@@ -20,7 +20,7 @@ _REASONS = {
     **dict.fromkeys(_QUERIES.split(), QUERY),
     **dict.fromkeys(("sleep", "wait", "curl", "nc", "ping"), CHECKED),
     **dict.fromkeys(("rm", "rmdir", "mkdir", "mktemp"), _OWN_FILES),
-    **dict.fromkeys(("kill", "pkill", "killall", "fuser", "trap"), _STOPPED),
+    **dict.fromkeys(("kill", "pkill", "killall", "fuser", "trap"), STOPPED),
     **dict.fromkeys(("shopt", "disown", "hash", "sync"), SHELL_ONLY),
     "tee": OUTPUT_IN_LOG_DIR,
 }
