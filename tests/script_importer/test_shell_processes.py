@@ -142,6 +142,14 @@ def test_a_script_that_starts_nothing_does_not_stop_the_import(read: Read, text:
     assert str(note).startswith("other.sh: starts neither")
 
 
+@pytest.mark.parametrize("text", ["PASSWORD='a hush'", "curl -u me:hush http://a", "sshpass -p 'a hush' ./copy.sh"])
+def test_a_note_has_no_password(read: Read, text: str) -> None:
+    found = read(f"{text}\n{SERVE}")
+    (note,) = *found.notes.dropped, *found.reported
+    assert "***" in note.text
+    assert "hush" not in note.text
+
+
 def test_only_a_part_of_a_word_is_unknown(read: Read) -> None:
     found = read("ip=<IP_ADDRESS>\nrun $ip:1 <your ip> http://<您的节点IP>:1 $(date +'%F %T'):2 $X $4")
     assert found.commands == ["run <IP_ADDRESS>:1 <your ip> http://<您的节点IP>:1 $(date +'%F %T'):2 ${X} $4"]

@@ -6,6 +6,7 @@ Each names the line, the text there and the reason, for example
     unresolved: run.sh:9: --port: no value in the scripts; ...
 """
 
+import re
 from collections import defaultdict
 from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
@@ -18,6 +19,8 @@ from yrnode.script_importer.model.partial_values import format_unknown
 MAX_TEXT_LENGTH = 120
 MAX_TEXTS = 10
 """In one line. The JSON has all of them."""
+_PASSWORD_OPTION = re.compile(r"""(sshpass -p ?|(?<!\S)(?:-u ?|--user[ =])["']?[\w.@-]+:)("[^"]*"|'[^']*'|\S+)""")
+"""As in `curl -u name:password`. The names of these options do not tell that they hold one."""
 
 
 class ScriptLine(NamedTuple):
@@ -92,6 +95,7 @@ def _merge_notes(notes: list[ImportNote]) -> str:
 def _shorten(text: str) -> str:
     words = Redactor()(format_unknown(text).replace("\\\n", " ")).split()
     line = " ".join(redact_service(redact_argv([_redact_assignment(word) for word in words])))
+    line = _PASSWORD_OPTION.sub(rf"\1{REDACTED}", line)
     return line if len(line) <= MAX_TEXT_LENGTH else line[: MAX_TEXT_LENGTH - 1] + "…"
 
 

@@ -2,6 +2,7 @@
 
 from dataclasses import dataclass
 
+from yrnode.model.secrets import REDACTED, is_secret_name
 from yrnode.script_importer.model.import_notes import ScriptLine
 from yrnode.script_importer.shell.context import FoundProcess, RunContext, ShellJump
 from yrnode.script_importer.shell.interpreter import follow_script
@@ -34,7 +35,8 @@ def list_unused_variables(context: RunContext) -> list[Doubt]:
     for name, variable in context.state.variables.items():
         if variable.value is not None and name not in used:
             value = variable.value if isinstance(variable.value, str) else " ".join(variable.value.values())
-            unused.append(Doubt(variable.source, f"{name}={value}", "set, but never used"))
+            shown = REDACTED if is_secret_name(name) else value
+            unused.append(Doubt(variable.source, f"{name}={shown}", "set, but never used"))
     return unused
 
 
