@@ -162,6 +162,17 @@ def test_a_backend_is_added_or_removed(desired: Desired, listed: bool, expected:
 
 
 @pytest.mark.parametrize(
+    ("listed", "draining", "expected"),
+    [(True, False, [(OWN, "remove")]), (False, False, [(FAR, "add")]), (True, True, [(FAR, "add")])],
+)
+def test_a_stalled_group_stays_until_the_router_has_its_substitute(listed, draining, expected):
+    stalled = BackendStatus(OWN, DesiredBackend(ABSENT, "stalls", substitutes=("far",)), listed=True)
+    substitute = BackendStatus(FAR, DesiredBackend(PRESENT, "ready"), listed, draining)
+    changes = backends.plan_changes([stalled, substitute], (), {})
+    assert [(change.backend, change.operation.value) for change in changes] == expected
+
+
+@pytest.mark.parametrize(
     ("desired", "was_registered", "listed", "expected"),
     [
         (UNCHANGED, True, False, "add"),

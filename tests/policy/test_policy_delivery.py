@@ -238,4 +238,5 @@ SILENT = replace(create(RANK), state=ComponentState.UNHEALTHY, cause=Cause(WAITS
 )
 def test_a_group_that_does_not_deliver_leaves_the_router_while_another_serves(s, green, desired) -> None:
     backend = Backend(RANKS[1], "serve", ME, Role.REGULAR, "http://n0:1", (ME,))
-    assert evaluate_backends([backend], add_green(s, green, *BOTH))[backend.url].state is desired
+    found = evaluate_backends([backend], add_green(s, green, *BOTH))[backend.url]
+    assert (found.state, found.substitutes) == (desired, ("green",) if desired is Desired.ABSENT else ())

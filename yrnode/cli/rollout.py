@@ -219,6 +219,7 @@ class Rollout:
         effects = [f"{', '.join(plan['substitutes'])} will serve meanwhile"] if plan["substitutes"] else []
         effects += [f"OUTAGE, {plan['outage']}"] if plan["outage"] else []
         effects += ["the cached blocks are lost"] if "cache" in (target["name"], *plan["joined"]) else []
+        effects += ["requests wait for the workers"] if target["name"] == "cache" and not plan["joined"] else []
         if plan["interrupted"] or plan["drain_s"]:
             drain_s = plan["drain_s"]
             effects.append(

@@ -37,11 +37,13 @@ class Desired(str, Enum):
 
 @dataclass(frozen=True)
 class DesiredBackend:
-    """`is_temporary`: it is absent only while a node does not answer, and needs no report to return."""
+    """`is_temporary`: it is absent only while a node does not answer, and needs no report to return. `substitutes`:
+    it may still answer, and is removed only while the router has one of these groups."""
 
     state: Desired
     reason: str
     is_temporary: bool = False
+    substitutes: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True)

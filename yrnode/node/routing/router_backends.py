@@ -29,7 +29,7 @@ class ObservedBackends:
 
     def update(self, listed: frozenset[str], desired_absent: Collection[str], now: float) -> None:
         """Compare the router's present list with the previous one."""
-        removed = dict.fromkeys(self.listed - listed - self.readded_at.keys(), now)
+        removed = dict.fromkeys(self.serving - listed - self.readded_at.keys(), now)
         self.removed_at = {
             url: at
             for url, at in {**self.removed_at, **removed}.items()

@@ -133,7 +133,7 @@ class RouterReconciler:
         self._drop_completed_retries()
         self._emit_changes()
         removed_for_s = {url: now - at for url, at in self._observed.removed_at.items()}
-        decided = (status for status in self._list_statuses() if status.backend.url in self._desired)
+        decided = [status for status in self._list_statuses() if status.backend.url in self._desired]
         changes = plan_changes(decided, self._node_state.known_backends, removed_for_s)
         self._is_restoring = False
         due = [change for change in changes if now >= self._get_retry(change).at]

@@ -44,11 +44,15 @@ class BackendChange:
 
 @dataclass(frozen=True)
 class GroupReadiness:
-    """Why all backends of a group must be removed, or why none can be added yet. Empty if there is no reason."""
+    """Why all backends of a group must be removed, or why none can be added yet. Empty if there is no reason.
+
+    `substitutes`: the replicas that deliver, if the group only leaves because it does not.
+    """
 
     record: GroupRecord | None
     stop_reason: str
     unready_reason: str
+    substitutes: tuple[str, ...]
 
 
 def evaluate_backends(backends: Collection[Backend], snapshot: Snapshot) -> dict[str, DesiredBackend]:
@@ -95,17 +99,20 @@ def _evaluate_group(backend: Backend, snapshot: Snapshot) -> GroupReadiness:
     for name, restart in operator_requests.find_pending_restarts(snapshot).items():
         if backend.group in (name, *restart.coupled_groups):
             stop_reason = stop_reason or f"group {name} is being drained: {restart.reason}"
-    stop_reason = stop_reason or _find_interruption(backend.group, snapshot)
+    substitutes: tuple[str, ...] = ()
+    if not stop_reason:
+        stop_reason, substitutes = _find_interruption(backend.group, snapshot)
     reports = snapshot.cluster.phase_reports(backend.group)
     generation = record.generation if record else 0
-    return GroupReadiness(record, stop_reason, phase.describe_unready_nodes(nodes, reports, generation))
+    return GroupReadiness(record, stop_reason, phase.describe_unready_nodes(nodes, reports, generation), substitutes)
 
 
-def _find_interruption(group: str, snapshot: Snapshot) -> str:
-    """Return why the group leaves the router before any restart: it does not deliver, and another replica does."""
+def _find_interruption(group: str, snapshot: Snapshot) -> tuple[str, tuple[str, ...]]:
+    """Return why the group leaves the router before any restart, and the replicas that deliver in its place."""
     replicas = snapshot.router_layout.get_pool(group)
     fault = find_fault(group, snapshot) if len(replicas) > 1 else None
-    return fault.describe() if fault and any(_can_deliver(name, snapshot) for name in replicas) else ""
+    substitutes = tuple(name for name in replicas if fault and _can_deliver(name, snapshot))
+    return fault.describe() if fault and substitutes else "", substitutes
 
 
 def find_fault(group: str, snapshot: Snapshot) -> Cause | None:
@@ -127,12 +134,15 @@ def _can_deliver(group: str, snapshot: Snapshot) -> bool:
 def _evaluate_backend(backend: Backend, group: GroupReadiness, snapshot: Snapshot) -> DesiredBackend:
     rank = snapshot.components.get(backend.rank) if backend.node == snapshot.node_name else None
     # These reasons are known without etcd.
-    reason = _find_stop_reason(backend.group, [backend.node], snapshot) or group.stop_reason
+    reason = _find_stop_reason(backend.group, [backend.node], snapshot)
+    reason = reason or ("" if group.substitutes else group.stop_reason)
     if group.record is not None and (loss := group.record.recovery.lost_ranks.get(backend.rank)):
         reason = loss.describe(backend.rank)
     reason = reason or ("" if rank is None else _find_rank_reason(rank, snapshot))
     if reason:
         return DesiredBackend(Desired.ABSENT, reason)
+    if group.substitutes:
+        return DesiredBackend(Desired.ABSENT, group.stop_reason, substitutes=group.substitutes)
     if not snapshot.cluster_synced or not snapshot.records_restored:
         reason = "etcd lost data" if snapshot.cluster_synced else "etcd unreachable"
         restarts = operator_requests.find_requested_restarts(snapshot).items()
@@ -195,7 +205,7 @@ def update_known_backends(known: Collection[str], desired: Mapping[str, DesiredB
 
 
 def plan_changes(
-    statuses: Iterable[BackendStatus], known: Collection[str], removed_for_s: Mapping[str, float]
+    statuses: Collection[BackendStatus], known: Collection[str], removed_for_s: Mapping[str, float]
 ) -> list[BackendChange]:
     """Return the changes that the router needs.
 
@@ -203,6 +213,7 @@ def plan_changes(
     or an operator.
     """
     changes = []
+    routed = {status.backend.group for status in statuses if status.serving}
     for status in statuses:
         url = status.backend.url
         is_wanted = _is_wanted(url, status.desired.state, known)
@@ -210,9 +221,14 @@ def plan_changes(
         # A draining backend is added again: some routers keep it, others need another request once it is removed.
         if is_wanted and not status.serving and may_add:
             changes.append(BackendChange(status.backend, Operation.ADD))
-        elif not is_wanted and status.listed:
+        elif not is_wanted and status.listed and _is_dispensable(status.desired, routed):
             changes.append(BackendChange(status.backend, Operation.REMOVE))
     return changes
+
+
+def _is_dispensable(desired: DesiredBackend, routed: Collection[str]) -> bool:
+    """Replicas that stall for one cause do so in turns, and a router without a backend rejects each request."""
+    return not desired.substitutes or any(name in routed for name in desired.substitutes)
 
 
 def find_drain_end(drain: DrainStatus, now: float) -> Cause | None:
