@@ -136,6 +136,11 @@ def test_the_way_of_saving_changes_nothing(encoding: str, line_end: str) -> None
     assert "两台机器" in found.text
 
 
+def test_the_flags_of_an_unknown_router_keep_their_values() -> None:
+    router = 'router: {node: npu-1, kind: command, argv: [lb], args: {use-x: 0, enable-y: "true"}}\n'
+    assert read(LAST, LAST + router).cluster.router.args == {"use-x": "0", "enable-y": "true"}
+
+
 def test_names_may_have_capital_letters() -> None:
     found = parse_cluster_file(FILE.replace("npu", "NPU").replace("serve:", "Serve:").encode(), "c.yaml", Path("/"))
     assert "rank/Serve/1 NPU-2" in render(found)

@@ -46,7 +46,8 @@ class SecondReading:
             return value
         if kind is ValueKind.ENV:
             return {name: self._read_variable((*path, name), item) for name, item in value.items()}
-        if kind is ValueKind.ARGS:
+        # The names of its flags do not show which of them take a value in a router of the user's own.
+        if kind is ValueKind.ARGS and self._written.get(path[:-1]).get("kind") != "command":
             args = {name: self._read_flag((*path, name), item) for name, item in value.items()}
             return self._add_negations(path, args) if path[0] == "groups" else args
         return value
