@@ -135,6 +135,19 @@ async def test_the_death_of_the_recorder_is_covered_and_a_new_node_has_the_past(
     await site.expect(*OUTAGE)
 
 
+async def test_the_outdated_first_observations_of_a_returning_node_are_replaced(site: Site) -> None:
+    site.start("a")
+    await site.run(30)
+    site.start("b")
+    await site.run(2)
+    state, own, _ = site.nodes["b"]
+    for _ in range(3):
+        own.add_observation(DOWN, state.create_snapshot(site.now))
+        site.now += 1
+    await site.run(20)
+    await site.expect((0, "serving"))
+
+
 async def test_a_node_that_joins_during_an_outage_shows_its_cause(site: Site) -> None:
     site.start("a")
     await site.run(30)

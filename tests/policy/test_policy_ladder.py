@@ -19,6 +19,7 @@ from yrnode.model.incident import NodeTime, Problem
 from yrnode.model.layout import GroupLayout, RouterLayout
 from yrnode.model.lifecycle import ComponentOperation
 from yrnode.model.remedy import Ladder, LadderReport, Remedy, Step
+from yrnode.model.replacement import Machine, Replacement, Replacements
 from yrnode.model.revision import RolloutState
 from yrnode.model.routing import RouterStatus
 from yrnode.model.snapshot import NodeAbsence, Snapshot
@@ -317,6 +318,13 @@ def test_no_incident_is_closed_while_the_test_fails() -> None:
             replace(service, component_incidents={"router": opened}), 1
         )
         assert bool(incidents) == is_open
+
+
+def test_a_ready_group_serves_while_a_replacement_keeps_its_incident_open() -> None:
+    s = set_group(create_service(), "pre", 2, incident=incident(fault("n1"), "pre/2"))
+    assert "pre" in get_status(s)["service"]["parts"]
+    step = Replacement(1, "n7", "n8", 1, Machine("10.0.0.8"), NodeTime(ME, 1.0))
+    assert "pre" not in get_status(change_cluster(s, replacements=Replacements((step,))))["service"]["parts"]
 
 
 def test_a_group_with_an_incident_that_is_kept_open_is_not_shown_as_restarting() -> None:

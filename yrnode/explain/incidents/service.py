@@ -128,6 +128,8 @@ def evaluate_group(
     # While it waits for etcd, a node's report, a coupled group or the router's test, an incident stays open.
     is_coupled = (snapshot.groups.get(name) or snapshot.group_layouts[name]).coupled_groups
     is_kept_open = unknown or is_coupled or not snapshot.cluster_synced or find_service_failure(problems)
+    # Its nodes cannot close it until they follow the replacement of a node.
+    is_kept_open = is_kept_open or snapshot.cluster.replacements.count > record.replacements
     may_be_over = record.incident and known == {Phase.READY.value} and is_kept_open
     if record.recovery.is_active or (record.recovery.count and record.incident and not may_be_over):
         return ServicePart(Condition.RECOVERING, snapshot.now - incident.duration_s if incident else None)

@@ -26,6 +26,8 @@ log = logging.getLogger("yrnode.node")
 PERIOD_S = 1.0
 SAVE_PERIOD_S = 60.0
 """If all nodes lose their power, at most this time before becomes unknown."""
+SETTLE_S = 15.0
+"""The first observations of a new daemon may be outdated, so the recorder writes again after this time."""
 MIN_READ_PERIOD_S = 5.0
 READ_PERIOD_PER_NODE_S = 0.25
 MAX_BYTES_PER_S = 10_000
@@ -54,6 +56,7 @@ class AvailabilityRecorder:
         self._saved_outline: object = None
         self._daemons: frozenset[str] = frozenset()
         """Those that ran at the last write. A later one has no journal of the time since then."""
+        self._settled_at = math.inf
 
     def add_observation(self, observation: Observation, snapshot: Snapshot) -> None:
         synced_at = snapshot.now if snapshot.cluster_synced else snapshot.synced_at
@@ -124,7 +127,8 @@ class AvailabilityRecorder:
     def _needs_heartbeat(self, snapshot: Snapshot) -> bool:
         has_new_daemon = any(node.daemon_id not in self._daemons for node in snapshot.cluster.nodes.values())
         has_other_clock = self._stored.history.offset_s != self._offset_s
-        return has_new_daemon or has_other_clock or snapshot.now - self._changed_at >= sharing.HEARTBEAT_S
+        due_at = min(self._settled_at, self._changed_at + sharing.HEARTBEAT_S)
+        return has_new_daemon or has_other_clock or snapshot.now >= due_at
 
     def _may_take_over(self, snapshot: Snapshot) -> bool:
         history = self._stored.history
@@ -199,10 +203,18 @@ class AvailabilityRecorder:
         self._local = replace(self._local, copy=history)
         if history.recorder == snapshot.node_name:
             self._local = replace(self._local, corrects_from=min(self._local.corrects_from, previous.history.until))
-            self._daemons = frozenset(node.daemon_id for node in snapshot.cluster.nodes.values())
+            self._record_daemons(snapshot)
             self._is_aligned = True
             self._changed_at = snapshot.now
         return True
+
+    def _record_daemons(self, snapshot: Snapshot) -> None:
+        daemons = frozenset(node.daemon_id for node in snapshot.cluster.nodes.values())
+        if self._daemons and daemons - self._daemons:
+            self._settled_at = snapshot.now + SETTLE_S
+        elif snapshot.now >= self._settled_at:
+            self._settled_at = math.inf
+        self._daemons = daemons
 
     async def close(self) -> None:
         await wait_until_done(
