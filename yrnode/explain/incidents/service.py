@@ -129,8 +129,8 @@ def evaluate_group(
     is_coupled = (snapshot.groups.get(name) or snapshot.group_layouts[name]).coupled_groups
     is_kept_open = unknown or is_coupled or not snapshot.cluster_synced or find_service_failure(problems)
     # Its nodes cannot close it until they follow the replacement of a node.
-    is_kept_open = is_kept_open or snapshot.cluster.replacements.count > record.replacements
-    may_be_over = record.incident and known == {Phase.READY.value} and is_kept_open
+    has_new_replacement = snapshot.cluster.replacements.count > record.replacements
+    may_be_over = record.incident and known == {Phase.READY.value} and (is_kept_open or has_new_replacement)
     if record.recovery.is_active or (record.recovery.count and record.incident and not may_be_over):
         return ServicePart(Condition.RECOVERING, snapshot.now - incident.duration_s if incident else None)
     if (incident is not None and not may_be_over) or record.state is GroupState.FAILED:
