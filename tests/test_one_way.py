@@ -14,6 +14,7 @@ NAME_THE_INTERPRETER = {
     "yrnode.config.programs",
     "yrnode.collect.sources",
     "yrnode.process.standby_template",
+    "yrnode.script_importer.proof.intended",
 }
 """Only the first module starts the interpreter. The others use its path to find programs, record it or compare it."""
 

@@ -142,7 +142,7 @@ def test_a_script_that_starts_nothing_does_not_stop_the_import(read: Read, text:
     assert str(note).startswith("other.sh: starts neither")
 
 
-@pytest.mark.parametrize("text", ["PASSWORD='a hush'", "curl -u me:hush http://a", "sshpass -p 'a hush' ./copy.sh"])
+@pytest.mark.parametrize("text", ["PASSWORD='a hush'", "curl -u me:hush http://a", "pkill sshpass -p 'a hush'"])
 def test_a_note_has_no_password(read: Read, text: str) -> None:
     found = read(f"{text}\n{SERVE}")
     (note,) = *found.notes.dropped, *found.reported

@@ -72,8 +72,8 @@ def find_start_failure(rank: ComponentView, snapshot: Snapshot) -> Cause | None:
     symptom = _find_errors(rank, snapshot)
     if symptom is not None:
         symptom = replace(symptom, limit_s=START_ERRORS_S)
-    elif _is_group_idle(rank, snapshot) and (symptom := _find_silence(rank, snapshot)):
-        symptom = replace(symptom, limit_s=_get_progress(rank).get("stall_limit_s", math.inf))
+    elif (silence := _find_silence(rank, snapshot)) and _is_group_idle(rank, snapshot):
+        symptom = replace(silence, limit_s=_get_progress(rank).get("stall_limit_s", math.inf))
     if symptom is None or not (cause := _evaluate(symptom, rank, snapshot)).is_failure:
         return None
     return replace(cause, reason=Reason.START_FAILED)
