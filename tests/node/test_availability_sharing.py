@@ -8,6 +8,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from yrnode.explain.availability import sharing
 from yrnode.explain.availability.journal import Observation
 from yrnode.explain.availability.report import select_window
 from yrnode.model.availability import AGREED, SUSPECTED, History, IntervalCause, ServiceLevel
@@ -202,3 +203,9 @@ async def test_the_value_of_a_later_version_is_left_unchanged(site: Site) -> Non
     await run_outage(site)
     assert site.etcd.writes == 1
     await site.expect(*OUTAGE)
+
+
+def test_a_node_without_a_registration_has_the_last_turn() -> None:
+    state = NodeState({}, node_name="a")
+    state.cluster = ClusterState(nodes={"b": NodeRegistration("b1")})
+    assert sharing.compute_turn_s(state.create_snapshot(0.0)) == sharing.TURN_S * sharing.MAX_TURNS

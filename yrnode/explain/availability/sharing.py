@@ -32,7 +32,9 @@ def compute_turn_s(snapshot: Snapshot) -> float:
     """Return how long this node leaves a vacancy to others, so that they do not all write at once."""
     candidates = dict.fromkeys((*snapshot.router_layout.nodes, *sorted(snapshot.cluster.nodes)))
     present = [node for node in candidates if node in snapshot.cluster.nodes]
-    return TURN_S * min(present.index(snapshot.node_name), MAX_TURNS)
+    # This node's own registration may have expired.
+    turn = present.index(snapshot.node_name) if snapshot.node_name in present else MAX_TURNS
+    return TURN_S * min(turn, MAX_TURNS)
 
 
 def find_offset(history: History, snapshot: Snapshot) -> float | None:
