@@ -101,7 +101,7 @@ class Rank:
         return web.json_response({"server_load": self.load})
 
     async def get_version(self, _: web.Request) -> web.Response:
-        return web.json_response({"version": self.version})
+        return web.json_response({"version": self.version}) if self.version else web.Response(text="<html>")
 
     async def get_metrics(self, _: web.Request) -> web.Response:
         page = PAGE + (SERVER_ERRORS if self.server_errors else "")
@@ -298,7 +298,14 @@ async def test_invalid_bodies_are_found_although_the_server_counts_successes(ran
 
 @pytest.mark.parametrize(
     ("version", "engine_errors", "may_restart"),
-    [("0.18.0", 0, False), ("0.23.0+empty", 0, False), ("dev", 0, False), ("0.18.0", 2, True), ("0.26.0", 0, True)],
+    [
+        ("0.18.0", 0, False),
+        ("0.23.0+empty", 0, False),
+        ("dev", 0, False),
+        ("", 0, False),
+        ("0.18.0", 2, True),
+        ("0.26.0", 0, True),
+    ],
 )
 async def test_errors_that_may_be_invalid_requests_restart_nothing(
     rank: Rank, version: str, engine_errors: int, may_restart: bool

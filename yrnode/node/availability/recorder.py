@@ -57,6 +57,7 @@ class AvailabilityRecorder:
         self._daemons: frozenset[str] = frozenset()
         """Those that ran at the last write. A later one has no journal of the time since then."""
         self._settled_at = math.inf
+        """When the write is due that follows a new daemon by `SETTLE_S`."""
 
     def add_observation(self, observation: Observation, snapshot: Snapshot) -> None:
         synced_at = snapshot.now if snapshot.cluster_synced else snapshot.synced_at

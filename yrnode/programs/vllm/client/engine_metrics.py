@@ -134,8 +134,11 @@ async def read_load(http: aiohttp.ClientSession, url: str) -> int | None:
 
 async def counts_rejections_as_errors(http: aiohttp.ClientSession, url: str) -> bool:
     """Whether the server may count an invalid request as 5xx, although the client gets status 400."""
-    page = await read_page(http, f"{url}/version")
-    return page is None or is_before(str(parse_json(page)["version"]), _COUNTS_REJECTIONS_SINCE)
+    try:
+        version = parse_json(await read_page(http, f"{url}/version") or b"")["version"]
+    except READ_ERRORS:
+        return True
+    return is_before(str(version), _COUNTS_REJECTIONS_SINCE)
 
 
 def distribute_load(load: int | None, reported: Sequence[int]) -> list[int]:
