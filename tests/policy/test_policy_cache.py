@@ -18,6 +18,7 @@ from yrnode.model.lifecycle import ComponentOperation, ComponentState, Tier
 from yrnode.model.snapshot import ComponentView, GroupView, Snapshot, WriteRejection
 from yrnode.model.spec import CheckSpec, ComponentSpec
 from yrnode.policy.components import phase
+from yrnode.policy.components.cache import is_stopping_for_new_ring
 from yrnode.policy.plan import decide_actions
 
 START = Cause(Reason.START, "first start")
@@ -195,3 +196,20 @@ def test_a_stopped_worker_does_not_start_the_group() -> None:
 def test_the_group_starts_when_no_worker_runs_on_any_node(other: PhaseReport | None, starts: bool) -> None:
     published = {"n1": other} if other else {}
     assert (decide(STOPPING, CLEAN, nodes=("n0", "n1"), published=published) != {}) is starts
+
+
+@pytest.mark.parametrize(
+    ("changes", "expected"),
+    [
+        ({}, True),
+        ({"record": RUNNING}, False),
+        ({"record": replace(STOPPING, state=GroupState.RUNNING)}, False),
+        ({"record": replace(STOPPING, state=GroupState.FAILED)}, False),
+        ({"should_run": False}, False),
+        # The key of a killed worker that has left the cache would block the start until its lease ends.
+        ({"nodes": ("n1",)}, False),
+    ],
+)
+def test_only_a_restart_of_all_workers_drops_what_this_one_has(changes, expected):
+    group = replace(GroupView("cache", STOPPING, ("worker",), GroupKind.CACHE, ("n0", "n1")), **changes)
+    assert is_stopping_for_new_ring(READY, group, "n0") is expected

@@ -45,6 +45,12 @@ def find_failure(group: GroupView, snapshot: Snapshot) -> Cause | None:
     return None
 
 
+def is_stopping_for_new_ring(worker: ComponentView, group: GroupView, node: str) -> bool:
+    """Whether all workers restart, and this one with them. Their blocks and their keys in etcd are then dropped."""
+    is_restart = group.record.state is GroupState.STOPPING and group.should_run
+    return is_restart and group.must_stop(worker) and node in group.nodes
+
+
 def list_silent_workers(snapshot: Snapshot) -> list[str]:
     """Return the nodes whose workers a router's node deregisters: they are absent from etcd, and do not answer.
 

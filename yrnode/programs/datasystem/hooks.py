@@ -1,4 +1,4 @@
-"""The worker starts when there is memory for it, and does not keep a dead connection to etcd."""
+"""The worker starts when there is memory for it, keeps no dead connection to etcd, and does not delay a new ring."""
 
 from __future__ import annotations
 
@@ -10,12 +10,14 @@ from dataclasses import replace
 
 from yrnode.host.memory import read_available_memory
 from yrnode.model.cause import Cause
+from yrnode.model.layout import CACHE_GROUP
+from yrnode.policy.components.cache import is_stopping_for_new_ring
 from yrnode.policy.components.memory import find_shortage
 from yrnode.process.instance import Instance
 from yrnode.process.stalled_connections import end_stalled_connections, limit_silence
 from yrnode.programs.base.hooks import LifecycleHooks, StartCondition
 from yrnode.programs.datasystem.worker_memory import find_retained_memory
-from yrnode.programs.datasystem.worker_spec import list_etcd_ports
+from yrnode.programs.datasystem.worker_spec import has_secondary_cache, list_etcd_ports
 
 log = logging.getLogger("yrnode.node")
 
@@ -44,6 +46,12 @@ class WorkerHooks(LifecycleHooks):
         ports = list_etcd_ports(instance.spec)
         if len(ports) > 1 and instance.main_watcher is not None:
             await asyncio.to_thread(limit_silence, instance.main_watcher.process, ports)
+
+    def must_kill(self) -> bool:
+        """An orderly exit takes 3 to 15 s, in which the requests of all ranks wait."""
+        worker = self._view
+        group = self._context.node_state.groups[CACHE_GROUP]
+        return is_stopping_for_new_ring(worker, group, self._context.node) and not has_secondary_cache(worker.spec)
 
     async def resume_after_outage(self, instance: Instance) -> None:
         watcher = instance.main_watcher

@@ -101,6 +101,11 @@ def list_etcd_ports(spec: ComponentSpec) -> list[int]:
     return [int(port) for port in re.findall(r":(\d+)(?:,|$)", addresses)]
 
 
+def has_secondary_cache(spec: ComponentSpec) -> bool:
+    """Such a worker writes its queued objects to a disk or an object store before it exits."""
+    return dict(pairwise(spec.argv)).get("--l2_cache_type", "none") != "none"
+
+
 def _build_checks(host: Host, python: str, env: dict[str, str], liveness_file: Path) -> Iterator[CheckSpec]:
     settings = host.cluster.datasystem
     logs = host.directories.log_dir
