@@ -94,7 +94,10 @@ class Lab:
     async def _models(self, _: web.Request) -> web.Response:
         self.polls += 1
         await asyncio.sleep(0)
-        return web.json_response({"object": "list", "data": []}, status=self.models_status)
+        response = web.json_response({"object": "list", "data": []}, status=self.models_status)
+        # 0.18.0 polls in a new event loop each time, and a connection of an earlier loop ends its polling thread.
+        response.force_close()
+        return response
 
     async def until(self, what: Callable[[], Awaitable[set[str]]], wanted: set[str], seconds: float = 20.0) -> None:
         deadline = time.monotonic() + seconds
@@ -147,11 +150,13 @@ async def test_a_new_backend_that_does_not_answer_is_silently_forgotten(lab: Lab
     await lab.serve(lab.dead_d)
     await lab.client.add_backend(lab.dead_d, 2.0)
     seen, since = 0, time.monotonic()
+    deadline = since + 60
     while seen < 3 or time.monotonic() - since < 1.5:
         await asyncio.sleep(0.05)
         if lab.polls != seen:
             seen, since = lab.polls, time.monotonic()
         assert seen < 10
+        assert time.monotonic() < deadline, seen
     lab.models_status = 200
     await asyncio.sleep(1.0)
     assert (lab.polls, await lab.lists()) == (seen, left)

@@ -17,6 +17,7 @@ from yrnode.model.lifecycle import Tier
 from yrnode.model.spec import RequiredPort
 from yrnode.programs import health_checks
 from yrnode.programs import specs as node
+from yrnode.programs.datasystem.worker_spec import has_secondary_cache
 from yrnode.programs.etcd import etcd_spec
 from yrnode.programs.registry import PROGRAMS
 
@@ -156,6 +157,14 @@ groups: {serve: {ranks: {e: 1}, model: m}}
 
 
 # the worker
+
+
+@pytest.mark.parametrize(
+    ("args", "expected"), [("{}", False), ("{l2_cache_type: none}", False), ("{l2_cache_type: sfs}", True)]
+)
+def test_whether_the_worker_has_a_secondary_cache(create_host: HostOf, args: str, expected: bool) -> None:
+    worker = by_name(create_host(f"{BASE}datasystem:\n  args: {args}\n", "n0"))["worker"]
+    assert has_secondary_cache(worker) is expected
 
 
 def test_the_command_line_of_the_worker(demo_host: Host) -> None:
