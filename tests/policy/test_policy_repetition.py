@@ -334,3 +334,35 @@ def test_the_status_shows_the_last_repetition_of_a_series_for_a_day() -> None:
     assert [len(repetition["incidents"]) for repetition in soon["repetitions"]] == [4]
     assert "serve has failed repeatedly, last 56 min" in "\n".join(format_summary(soon))
     assert (soon["problems"], late["repetitions"]) == ([], [])
+
+
+def summarize(events: list[Event], s: Snapshot) -> str:
+    later = cluster(repetitions=find_repetitions(events, s), wall_offset_s=BEGIN + TIMES[-1] + HOUR)
+    return "\n".join(format_summary(get_status(later)))
+
+
+@pytest.mark.parametrize(
+    ("nodes", "advice"),
+    [
+        ("abc", "find the common cause of these incidents"),
+        ("ccc", "check the hardware, the network and the other programs of c"),
+    ],
+)
+def test_the_advice_names_a_node_only_if_it_stands_out(nodes: str, advice: str) -> None:
+    events = series(*(replace(LOST_NODE, node=node) for node in nodes))
+    assert f"to prevent the next one, {advice}" in summarize(events, layout(3, "abc"))
+
+
+@pytest.mark.parametrize(
+    ("targets", "title"),
+    [
+        ([Affected("blue")] * 3, "blue has failed"),
+        ([Affected("green"), Affected("green"), Affected("blue")], "blue, green have failed"),
+        ([Affected("worker", "a")] * 3, "worker has failed"),
+    ],
+)
+def test_the_title_names_each_replica_that_has_failed(targets: list[Affected], title: str) -> None:
+    events = [closed(at, crash(), target) for at, target in zip(TIMES, targets, strict=True)]
+    replicas = ("blue", "green")
+    s = cluster(router_layout=RouterLayout(("r",), replicas, (replicas,)))
+    assert f"repeats  {title} repeatedly" in summarize(events, s)

@@ -14,6 +14,7 @@ from tests.policy.incident_snapshots import (
     cluster,
     fault,
     get_status,
+    incident,
     stopping,
 )
 from tests.policy.snapshots import ME, RANKS, record, snapshot, view
@@ -45,6 +46,17 @@ def fail_probes(s: Snapshot) -> Snapshot:
     return add_health(add_green(s, Phase.READY), "r", routed_groups=("serve",), unreachable_replicas=("green",))
 
 
+def fail_green(s: Snapshot, at: float) -> Snapshot:
+    first = fault("n2", at, component="rank/green/0")
+    return add_group(add_green(s, Phase.STARTING), "green", stopping(first, incident=incident(first, "green/2")))
+
+
+def stop_green(s: Snapshot, at: float) -> Snapshot:
+    stop = OperatorRequest(1, should_run=False, requested_by=ME, requested_at=at)
+    return replace(add_green(s, Phase.STOPPED), operator_requests={**s.operator_requests, "green": stop})
+
+
+STOPPED = cluster(operator_requests={"serve": OperatorRequest(1, False, requested_by=ME, requested_at=70.0)})
 LATE = cluster(unrouted_since={"r": 70.0})
 CASES = [
     (add_green(UP, Phase.READY, *BOTH), "SERVING", True),
@@ -57,7 +69,12 @@ CASES = [
     (fail_probes(LATE), "REDUCED for 30 s: green is unreachable (not in the router)", True),
     (add_green(UP, Phase.READY, "green"), "REDUCED: serve is starting (not in the router)", False),
     (add_green(DOWN, Phase.READY, "green"), "REDUCED for 12 s: serve is restarting", False),
-    (add_green(DOWN, Phase.CLEAN), "NOT SERVING for 12 s: serve is restarting, green has failed", False),
+    (add_green(DOWN, Phase.CLEAN), "NOT SERVING: serve is restarting, green has failed", False),
+    (fail_green(DOWN, 57.0), "NOT SERVING for 12 s: serve is restarting, green is restarting", False),
+    (fail_green(DOWN, 92.0), "NOT SERVING for 8 s: serve is restarting, green is restarting", False),
+    (stop_green(DOWN, 57.0), "NOT SERVING for 12 s: serve is restarting", False),
+    (stop_green(DOWN, 97.0), "NOT SERVING for 3 s: serve is restarting", False),
+    (stop_green(STOPPED, 97.0), "STOPPED for 3 s: serve is stopped, green is stopped", False),
     (add_green(LATE, Phase.READY), "NOT SERVING for 30 s: router is unhealthy", False),
     (add_green(LATE, Phase.CLEAN, "green"), "NOT SERVING for 30 s: router is unhealthy", False),
     (add_green(cluster(**NO_ETCD), Phase.READY, *BOTH), "UNKNOWN: etcd unreachable for 8 s", True),
@@ -82,6 +99,11 @@ def test_a_router_publishes_which_replica_it_lacks_because_of_its_probes(
         replica_failures=(ReplicaFailure("green", "n2", Connection.NO_ANSWER),),
     )
     assert build_health(s).unreachable_replicas == published
+
+
+def test_without_replicas_the_outage_begins_with_the_first_group() -> None:
+    s = replace(fail_green(DOWN, 57.0), router_layout=RouterLayout(("r",), BOTH))
+    assert get_status(s)["service"]["headline"] == "NOT SERVING for 43 s: serve is restarting, green is restarting"
 
 
 def test_the_router_has_to_add_each_ready_replica_unless_it_is_drained() -> None:

@@ -77,6 +77,12 @@ def test_one_router_is_enough(s: Snapshot, state: str, parts: dict[str, str]) ->
     assert list(status["routers"]) == ["r", "s"]
 
 
+@pytest.mark.parametrize("since", [{"r": 50.0, "s": 70.0}, {"r": 70.0, "s": 50.0}])
+def test_the_outage_begins_with_the_last_router(since: dict[str, float]) -> None:
+    s = report(report(create_pair(unrouted_since=since), "r", ()), "s", ())
+    assert get_status(s)["service"]["headline"] == "NOT SERVING for 30 s: router is unhealthy"
+
+
 @pytest.mark.parametrize(
     ("nodes", "routed", "state", "expected"),
     [

@@ -58,10 +58,18 @@ def format_repetitions(status: Json, target: str = "") -> list[str]:
     listed = [r for r in status.get("repetitions", ()) if target in ("", r["target"])]
     for repetition in [r for r in listed if r["incidents"][-1] not in open_names][:MAX_OF_ONE_KIND]:
         age = format_age(repetition["last_at"], status["at"])
-        title = f"{repetition['target']} has failed repeatedly, last {age} ago"
+        title = f"{_describe_failed(repetition)} repeatedly, last {age} ago"
         facts = (*describe_patterns(repetition, status["at"]), *_describe_advice(repetition["advice"]))
         lines += _format_block("repeats", [title, *facts])
     return lines
+
+
+def _describe_failed(repetition: Json) -> str:
+    """The incidents of replicas are compared together, and each has the name of its group."""
+    target = repetition["target"]
+    origins = sorted({name.partition("/")[0] for name in repetition["incidents"]})
+    is_shared = target in origins and len(origins) > 1
+    return f"{shorten_names(origins)} have failed" if is_shared else f"{target} has failed"
 
 
 def describe_patterns(repetition: Json, now: str) -> Iterator[str]:

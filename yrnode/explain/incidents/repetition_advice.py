@@ -56,7 +56,8 @@ PATTERN_ADVICE = {
     ),
     PatternKind.RANK: _suggest("find what sets this rank apart on {node}: devices, links or other programs", _LOGS),
     PatternKind.NODE: _suggest("check the hardware, the network and the other programs of {node}", "journalctl -e"),
-    PatternKind.FAULT: _suggest("find the cause on {node}; restarts do not remove it", _TIMELINE),
+    # It comes first only if no node stands out.
+    PatternKind.FAULT: _suggest("find the common cause of these incidents; restarts do not remove it", _TIMELINE),
 }
 """By the kind of the first pattern. The placeholders are those of `ADVICE`, and the name of the `incident`."""
 

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+import re
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from enum import Enum
 
@@ -19,6 +20,8 @@ from yrnode.policy.routing.route import find_service_failure
 ROUTER_START_S = 20.0
 """A router starts and receives its backends within this time."""
 NOT_IN_ROUTER = "not in the router"
+_DRAIN_RESULT = re.compile(r"(all|\d+|an unknown number of) requests (not )?finished after ")
+"""See `find_drain_end`."""
 
 
 class Condition(str, Enum):
@@ -78,14 +81,11 @@ class ServicePart:
 
 @dataclass(frozen=True)
 class ServiceSummary:
-    """`parts`: those that are the reason for the state."""
+    """`parts`: those that are the reason for the state. `since`: monotonic seconds, if its beginning is known."""
 
     state: ServiceState
     parts: Mapping[str, ServicePart]
-
-    @property
-    def since(self) -> float | None:
-        return min((part.since for part in self.parts.values() if part.since is not None), default=None)
+    since: float | None = None
 
 
 def list_phases(group: str, snapshot: Snapshot, problems: Sequence[Problem]) -> dict[str, str]:
@@ -164,11 +164,17 @@ def _find_requested_stop(name: str, nodes: Sequence[str], snapshot: Snapshot) ->
     for request in (requests[target] for target in (name, *nodes) if target in requests):
         if request.stops_target:
             since = snapshot.to_monotonic(NodeTime(request.requested_by, request.requested_at))
-            return ServicePart(Condition.DRAINING if request.should_run else Condition.STOPPED, since, request.reason)
+            condition = Condition.DRAINING if request.should_run else Condition.STOPPED
+            return ServicePart(condition, since, _describe_request(request.reason))
     for group, restart in operator_requests.find_pending_restarts(snapshot).items():
         if name in (group, *restart.coupled_groups):
             return ServicePart(Condition.DRAINING, None, restart.reason)
     return None
+
+
+def _describe_request(reason: str) -> str:
+    """The stop that ends a drain has only its result as the reason."""
+    return f"drained by an operator; {reason}" if _DRAIN_RESULT.match(reason) else reason
 
 
 def _evaluate_start(record: GroupRecord, phases: Mapping[str, str], snapshot: Snapshot) -> ServicePart:
@@ -181,7 +187,7 @@ def _evaluate_start(record: GroupRecord, phases: Mapping[str, str], snapshot: Sn
     if reason in (Reason.START, Reason.SHUTDOWN):
         return ServicePart(Condition.STARTING)
     if reason in (Reason.OPERATOR, Reason.COUPLED):
-        return ServicePart(Condition.RESTARTING, since, record.cause.message)
+        return ServicePart(Condition.RESTARTING, since, _describe_request(record.cause.message))
     # The cause of an incident that is over does not explain this start.
     return ServicePart(Condition.RESTARTING)
 
@@ -328,6 +334,21 @@ def evaluate_service(parts: Mapping[str, ServicePart], snapshot: Snapshot) -> Se
     required = (*list_required_groups(parts, layout), ROUTER) if layout.nodes else tuple(parts)
     for state, conditions in _STATES.items():
         if found := {name: parts[name] for name in required if parts[name].condition in conditions}:
-            return ServiceSummary(state, found)
+            is_outage = state in (ServiceState.NOT_SERVING, ServiceState.STOPPED)
+            times = (_find_last_loss(name, parts, layout) if is_outage else parts[name].since for name in found)
+            return ServiceSummary(state, found, _find_earliest(times))
     unready = {name: part for name, part in parts.items() if part.condition is not Condition.READY or part.detail}
-    return ServiceSummary(ServiceState.REDUCED if unready else ServiceState.SERVING, unready)
+    since = _find_earliest(part.since for part in unready.values())
+    return ServiceSummary(ServiceState.REDUCED if unready else ServiceState.SERVING, unready, since)
+
+
+def _find_last_loss(name: str, parts: Mapping[str, ServicePart], layout: RouterLayout) -> float | None:
+    """Requests were served until the last replica of this group, or the last router, was lost."""
+    is_router = name == ROUTER
+    names = [other for other in parts if other.partition(" on ")[0] == ROUTER] if is_router else layout.get_pool(name)
+    times = [since for other in names if (since := parts[other].since) is not None]
+    return max(times) if len(times) == len(names) else None
+
+
+def _find_earliest(times: Iterable[float | None]) -> float | None:
+    return min((time for time in times if time is not None), default=None)
