@@ -32,6 +32,11 @@ def list_lost_requests(week: Week, step: Step) -> list[Request]:
     return [request for request in week.requests if request.is_lost and find_step(request, week.steps) is step]
 
 
+def measure_slowest_answer(week: Week, step: Step) -> float:
+    answered = (r for r in week.requests if not r.is_lost and step.began_at <= r.sent_at < step.ended_at)
+    return max((request.ended_at - request.sent_at for request in answered), default=0.0)
+
+
 def list_outages(requests: Sequence[Request]) -> list[tuple[float, float]]:
     """Return the times in which no request that was sent got an answer."""
     ordered = sorted(requests, key=lambda request: request.sent_at)

@@ -10,7 +10,8 @@ def format_step(week: Week, step: Step) -> str:
     lost = evaluation.list_lost_requests(week, step)
     failed = sum(request.outcome is Outcome.FAILED for request in lost)
     last = f"{max(r.sent_at for r in lost) - step.fault_at:.1f} s" if lost and step.fault_at else ""
-    return f"| {step.name} | {failed} | {len(lost) - failed} | {last} | {'; '.join(step.notes)} |"
+    slowest_s = evaluation.measure_slowest_answer(week, step)
+    return f"| {step.name} | {failed} | {len(lost) - failed} | {last} | {slowest_s:.0f} s | {'; '.join(step.notes)} |"
 
 
 def format_report(week: Week) -> str:
@@ -21,8 +22,8 @@ def format_report(week: Week) -> str:
     delays = [s for found in week.messages.values() for _, s in evaluation.measure_delays(week.headlines, found)]
     counts = ", ".join(f"{kind} {len(found)}" for kind, found in week.messages.items())
     lines = [
-        "| step | failed | cut | last lost request, after the fault | |",
-        "|---|---|---|---|---|",
+        "| step | failed | cut | last lost request, after the fault | slowest answer | |",
+        "|---|---|---|---|---|---|",
         *(format_step(week, step) for step in week.steps),
         "",
         f"requests: {lost} of {len(week.requests)} lost; {len(outages)} outages of {outage_s:.1f} s in sum",

@@ -77,6 +77,7 @@ def test_each_lasting_change_needs_one_message_in_time(messages, has_partition, 
 def test_the_report_has_a_row_for_each_step_and_names_what_is_missed():
     week = create_week((110, 114))
     week.steps[0].problems.append("worker was restarted")
+    week.requests += [Request(50.1, 57.1, Outcome.ANSWERED), Request(110.1, 140.1, Outcome.CUT)]
     report = format_report(week)
-    assert "| reboot | 0 | 0 |  |  |\n| power off | 16 | 0 | 3.8 s |  |" in report
+    assert "| reboot | 0 | 0 |  | 7 s |  |\n| power off | 16 | 1 | 3.8 s | 0 s |  |" in report
     assert "MISSED reboot: worker was restarted" in report
