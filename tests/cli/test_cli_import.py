@@ -87,6 +87,26 @@ def test_a_wrong_argument_is_one_line_and_exits_with_2(run: Run, args: list[obje
     assert len(err.splitlines()) == 1
 
 
+@pytest.mark.parametrize(
+    ("commands", "problem"),
+    [
+        ("vllm serve /m -tp 2048", "groups.serve.tensor_parallel: a rank would have more than 1,024 NPUs"),
+        (f"vllm serve /m --seed {'1' * 301}", "a number has more than 300 digits"),
+        (f"X={'x' * 600_000}\nA=$X B=$X vllm serve /m", "the file has more than 1 MB"),
+    ],
+    ids=["NPUs", "digits", "bytes"],
+)
+def test_a_result_above_a_limit_is_one_line_and_exits_with_2(
+    run: Run, tmp_path: Path, commands: str, problem: str
+) -> None:
+    script = tmp_path / "serve.sh"
+    script.write_text(commands)
+    code, out, err = run("import", script)
+    assert (code, out) == (2, "")
+    [line] = err.splitlines()
+    assert f"the cluster file for these scripts would exceed a limit: {problem}" in line
+
+
 def test_deploy_env_with_two_deployments(run: Run) -> None:
     file = SCRIPTS / "cli/deploy_env.sh"
     code, out, err = run("import", file)

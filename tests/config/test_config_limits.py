@@ -113,7 +113,7 @@ REFUSED: dict[str, tuple[Callable[[], str], str]] = {
 @pytest.mark.parametrize("name", REFUSED)
 def test_a_file_above_a_limit_is_refused_in_one_line(name: str) -> None:
     create, expected = REFUSED[name]
-    with pytest.raises(UsageError) as caught:
+    with pytest.raises(limits.AboveLimit) as caught:
         read(create())
     [line] = caught.value.lines
     assert expected in line

@@ -3,6 +3,8 @@
 None applies to a stored revision, unless it is higher than that of the version that has stored it.
 """
 
+from yrnode.model.errors import UsageError
+
 MAX_BYTES = 1024**2
 """etcd accepts requests of 1.5 MB, and a revision is written in one."""
 MAX_VALUES = 50_000
@@ -31,6 +33,10 @@ MAX_COMMANDS_LENGTH = 128 * 1024**2
 
 MAX_PROBLEMS = 100
 """That are reported at once. Each may compare a name with all known ones."""
+
+
+class AboveLimit(UsageError):
+    """A cluster file exceeds a limit. It has one line."""
 
 
 def format_length(length: int) -> str:

@@ -17,7 +17,7 @@ from yrnode.config.doubtful_values import find_doubtful_values
 from yrnode.config.error_messages import format_validation_errors
 from yrnode.config.file_permissions import find_world_writable_files
 from yrnode.config.limit_problems import find_exceeded_limit
-from yrnode.config.limits import MAX_BYTES, MAX_PROBLEMS
+from yrnode.config.limits import MAX_BYTES, MAX_PROBLEMS, AboveLimit
 from yrnode.config.paths import find_file
 from yrnode.config.readings import SecondReading
 from yrnode.config.spellings import normalize_spellings
@@ -130,7 +130,9 @@ def _validate_values(document: Document, base: Path, reading: str, is_stored: bo
     except UsageError as error:
         numbers = {int(line.removeprefix(f"{document.file}:").partition(":")[0]) for line in error.lines}
         slips = [slip for number, slip in document.slips.items() if numbers & {number, number - 1}]
-        raise UsageError(*(slips or error.lines)) from None
+        if slips:
+            raise UsageError(*slips) from None
+        raise
 
 
 def _build_cluster(document: Document, base: Path, reading: str, is_stored: bool) -> Cluster:
@@ -142,7 +144,7 @@ def _build_cluster(document: Document, base: Path, reading: str, is_stored: bool
     except ValidationError as error:
         raise UsageError(*format_validation_errors(error, document)) from None
     if not is_stored and (exceeded := find_exceeded_limit(cluster)):
-        raise UsageError(document.format_problem(*exceeded))
+        raise AboveLimit(document.format_problem(*exceeded))
     problems = sorted(find_problems(cluster), key=lambda problem: document.line(problem[0]))
     if problems:
         raise UsageError(*dict.fromkeys(document.format_problem(*problem) for problem in problems))

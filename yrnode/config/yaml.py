@@ -101,7 +101,7 @@ def is_plain_text(text: str) -> bool:
 def reject_large_file(content: bytes, file: str) -> None:
     if len(content) > limits.MAX_BYTES:
         limit = limits.format_length(limits.MAX_BYTES)
-        raise UsageError(f"{file}: the file has more than {limit}; is it a cluster file? Make it smaller")
+        raise limits.AboveLimit(f"{file}: the file has more than {limit}; is it a cluster file? Make it smaller")
 
 
 def parse_yaml(content: bytes, file: str, *, is_stored: bool = False) -> Document:
@@ -114,7 +114,7 @@ def parse_yaml(content: bytes, file: str, *, is_stored: bool = False) -> Documen
         return _read_document(read_clean_text(content, file), file, is_stored)
     except LimitExceeded as error:
         line, problem = error.args
-        raise UsageError(f"{file}:{line}: {problem}") from None
+        raise limits.AboveLimit(f"{file}:{line}: {problem}") from None
 
 
 def _read_document(text: str, file: str, is_stored: bool) -> Document:

@@ -14,7 +14,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from yrnode.config import characters
-from yrnode.config.limits import MAX_COMMAND_LENGTH
+from yrnode.config.limits import MAX_COMMAND_LENGTH, AboveLimit
 from yrnode.config.programs import resolve_program
 from yrnode.config.references import REFERENCE, TOO_LONG, measure_command
 from yrnode.model.errors import UsageError
@@ -46,7 +46,7 @@ def expand_variables(values: Mapping[str, str], env: Mapping[str, str]) -> dict[
     working directory. UsageError if the result would be too long for a process.
     """
     if variable := measure_command((), values, env)[1]:
-        raise UsageError(f"{variable}: {TOO_LONG}")
+        raise AboveLimit(f"{variable}: {TOO_LONG}")
     result = dict(env)
     for name, value in values.items():
         parts = [(part, REFERENCE.sub(lambda match: result.get(match[1], ""), part)) for part in value.split(":")]
@@ -58,7 +58,7 @@ def expand_variables(values: Mapping[str, str], env: Mapping[str, str]) -> dict[
 def expand_words(words: Sequence[str], env: Mapping[str, str]) -> tuple[str, ...]:
     """Replace `${NAME}`. An unset one stays: a shell may set it, and an empty password often means none."""
     if measure_command(words, {}, env)[0] > MAX_COMMAND_LENGTH:
-        raise UsageError(f"argv: {TOO_LONG}")
+        raise AboveLimit(f"argv: {TOO_LONG}")
     return tuple(REFERENCE.sub(lambda match: env.get(match[1], match[0]), word) for word in words)
 
 

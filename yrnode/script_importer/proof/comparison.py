@@ -7,6 +7,7 @@ import re
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 
+from yrnode.config.limits import AboveLimit
 from yrnode.model.errors import UsageError
 from yrnode.model.redaction import Redactor, find_secret_values, find_service_secrets, redact_service
 from yrnode.script_importer.model.import_notes import ALL_SCRIPTS, ImportNote, ImportNotes, ScriptLine
@@ -23,7 +24,7 @@ from yrnode.script_importer.proof.compared_process import (
 )
 from yrnode.script_importer.proof.differences import SettingDifference, list_differences, pair_processes
 from yrnode.script_importer.proof.intended import ADDED_PROCESSES, ScriptFacts, find_intention
-from yrnode.script_importer.proof.rendered_processes import list_rendered_processes
+from yrnode.script_importer.proof.rendered_processes import FILE_NAME, list_rendered_processes
 from yrnode.script_importer.proof.vllm_settings import read_config_file
 
 MAX_VALUE_LENGTH = 200
@@ -56,9 +57,16 @@ class ImportProof:
 
 
 def prove_import(text: str, started: Sequence[StartedProcess], notes: ImportNotes) -> ImportProof:
-    """`text`: the cluster file. Adds a note for each difference that is not intended, and has no note yet."""
+    """`text`: the cluster file. Adds a note for each difference that is not intended, and has no note yet.
+
+    Raises UsageError if the file exceeds a limit.
+    """
     try:
         rendered = list_rendered_processes(text, started)
+    except AboveLimit as error:
+        # The file is not written, so its name and line would lead nowhere.
+        problem = re.sub(rf"^{re.escape(FILE_NAME)}(:\d+)?: ", "", str(error))
+        raise UsageError(f"the cluster file for these scripts would exceed a limit: {problem}") from None
     except UsageError as error:
         for line in error.lines:
             notes.unresolved.add(ALL_SCRIPTS, "", f"yrnode check will reject the file: {line}")

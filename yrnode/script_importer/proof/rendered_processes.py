@@ -17,6 +17,8 @@ from yrnode.script_importer.model.partial_values import VARIABLE, list_unknown_v
 from yrnode.script_importer.model.started_process import StartedProcess
 from yrnode.script_importer.proof.compared_process import VLLM_ROUTER_LISTS
 
+FILE_NAME = "cluster.yaml"
+
 
 def list_rendered_processes(text: str, started: Sequence[StartedProcess]) -> list[StartedProcess]:
     """`text` of each process is the name of its component. Raises UsageError for an invalid file.
@@ -24,7 +26,7 @@ def list_rendered_processes(text: str, started: Sequence[StartedProcess]) -> lis
     `started`: the processes of the scripts. A variable that they read or remove, but do not set, is in yrnode's own
     environment with its mark as the value, so that both sides have the same unknown parts.
     """
-    cluster = parse_cluster_file(text.encode(), "cluster.yaml", Path.cwd()).cluster
+    cluster = parse_cluster_file(text.encode(), FILE_NAME, Path.cwd()).cluster
     removed = {name for process in started for name in process.unset}
     outside = {name: mark_unknown(VARIABLE, name) for name in {"PATH", *removed, *_list_read_variables(started)}}
     # A sourced script may set any variable.
