@@ -5,10 +5,11 @@ from pathlib import Path
 
 import pytest
 
-from yrnode.config.load import load_cluster
+from yrnode.config.load import ClusterFile, load_cluster, parse_cluster_file
 from yrnode.config.routed_groups import build_router_layout
 from yrnode.model.errors import UsageError
 from yrnode.model.layout import RouterLayout
+from yrnode.model.versions import FIRST_VERSION, SECOND_VERSION
 
 BOTH = "kind: vllm-router, groups: [a, b]"
 
@@ -53,3 +54,39 @@ def test_unsuitable_groups_are_rejected(group: str, router: str, message: str, t
     with pytest.raises(UsageError, match=re.escape(message)) as error:
         load_layout(tmp_path, group, router)
     assert "secret" not in str(error.value)
+
+
+SLASH = "b and a serve two models, because vLLM keeps a last slash in the name; write both alike"
+PROXY = "script: /p.py, groups: [a, b]"
+
+
+def read_models(first: str, second: str, router: str, reading: str = SECOND_VERSION) -> ClusterFile:
+    text = f"""cluster: c
+nodes: {{n0: {{address: 10.0.0.1}}, n1: {{address: 10.0.0.2}}}}
+groups:
+  a: {{ranks: {{n0: 1}}, model: {first}}}
+  b: {{ranks: {{n1: 1}}, model: {second}}}
+router: {{node: n0, {router}}}
+"""
+    return parse_cluster_file(text.encode(), "c.yaml", Path("/"), reading)
+
+
+@pytest.mark.parametrize("models", [("/m", "/m/"), ("/m/", "/m")])
+def test_the_sample_proxy_names_a_last_slash_as_the_difference(models: tuple[str, str]) -> None:
+    with pytest.raises(UsageError) as error:
+        read_models(*models, PROXY)
+    assert error.value.lines == (f"c.yaml:6: router.groups[1]: {SLASH}",)
+
+
+@pytest.mark.parametrize("router", [BOTH, "script: /p.py, prefill: a, decode: b"])
+def test_a_valid_file_with_that_difference_gets_a_warning(router: str) -> None:
+    assert read_models("/m", "/m/", router).warnings == (f"c.yaml:5: groups.b.model: {SLASH}",)
+
+
+@pytest.mark.parametrize(
+    ("second", "reading"), [("/m/, args: {served-model-name: /m}", SECOND_VERSION), ("/m/", FIRST_VERSION)]
+)
+def test_a_last_slash_that_is_not_served_leaves_them_replicas(second: str, reading: str) -> None:
+    found = read_models("/m", second, PROXY, reading)
+    assert build_router_layout(found.cluster).replicas == ("a", "b")
+    assert not any(SLASH in warning for warning in found.warnings)

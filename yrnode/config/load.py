@@ -20,6 +20,7 @@ from yrnode.config.limit_problems import find_exceeded_limit
 from yrnode.config.limits import MAX_BYTES, MAX_PROBLEMS, AboveLimit
 from yrnode.config.paths import find_file
 from yrnode.config.readings import SecondReading
+from yrnode.config.served_models import find_slash_differences
 from yrnode.config.spellings import normalize_spellings
 from yrnode.config.validation import find_problems
 from yrnode.config.yaml import Document, KeyPath, KeyProblem, parse_yaml, reject_large_file
@@ -86,6 +87,7 @@ def parse_cluster_file(
     problems = [
         *(differences if reading == FIRST_VERSION else second.guesses),
         *find_doubtful_values(second.document),
+        *find_slash_differences(cluster),
     ][:MAX_PROBLEMS]
     lines = [*written.slips.items(), *((written.line(path), written.format_problem(path, p)) for path, p in problems)]
     warnings = tuple(dict.fromkeys(line for _, line in sorted(lines)))

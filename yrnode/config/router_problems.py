@@ -6,7 +6,7 @@ from yrnode.config.cluster import Cluster
 from yrnode.config.error_messages import suggest_word
 from yrnode.config.routed_groups import list_roles
 from yrnode.config.router import Router
-from yrnode.config.served_models import collect_api_keys, divide_by_model
+from yrnode.config.served_models import collect_api_keys, describe_slash_difference, divide_by_model
 from yrnode.config.vllm_arguments import is_encoder_group
 from yrnode.config.yaml import KeyPath, KeyProblem
 
@@ -122,8 +122,12 @@ def _check_models(router: Router, roles: list[dict[frozenset[str], tuple[str, ..
         for served, (name, *_) in role.items():
             other = next((owners[word] for word in sorted(served) if word in owners), None)
             differ = f"{name} and {other or next(iter(owners.values()), '')} differ in served-model-name"
+            respelled = (word[:-1] if word.endswith("/") else f"{word}/" for word in sorted(served))
+            similar = next((owners[word] for word in respelled if word in owners), None)
             if other is not None:
                 yield name, f"{differ}; write the same in the args of both groups"
+            elif similar is not None and router.is_sample_proxy:
+                yield name, describe_slash_difference(name, similar)
             elif owners and router.is_sample_proxy:
                 yield name, f"{differ}, and {router.kind} serves one model; write the same, or kind: vllm-router"
             elif router.kind == "vllm-router" and len(served) > 1:

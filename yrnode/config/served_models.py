@@ -6,6 +6,7 @@ from yrnode.config import layout
 from yrnode.config.arguments import merge_rank_args, merge_rank_env
 from yrnode.config.cluster import Cluster
 from yrnode.config.group import Group
+from yrnode.config.yaml import KeyProblem
 from yrnode.model.derived import derive_once
 
 
@@ -32,6 +33,20 @@ def divide_by_model(cluster: Cluster, names: tuple[str, ...]) -> dict[frozenset[
     for name in filter(cluster.groups.__contains__, names):
         models.setdefault(collect_served_names(cluster.groups[name]), []).append(name)
     return {served: tuple(groups) for served, groups in models.items()}
+
+
+def find_slash_differences(cluster: Cluster) -> Iterator[KeyProblem]:
+    """Find the groups that serve the directory of an earlier one under another name, probably by mistake."""
+    first_groups: dict[str, str] = {}
+    for name, group in cluster.groups.items():
+        first = first_groups.setdefault(group.model.rstrip("/"), name)
+        other = cluster.groups[first]
+        if group.model != other.model and all(each.model in collect_served_names(each) for each in (group, other)):
+            yield ("groups", name, "model"), describe_slash_difference(name, first)
+
+
+def describe_slash_difference(name: str, other: str) -> str:
+    return f"{name} and {other} serve two models, because vLLM keeps a last slash in the name; write both alike"
 
 
 def _list_heads(group: Group) -> list[tuple[str, int]]:
