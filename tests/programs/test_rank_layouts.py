@@ -9,6 +9,7 @@ from yrnode.config import layout
 from yrnode.config.newer_settings import find_newer_settings
 from yrnode.config.ports import list_group_port_usages
 from yrnode.model.errors import UsageError
+from yrnode.model.versions import FIRST_VERSION, SECOND_VERSION
 from yrnode.node.coordination.absent_nodes import list_group_ports
 from yrnode.programs.rollout_targets import select_revision_settings
 from yrnode.programs.vllm.client.completion import create_server
@@ -23,6 +24,7 @@ RAY_SERVICES = {
     "member": {"argv": ["ray", "start", "--address=<head_address>:6400"], "nodes": ["n1"], "part_of": "serve"},
 }
 HYBRID = {"ranks": {"n0": 2, "n1": 2}, "mode": "hybrid", "rpc_port": 14000}
+METRICS_DIR = "PROMETHEUS_MULTIPROC_DIR"
 DEFAULT_FLAGS = ("host", "shutdown-timeout", "enable-server-load-tracking", "enable-mfu-metrics")
 
 
@@ -136,7 +138,16 @@ def test_hybrid_servers_answer_for_their_own_ranks(render):
 def test_only_a_single_api_server_counts_the_load(render, group, count, flag, has_one):
     spec = render(group | {"args": {} if count is None else {"api-server-count": count}})["rank/serve/0"]
     assert flags(spec.argv).get("api-server-count") == flag
-    assert (get_params(spec, "progress")["load"], spec.metrics_dir is None) == (has_one, has_one)
+    assert (get_params(spec, "progress")["load"], METRICS_DIR not in spec.env) == (has_one, has_one)
+
+
+def test_the_directory_for_shared_metrics_waits_for_all_nodes_and_yields_to_the_file(render):
+    group = {"ranks": TWO, "args": {"api-server-count": 2}}
+    spec = render(group)["rank/serve/0"]
+    assert spec.select_command(SECOND_VERSION).env[METRICS_DIR] in map(str, spec.stale_paths)
+    assert METRICS_DIR not in spec.select_command(FIRST_VERSION).env
+    assert METRICS_DIR not in render(group | {"unset": [METRICS_DIR]})["rank/serve/0"].env
+    assert render(group | {"env": {METRICS_DIR: "/own"}})["rank/serve/0"].env[METRICS_DIR] == "/own"
 
 
 def test_the_settings_of_a_rank_override_those_of_its_node_and_group(render, create_host):

@@ -6,6 +6,7 @@ import json
 import re
 import subprocess
 import sys
+from itertools import pairwise
 from pathlib import Path
 
 import pytest
@@ -83,6 +84,8 @@ def apply_changes(text, name, old, address):
     argv = [word.replace(',"kv_connector_module_path":""', "") for word in argv]
     if "[VLLM_HOST_IP]" not in text or name.startswith("rank/d/"):
         env.setdefault("VLLM_HOST_IP", address)
+    if ("--api-server-count", "2") in pairwise(argv):
+        env["PROMETHEUS_MULTIPROC_DIR"] = env["VLLM_RPC_BASE_PATH"]
     return sort_devices({"argv": argv, "env": env})
 
 

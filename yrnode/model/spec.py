@@ -161,8 +161,6 @@ class ComponentSpec:
     """For a rank and etcd: how many words of `argv` are those of `bin`."""
     stack_dir: Path | None = None
     """For the stack dumps of a rank. None if the cluster file has its own setting for them."""
-    metrics_dir: Path | None = None
-    """Where several API servers of a rank share their metrics."""
     earlier_commands: tuple[EarlierCommand, ...] = ()
     """The oldest one is first."""
 

@@ -242,6 +242,12 @@ INTENDED = (
         "added: the node's interface, ports and files of the rank's own, and the settings of its worker",
     ),
     IntendedDifference(
+        (VLLM,),
+        ("PROMETHEUS_MULTIPROC_DIR",),
+        _is_added,
+        "added for several API servers, because vLLM's own directory would remain after a kill",
+    ),
+    IntendedDifference(
         (VLLM,), ("PYTHONHASHSEED",), _is_added_as("0"), "added, so that all ranks compute the same keys for blocks"
     ),
     IntendedDifference(

@@ -34,10 +34,7 @@ class RankHooks(LifecycleHooks):
         self._extra_env = prepare_compile_dir(self._view.spec)
 
     def complete_spec(self, spec: ComponentSpec) -> ComponentSpec:
-        # vLLM's own temporary directory would remain after each kill.
-        metrics = {"PROMETHEUS_MULTIPROC_DIR": str(spec.metrics_dir)} if spec.metrics_dir else {}
-        env = {**self._extra_env, **metrics, **spec.env}
-        return replace(spec, argv=(*spec.argv, *self._extra_arguments), env=env)
+        return replace(spec, argv=(*spec.argv, *self._extra_arguments), env={**self._extra_env, **spec.env})
 
     def observe_instance(self, instance: Instance) -> None:
         self._lockstep = threads.POOL.submit(works_in_lockstep, instance.spec.arguments)

@@ -47,6 +47,8 @@ DEFAULT_MEMORY_SHARE = 0.9
 """vLLM's default of `gpu-memory-utilization`."""
 HASH_SEED = "0"
 """The same for all ranks, so that they compute the same keys for cached blocks."""
+METRICS_DIR_VARIABLE = "PROMETHEUS_MULTIPROC_DIR"
+"""Where several API servers of a rank share their metrics."""
 STALL_TIMEOUT_S = 180.0
 """An engine that uses CPU without progress may be compiling for this long."""
 ABORT_TIMEOUT_S = 480
@@ -77,7 +79,7 @@ def _build_spec(host: Host, server: Server, group: Group) -> ComponentSpec:
     argv = (*program, "serve", group.model, *format_arguments(args))
     stack_dir = None if "watchdog-config" in args | (file_args or {}) else host.get_working_dir(name) / "stacks"
     args = _select_effective_args(group, args, file_args)
-    env = build_environment(host, server, name, program)
+    env = _build_server_environment(host, server, group, program, args)
     run_dir = host.get_run_dir(name)
     head = layout.find_api_server(group, server)
     reads_ahead = cluster.restarts.read_ahead and group.model.startswith("/")
@@ -109,7 +111,6 @@ def _build_spec(host: Host, server: Server, group: Group) -> ComponentSpec:
         url=layout.get_server_url(cluster, head),
         account=find_account(group.user),
         stack_dir=stack_dir,
-        metrics_dir=run_dir if _has_several_api_servers(server, group, args) else None,
         earlier_commands=tuple(_build_earlier_commands(host, server, group, program, file_args)),
     )
     return replace(spec, checks=tuple(_build_checks(host, server, group, args, spec)))
@@ -121,13 +122,10 @@ def _build_earlier_commands(
     """While a node of the group runs an earlier yrnode, all its ranks start as that one starts them."""
     for at, version in enumerate(COMMAND_CHANGES):
         earlier = replace(host, left_out=COMMAND_CHANGES[at:])
-        argv = (
-            *program,
-            "serve",
-            group.model,
-            *format_arguments(_merge_arguments(earlier, server, group, file_args)),
-        )
-        yield EarlierCommand(version, argv, build_environment(earlier, server, server.name, program))
+        args = _merge_arguments(earlier, server, group, file_args)
+        argv = (*program, "serve", group.model, *format_arguments(args))
+        args = _select_effective_args(group, args, file_args)
+        yield EarlierCommand(version, argv, _build_server_environment(earlier, server, group, program, args))
 
 
 def _merge_arguments(host: Host, server: Server, group: Group, file_args: Mapping[str, Any] | None) -> dict[str, Any]:
@@ -148,6 +146,17 @@ def _select_effective_args(
     """The flags that vLLM uses. `false` removes a flag, so nothing else may be derived from it."""
     known = {} if file_args is None else {"served-model-name": group.model, **file_args}
     return known | {flag: value for flag, value in args.items() if value is not False}
+
+
+def _build_server_environment(
+    host: Host, server: Server, group: Group, program: tuple[str, ...], args: Mapping[str, Any]
+) -> dict[str, str]:
+    env = build_environment(host, server, server.name, program)
+    is_left_out = SECOND_VERSION in host.left_out or METRICS_DIR_VARIABLE in group.unset
+    if _has_several_api_servers(server, group, args) and not is_left_out:
+        # vLLM's own temporary directory would remain after each kill.
+        env.setdefault(METRICS_DIR_VARIABLE, str(host.get_run_dir(server.name)))
+    return env
 
 
 def build_environment(host: Host, server: Server, name: str, program: tuple[str, ...]) -> dict[str, str]:
