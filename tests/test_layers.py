@@ -207,6 +207,15 @@ def test_the_folders_of_policy_import_only_lower_ones() -> None:
     assert [(first, second) for first, second in list_edges(sources) if level[second] < level[first]] == []
 
 
+def test_the_runner_and_the_revisions_import_from_no_folder_of_a_program() -> None:
+    folders = {file.parent.name for file in ROOT.glob("programs/*/program.py")} - {"base"}
+    own = tuple(f"yrnode.programs.{folder}." for folder in folders)
+    assert "yrnode.programs.vllm." in own
+    sources = read_sources(ROOT / "node/runner", ROOT / "node/revisions")
+    found = [(module, name) for module, source in sources.items() for _, name in imports(source)]
+    assert [(module, name) for module, name in found if f"{name}.".startswith(own)] == []
+
+
 def test_a_class_name_is_used_once() -> None:
     places = defaultdict(list)
     for file in FILES:

@@ -24,8 +24,8 @@ from yrnode.model.replacement import Replacement, Replacements
 from yrnode.model.revision import Revision, find_reading, name_revision
 from yrnode.model.spec import ComponentSpec
 from yrnode.model.versions import READINGS, SECOND_VERSION, is_before, parse_version
-from yrnode.programs.datasystem import program as datasystem
 from yrnode.programs.health_checks import reject_unknown_checks
+from yrnode.programs.registry import PROGRAMS
 from yrnode.programs.rollout_targets import RevisionSettings, build_group_layouts, select_revision_settings
 from yrnode.programs.specs import build_specs
 
@@ -136,14 +136,17 @@ class Renderer:
         if own is loaded:
             specs = build_specs(self.create_host(loaded, current.cluster))
         else:
-            specs = self._build_worker(loaded.cluster, own, current.cluster)
+            specs = self._build_joining_specs(loaded.cluster, own, current.cluster)
         return replace(rendered, specs=tuple(specs))
 
-    def _build_worker(self, cache: Cluster, own: LoadedRevision, current: Cluster) -> list[ComponentSpec]:
-        """The cache may run a revision without this node. Its worker gets the same settings as the others."""
-        programs = own.cluster.bin.model_copy(update={"dscli": cache.bin.dscli})
-        cluster = own.cluster.model_copy(update={"datasystem": cache.datasystem, "bin": programs})
-        return build_specs(self.create_host(replace(own, cluster=cluster), current), [datasystem.PROGRAM])
+    def _build_joining_specs(self, running: Cluster, own: LoadedRevision, current: Cluster) -> list[ComponentSpec]:
+        """The components that join a target although its `running` revision lacks this node. `own` has the node."""
+        specs = []
+        for program in PROGRAMS.values():
+            if copy_settings := program.rollout.copy_settings:
+                joining = replace(own, cluster=copy_settings(running, own.cluster))
+                specs += build_specs(self.create_host(joining, current), [program])
+        return specs
 
 
 def render_layouts(loaded: LoadedRevision, current: LoadedRevision) -> RenderedRevision:

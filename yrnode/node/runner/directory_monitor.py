@@ -13,7 +13,6 @@ from yrnode.checks.mount import DirectoryWatcher, find_mount_point
 from yrnode.config import layout
 from yrnode.config.cluster import Cluster
 from yrnode.model.check_result import CheckResult, fail, ok
-from yrnode.model.layout import ETCD_COMPONENT
 from yrnode.model.snapshot import MountOutage
 from yrnode.node import background
 from yrnode.node.node_checks import record_node_check
@@ -47,8 +46,9 @@ class DirectoryMonitor:
         own = self._own
         state = self._node_state
         found = {key: (getattr(own, key), tuple(state.components)) for key in ("state_dir", "run_dir", "log_dir")}
-        if ETCD_COMPONENT in state.components and own.etcd_data_dir.parent != own.state_dir:
-            found["etcd.data_dir"] = own.etcd_data_dir, (ETCD_COMPONENT,)
+        for spec in (view.spec for view in state.components.values()):
+            if spec.data_dir is not None and spec.data_dir.parent != own.state_dir:
+                found[f"{spec.kind}.data_dir"] = spec.data_dir, (spec.name,)
         for name, group in self._get_cluster().groups.items():
             if name in state.groups and group.model.startswith("/"):
                 found[f"groups.{name}.model"] = Path(group.model), state.groups[name].members

@@ -38,3 +38,5 @@ class RolloutRules:
     """For its groups, without digests and coupled groups."""
     check_flags: Callable[[ComponentSpec, ComponentSpec | None], FlagCheck] | None = None
     """Lets the program parse a new command line. It also gets a running member of the group. Blocks."""
+    copy_settings: Callable[[Cluster, Cluster], Cluster] | None = None
+    """From the first revision into the second. Only for a program that also runs on nodes that its revision lacks."""

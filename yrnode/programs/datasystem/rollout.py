@@ -30,4 +30,10 @@ def _build_layouts(cluster: Cluster, nodes: tuple[str, ...]) -> dict[str, GroupL
     return {CACHE_GROUP: GroupLayout(nodes, is_cache=True)} if cluster.datasystem.enabled else {}
 
 
-ROLLOUT = RolloutRules(_describe_targets, _build_layouts)
+def _copy_settings(source: Cluster, destination: Cluster) -> Cluster:
+    """The worker of a new node joins the running cache, with the same settings as the others."""
+    programs = destination.bin.model_copy(update={"dscli": source.bin.dscli})
+    return destination.model_copy(update={"datasystem": source.datasystem, "bin": programs})
+
+
+ROLLOUT = RolloutRules(_describe_targets, _build_layouts, copy_settings=_copy_settings)

@@ -13,7 +13,7 @@ from yrnode.config.peers import list_peers
 from yrnode.config.vllm_arguments import parse_flags
 from yrnode.model.derived import derive_once
 from yrnode.model.routing import Backend, Role
-from yrnode.policy.ranks.kv_connectors import list_connectors
+from yrnode.programs.vllm.spec.cache_use import list_connectors
 
 HANDSHAKE_CONNECTORS = ("MooncakeConnectorV1", "MooncakeHybridConnector", "NixlConnector")
 """Decode fetches the blocks that prefill names in its answer. Other connectors need a router between the two."""

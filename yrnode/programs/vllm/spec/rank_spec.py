@@ -28,7 +28,6 @@ from yrnode.model.spec import CheckSpec, ComponentSpec, EarlierCommand, Required
 from yrnode.model.versions import COMMAND_CHANGES, SECOND_VERSION
 from yrnode.model.weights import WeightSource
 from yrnode.policy.ranks.error_causes import classify_rank_error
-from yrnode.policy.ranks.kv_connectors import has_store, uses_external_cache
 from yrnode.programs.base.exit_causes import create_exit_cause
 from yrnode.programs.base.process_check import build_process_check
 from yrnode.programs.base.program import UnexpectedExit
@@ -38,6 +37,7 @@ from yrnode.programs.vllm.client.verification import RankToVerify
 from yrnode.programs.vllm.logs.engine_errors import find_root_cause
 from yrnode.programs.vllm.spec import config_file, datasystem_client, decode_ranks, kv_connectors
 from yrnode.programs.vllm.spec.answer_checks import build_answer_checks
+from yrnode.programs.vllm.spec.cache_use import has_store, uses_external_cache
 from yrnode.programs.vllm.spec.misplaced_variables import reject_service_link
 from yrnode.programs.vllm.spec.network import build_network_variables
 from yrnode.programs.vllm.spec.parallel_arguments import derive_parallel_arguments, list_engine_ranks

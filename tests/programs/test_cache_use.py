@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from yrnode.policy.ranks.kv_connectors import uses_external_cache
+from yrnode.programs.vllm.spec.cache_use import uses_external_cache
 
 
 def ascend_store(role: str = "", **extra: Any) -> dict[str, Any]:

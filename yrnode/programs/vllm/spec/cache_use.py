@@ -16,13 +16,10 @@ _TRANSFER_CONNECTORS = (
 
 def uses_external_cache(argv: Sequence[str]) -> bool:
     """Whether the rank with this command line reads blocks from an external cache."""
-    return KV_TRANSFER_FLAG in argv[:-1] and config_uses_external_cache(argv[list(argv).index(KV_TRANSFER_FLAG) + 1])
-
-
-def config_uses_external_cache(text: str) -> bool:
-    """The same for the value of the flag."""
+    if KV_TRANSFER_FLAG not in argv[:-1]:
+        return False
     try:
-        config = json.loads(text)
+        config = json.loads(argv[argv.index(KV_TRANSFER_FLAG) + 1])
         return any(_reads_from_cache(connector, config) for connector in list_connectors(config))
     except (ValueError, AttributeError, TypeError):
         # vLLM reports what is wrong with it.
@@ -34,7 +31,7 @@ def has_store(argv: Sequence[str]) -> bool:
     if KV_TRANSFER_FLAG not in argv[:-1]:
         return "--config" in argv
     try:
-        connectors = list(list_connectors(json.loads(argv[list(argv).index(KV_TRANSFER_FLAG) + 1])))
+        connectors = list(list_connectors(json.loads(argv[argv.index(KV_TRANSFER_FLAG) + 1])))
         return any(connector.get("kv_connector") not in _TRANSFER_CONNECTORS for connector in connectors)
     except (ValueError, AttributeError, TypeError):
         return True
