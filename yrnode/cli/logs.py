@@ -26,6 +26,7 @@ from yrnode.config.cluster import Cluster
 from yrnode.config.local_node import find_interface
 from yrnode.model.errors import CommandFailed, UsageError
 from yrnode.model.redaction import Redactor
+from yrnode.process.instance_output import COLOUR
 from yrnode.process.log_rotation import list_rotated_files
 from yrnode.programs.known_secrets import list_running_secrets
 from yrnode.telemetry.log import escape_control_characters
@@ -41,7 +42,6 @@ MAX_TAIL_BYTES = 16 * 1024**2
 """A file may have no line breaks, or be sparse and terabytes long."""
 MAX_REMOTE_LINES = 10**9
 """More than the files can have."""
-_COLOUR = re.compile(r"\x1b\[[\d;]*m")
 _PASSED_PROBE = re.compile(
     rb"(GET \S*/(health\w*|load|metrics)|(GET|POST) \S*\?probe=yrnode) HTTP/1\.1\S* (\x1b\[\d+m)?200\b"
 )
@@ -107,7 +107,7 @@ def _print_lines(args: argparse.Namespace, lines: Iterable[str]) -> None:
             print(json.dumps(entry))
         else:
             # Escape sequences could control the operator's terminal.
-            print(escape_control_characters(_COLOUR.sub("", line).expandtabs()) if is_terminal else line)
+            print(escape_control_characters(COLOUR.sub("", line).expandtabs()) if is_terminal else line)
     sys.stdout.flush()
 
 

@@ -40,10 +40,10 @@ class ClusterFile:
     warnings: tuple[str, ...] = ()
 
 
-def read_cluster_file(given: str | os.PathLike[str] | None = None, reading: str = SECOND_VERSION) -> ClusterFile:
+def read_cluster_file(given: str | os.PathLike[str] | None = None) -> ClusterFile:
     """Read and validate the cluster file. Raises UsageError with one line for each problem."""
     file = find_file(given)
-    return parse_cluster_file(read_content(file), file, Path(file).absolute().parent, reading)
+    return parse_cluster_file(read_content(file), file, Path(file).absolute().parent)
 
 
 def read_content(file: str) -> bytes:

@@ -13,7 +13,7 @@ from yrnode.process.paths import open_regular
 
 MAX_OUTPUT_BYTES = 128 * 1024
 BLOCK_BYTES = 256 * 1024
-_COLOUR = re.compile(r"\x1b\[[\d;]*m")
+COLOUR = re.compile(r"\x1b\[[\d;]*m")
 
 
 def format_header(name: str, instance: str, generation: int) -> bytes:
@@ -31,7 +31,7 @@ def read_instance_output(path: Path, instance: str) -> list[str]:
         if len(output) >= MAX_OUTPUT_BYTES or marker.encode() in output:
             break
     _, found, lines = output.decode("utf-8", "replace").rpartition(marker)
-    return _COLOUR.sub("", lines).splitlines()[1 if found else 0 :]
+    return COLOUR.sub("", lines).splitlines()[1 if found else 0 :]
 
 
 def read_blocks_backwards(path: Path, instance: str) -> Iterator[str]:

@@ -49,9 +49,9 @@ class ParsedFlags(dict[str, FlagValue]):
         for name, given in values.items():
             self[name] = tuple(given) if len(given) > 1 else given[0] if given else True
 
-    def report_unexpected(self, source: ScriptLine, notes: ImportNotes, leading: int = 0) -> None:
-        """Add notes for the words that are not flags. `leading`: how many may stand before the first flag."""
-        for word in (*self.leading[leading:], *self.unexpected):
+    def report_unexpected(self, source: ScriptLine, notes: ImportNotes) -> None:
+        """Add notes for the words that are not flags."""
+        for word in (*self.leading, *self.unexpected):
             notes.not_read.add(source, word, "not a known flag or value")
         for name in self.repeated:
             if name in _COLLECTING_FLAGS:

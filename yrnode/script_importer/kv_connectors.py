@@ -12,14 +12,13 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
+from yrnode.config.first_defaults import FIRST_MODULE_PATH
 from yrnode.script_importer.flags import parse_number
 
 MAX_DEPTH = 20
 _COMMON_KEYS = {"kv_connector", "kv_role", "kv_connector_extra_config", "engine_id"}
 _STORE = "AscendStoreConnector"
 _MOONCAKE = "MooncakeConnectorV1"
-_REMOVED_MODULE = "vllm_ascend.distributed.mooncake_connector"
-"""The guides name it, but vllm-ascend 0.18 and later do not have it. vLLM 0.18 ignores that, later ones fail."""
 _ROLES = {"kv_both": "both", "kv_producer": "producer", "kv_consumer": "consumer"}
 
 
@@ -80,7 +79,8 @@ def pop_removed_module(config: dict[str, Any]) -> str:
     """Remove a `kv_connector_module_path` that does not exist any more, and return it."""
     found = ""
     for connector in list_connectors(config):
-        if (connector.get("kv_connector"), connector.get("kv_connector_module_path")) == (_MOONCAKE, _REMOVED_MODULE):
+        is_mooncake = connector.get("kv_connector") == _MOONCAKE
+        if is_mooncake and connector.get("kv_connector_module_path") == FIRST_MODULE_PATH:
             found = connector.pop("kv_connector_module_path")
     return found
 

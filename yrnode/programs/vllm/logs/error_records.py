@@ -16,6 +16,7 @@ from enum import Enum, auto
 from typing import NamedTuple
 
 from yrnode.model.known_errors import NATIVE_CRASH, PROCESS_DIED
+from yrnode.process.instance_output import COLOUR
 
 STARTED_MARK = "Application startup complete"
 MAX_LINE_LENGTH = 4000
@@ -57,7 +58,6 @@ FAILURE_MARKS = (
 )
 """Plain texts, which can be searched in megabytes of output."""
 
-_COLOUR = re.compile(r"\x1b\[[\d;]*m")
 _PROCESS = r"\([\w:.-]+(?: [\w=]+)? pid=\d+[^()]{0,40}\)"
 _JOINED = re.compile(rf"(?<=.)(?<!\) )(?={_PROCESS} )")
 _LINE = re.compile(
@@ -120,7 +120,7 @@ def find_cann_code(line: str) -> str:
 
 def _split_lines(output: Iterable[str]) -> Iterator[_Line]:
     for line in output:
-        plain = _COLOUR.sub("", line[:MAX_LINE_LENGTH]).rstrip()
+        plain = COLOUR.sub("", line[:MAX_LINE_LENGTH]).rstrip()
         # A process may begin its line before another one has ended its own.
         for part in _JOINED.split(plain) if plain.find(" pid=", 40) > 0 else (plain,):
             if match := _LINE.match(part):

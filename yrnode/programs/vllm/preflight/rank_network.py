@@ -9,8 +9,8 @@ from yrnode.config.local_node import Interfaces, list_interfaces
 from yrnode.model.spec import NIC_PLACEHOLDER
 from yrnode.preflight.finding import Finding, PreflightContext
 from yrnode.preflight.network import NAME, compare_timeout
+from yrnode.programs.vllm.spec.network import INTERFACES
 
-INTERFACE_VARIABLES = ("HCCL_SOCKET_IFNAME", "GLOO_SOCKET_IFNAME", "TP_SOCKET_IFNAME")
 ADDRESS_VARIABLES = ("HCCL_IF_IP", "VLLM_HOST_IP")
 
 
@@ -24,7 +24,7 @@ def evaluate_network_variables(envs: Mapping[str, Mapping[str, str]], interfaces
     addresses = {address for owned in interfaces.values() for address in owned}
     ranks_by_problem: dict[str, list[str]] = {}
     for rank, env in envs.items():
-        for variable in (*INTERFACE_VARIABLES, *ADDRESS_VARIABLES):
+        for variable in (*INTERFACES, *ADDRESS_VARIABLES):
             value = env.get(variable, "")
             if variable in ADDRESS_VARIABLES:
                 exists = value in addresses or value.startswith("127.")
