@@ -1,5 +1,7 @@
 """The drain of a prefill group waits while decode may still fetch its blocks."""
 
+import asyncio
+
 import aiohttp
 import pytest
 from aiohttp import web
@@ -12,8 +14,23 @@ pytestmark = pytest.mark.asyncio
 RUNNING = 5
 
 
-def create_server(metrics: str) -> TestServer:
+def create_cluster(prefill_port: int | None, decode_port: int | None) -> Cluster:
+    ports = {"p": prefill_port, "d": decode_port}
+    file = {
+        "cluster": "c",
+        "nodes": {f"n{name}": {"address": "127.0.0.1"} for name in ports},
+        "groups": {name: {"model": "m", "ranks": {f"n{name}": 1}, "port": port} for name, port in ports.items()},
+        "router": {"node": "np", "prefill": "p", "decode": "d"},
+    }
+    return Cluster.model_validate(file)
+
+
+def create_server(metrics: str | None) -> TestServer:
+    """With None, it is too busy to answer."""
+
     async def send_metrics(_: web.Request) -> web.Response:
+        if metrics is None:
+            await asyncio.Event().wait()
         return web.Response(text=metrics)
 
     app = web.Application()
@@ -44,15 +61,42 @@ async def test_held_blocks_count_until_decode_has_admitted_the_requests_that_wai
         ) as decode,
         aiohttp.ClientSession() as http,
     ):
-        ports = {"p": prefill.port, "d": decode.port}
-        file = {
-            "cluster": "c",
-            "nodes": {"n": {"address": "127.0.0.1"}},
-            "groups": {name: {"model": "m", "ranks": {"n": 1}, "port": port} for name, port in ports.items()},
-            "router": {"node": "n", "prefill": "p", "decode": "d"},
-        }
         url = f"http://127.0.0.1:{decode.port}"
         goals = {} if goal is None else {url: goal}
-        count, goals = await count_pending_transfers(http, Cluster.model_validate(file), [drained], goals)
+        count, goals = await count_pending_transfers(
+            http, create_cluster(prefill.port, decode.port), [drained], goals
+        )
     assert count == expected
     assert not count or goals == {url: goal or RUNNING + waiting}
+
+
+HOLDS = "vllm:kv_cache_usage_perc{} 0.1\n"
+WAITS = "vllm:num_requests_waiting{} 3\n"
+
+
+@pytest.mark.parametrize(
+    ("prefill_metrics", "decode_metrics", "lost", "expected"),
+    [(None, WAITS, [], 3), (HOLDS, None, [], None), (HOLDS, None, ["nd"], 0)],
+    ids=["prefill is busy", "decode is busy", "its node is lost"],
+)
+async def test_a_server_that_answers_late_may_have_transfers(
+    prefill_metrics, decode_metrics, lost, expected, monkeypatch
+):
+    monkeypatch.setattr("yrnode.node.routing.held_blocks.READ_TIMEOUT_S", 1.0)
+    async with (
+        create_server(prefill_metrics) as prefill,
+        create_server(decode_metrics) as decode,
+        aiohttp.ClientSession() as http,
+    ):
+        cluster = create_cluster(prefill.port, decode.port)
+        count, goals = await count_pending_transfers(http, cluster, ["p"], {}, lost)
+    assert count == expected
+    assert list(goals.values()) == ([expected] if expected else [])
+
+
+async def test_a_decode_server_that_does_not_run_is_not_waited_for():
+    async with create_server(HOLDS) as prefill, create_server(WAITS) as decode, aiohttp.ClientSession() as http:
+        cluster = create_cluster(prefill.port, decode.port)
+        await decode.close()
+        count, _ = await count_pending_transfers(http, cluster, ["p"], {})
+    assert count == 0

@@ -21,12 +21,13 @@ from yrnode.model.group import Phase, PhaseReport
 from yrnode.model.identity import DaemonIdentity, Requester
 from yrnode.model.remedy import Ladder, LadderReport, Remedy, Step
 from yrnode.model.routing import Desired
+from yrnode.model.snapshot import Connection, NodeAbsence
 from yrnode.node.coordination.group_coordinator import GroupCoordinator
 from yrnode.node.daemon.node_service import LocalNodeService
 from yrnode.node.persisted_state import LADDER_FILE, PersistedState
 from yrnode.node.revisions.installation import follow_revisions, set_current_revision
 from yrnode.node.revisions.startup import create_library, find_local_config, load_revisions
-from yrnode.node.routing import remedies
+from yrnode.node.routing import draining, remedies
 from yrnode.node.routing.draining import Draining
 from yrnode.node.routing.router_access import RouterAccess
 from yrnode.node.warning_events import WarningEvents
@@ -217,6 +218,19 @@ async def test_a_drain_that_cannot_be_saved_applies(lab: Lab, tmp_path: Path) ->
     blocker = prevent_saving(tmp_path)
     assert blocker.name in (await lab.drain())["save_error"]
     assert lab.node_state.operator_requests["n0"].drain_s == 5.0
+
+
+@pytest.mark.parametrize(("connection", "unfinished"), [(Connection.NO_ANSWER, 0), (Connection.ACCEPTED, None)])
+async def test_a_drain_does_not_wait_for_the_ranks_of_a_lost_node(
+    lab: Lab, connection: Connection, unfinished: int | None, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def count_requests(_: object, url: str, timeout_s: float) -> int | None:
+        return 0 if lab.cluster.nodes["n0"].address in url else None
+
+    monkeypatch.setattr(draining, "count_unfinished_requests", count_requests)
+    lab.node_state.absent_nodes = {"n1": NodeAbsence(0.0, connection=connection)}
+    status = await lab.draining._poll_ranks(draining.Drain("n0", 1, ("serve",), 5.0))
+    assert status.unfinished_requests == unfinished
 
 
 async def test_no_request_is_accepted_while_nodes_run_different_protocol_versions(lab: Lab) -> None:

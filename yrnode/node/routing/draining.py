@@ -22,6 +22,7 @@ from yrnode.model.identity import Requester
 from yrnode.model.layout import ROUTER
 from yrnode.model.lifecycle import ComponentState
 from yrnode.model.routing import Backend, DrainStatus
+from yrnode.model.snapshot import Connection
 from yrnode.node import background
 from yrnode.node.coordination.group_coordinator import GroupCoordinator
 from yrnode.node.operator import operator_requests
@@ -143,7 +144,8 @@ class Draining:
         """Deregister the ranks, and count their unfinished requests."""
         now = time.monotonic()
         status = self._drains.get(drain) or DrainStatus(now, now + drain.timeout_s)
-        ranks = [rank for name in drain.groups for rank in self._list_remaining_ranks(name)]
+        lost = self._list_lost_nodes()
+        ranks = [rank for name in drain.groups for rank in self._list_remaining_ranks(name) if rank.node not in lost]
         backends = [backend for backend in self._backends if backend.group in drain.groups]
         clients = list_live_clients(self._access, self._node_state)
         removals = (_deregister_rank(client, backend) for client in clients for backend in backends)
@@ -161,8 +163,9 @@ class Draining:
         goals = status.transfer_goals if total == 0 else {}
         # At the first idle poll, the last request may still be on its way to decode.
         if total == 0 and (status.idle_polls or goals):
-            total, goals = await count_pending_transfers(self._access.http, self._access.cluster, drain.groups, goals)
-            busy += ["decode has yet to fetch their blocks"] if total else []
+            access = self._access
+            total, goals = await count_pending_transfers(access.http, access.cluster, drain.groups, goals, lost)
+            busy += ["decode may still fetch their blocks"] if total != 0 else []
         if drain.target == self._node_state.node_name and self._is_router_stopping():
             # It exits after its last request, which may be one for a group on other nodes.
             total = total or None
@@ -175,6 +178,11 @@ class Draining:
             detail=self._node_state.redact(error) or ", ".join(busy),
             transfer_goals=goals,
         )
+
+    def _list_lost_nodes(self) -> list[str]:
+        """Their ranks would never report that they are idle."""
+        absent = self._node_state.absent_nodes.items()
+        return [node for node, absence in absent if absence.connection is Connection.NO_ANSWER]
 
     def _is_router_stopping(self) -> bool:
         router = self._node_state.components.get(ROUTER)
