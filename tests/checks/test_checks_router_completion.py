@@ -63,14 +63,15 @@ class Service:
     def __init__(self, http, router: Server, prefill: Server, decode: Server) -> None:
         self.router, self.prefill, self.decode, self.clock = router, prefill, decode, Clock()
         self.route: ServiceRoute | None = ServiceRoute(("pre", "dec"), ("dec",), 2)
+        self.other_routes: list[ServiceRoute] = []
         servers = {"pre": ModelServer(prefill.url, "m", ""), "dec": ModelServer(decode.url, "m", "", is_decode=True)}
         context = create_context(
             http,
             clock=self.clock,
-            list_servers=lambda group: [servers[group]],
+            list_servers=lambda group: [servers[group]] if group in servers else [],
             list_prefill_servers=lambda _: [servers["pre"]],
         )
-        context.shared[RouterContext] = RouterContext(lambda: self.route)
+        context.shared[RouterContext] = RouterContext(lambda: [self.route, *self.other_routes] if self.route else [])
         params = {"url": router.url, "model": "m", "key": "", "idle_s": 10.0, "answer_s": 5.0}
         self.check = create_check(
             "router",
@@ -217,6 +218,23 @@ async def test_the_test_asks_for_the_model_that_serves(service: Service) -> None
     service.check.params["groups"] = {"dec": {"url": service.router.url, "model": "other", "key": ""}}
     await service.run(1)
     assert [request["model"] for request in service.router.requests] == ["other"]
+
+
+async def test_each_further_model_is_tested_and_a_failure_names_its_groups(service: Service, serve) -> None:
+    routers = {"dec": service.router, "b": Server(), "c": Server(status=500)}
+    for name in "bc":
+        routers[name].url = await serve(web.route("*", "/{path:.*}", routers[name].handle))
+    groups = {name: {"url": router.url, "model": name, "key": ""} for name, router in routers.items()}
+    spec = replace(service.check.spec, name="models", params={**service.check.params, "groups": groups})
+    service.check = create_check("router", spec, service.check.context)
+    service.other_routes = [ServiceRoute((name,), (name,), 1) for name in "bc"]
+    results = await service.run(25)
+    assert {(result.status, result.detail[:3]) for result in results} == {(FAIL, "c: ")}
+    assert [request["model"] for request in routers["b"].requests] == ["b"] * 3
+    assert not service.router.requests
+    for _ in "cb":
+        service.other_routes.pop()
+        assert {result.status for result in await service.run(2)} == {OK}
 
 
 @pytest.mark.parametrize(("lacks_group", "expected"), [(True, OK), (False, FAIL)])

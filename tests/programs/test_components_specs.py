@@ -334,9 +334,9 @@ def test_the_list_of_known_checks_is_complete(demo_host: Host, create_host: Host
         by_name(create_host(with_router("kind: command, argv: /bin/sh")))["router"],
     ]
     specs += [by_name(create_host(THREE))[name] for name in ("etcd", "worker")]
-    # Only a rank with sleep mode has that check.
+    # Only a rank with sleep mode and a router with several models have those checks.
     assert {s.kind: tuple(c.name for c in s.checks) for s in specs} == {
-        kind: tuple(check.name for check in program.checks if check.name != "sleep")
+        kind: tuple(check.name for check in program.checks if check.name not in ("sleep", "models"))
         for kind, program in PROGRAMS.items()
         if kind != "service"
     }

@@ -105,3 +105,4 @@ def test_vllm_router_routes_by_model_if_there_are_several(create_host, second, i
     spec = by_name(create_host(f"{HEAD}{groups}router: {{node: n0, kind: vllm-router, groups: [a, b]}}\n"))["router"]
     assert ("--enable-igw" in spec.argv) is is_gateway
     assert [params["model"] for params in get_params(spec, "completion")["groups"].values()] == ["m", second]
+    assert [check.triggers_restart for check in spec.checks if check.name == "models"] == [False] * is_gateway

@@ -19,7 +19,7 @@ from yrnode.policy.components.routers import list_serving_routers
 from yrnode.policy.revisions.report import list_target_statuses
 from yrnode.policy.revisions.rollout_plan import plan_rollout
 from yrnode.policy.routing.backends import evaluate_backends
-from yrnode.policy.routing.route import find_route
+from yrnode.policy.routing.route import find_route, list_routes
 from yrnode.policy.routing.shared_address import find_unserved_reason
 
 ROLES = {"p": "producer", "q": "producer", "d": "consumer", "e": "consumer"}
@@ -89,6 +89,11 @@ def test_the_headline_needs_every_pool_and_the_router_one_model(
     assert "".join(route.answering if route else ()) == answering
     assert bool(list_serving_routers(s)) is bool(answering)
     assert bool(find_unserved_reason(s.cluster.nodes["a"].health.routed_groups, s)) is not bool(answering)
+
+
+@pytest.mark.parametrize(("failed", "routes"), [("", ["pd", "qe"]), ("p", ["qe"]), ("e", ["pd"]), ("pe", [])])
+def test_each_model_that_serves_has_a_route(failed: str, routes: list[str]) -> None:
+    assert ["".join(route.groups) for route in list_routes(fail_groups(create_node(TWO_MODELS), failed))] == routes
 
 
 @pytest.mark.parametrize(("silent", "removed"), [("p", "p"), ("pd", "pd"), ("pq", ""), ("pqd", "d"), ("pqde", "")])

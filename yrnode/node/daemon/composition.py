@@ -64,7 +64,7 @@ from yrnode.node.step_errors import StepErrors
 from yrnode.node.warning_events import WarningEvents
 from yrnode.policy.components import etcd_nodes, phase
 from yrnode.policy.ranks.rank_faults import has_sleeping_rank
-from yrnode.policy.routing.route import find_route, lacks_group
+from yrnode.policy.routing.route import lacks_group, list_routes
 from yrnode.process import subreaper
 from yrnode.process.control_group import ControlGroup
 from yrnode.process.launch import InstanceOwner
@@ -289,7 +289,7 @@ def build_node(
 
 def _create_router_context(state: NodeState) -> RouterContext:
     return RouterContext(
-        get_route=lambda: find_route(state.create_snapshot(time.monotonic())),
+        list_routes=lambda: list_routes(state.create_snapshot(time.monotonic())),
         lacks_group=lambda: lacks_group(state.create_snapshot(time.monotonic())),
     )
 

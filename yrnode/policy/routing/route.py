@@ -20,12 +20,22 @@ from yrnode.policy.ranks.rank_faults import list_rank_faults
 def find_route(snapshot: Snapshot) -> ServiceRoute | None:
     """For the router's node. None while a request cannot succeed for a known reason: it is not tested then, because
     each request that fails at decode holds blocks of prefill. Of several models, it is for the first that serves."""
+    return next(iter(list_routes(snapshot)), None)
+
+
+def list_routes(snapshot: Snapshot) -> list[ServiceRoute]:
+    """Return one for each model that this node's router can serve."""
     router = snapshot.components.get(ROUTER)
-    routed = {name for name in snapshot.router_layout.groups if _is_routed(name, snapshot)}
-    layout = snapshot.router_layout.select_model(routed)
-    groups = tuple(name for name in layout.groups if name in routed)
-    if router is None or router.state is not ComponentState.READY or not layout.can_serve_with(groups):
-        return None
+    if router is None or router.state is not ComponentState.READY:
+        return []
+    layout = snapshot.router_layout
+    models = [layout.select_groups(names) for names in layout.models] or [layout]
+    routed = {name for name in layout.groups if _is_routed(name, snapshot)}
+    serving = (model for model in models if model.can_serve_with(routed))
+    return [_create_route(tuple(name for name in model.groups if name in routed), snapshot) for model in serving]
+
+
+def _create_route(groups: tuple[str, ...], snapshot: Snapshot) -> ServiceRoute:
     answering = _list_answering(groups, snapshot)
     generation = sum(get_generations(groups, snapshot).values()) + has_restarted_cache(snapshot)
     others = (node for name, node in snapshot.cluster.nodes.items() if name != snapshot.node_name)

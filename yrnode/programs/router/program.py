@@ -4,10 +4,12 @@ from __future__ import annotations
 
 from yrnode.host.host import Host
 from yrnode.model.spec import ComponentSpec
+from yrnode.model.versions import SECOND_VERSION
 from yrnode.programs.base.exit_causes import explain_by_last_message
 from yrnode.programs.base.process_check import PROCESS
 from yrnode.programs.base.program import CheckDescription, Program
 from yrnode.programs.router import host_checks, keepalived_spec, router_spec
+from yrnode.programs.router.other_models import OtherModelsCheck
 from yrnode.programs.router.rollout import ROLLOUT
 from yrnode.programs.router.router_completion import PROBE_TIMEOUT_S, RouterCompletionCheck
 from yrnode.programs.router.router_health import RouterHealthCheck
@@ -33,6 +35,15 @@ CHECKS = (
         create=RouterCompletionCheck,
         passes_if="a request through the router gets a valid answer. If not: [the ladder](#the-ladder)",
         sends_requests=True,
+        configure=lambda check, _: schedule_prompts(check, PROBE_TIMEOUT_S),
+    ),
+    CheckDescription(
+        name="models",
+        create=OtherModelsCheck,
+        passes_if="the same for each further model, if the router has [several](several-groups.md#several-models)",
+        added_in=SECOND_VERSION,
+        sends_requests=True,
+        off_with="completion",
         configure=lambda check, _: schedule_prompts(check, PROBE_TIMEOUT_S),
     ),
 )

@@ -7,7 +7,7 @@ may be in a queue, and the rank's own checks decide whether that moves.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 
 import aiohttp
@@ -42,8 +42,8 @@ FAILING_PERIODS = 3
 
 @dataclass(frozen=True)
 class RouterContext:
-    get_route: Callable[[], ServiceRoute | None] = lambda: None
-    """What a request through this node's router can reach."""
+    list_routes: Callable[[], Sequence[ServiceRoute]] = tuple
+    """What a request through this node's router can reach, for each model that serves."""
     lacks_group: Callable[[], bool] = lambda: False
     """Whether a group behind the router is not ready."""
 
@@ -80,7 +80,10 @@ class RouterCompletionCheck(Check):
         self._withdraw_request()
 
     async def probe(self, subject: CheckSubject) -> CheckResult:
-        route = self.context.get_shared(RouterContext).get_route()
+        routes = self.context.get_shared(RouterContext).list_routes()
+        return await self.test_route(routes[0] if routes else None)
+
+    async def test_route(self, route: ServiceRoute | None) -> CheckResult:
         if route != self._route:
             self._route = route
             self._select_model(route)

@@ -6,6 +6,7 @@ import re
 import site
 import sys
 from collections.abc import Iterable
+from dataclasses import replace
 from importlib.machinery import PathFinder
 from pathlib import Path
 from typing import Any
@@ -14,7 +15,7 @@ from urllib.parse import urlsplit
 import aiohttp
 
 from yrnode.config.arguments import format_arguments, merge_rank_args
-from yrnode.config.cluster import Cluster
+from yrnode.config.cluster import CheckSettings, Cluster
 from yrnode.config.layout import get_head_node, get_router_health, get_router_url, list_backends, list_router_groups
 from yrnode.config.routed_groups import build_router_layout, list_roles
 from yrnode.config.router import Router
@@ -121,7 +122,12 @@ def _build_checks(host: Host, router: Router, url: str) -> tuple[CheckSpec, ...]
         off_reason=find_prompt_hazard(host.cluster) or None,
         params={**next(iter(by_group.values())), "groups": by_group},
     )
-    return build_process_check(confirmed_by=("health",)), health, completion
+    checks = build_process_check(confirmed_by=("health",)), health, completion
+    if not build_router_layout(host.cluster).models:
+        return checks
+    # The ranks distinguish these requests from those of clients by the period of `completion`.
+    period_s = (host.cluster.checks.get("router.completion") or CheckSettings()).period or completion.period_s
+    return *checks, replace(completion, name="models", period_s=period_s, is_signal=False, triggers_restart=False)
 
 
 def find_prompt_hazard(cluster: Cluster) -> str:
