@@ -158,6 +158,7 @@ SERVES = cluster()
 RESTARTS = cluster(starting(fault("n1")))
 STARTS = cluster(record(GroupState.STOPPING, cause=Cause(Reason.START, "first start")))
 WITHOUT_ETCD = cluster(**NO_ETCD)
+ETCD_RETURNED = cluster(etcd_status_since=130.0)
 WITHOUT_DAEMON = lose(SERVES, "n1", Connection.ACCEPTED)
 WITHOUT_MACHINE = lose(SERVES, "n1")
 UNROUTED = fail_probes(SERVES)
@@ -186,6 +187,8 @@ def list_messages(steps, log=SERVED, grace_s=0.0):
         ([(WITHOUT_ETCD, 9), (SERVES, 20)], []),
         ([(WITHOUT_DAEMON, 9), (SERVES, 20)], []),
         ([(WITHOUT_ETCD, 20), (SERVES, 20)], [(10, UNKNOWN), (25, ALL_CLEAR)]),
+        ([(WITHOUT_ETCD, 20), (ETCD_RETURNED, 20)], [(10, UNKNOWN), (30, ALL_CLEAR)]),
+        ([(WITHOUT_ETCD, 20), (ETCD_RETURNED, 6), (RESTARTS, 20)], [(10, UNKNOWN), (31, DOWN)]),
         ([(WITHOUT_DAEMON, 2), (WITHOUT_MACHINE, 30)], [(7, LOST)]),
         ([(UNROUTED, 7), (WITHOUT_MACHINE, 30)], [(12, LOST)]),
         ([(RESTARTS, 3), (WITHOUT_ETCD, 2)] * 3, [(12, DOWN)]),
@@ -196,6 +199,8 @@ def list_messages(steps, log=SERVED, grace_s=0.0):
         "election",
         "daemon restarts",
         "etcd is dead",
+        "etcd has just returned",
+        "its machine has rebooted",
         "machine is dead",
         "probes fail first",
         "flapping",

@@ -68,7 +68,9 @@ def update_watch(watch: SituationWatch, overview: Overview, snapshot: Snapshot, 
     is_uncertain = Condition.UNKNOWN in conditions or any(a.kind is Reason.DAEMON_ABSENT for a in needed)
     # The probes of a router notice a lost node before its lease expires.
     is_early = any(part.detail == NOT_IN_ROUTER for part in overview.service.parts.values())
-    settle_s = UNCERTAIN_SETTLE_S if is_uncertain or is_early else SETTLE_S
+    # An etcd that returns renews all leases, so it still has the last reports of a node that has died with it.
+    may_be_stale = state is ServiceState.SERVING and now - snapshot.etcd_status_since < UNCERTAIN_SETTLE_S
+    settle_s = UNCERTAIN_SETTLE_S if is_uncertain or is_early or may_be_stale else SETTLE_S
     if present == watch.settled or now - since >= settle_s or now - unsettled_since >= MAX_UNSETTLED_S:
         return SituationWatch(grace_until, present, since, present)
     return SituationWatch(grace_until, present, since, watch.settled, unsettled_since)
