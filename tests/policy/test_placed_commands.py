@@ -11,6 +11,8 @@ from yrnode.explain.incidents.advice import ADVICE
 from yrnode.explain.incidents.commands import place_commands
 from yrnode.explain.incidents.repetition_advice import PATTERN_ADVICE
 from yrnode.model.cluster import Fence
+from yrnode.model.etcd_member import EtcdSearch
+from yrnode.model.replacement import Machine, SpareSettings
 from yrnode.model.snapshot import Snapshot
 
 FENCE = "yrnode fence c --confirm-off"
@@ -61,6 +63,17 @@ def test_a_fenced_node_leads_to_the_next_step(edits: Edits, is_outdated: bool, s
     state.cluster = replace(state.cluster, fences={"c": Fence("root")})
     state.revisions = replace(state.revisions, has_outdated_file=is_outdated)
     assert place(FENCE, "c", two.create_snapshot()) == [("a", step)]
+
+
+@pytest.mark.parametrize(("spares", "nodes"), [("", "a"), ("a", "c"), ("ac", "")])
+def test_a_new_etcd_is_not_started_on_a_spare(spares: str, nodes: str) -> None:
+    command = "yrnode recover-etcd --confirm-off"
+    state = (two := TwoRevisions({})).state
+    settings = SpareSettings(dict.fromkeys(spares, Machine("10.0.0.9")))
+    rendered = {key: replace(each, spares=settings) for key, each in state.revisions.rendered.items()}
+    state.revisions = replace(state.revisions, rendered=rendered)
+    snapshot = replace(two.create_snapshot(), etcd_search=EtcdSearch(lost_members=("b",)))
+    assert place(command, "b", snapshot) == [(node, command) for node in nodes]
 
 
 def test_only_commands_for_the_whole_cluster_are_offered_for_a_fault_of_another_node() -> None:

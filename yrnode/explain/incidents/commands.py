@@ -36,6 +36,8 @@ def _place_command(command: str, node: str, snapshot: Snapshot) -> tuple[str, st
             return here, _choose_removal_step(name, snapshot)
         case ["yrnode", "fence" | "apply" | "rollout", *_] if not snapshot.cluster_synced:
             return None
+        case ["yrnode", "recover-etcd", "--confirm-off"] if here in snapshot.revisions.spares.machines:
+            return next(((name, command) for name in _list_surviving_nodes(snapshot)), None)
         case ["yrnode", "apply"]:
             return here, choose_apply_command(snapshot)
     return node if command.startswith(_HOST_COMMANDS) else here, command
@@ -44,6 +46,12 @@ def _place_command(command: str, node: str, snapshot: Snapshot) -> tuple[str, st
 def choose_apply_command(snapshot: Snapshot) -> str:
     """An older file would undo the later changes, so the correction begins with the current text."""
     return _SHOW_FILE if snapshot.revisions.has_outdated_file else "yrnode apply"
+
+
+def _list_surviving_nodes(snapshot: Snapshot) -> list[str]:
+    """Without the spares, which cannot start a new etcd."""
+    excluded = {*snapshot.revisions.spares.machines, *snapshot.etcd_search.lost_members, *snapshot.cluster.fences}
+    return sorted(snapshot.names.nodes - excluded)
 
 
 def _choose_node(nodes: tuple[str, ...], preferred: str) -> str:
