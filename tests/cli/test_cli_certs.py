@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import shutil
 import ssl
 import subprocess
 from pathlib import Path
@@ -72,6 +73,20 @@ def test_renewed_certificates_work_together_with_old_ones(file: Path, capsys: py
     assert verify(file.parent / "node.crt", ca / "ca.crt")
     # The new certificate fits the existing key.
     ssl.create_default_context().load_cert_chain(ca / "n0/certs/node.crt", ca / "n0/certs/node.key")
+
+
+def test_each_run_with_another_ca_than_the_installed_one_warns(
+    file: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    def warns() -> bool:
+        assert main(["certs", "--shared", "--config", str(file)]) == 0
+        return "uses another CA" in capsys.readouterr().out
+
+    assert not warns()
+    shutil.copytree(file.parent / "ca/all/certs", file.parent / "certs")
+    assert not warns()
+    shutil.rmtree(file.parent / "ca")
+    assert [warns(), warns()] == [True, True]
 
 
 def test_one_directory_serves_all_nodes_and_later_ones(file: Path, capsys: pytest.CaptureFixture[str]) -> None:

@@ -18,7 +18,7 @@ from yrnode.config.load import load_cluster
 from yrnode.config.local_node import find_interface
 from yrnode.config.paths import find_file
 from yrnode.model.errors import UsageError
-from yrnode.programs.etcd.certificate_authority import CA_KEY, issue_certificates
+from yrnode.programs.etcd.certificate_authority import CA_KEY, is_other_authority, issue_certificates
 
 if TYPE_CHECKING:
     from yrnode.interface.commands import CertificatesJson
@@ -27,6 +27,10 @@ SHARED = "all"
 """The directory of the shared files in that of the CA. No node can have this name."""
 CREATED = "Created a new CA: nodes with files of an earlier CA cannot connect until they have the new files."
 RENEWED = "Renewed with the existing CA."
+OTHER_CA = (
+    "CAUTION: this node uses another CA ({installed}), and rejects nodes with these files. To add a node or to "
+    "renew, copy nothing: put the original directory ca in place of {ca_dir}, and run this again."
+)
 BACKUP = "Keep a backup of {ca_dir} on another machine: without its {key}, no node can be added."
 ADDING = "To add a node: write it into the cluster file, run `yrnode certs` again, and copy the files to that node."
 OMITTED = "The running revision has nodes that this file lacks. If they stay, copy their files too."
@@ -76,6 +80,8 @@ def run(args: argparse.Namespace) -> int:
     }
     issued = f"{ca_dir / SHARED / destination.name}: one certificate" if is_shared else f"{ca_dir}: certificates"
     lines = [f"{issued} for {', '.join(written.nodes)}, valid until {valid_until}.", title]
+    if is_other_authority(ca_dir, destination / CA):
+        lines.append(OTHER_CA.format(installed=destination / CA, ca_dir=ca_dir))
     lines += [BACKUP.format(ca_dir=ca_dir, key=CA_KEY), ADDING]
     if running.nodes.keys() - written.nodes.keys():
         lines.append(OMITTED)

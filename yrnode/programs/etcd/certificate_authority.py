@@ -71,6 +71,15 @@ def issue_certificates(ca_dir: Path, directories: Mapping[str, Sequence[str]]) -
         _write_atomically(directory / CA, ca.read_bytes(), 0o644)
 
 
+def is_other_authority(ca_dir: Path, certificate: Path) -> bool:
+    """Whether the file is the certificate of another CA than that in `ca_dir`. False if it cannot be read."""
+    try:
+        own, other = (_run_openssl("x509", "-in", file, "-noout", "-pubkey") for file in (ca_dir / CA, certificate))
+    except UsageError:
+        return False
+    return own != other
+
+
 def _create_certificate(
     key: Path, subject: str, section: str, addresses: Sequence[str], ca_key: Path, *issuer: object
 ) -> bytes:
