@@ -41,6 +41,7 @@ def parse(notify, nodes=2):
         (f"{{receivers: {{ops: {{kind: '{URL}', url: '{URL}'}}}}}}", "kind: this value is not known; write one of"),
         (f"{{receivers: {{ops: {{kind: json, url: '{URL} x'}}}}}}", "url: it is no URL"),
         ("{receivers: {ops: {kind: json, url: 'http://[planted'}}}", "url: it is no URL"),
+        (f"{{receivers: {{ops: {{kind: json, url_file: '{URL}'}}}}}}", "url_file: it is a URL"),
         ("{receivers: {ops: {kind: json}}}", "it needs exactly one of url and url_file"),
         (f"{{{INLINE.replace('feishu', 'slack')}}}", "slack has no signature"),
         (f"{{{INLINE.replace('kind:', 'secret_file: x, kind:')}}}", "it has secret and secret_file"),
@@ -57,6 +58,11 @@ def test_an_error_is_one_line_without_a_secret_and_the_file_can_be_redacted(noti
     assert "planted" not in "".join(caught.value.lines)
     text = write_file(notify)
     assert "planted" not in Redactor(list_file_secrets(parse_yaml(text.encode(), "").data, "c.yaml"))(text)
+
+
+def test_a_url_in_place_of_a_name_is_not_shown():
+    with pytest.raises(UsageError, match=r"notify\.receivers\.\*\*\*: this value does not fit"):
+        parse(f"{{receivers: {{'{URL}': {{kind: json}}}}}}")
 
 
 def test_hundreds_of_nodes_have_five_senders():

@@ -18,6 +18,7 @@ SHARED: Edits = {**SEVERAL, "router.address": "10.0.0.100"}
     ("edits", "message"),
     [
         ({"router.node": None}, "write either node or nodes"),
+        ({"router.node": ["a", "b"]}, "for several routers, write nodes"),
         ({"router.nodes": ["a"]}, "write either node or nodes"),
         ({**SEVERAL, "router.nodes": ["a", "x"]}, "there is no node x"),
         ({**SEVERAL, "router.nodes": ["a", "a"]}, "a is named twice"),

@@ -16,6 +16,7 @@ from yrnode.config.fields import NAME_PATTERN, USER_PATTERN
 from yrnode.config.limits import MAX_PROBLEMS
 from yrnode.config.router import URL_PATH_PATTERN
 from yrnode.config.yaml import Document, KeyPath
+from yrnode.model.secrets import REDACTED
 
 _COMPARED_WORDS = 200
 _COMPARED_LENGTH = 200
@@ -65,8 +66,17 @@ def format_validation_errors(error: ValidationError, document: Document) -> list
         path: KeyPath = tuple(part for part in item["loc"] if part != "[key]")
         is_missing = item["type"] == "missing"
         if not is_missing or path not in misspelt:
-            lines[document.format_problem(path, _describe_error(path, item))] = (document.line(path), is_missing)
+            text = document.format_problem(path, _describe_error(path, item))
+            lines[_redact_keys(text, path)] = (document.line(path), is_missing)
     return sorted(lines, key=lambda line: lines[line])
+
+
+def _redact_keys(text: str, path: KeyPath) -> str:
+    """The URL of a webhook may have been written as a key."""
+    for key in path if path[:1] == ("notify",) else ():
+        if "://" in str(key):
+            text = text.replace(str(key), REDACTED)
+    return text
 
 
 def _find_intended_key(path: KeyPath) -> KeyPath:
@@ -109,6 +119,8 @@ def _describe_error(path: KeyPath, item: Any) -> str:
         return f"{text} is too long; write at most {context['max_length']} characters"
     if kind == "string_too_short":
         return "it is empty; write a value"
+    if path == ("router", "node") and isinstance(value, list):
+        return "it names one node; for several routers, write nodes: [a, b]"
     type_name = next(name for type_, name in _TYPE_NAMES.items() if isinstance(value, type_))
     return f"{text} is {type_name}; {_TYPE_ADVICE.get(kind, item['msg'])}"
 

@@ -30,6 +30,10 @@ def is_proxy_url(text: str) -> bool:
 
 
 Url = Annotated[str, require(is_http_url, "it is no URL; write http:// or https:// and a host, without spaces")]
+SecretFile = Annotated[
+    FilePath,
+    require(lambda file: {"http:", "https:"}.isdisjoint(file.parts), "it is a URL; write a file's path, or use url"),
+]
 
 
 class Receiver(Model):
@@ -39,11 +43,11 @@ class Receiver(Model):
     """The service. feishu is also for Lark, and json for a program of your own."""
     url: Url | None = None
     """The URL of its webhook. It is a secret, which `yrnode apply` does not store in an open etcd."""
-    url_file: FilePath | None = None
+    url_file: SecretFile | None = None
     """A file that has only the URL, on each sender. It is read again for each message."""
     secret: Annotated[Text, require(bool, "it is empty; write the key or remove it")] | None = None
     """The key that signs the messages, for feishu, dingtalk and json. They are not signed when left out."""
-    secret_file: FilePath | None = None
+    secret_file: SecretFile | None = None
     """A file that has only this key, on each sender."""
 
     @property
