@@ -30,6 +30,7 @@ from yrnode.node.node_checks import record_node_check
 from yrnode.node.state import NodeState
 from yrnode.policy import published_health
 from yrnode.policy.cluster.cluster_sync import LEASE_TTL_S
+from yrnode.policy.routing.shared_address import NAME_CHECK
 from yrnode.process import process_table
 from yrnode.store import codec
 from yrnode.store.errors import StoreError
@@ -52,7 +53,6 @@ CONFLICT_AFTER_S = 2.0 * LEASE_TTL_S
 """Until then, another key may be this machine's own from before a reboot."""
 SHUTDOWN_ATTEMPTS = 3
 SHUTDOWN_RETRY_S = 0.5
-NAME_CHECK = "name"
 MIN_HEALTH_PERIOD_S = 0.2
 """Between two writes for a change of the node's health."""
 MIN_TEXT_PERIOD_S = 10.0

@@ -19,6 +19,7 @@ from yrnode.model.snapshot import Connection, Snapshot
 from yrnode.node.operator.operator_requests import create_causes, record_request
 from yrnode.node.state import NodeState
 from yrnode.policy.cluster.operator_requests import is_stopped
+from yrnode.policy.components.routers import find_node_stop
 from yrnode.policy.revisions.rollout_plan import may_serve
 from yrnode.policy.spares import automatic, conditions
 
@@ -121,7 +122,7 @@ async def replace_node(
         return plan
     cause, _ = create_causes(state, f"replacement of {request.old}", requester, request.reason)
     if plan["needs_drain"]:
-        if not automatic.is_taken_out(request.old, snapshot):
+        if not find_node_stop(request.old, snapshot):
             # The node itself carries the request out.
             record_request(state, request.old, cause, run=bool(request.drain_s), drain_s=request.drain_s)
         return plan
@@ -130,6 +131,6 @@ async def replace_node(
         raise RequestRejected(
             f"replace {request.old}: {problem}; see yrnode status, and retry if it was not replaced"
         )
-    if automatic.is_taken_out(plan["new"], snapshot):
+    if find_node_stop(plan["new"], snapshot):
         record_request(state, plan["new"], cause, run=True)
     return {**plan, "replaced": True}

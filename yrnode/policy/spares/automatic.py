@@ -13,6 +13,7 @@ from yrnode.model.action import WriteReplacements
 from yrnode.model.replacement import REPLACEMENTS
 from yrnode.model.snapshot import Connection, NodeAbsence, Snapshot
 from yrnode.policy.cluster import operator_requests, protocol, writes
+from yrnode.policy.components.routers import find_node_stop
 from yrnode.policy.spares import conditions
 
 STOPPED_SPARE = "it is stopped by an operator"
@@ -77,13 +78,7 @@ def list_active_nodes(snapshot: Snapshot) -> list[str]:
 def find_unavailability(spare: str, snapshot: Snapshot, *, ignores_check: bool = False) -> str:
     """Return why the spare is not used by itself, or an empty string."""
     obstacle = conditions.find_spare_obstacle(spare, snapshot, ignores_check=ignores_check)
-    return obstacle or (STOPPED_SPARE if is_taken_out(spare, snapshot) else "")
-
-
-def is_taken_out(node: str, snapshot: Snapshot) -> bool:
-    """Whether an operator has stopped the node, or is draining it."""
-    request = snapshot.operator_requests.get(node)
-    return request is not None and request.stops_target
+    return obstacle or (STOPPED_SPARE if find_node_stop(spare, snapshot) else "")
 
 
 def _find_general_obstacle(absent: list[str], new: str, snapshot: Snapshot) -> str:
@@ -97,7 +92,7 @@ def _find_general_obstacle(absent: list[str], new: str, snapshot: Snapshot) -> s
 
 def _find_planned_work(node: str, snapshot: Snapshot) -> str:
     groups = conditions.list_groups(node, snapshot)
-    if is_taken_out(node, snapshot):
+    if find_node_stop(node, snapshot):
         return "it was drained or stopped by an operator"
     if node in snapshot.cluster.shutdowns:
         return "it was shut down in order"
