@@ -220,6 +220,19 @@ async def test_a_drain_that_cannot_be_saved_applies(lab: Lab, tmp_path: Path) ->
     assert lab.node_state.operator_requests["n0"].drain_s == 5.0
 
 
+async def test_the_stop_after_a_drain_keeps_its_reason(lab: Lab, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def count_requests(*_: object) -> int:
+        return 0
+
+    monkeypatch.setattr(draining, "count_unfinished_requests", count_requests)
+    await lab.service.request_drain("n0", ROOT, "new fans", 5.0, False)
+    for _ in range(10):
+        await lab.draining._continue_drains()
+    request = lab.node_state.operator_requests["n0"]
+    assert (request.should_run, lab.list_events()[-1]) == (False, "drained")
+    assert "new fans" in request.reason
+
+
 @pytest.mark.parametrize(("connection", "unfinished"), [(Connection.NO_ANSWER, 0), (Connection.ACCEPTED, None)])
 async def test_a_drain_does_not_wait_for_the_ranks_of_a_lost_node(
     lab: Lab, connection: Connection, unfinished: int | None, monkeypatch: pytest.MonkeyPatch

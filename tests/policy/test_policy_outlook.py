@@ -34,9 +34,8 @@ from yrnode.model.incident import ComponentIncident, FaultReport, NodeTime
 from yrnode.model.lifecycle import ComponentState
 from yrnode.model.limits import END
 from yrnode.model.remedy import Ladder
-from yrnode.model.routing import Backend, BackendStatus, Desired, DesiredBackend, DrainStatus, Role, RouterStatus
+from yrnode.model.routing import Backend, BackendStatus, Desired, DesiredBackend, Role, RouterStatus
 from yrnode.model.snapshot import Connection, Snapshot, StartTimes, WriteRejection
-from yrnode.policy.routing.backends import find_drain_end
 
 R, S = Reason, ComponentState
 KILL = fault("n1", reason=R.KILLED)
@@ -90,16 +89,6 @@ HEADLINES = [
 def test_the_headline_and_the_readiness_of_this_node(s: Snapshot, is_ready: bool, headline: str) -> None:
     status = get_status(s)
     assert (status["service"]["headline"], status["ready"]) == (headline, is_ready)
-
-
-@pytest.mark.parametrize(("unfinished", "idle_polls"), [(0, 9), (3, 0), (None, 0)])
-def test_the_result_of_a_drain_is_not_given_as_the_reason(unfinished: int | None, idle_polls: int) -> None:
-    result = find_drain_end(DrainStatus(0.0, 8.0, True, unfinished, idle_polls), 8.5)
-    assert result is not None
-    stopped = cluster(operator_requests={"n1": OperatorRequest(1, should_run=False, reason=result.message)})
-    restarting = cluster(stopping(KILL, cause=result, incident=None))
-    for s in (stopped, restarting):
-        assert get_status(s)["service"]["headline"].endswith(f"(drained by an operator; {result.message})")
 
 
 def test_a_group_serves_while_its_incident_waits_for_a_coupled_group() -> None:

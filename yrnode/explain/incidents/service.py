@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from enum import Enum
@@ -20,8 +19,6 @@ from yrnode.policy.routing.route import find_service_failure
 ROUTER_START_S = 20.0
 """A router starts and receives its backends within this time."""
 NOT_IN_ROUTER = "not in the router"
-_DRAIN_RESULT = re.compile(r"(all|\d+|an unknown number of) requests (not )?finished after ")
-"""See `find_drain_end`."""
 
 
 class Condition(str, Enum):
@@ -165,16 +162,11 @@ def _find_requested_stop(name: str, nodes: Sequence[str], snapshot: Snapshot) ->
         if request.stops_target:
             since = snapshot.to_monotonic(NodeTime(request.requested_by, request.requested_at))
             condition = Condition.DRAINING if request.should_run else Condition.STOPPED
-            return ServicePart(condition, since, _describe_request(request.reason))
+            return ServicePart(condition, since, request.reason)
     for group, restart in operator_requests.find_pending_restarts(snapshot).items():
         if name in (group, *restart.coupled_groups):
             return ServicePart(Condition.DRAINING, None, restart.reason)
     return None
-
-
-def _describe_request(reason: str) -> str:
-    """The stop that ends a drain has only its result as the reason."""
-    return f"drained by an operator; {reason}" if _DRAIN_RESULT.match(reason) else reason
 
 
 def _evaluate_start(record: GroupRecord, phases: Mapping[str, str], snapshot: Snapshot) -> ServicePart:
@@ -187,7 +179,7 @@ def _evaluate_start(record: GroupRecord, phases: Mapping[str, str], snapshot: Sn
     if reason in (Reason.START, Reason.SHUTDOWN):
         return ServicePart(Condition.STARTING)
     if reason in (Reason.OPERATOR, Reason.COUPLED):
-        return ServicePart(Condition.RESTARTING, since, _describe_request(record.cause.message))
+        return ServicePart(Condition.RESTARTING, since, record.cause.message)
     # The cause of an incident that is over does not explain this start.
     return ServicePart(Condition.RESTARTING)
 

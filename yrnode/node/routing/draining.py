@@ -48,7 +48,7 @@ MAX_DRAIN_TIMEOUT_S = 86400.0
 
 @dataclass(frozen=True)
 class Drain:
-    """`target`: this node, which then stops, or a group, which then restarts for `reason`. `seq`: of the request."""
+    """`target`: this node, which then stops, or a group, which then restarts. `seq`, `reason`: of the request."""
 
     target: str
     seq: int
@@ -120,7 +120,7 @@ class Draining:
         requests = snapshot.operator_requests
         return [
             *(
-                Drain(node, r.seq, self._local_groups, r.drain_s)
+                Drain(node, r.seq, self._local_groups, r.drain_s, r.reason)
                 for r in find_draining_nodes((node,), requests).values()
             ),
             *(
@@ -194,12 +194,13 @@ class Draining:
         ranks = list_group_backends(cluster, group) if group in cluster.groups else ()
         return [rank for rank in ranks if record is None or rank.rank not in record.recovery.lost_ranks]
 
-    def _finish_drain(self, drain: Drain, status: DrainStatus, cause: Cause) -> None:
+    def _finish_drain(self, drain: Drain, status: DrainStatus, result: Cause) -> None:
         finished = status.deregistered and status.unfinished_requests == 0
-        self._events.emit(drain.target, EventType.DRAINED if finished else EventType.DRAIN_TIMEOUT, cause)
+        self._events.emit(drain.target, EventType.DRAINED if finished else EventType.DRAIN_TIMEOUT, result)
         self._node_state.wake.set()
+        cause = Cause(Reason.OPERATOR, drain.reason)
         if drain.target in self._node_state.groups:
-            self._node_state.request_group_restart(drain.target, Cause(Reason.OPERATOR, drain.reason))
+            self._node_state.request_group_restart(drain.target, cause)
             return
         operator_requests.apply_request(self._node_state, "stop", drain.target, cause)
         self._groups.save_requests()
