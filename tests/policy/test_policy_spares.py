@@ -146,6 +146,16 @@ def test_the_status_has_the_command_only_if_it_would_be_accepted() -> None:
     assert (notice["details"], notice["commands"]) == (["all is paused"], [])
 
 
+@pytest.mark.parametrize("connection", list(Connection))
+def test_a_replacement_is_suggested_only_after_a_failed_probe(connection: Connection) -> None:
+    c = Spares()
+    c.lose("b")
+    snapshot = c.create_snapshot(NOW)
+    snapshot = replace(snapshot, absent_nodes={"b": replace(snapshot.absent_nodes["b"], connection=connection)})
+    (plan,) = automatic.plan_replacements(snapshot)
+    assert automatic.can_replace_now(plan, snapshot) is (connection in (Connection.NO_ANSWER, Connection.REFUSED))
+
+
 def test_a_running_node_is_drained_and_its_replica_serves() -> None:
     plan = plan_replacement(ReplaceRequest("b"), Spares().create_snapshot(NOW))
     assert (plan["new"], plan["interrupted"], plan["needs_drain"], plan["has_outage"]) == ("d", ["blue"], True, False)

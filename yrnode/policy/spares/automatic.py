@@ -64,9 +64,10 @@ def plan_replacements(snapshot: Snapshot) -> list[PlannedReplacement]:
 
 
 def can_replace_now(plan: PlannedReplacement, snapshot: Snapshot) -> bool:
-    """Whether `yrnode replace` would be accepted."""
+    """Whether `yrnode replace` would be accepted, and a probe has shown that it is needed."""
     obstacle = conditions.find_cluster_obstacle(snapshot) or conditions.find_node_obstacle(plan.old, snapshot)
-    return bool(plan.new) and not obstacle and snapshot.absent_nodes[plan.old].connection is not Connection.ACCEPTED
+    is_down = snapshot.absent_nodes[plan.old].connection in (Connection.NO_ANSWER, Connection.REFUSED)
+    return bool(plan.new) and not obstacle and is_down
 
 
 def list_active_nodes(snapshot: Snapshot) -> list[str]:
