@@ -81,7 +81,11 @@ BROKEN = [
         "c.yaml:1: broken YAML: a second ': ' on this line, or wrong indentation; "
         "put the value in quotes or fix the indentation",
     ),
-    (b"a: *x\n", "c.yaml:1: broken YAML: found undefined alias 'x'; define it with & above this line"),
+    (
+        b"a: *x\n",
+        "c.yaml:1: broken YAML: an alias is not defined; "
+        "define it with & above this line, or quote a text that begins with *",
+    ),
     (
         b"a: @x\n",
         "c.yaml:1: broken YAML: found character '@' that cannot start any token; "
@@ -89,9 +93,12 @@ BROKEN = [
     ),
     (
         b"a: !!python/object/apply:os.system [id]\n",
-        "c.yaml:1: the tag !!python/object/apply:os.system is not allowed; write the plain value",
+        "c.yaml:1: a tag is not allowed; write the plain value, or quote a text that begins with !",
     ),
-    (b"a: 1\nb: !mine x\n", "c.yaml:2: the tag !mine is not allowed; write the plain value"),
+    (
+        b"a: 1\nb: !mine x\n",
+        "c.yaml:2: a tag is not allowed; write the plain value, or quote a text that begins with !",
+    ),
     (b"a: 1\n? [b]\n: 2\n", "c.yaml:2: a key is no text; write a name, then a colon"),
     (b"a: 1\n: 2\n", "c.yaml:2: a key is no text; write a name, then a colon"),
     (b"a:\n  <<: 5\n", "c.yaml:2: << takes a mapping; write << : *name of one"),

@@ -209,7 +209,8 @@ class _Reader:
         self.lines.setdefault(path, node.start_mark.line + 1)
         tag = str(node.tag)
         if tag not in _KNOWN_TAGS:
-            self._report(node, f"the tag {tag.replace(_CORE, '!!')} is not allowed; write the plain value")
+            # The name is left out, because it may be a secret without quotes.
+            self._report(node, "a tag is not allowed; write the plain value, or quote a text that begins with !")
             return None
         if isinstance(node.value, str):
             self._count_text(node)

@@ -42,7 +42,8 @@ def explain_yaml_error(error: Any, text: str) -> tuple[int, str]:
     if "single document" in context:
         return line, "a second document begins here; keep one document in the file"
     if "undefined alias" in problem:
-        return line, f"{problem}; define it with & above this line"
+        # The name is left out, because it may be a secret without quotes.
+        return line, "an alias is not defined; define it with & above this line, or quote a text that begins with *"
     for number in _list_suspect_lines(rows, line, opened, problem, context):
         if found := _GLUED_KEY_IN_LINE.search(_QUOTED.sub("x", rows[number - 1]).partition(" #")[0]):
             return number, f"a key and its value are one word; {describe_glued_key(found[0])}"
