@@ -158,6 +158,15 @@ async def test_a_chat_whose_content_is_null_passes(router: Router) -> None:
     assert router.requests == [("/v1/chat/completions", "Bearer secret")]
 
 
+async def test_of_several_routers_the_one_that_fails_is_named(router: Router) -> None:
+    router.chat = (200, create_chat(None, "Let me"))
+    other = f"{router.url}/other"
+    report = await verify_ranks([], ModelServer(router.url, "m", ""), ModelServer(other, "m", ""))
+    assert not report.passed
+    assert report.router.startswith(f"{other}: ")
+    assert ";" not in report.router
+
+
 async def test_a_model_without_a_chat_template_gets_a_completion(router: Router) -> None:
     router.chat = (400, {"error": {"message": "no chat template"}})
     router.completion = (200, COMPLETION)

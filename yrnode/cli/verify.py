@@ -9,7 +9,7 @@ from typing import Any
 from yrnode.cli.remote_ranks import list_remote_ranks
 from yrnode.cli.running_config import RunningConfig, find_running_config, list_configured_secrets
 from yrnode.cli.table import format_table, print_result
-from yrnode.config.layout import get_router_url, list_node_servers, list_router_groups
+from yrnode.config.layout import get_router_url, list_node_servers, list_router_groups, list_router_urls
 from yrnode.model.errors import UsageError
 from yrnode.model.layout import ROUTER
 from yrnode.model.redaction import Redactor
@@ -23,7 +23,9 @@ from yrnode.programs.vllm.spec.verified_rank import describe_rank
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("--all", action="store_true", help="test the ranks of all nodes, not only those of this one")
+    parser.add_argument(
+        "--all", action="store_true", help="test the ranks and routers of all nodes, not only this one"
+    )
 
 
 def run(args: argparse.Namespace) -> int:
@@ -46,7 +48,8 @@ def run_verification(config: str | None, *nodes: str | None, all_nodes: bool = F
     if not ranks and not url:
         raise UsageError("verify: this node has no ranks; run it on a node with ranks, or add --all")
     hazard = find_prompt_hazard(cluster)
-    routers = _create_router_servers(configs[0], url) if url and not hazard else []
+    urls = dict.fromkeys([url, *(list_router_urls(cluster).values() if all_nodes else ())])
+    routers = [server for each in urls if url and not hazard for server in _create_router_servers(configs[0], each)]
     report = asyncio.run(verification.verify_ranks(ranks, *routers))
     redact = Redactor([*list_configured_secrets(configs[0].location), *list_spec_secrets(specs)])
     return VerificationReport(

@@ -15,6 +15,7 @@ import secrets
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from itertools import compress
 from typing import TYPE_CHECKING, Protocol
 
 import aiohttp
@@ -216,14 +217,14 @@ def _get_hit_rates(counts: CacheCounts) -> VerifiedRatesJson:
 
 
 async def verify_ranks(ranks: Sequence[RankTester], *routers: ModelServer) -> VerificationReport:
-    """Check every rank and the router for each model. Their errors are part of the report."""
+    """Check every rank, and every router for each model. Their errors are part of the report."""
     reports = list(await asyncio.gather(*(rank.check() for rank in ranks)))
     for group in dict.fromkeys(rank.group for rank in ranks):
         eligible = (at for at, report in enumerate(reports) if report.passed and report.gets_long_prompts)
         if members := {at: ranks[at] for at in eligible if ranks[at].group == group}:
             await _check_cache(members, reports)
     async with _open_session() as http:
-        router_result = await _check_models(http, routers) if routers else NOT_CONFIGURED
+        router_result = await _check_routers(http, routers) if routers else NOT_CONFIGURED
     return VerificationReport(tuple(reports), router_result)
 
 
@@ -231,9 +232,14 @@ def _open_session() -> aiohttp.ClientSession:
     return open_session(ServerConnector(), TIMEOUT_S)
 
 
-async def _check_models(http: aiohttp.ClientSession, routers: Sequence[ModelServer]) -> str:
-    results = {router.model: await _check_router(http, router) for router in routers}
-    errors = (f"{model}: {text}" if len(results) > 1 else text for model, text in results.items() if text != "ok")
+async def _check_routers(http: aiohttp.ClientSession, routers: Sequence[ModelServer]) -> str:
+    has_several_urls = len({router.url for router in routers}) > 1
+    has_several_models = len({router.model for router in routers}) > 1
+    errors = []
+    for router in routers:
+        if (result := await _check_router(http, router)) != "ok":
+            labels = compress((router.url, router.model), (has_several_urls, has_several_models))
+            errors.append(": ".join((*labels, result)))
     return "; ".join(errors) or "ok"
 
 
