@@ -7,6 +7,7 @@ import contextlib
 import http.client
 import json
 import os
+import re
 import signal
 import socket
 import time
@@ -48,6 +49,12 @@ def explain(server, ready=False):
     """Wait for the end of a server. Return the cause that yrnode reports."""
     code = server.gone(server.lab.patience)
     return explain_exit("rank", ProcessExit(code=code), ready, server.text().splitlines())
+
+
+def has_stopped_on_request(server):
+    """At its end, vLLM looks up who has its port. With vllm-ascend, that may be the engine that it has killed."""
+    code = server.gone(server.lab.grace)
+    return code == 0 or (code == 1 and re.search(r"psutil\.(ZombieProcess|NoSuchProcess)", server.text()))
 
 
 @contextlib.contextmanager
@@ -349,7 +356,7 @@ def test_term_aborts_active_requests(vllm_lab, vllm_helpers):
     call = server.in_flight(timeout=8)
     server.proc.terminate()
     vllm_helpers.wait_for(lambda: not server.listening(), 30)
-    assert server.gone(vllm_lab.grace) == 0  # the real one may wait for the client, which gives up after 8 s
+    assert has_stopped_on_request(server)  # the real one may wait for the client, which gives up after 8 s
     try:
         status, answer = call.result(30)
     except (OSError, http.client.HTTPException):
@@ -375,14 +382,17 @@ def test_with_a_shutdown_timeout_active_requests_finish(vllm_lab, vllm_helpers):
 
     def refused():
         with contextlib.suppress(TimeoutError):
-            status, answer = server.complete(headers=key, timeout=1)
-            if vllm_lab.version == "0.18.0":
-                return status == 200 and answer["choices"][0]["finish_reason"] == "abort"
-            return status == 500
+            return server.complete(headers=key, timeout=1)[0] == 500
         return False
 
-    vllm_helpers.wait_for(refused, 30, "the rejection of a new request")
-    assert server.get("/health")[0] == 200
+    if vllm_lab.ascend:
+        # These releases close their port at once, but the forked engine keeps it open and answers nothing.
+        vllm_helpers.wait_for(lambda: "Waiting for connections to close" in server.text(), 30)
+        with pytest.raises((TimeoutError, ConnectionError)):
+            server.get("/health", timeout=1)
+    else:
+        vllm_helpers.wait_for(refused, 30, "the rejection of a new request")
+        assert server.get("/health")[0] == 200
     status, answer = call.result(60)
     assert (status, answer["usage"]["completion_tokens"]) == (200, vllm_lab.long)
     assert server.gone(vllm_lab.grace) == 0
@@ -648,7 +658,7 @@ def test_a_headless_engine_outlives_its_head(vllm_lab, vllm_helpers):
     vllm_helpers.wait_for(lambda: head.metric("vllm:generation_tokens_total", engine="1") > 0, 30)
     time.sleep(1)  # ranks step on for a while after the last request, which does not show outside
     head.proc.terminate()
-    assert head.gone(vllm_lab.grace) == 0
+    assert has_stopped_on_request(head)
     time.sleep(1)  # Nothing should happen.
     assert headless.engine() in headless.members()
     headless.proc.terminate()
@@ -742,7 +752,8 @@ def test_the_second_half_of_a_rank_outlives_the_first(vllm_lab, vllm_helpers, ne
     assert first.gone(vllm_lab.grace) == 0
     time.sleep(3 if vllm_lab.real else 0.5)  # Nothing should happen.
     assert second.worker()
-    second.proc.kill()
+    # The worker of a real one would outlive its server too.
+    os.killpg(second.pid, signal.SIGKILL)
     assert second.gone(vllm_lab.grace) == -signal.SIGKILL
 
 
