@@ -28,7 +28,7 @@ def test_either_half_of_a_rank_is_killed_and_both_restart_once(lab):
             assert cluster["n1"].chat(URL) == "aaaa"
 
 
-def test_one_frozen_api_server_of_several_restarts_the_group_once(lab, tmp_path):
+def test_one_of_several_api_servers_is_reported_when_frozen_and_restarts_the_group_when_dead(lab, tmp_path):
     (tmp_path / "vllm.yaml").write_text("served-model-name: heron\n")
     args = {"api-server-count": False, "served-model-name": False, "config": str(tmp_path / "vllm.yaml")}
     group = build_group(lab, {"n0": 2}, model="dense", mode="headless", args=args)
@@ -38,7 +38,13 @@ def test_one_frozen_api_server_of_several_restarts_the_group_once(lab, tmp_path)
         assert node.component("rank/serve/0")["checks"]["canary"]["status"] == "ok"
         metrics = set(Path(cluster.dir, "n0/run/rank-serve-0").glob("*.db"))
         assert metrics
+        api_server = find_worker(node.pids()["rank/serve/0"], "VLLM::API")
+        os.kill(api_server, signal.SIGSTOP)
+        node.wait("the problem", lambda: f"pid {api_server} (VLLM::APIServer, state T)" in node.cli("status").stdout)
+        # The servers share one listening socket, so the other one gets every new connection.
+        assert [node.chat(URL, "heron") for _ in range(10)] == ["aaaa"] * 10
+        assert cluster.get_running_generation() == 1
         with expect_one_restart(cluster, "rank/serve/0", seconds=READY_S):
-            os.kill(find_worker(node.pids()["rank/serve/0"], "VLLM::API"), signal.SIGSTOP)
+            os.kill(api_server, signal.SIGKILL)
         assert not any(file.exists() for file in metrics)
         assert node.chat(URL, "heron") == "aaaa"
