@@ -236,6 +236,16 @@ async def test_a_queue_that_changes_behind_held_blocks_is_a_stall(rank: Rank) ->
         rank.load = rank.waiting = 2 + count % 3
         result = await rank.checks.probe_progress()
     assert (result.measurements["stalled_s"], result.measurements["cache_usage"]) == (18, 0.99)
+    assert "requests_stalled_s" not in result.measurements
+
+
+async def test_one_answered_test_does_not_end_the_wait_of_the_clients(rank: Rank) -> None:
+    rank.load = 2
+    await rank.checks.probe_progress()
+    await rank.checks.probe_progress(30.0)
+    rank.checks.activity.record_answer(rank.checks.clock.now)
+    facts = (await rank.checks.probe_progress(12.0)).measurements
+    assert (facts["stalled_s"], facts["requests_stalled_s"], facts["backlog_s"]) == (12, 42, 42)
 
 
 @pytest.mark.parametrize(

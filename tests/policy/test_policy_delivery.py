@@ -77,6 +77,11 @@ CASES = {
     "a client that never succeeded": ({"progress": client_errors(9000)}, WAITS, "no restart"),
     "one stuck request": ({"progress": backlog(0, stalled_s=9000)}, None, ""),
     "stuck requests": ({"progress": backlog(12, stalled_s=12)}, WAITS, "answers only tests"),
+    "stuck requests, and a rare answer to a test": (
+        {"progress": stalled(20, requests_stalled_s=180, backlog_s=180), "canary": missed(1)},
+        HUNG,
+        "several requests",
+    ),
     "stuck requests at the limit": ({"progress": backlog(180, stalled_s=180)}, HUNG, "several requests"),
     "sleep": ({"sleep": ASLEEP, "progress": stalled(9000), "canary": missed(9)}, Reason.ASLEEP, "/wake_up"),
     "frozen": ({"engine": FROZEN, "canary": missed(1)}, HUNG, "frozen"),

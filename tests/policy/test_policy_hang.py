@@ -273,8 +273,8 @@ def create_cached(name: str, **results: Any) -> ComponentView:
         ({"cache": FOUND, "progress": backlog(900)}, None),
         ({"cache": lost(2), "progress": backlog(900)}, None),
         ({"cache": FOUND, "progress": backlog(900, stalled_s=179)}, None),
-        # Short test requests are not answered either: another rule applies.
-        ({"cache": lost(9), "progress": backlog(900, stalled_s=900), "canary": missed(1)}, None),
+        # Short test requests are not always answered either, so the cache does not explain it.
+        ({"cache": lost(9), "progress": backlog(900, stalled_s=900), "canary": missed(1)}, "several requests"),
         ({"cache": lost(9), "progress": backlog(900, stalled_s=900), "canary": REJECTED}, None),
         ({"cache": unknown("neither is answered"), "progress": backlog(900)}, None),
     ],

@@ -186,10 +186,11 @@ def _find_failing_clients(rank: ComponentView, _: Snapshot) -> Symptom | None:
 
 
 def _find_stuck_clients(rank: ComponentView, snapshot: Snapshot) -> Symptom | None:
-    """Several requests wait, and only tests are answered."""
+    """Several requests wait, and only tests are answered, even if not all of them."""
     progress = _get_progress(rank)
     lasted_s = min(progress.get("requests_stalled_s", 0.0), progress.get("backlog_s", 0.0))
-    if not lasted_s or rank.get_result("canary").status is not CheckStatus.OK:
+    canary = rank.get_result("canary")
+    if not lasted_s or not (canary.status is CheckStatus.OK or "missed" in canary.measurements):
         return None
     message = f"several requests have not finished for {lasted_s:.0f} s"
     hint = "; they may wait for the external cache" if rank.spec.uses_external_cache else ""

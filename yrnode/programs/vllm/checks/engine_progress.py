@@ -134,6 +134,9 @@ class EngineProgressCheck(RankCheck):
         # Without metrics, only an unanswered canary shows that there is no work.
         if stalled_s >= threshold_s and (reading.has_metrics or activity.missed_canaries or activity.is_silent):
             facts["stalled_s"] = stalled_s
+            # A short test that slips through a full KV cache ends the stall, but not the wait of the clients.
+            if stuck_s - stalled_s >= threshold_s:
+                facts |= Measurements(requests_stalled_s=stuck_s, backlog_s=activity.get_backlog_s(now))
             return fail(f"no progress for {stalled_s:.0f} s ({error or requests})", **facts)
         if error or (activity.client_requests and not reading.has_metrics):
             return unknown(error or f"{requests}; the server publishes no metrics of its engine")
