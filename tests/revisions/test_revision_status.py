@@ -175,6 +175,13 @@ def test_an_outdated_file_is_not_offered_for_apply():
     assert list_commands(two) == {"rejected": ["yrnode config show"], "green": []}
 
 
+def test_no_second_rollout_is_offered_while_one_is_in_progress():
+    two = TwoRevisions(FLAG | {"groups.blue.args.max-num-seqs": 16})
+    assert list_commands(two) == {"blue": ["yrnode rollout blue"], "green": [ROLLOUT]}
+    request_rollout(1)(two)
+    assert list_commands(two) == {"blue": [], "green": []}
+
+
 def test_a_change_that_has_failed_on_a_replica_is_not_offered():
     return_green(two := TwoRevisions(FLAG | {"groups.blue.args.max-num-seqs": 16}))
     assert list_commands(two) == {"green": [APPLY, ROLLOUT], "blue": []}

@@ -156,8 +156,10 @@ def _describe_target(target: TargetJson, config: ConfigJson) -> NoticeJson | Non
     rollout = _ROLLOUT.format_map(values)
     rejection = target["rejection"] if _ROLLOUT in NOTICES[kind] else ""
     notice = _create_notice(kind, values, [*filter(None, (reason, rejection)), *changes])
-    if rejection:
-        notice["commands"].remove(rollout)
+    # A second rollout at the same time could stop the last replica.
+    must_wait = any(other["progress"] == "requested" for other in config["targets"])
+    if rejection or must_wait:
+        notice["commands"] = [command for command in notice["commands"] if command != rollout]
     if notice["omitted"]:
         notice["commands"].insert(0, f"yrnode config diff {target['revision']}")
     return notice
