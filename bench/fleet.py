@@ -61,7 +61,7 @@ async def main(where: Path, url: str, count: int) -> None:
     config.write_text(FILE.format(url=url))
 
     class FleetRenderer(Renderer):
-        def render_revision(self, loaded: LoadedRevision, current: LoadedRevision) -> RenderedRevision:
+        def render_revision(self, loaded: LoadedRevision, current: LoadedRevision, *_: object) -> RenderedRevision:
             return replace(render_layouts(loaded, current), specs=tuple(specs(where, count)), layouts={})
 
     local = find_local_config(str(config), "n0")

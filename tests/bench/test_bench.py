@@ -263,7 +263,6 @@ def test_an_exit_that_is_not_logged_counts_with_the_maximum() -> None:
     assert "1 exits" in times.note
 
 
-@pytest.mark.long
 def test_the_daemon_of_the_benchmarks_restarts_and_adopts_its_children(tmp_path: Path) -> None:
     with start_etcd(tmp_path, ETCD_35) as etcd:
         own, adopted = deaths.own(etcd.url, 3, 2, 2)
