@@ -17,7 +17,7 @@ const SINGLE_POINTS_ZH = {
   "only-replica": "{nodes} 故障将导致服务中断：{name} 没有副本；请在其他节点上增加一个组，并将两者列入 router.groups。",
   "prefill-decode": "{nodes} 故障将导致服务中断：请求依赖 {name}；请在 router.prefill 和 router.decode 中各配置第二个组；使用 layerwise-proxy 时只能依靠 spares。",
   "shared-node": "{nodes} 故障将导致服务中断：所有副本都依赖它；请将 {name} 之一迁移到独立的节点。",
-  "last-replica": "{nodes} 故障将导致服务中断：目前只有 {name} 在提供服务；请恢复 {down}。",
+  "last-replica": "{nodes} 故障将导致服务中断：目前只有 {name} 在提供服务；请等待或恢复 {down}。",
   "only-service": "{nodes} 故障后将无法自愈：组依赖的 {name} 只在此运行；请为该服务再配置一个节点。",
   "last-service": "{nodes} 故障后将无法自愈：{down} 上的 {name} 已不可用；请将其恢复，或更换该节点。",
 };

@@ -62,7 +62,7 @@ RISK_TEXTS = {
         "behind layerwise-proxy, only spares help",
     ),
     Risk.SHARED_NODE: RiskText(Effect.OUTAGE, "all replicas need it", "move one of {name} to nodes of its own"),
-    Risk.LAST_REPLICA: RiskText(Effect.OUTAGE, "no replica serves but {name}", "bring back {down}"),
+    Risk.LAST_REPLICA: RiskText(Effect.OUTAGE, "no replica serves but {name}", "wait for {down}, or bring it back"),
     Risk.ONLY_SERVICE: RiskText(
         Effect.NO_HEALING, "groups need {name}, which runs nowhere else", "list a second node for the service"
     ),

@@ -6,7 +6,6 @@ import asyncio
 import time
 from dataclasses import dataclass, replace
 
-from yrnode.config.cluster import Cluster
 from yrnode.config.layout import get_router_url
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.event import EventType
@@ -109,7 +108,7 @@ class RouterReconciler:
         router = self._node_state.components.get(ROUTER)
         client = self._access.clients.get(self._node_state.node_name)
         if router is None or client is None:
-            self._publish_status(_describe_missing_api(self._access.cluster))
+            self._publish_status("yrnode cannot manage the backends of this kind of router")
             return RECONCILE_PERIOD_S
         if self._adopted is None:
             # An adopted router had its backends before yrnode was restarted.
@@ -232,11 +231,6 @@ class RouterReconciler:
         else:
             state.wake.set()
         state.router = status
-
-
-def _describe_missing_api(cluster: Cluster) -> str:
-    is_layerwise = cluster.router is not None and cluster.router.kind == "layerwise-proxy"
-    return f"{'layerwise proxy' if is_layerwise else 'custom router command'}: yrnode cannot manage its backends"
 
 
 def _list_serving(status: RouterStatus) -> set[str]:
