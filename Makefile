@@ -175,7 +175,7 @@ else ifneq ($(filter serve-again%,$(ONLY)),)
 bench: $(VENV)/.dev $(VLLM)/env.sh $(ROUTER)/bin/vllm-router $(if $(filter serve-again,$(ONLY)),$(NEWEST_LAB))
 	@YRNODE_ASCEND_RELEASES="$(RELEASES)" YRNODE_VLLM_ROUTER=$(CURDIR)/$(ROUTER)/bin/vllm-router YRNODE_VLLM_LAB=$(CURDIR)/$(VLLM) $(PY) -m bench.serve_again --only "$(ONLY)" $(ARGS)
 else
-# Takes 10 minutes on two idle cores, and writes bench.json after each row. `make bench ONLY=respawn` measures one.
+# Takes 10 to 20 minutes on two idle cores, and writes bench.json after each row. `make bench ONLY=respawn` measures one.
 bench: $(VENV)/.dev
 	@$(MAKE) -s $(PEERS)/.done 1>&2 || echo "bench: other supervisors cannot be installed, and are not measured" 1>&2
 	@YRNODE_BENCH_PEERS=$(CURDIR)/$(PEERS)/bin $(PY) -m bench --only "$(ONLY)" $(ARGS)
