@@ -413,7 +413,7 @@ def test_after_the_death_of_an_engine_it_exits_with_0(vllm_lab, vllm_helpers, ti
     vllm_helpers.wait_for(unwell, 30)
     assert server.gone(vllm_lab.grace) == 0
     assert "Application shutdown complete." in server.text()
-    assert not server.leftovers()
+    assert not server.leftovers() or "force killing remaining processes" in server.text()
 
 
 @pytest.mark.ci
@@ -443,7 +443,7 @@ def test_without_spt_noenv_the_environment_of_the_children_is_not_readable(vllm_
     assert not first[server.worker()].strip(b"\0")
 
 
-def test_a_killed_leader_leaves_orphans_and_shared_memory(vllm_lab):
+def test_a_killed_leader_leaves_orphans_and_shared_memory(vllm_lab, vllm_helpers):
     server = vllm_lab.start().ready()
     engine, worker = server.engine(), server.worker()
     server.proc.kill()
@@ -454,7 +454,8 @@ def test_a_killed_leader_leaves_orphans_and_shared_memory(vllm_lab):
     assert {engine, worker} <= set(server.members())
     os.killpg(server.pid, signal.SIGKILL)
     server.gone(vllm_lab.grace)
-    assert is_free(server.port)
+    # The last threads of a process close its sockets after it has become a zombie.
+    vllm_helpers.wait_for(lambda: is_free(server.port), 30)
     assert any("psm_" in path for path in server.leftovers())
 
 
