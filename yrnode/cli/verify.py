@@ -48,8 +48,9 @@ def run_verification(config: str | None, *nodes: str | None, all_nodes: bool = F
     if not ranks and not url:
         raise UsageError("verify: this node has no ranks; run it on a node with ranks, or add --all")
     hazard = find_prompt_hazard(cluster)
-    urls = dict.fromkeys([url, *(list_router_urls(cluster).values() if all_nodes else ())])
-    routers = [server for each in urls if url and not hazard for server in _create_router_servers(configs[0], each)]
+    node_urls = list_router_urls(cluster).values() if all_nodes else ()
+    urls = list(dict.fromkeys([url, *node_urls])) if url and not hazard else []
+    routers = [server for each in urls for server in _create_router_servers(configs[0], each)]
     report = asyncio.run(verification.verify_ranks(ranks, *routers))
     redact = Redactor([*list_configured_secrets(configs[0].location), *list_spec_secrets(specs)])
     return VerificationReport(
