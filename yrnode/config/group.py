@@ -30,6 +30,8 @@ CONFIG_FLAG = "config"
 class Mooncake(Model):
     """Mooncake transfers KV blocks from prefill to decode ranks."""
 
+    connector: Text = "MooncakeConnectorV1"
+    """The connector's name in vllm-ascend. The guides of 0.35 use `MooncakeConnectorV2`."""
     kv_port: Port = 30000
     """First port of the transfer. Each NPU uses this port plus its number in the group. Mooncake itself takes random
     ports from 20000 to 27999 on a machine with 8 NPUs, and to 35999 with 16: there, write 36000 or more."""

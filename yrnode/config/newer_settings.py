@@ -16,7 +16,7 @@ from yrnode.config.spellings import normalize_spellings
 from yrnode.config.value_kinds import list_values
 from yrnode.config.yaml import Document, format_key_path, parse_yaml, repair_spaces
 from yrnode.deprecated.cluster_file import translate_file_keys
-from yrnode.model.versions import SECOND_VERSION, is_before
+from yrnode.model.versions import SECOND_VERSION, THIRD_VERSION, is_before
 
 _FIRST_MAX_BYTES = 255 * 1024
 """Of a text in JSON. With the other fields of its revision, 0.1.0 reads 256 KB."""
@@ -98,7 +98,16 @@ def _list_newer_spellings(cluster: Cluster, document: Document, text: str) -> It
         yield "a tab between words"
 
 
-_ADDED: Mapping[str, Callable[[Cluster, str], Iterator[str]]] = {SECOND_VERSION: _list_second_version}
+def _list_third_version(cluster: Cluster, _: str) -> Iterator[str]:
+    for name, group in cluster.groups.items():
+        if group.kv_connector.mooncake and "connector" in group.kv_connector.mooncake.model_fields_set:
+            yield f"groups.{name}.kv_connector.mooncake.connector"
+
+
+_ADDED: Mapping[str, Callable[[Cluster, str], Iterator[str]]] = {
+    SECOND_VERSION: _list_second_version,
+    THIRD_VERSION: _list_third_version,
+}
 """By the version that accepts them first."""
 
 

@@ -9,7 +9,7 @@ from typing import Any
 KV_TRANSFER_FLAG = "--kv-transfer-config"
 _TRANSFER_CONNECTORS = (
     *("MooncakeConnector", "MooncakeConnectorV1", "MooncakeHybridConnector", "MooncakeLayerwiseConnector"),
-    "NixlConnector",
+    *("MooncakeConnectorV2", "NixlConnector"),
 )
 """They copy blocks from prefill to decode ranks and store none."""
 

@@ -15,7 +15,7 @@ from yrnode.model.derived import derive_once
 from yrnode.model.routing import Backend, Role
 from yrnode.programs.vllm.spec.cache_use import list_connectors
 
-HANDSHAKE_CONNECTORS = ("MooncakeConnectorV1", "MooncakeHybridConnector", "NixlConnector")
+HANDSHAKE_CONNECTORS = ("MooncakeConnectorV1", "MooncakeConnectorV2", "MooncakeHybridConnector", "NixlConnector")
 """Decode fetches the blocks that prefill names in its answer. Other connectors need a router between the two."""
 
 
@@ -69,7 +69,8 @@ def _has_handshake(group: Group) -> bool:
 
 def _list_configs(group: Group) -> list[dict[str, Any]]:
     """The values of `--kv-transfer-config`: one for each node or rank with flags of its own, and one for the rest."""
-    derived = {"kv_connector": "MooncakeConnectorV1"} if group.kv_connector.mooncake else {}
+    mooncake = group.kv_connector.mooncake
+    derived = {"kv_connector": mooncake.connector} if mooncake else {}
     places = {
         (s.node if s.node in group.nodes else "", s.first_rank if str(s.first_rank) in group.per_rank else -1)
         for s in list_distinct_servers(group)

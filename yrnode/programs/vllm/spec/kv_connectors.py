@@ -46,7 +46,7 @@ def _build_mooncake(group: Group, peer: Group, settings: Mooncake, default_modul
         "decode": {"dp_size": get_data_parallel_size(decode), "tp_size": decode.tensor_parallel},
         **settings.extra,
     }
-    config = _build_connector("MooncakeConnectorV1", group, extra)
+    config = _build_connector(settings.connector, group, extra)
     config["kv_port"] = str(settings.kv_port)
     module = default_module if settings.module_path is None else settings.module_path
     # Version 0.1.0, which has a default, also passes an empty path.
