@@ -11,6 +11,7 @@ from tests.support.pages import ROOT
 
 FORMAT_1 = "1140e47"
 FORMAT_2 = "750b868"
+VERSION_0_2_0 = "66112e3f"
 _PROGRAMS = ("etcd", "etcdctl", "dscli")
 _SCRIPT = "#!{python}\nimport sys\nfrom yrnode.cli.main import main\nsys.exit(main())\n"
 
