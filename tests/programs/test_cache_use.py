@@ -35,6 +35,8 @@ MOONCAKE = {"kv_connector": "MooncakeConnectorV1", "kv_connector_extra_config": 
         (combine("kv_consumer", MOONCAKE, ascend_store()), False),
         (combine("kv_consumer", MOONCAKE, ascend_store(consumer_is_to_load=True)), True),
         ({**MOONCAKE, "kv_role": "kv_producer"}, False),
+        ({"kv_connector": "MooncakePullConnector", "kv_role": "kv_producer"}, False),
+        ({"kv_connector": "MooncakePushConnector", "kv_role": "kv_producer"}, False),
         # An unknown connector may read from a cache.
         ({"kv_connector": "Mine", "kv_role": "kv_both"}, True),
         ({"kv_connector": "Mine", "kv_connector_extra_config": None}, True),

@@ -44,6 +44,8 @@ def get_kinds(create_host: HostOf, p: str, d: str, router: str = PD, more: str =
 
 
 V1, LAYERWISE = "MooncakeConnectorV1", "MooncakeLayerwiseConnector"
+V2 = ", kv_connector: {mooncake: {connector: MooncakeConnectorV2}}"
+LAYERWISE_V2 = V2.replace("V2", "V2, extra: {use_layerwise: true}")
 DOTTED = f"args: {{kv-transfer-config.kv_connector: {V1}, kv-transfer-config.kv_role: kv_consumer}}"
 AS_TEXT = f"args: {{kv-transfer-config: '{json.dumps({'kv_connector': V1, 'kv_role': 'kv_consumer'})}'}}"
 
@@ -58,6 +60,10 @@ AS_TEXT = f"args: {{kv-transfer-config: '{json.dumps({'kv_connector': V1, 'kv_ro
         (write(V1, "producer"), f"nodes: {{n1: {{{write(V1, 'consumer')}}}}}", "decode-canary"),
         (write(V1, "producer"), DOTTED, "decode-canary"),
         (write(V1, "producer"), AS_TEXT, "decode-canary"),
+        (PRODUCER + V2, CONSUMER + V2, "decode-canary"),
+        (write("MooncakePullConnector", "producer"), write("MooncakePullConnector", "consumer"), "decode-canary"),
+        (PRODUCER + LAYERWISE_V2, CONSUMER + LAYERWISE_V2, SWITCHED_OFF),
+        (write("Mine", "producer"), write("Mine", "consumer"), SWITCHED_OFF),
         (write(LAYERWISE, "producer"), write(LAYERWISE, "consumer"), SWITCHED_OFF),
         (write(LAYERWISE, "producer"), write(V1, "consumer"), SWITCHED_OFF),
         (write(V1, "consumer"), write(V1, "consumer"), SWITCHED_OFF),

@@ -97,4 +97,4 @@ def is_fatal(options: VllmOptions, transfer: Mapping[str, Any]) -> bool:
 
 
 def has_mooncake(options: VllmOptions) -> bool:
-    return "MooncakeConnectorV1" in json.dumps(options.kv_transfer_config)
+    return any(f"MooncakeConnectorV{n}" in json.dumps(options.kv_transfer_config) for n in (1, 2))

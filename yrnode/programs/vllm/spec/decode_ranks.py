@@ -13,10 +13,7 @@ from yrnode.config.peers import list_peers
 from yrnode.config.vllm_arguments import parse_flags
 from yrnode.model.derived import derive_once
 from yrnode.model.routing import Backend, Role
-from yrnode.programs.vllm.spec.cache_use import list_connectors
-
-HANDSHAKE_CONNECTORS = ("MooncakeConnectorV1", "MooncakeConnectorV2", "MooncakeHybridConnector", "NixlConnector")
-"""Decode fetches the blocks that prefill names in its answer. Other connectors need a router between the two."""
+from yrnode.programs.vllm.spec.connector_kinds import ConnectorKind, list_connectors
 
 
 @derive_once
@@ -70,7 +67,7 @@ def _has_handshake(group: Group) -> bool:
 def _list_configs(group: Group) -> list[dict[str, Any]]:
     """The values of `--kv-transfer-config`: one for each node or rank with flags of its own, and one for the rest."""
     mooncake = group.kv_connector.mooncake
-    derived = {"kv_connector": mooncake.connector} if mooncake else {}
+    derived = {"kv_connector": mooncake.connector, "kv_connector_extra_config": mooncake.extra} if mooncake else {}
     places = {
         (s.node if s.node in group.nodes else "", s.first_rank if str(s.first_rank) in group.per_rank else -1)
         for s in list_distinct_servers(group)
@@ -80,8 +77,4 @@ def _list_configs(group: Group) -> list[dict[str, Any]]:
 
 
 def _names_handshake_connector(config: dict[str, Any]) -> bool:
-    try:
-        return any(connector.get("kv_connector") in HANDSHAKE_CONNECTORS for connector in list_connectors(config))
-    except (AttributeError, TypeError):
-        # vLLM reports what is wrong with it.
-        return False
+    return any(connector.kind is ConnectorKind.HANDSHAKE for connector in list_connectors(config))

@@ -1,0 +1,78 @@
+"""What vLLM's KV connectors do, by name. No program reports that, so this is the one list of them."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
+from enum import Enum, auto
+from typing import Any
+
+
+class ConnectorKind(Enum):
+    HANDSHAKE = auto()
+    """Decode fetches the blocks that prefill names in its answer (`client/handshake.py`)."""
+    TRANSFER = auto()
+    """It copies blocks from prefill to decode in another way, which needs a router between the two."""
+    STORE = auto()
+    """It keeps blocks in an external cache that all ranks share."""
+    OFFLOAD = auto()
+    """It keeps blocks outside the NPU, but perhaps for one rank only."""
+    UNKNOWN = auto()
+
+
+_NAMES = {
+    ConnectorKind.HANDSHAKE: """
+        MooncakeConnectorV1 MooncakeConnectorV2 MooncakePullConnector MooncakeSFACompatibleConnector
+        MooncakeHybridConnector MooncakeD2RHConnectorV1 NixlConnector NixlPullConnector""",
+    ConnectorKind.TRANSFER: """
+        MooncakeConnector MooncakeLayerwiseConnector MooncakePushConnector SfaRemoteD2HConnector
+        NixlPushConnector P2pNcclConnector MoRIIOConnector""",
+    ConnectorKind.STORE: "AscendStoreConnector MooncakeConnectorStoreV1 MooncakeStoreConnector",
+    ConnectorKind.OFFLOAD: """
+        OffloadingConnector AscendOffloadingConnector SimpleCPUOffloadConnector RecomputeCPUOffloadConnector
+        PreemptOffloadConnector HiSparseConnector LayerwisePoolConnector UCMConnector UCMConnectorV1
+        LMCacheAscendConnector LMCacheConnectorV1 LMCacheMPConnector FlexKVConnectorV1 HF3FSKVConnector
+        UMBPStoreConnector ExampleConnector ExampleHiddenStatesConnector DecodeBenchConnector""",
+}
+"""Those of vLLM and vllm-ascend 0.18 to 0.35."""
+KINDS = {name: kind for kind, names in _NAMES.items() for name in names.split()}
+_LAYERWISE_OPTION = ("MooncakeConnectorV2", "MooncakePullConnector", "MooncakeSFACompatibleConnector")
+"""With `use_layerwise`, prefill pushes the blocks."""
+
+
+@dataclass(frozen=True)
+class Connector:
+    """`role`: its own `kv_role`, or that of its MultiConnector. `extra`: its `kv_connector_extra_config`."""
+
+    name: str
+    role: str
+    extra: Mapping[str, Any]
+
+    @property
+    def kind(self) -> ConnectorKind:
+        if self.name in _LAYERWISE_OPTION and self.extra.get("use_layerwise"):
+            return ConnectorKind.TRANSFER
+        return KINDS.get(self.name, ConnectorKind.UNKNOWN)
+
+    @property
+    def only_transfers(self) -> bool:
+        return self.kind in (ConnectorKind.HANDSHAKE, ConnectorKind.TRANSFER)
+
+    @property
+    def reads_cache(self) -> bool:
+        """A consumer receives its blocks from prefill ranks. It reads from a cache only if it is configured to."""
+        return not self.only_transfers and (self.role != "kv_consumer" or bool(self.extra.get("consumer_is_to_load")))
+
+
+def list_connectors(config: object, role: str = "") -> Iterator[Connector]:
+    """The connector of a `--kv-transfer-config`, or those inside a MultiConnector. An invalid one is unknown."""
+    fields = config if isinstance(config, dict) else {}
+    extra = fields.get("kv_connector_extra_config")
+    extra = extra if isinstance(extra, dict) else {}
+    role = str(fields.get("kv_role") or role)
+    parts = extra.get("connectors")
+    if parts and isinstance(parts, list):
+        for part in parts:
+            yield from list_connectors(part, role)
+    else:
+        yield Connector(str(fields.get("kv_connector") or ""), role, extra)
