@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import os
+import signal
 import subprocess
 import sys
 import time
@@ -40,7 +42,7 @@ def build_command(kind):
 class Lab:
     """The proxy with two prefill servers and two decode servers. Only the first of each is running."""
 
-    def __init__(self, http: aiohttp.ClientSession, kind: str) -> None:
+    def __init__(self, http: aiohttp.ClientSession, kind: str, directory: Path) -> None:
         self.is_old = kind.endswith("0.18.0")
         port, *ports = free_ports(5)
         self.http, self.url = http, f"http://{HOST}:{port}"
@@ -60,7 +62,8 @@ class Lab:
         words += ["--decoder-hosts", *hosts, "--decoder-ports", *ports[2:], "--waiting-retry-interval", "0.3"]
         self.process = subprocess.Popen(
             [*build_command(kind), *map(str, words)],
-            env=build_env(),
+            env={**build_env(), "TMPDIR": str(directory)},
+            start_new_session=True,
             stdout=subprocess.DEVNULL,
             stderr=subprocess.DEVNULL,
         )
@@ -112,16 +115,17 @@ class Lab:
 
     async def close(self) -> None:
         self.release.set()
-        self.process.kill()
+        # Its workers would outlive it.
+        os.killpg(self.process.pid, signal.SIGKILL)
         self.process.wait(30)
         for runner in self.runners:
             await runner.cleanup()
 
 
 @pytest.fixture(params=["fake", pytest.param("fake-0.18.0", marks=pytest.mark.ascend), *REAL])
-async def lab(request) -> AsyncIterator[Lab]:
+async def lab(request, tmp_path) -> AsyncIterator[Lab]:
     async with aiohttp.ClientSession(connector=aiohttp.TCPConnector(force_close=True)) as http:
-        found = Lab(http, request.param)
+        found = Lab(http, request.param, tmp_path)
         try:
             await found.start()
             yield found
@@ -179,12 +183,28 @@ async def test_a_busy_proxy_removes_a_backend_later_even_if_it_is_added_again(la
     assert b"choices" in (await lab.ask())[1]
 
 
-async def test_without_a_decode_server_answers_are_empty_and_without_a_prefill_server_errors(lab: Lab) -> None:
-    for gone, status, body in ((lab.d, 200, b""), (lab.p, 500, None)):
-        await lab.client.remove_backend(gone, 2.0)
-        found = [await lab.ask() for _ in range(3)]
-        assert [s for s, _ in found] == [status] * 3
-        assert body is None or [b for _, b in found] == [body] * 3
+async def test_a_backend_that_was_removed_twice_returns_to_a_busy_proxy(lab: Lab) -> None:
+    """The router's node and the rank's node both remove it."""
+    for backend in (lab.dead_p, lab.dead_d):
+        await lab.client.remove_backend(backend, 2.0)
+    lab.release.clear()
+    busy = asyncio.create_task(lab.ask())
+    await lab.has_request.wait()
+    await lab.client.remove_backend(lab.dead_d, 2.0)
+    await lab.serve(lab.dead_d)
+    await lab.client.add_backend(lab.dead_d, 2.0)
+    await lab.until(lab.lists, {lab.p.url, lab.d.url, lab.dead_d.url})
+    lab.release.set()
+    assert (await busy)[0] == 200
+
+
+async def test_without_a_decode_server_there_is_no_answer_and_without_a_prefill_server_an_error(lab: Lab) -> None:
+    await lab.client.remove_backend(lab.d, 2.0)
+    for status, body in [await lab.ask() for _ in range(3)]:
+        # The releases up to 0.26 have sent their status by then.
+        assert (status, body) == (200, b"") or (status == 502 and b"decode_backend_unavailable" in body)
+    await lab.client.remove_backend(lab.p, 2.0)
+    assert [(await lab.ask())[0] for _ in range(3)] == [500] * 3
 
 
 async def test_an_unknown_role_is_rejected(lab: Lab) -> None:

@@ -144,14 +144,15 @@ def test_the_sample_proxy_keeps_a_python_that_has_its_packages(
     create_host: HostOf, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     write_program(tmp_path / "vllm", f"#!{write_program(tmp_path / 'python3.11')}\n")
-    for package in ("fastapi", "httpx", "uvicorn"):
+    for package in ("fastapi", "httpx"):
         write_program(tmp_path / "site" / package / "__init__.py")
-    text = SPLIT.replace("python: [/bin/sh, -u]", f"vllm: {tmp_path}/vllm") + "script: /p.py"
+    script = write_program(tmp_path / "proxy.py", "import json\nimport httpx\nfrom fastapi import FastAPI\n")
+    text = SPLIT.replace("python: [/bin/sh, -u]", f"vllm: {tmp_path}/vllm") + f"script: {script}"
     own = str(Path(sys.executable).with_name("python3"))
     assert router(create_host, f"{text}, env: {{PYTHONPATH: {tmp_path}/site}}").argv[0] == own
     monkeypatch.setattr(site, "getsitepackages", lambda: [str(tmp_path / "site")])
     assert router(create_host, text).argv[0] == own
-    script = write_program(tmp_path / "proxy.py", "import json\nfrom fastapi import FastAPI\n")
-    assert router(create_host, text.replace("/p.py", str(script))).argv[0] == own
-    script.write_text("from vllm_ascend.patch import helper\n")
-    assert router(create_host, text.replace("/p.py", str(script))).argv[0] == f"{tmp_path}/python3.11"
+    write_program(tmp_path / "beside.py", "import regex\n")
+    for source in ("from vllm_ascend.patch import helper", "import regex as re", "import beside", "import runpy"):
+        script.write_text(source)
+        assert router(create_host, text).argv[0] == f"{tmp_path}/python3.11"

@@ -73,6 +73,7 @@ async def test_requests_to_the_sample_proxy() -> None:
     assert server.requests == [
         ("POST", "/instances/add", {"type": "prefill", "instances": []}),
         ("POST", "/instances/add", {"type": "decode", "instances": ["10.0.0.2:6700"]}),
+        ("POST", "/instances/add", {"type": "prefill", "instances": []}),
         ("POST", "/instances/remove", {"type": "prefill", "instances": ["10.0.0.1:6600"]}),
     ]
 

@@ -94,6 +94,9 @@ class Proxy:
         while True:
             for key, (kind, server, tries) in list(self.waiting.items()):
                 if await self._answers(server):
+                    if key in self.pools[kind].aside:
+                        # That of 0.35 ends here with a KeyError.
+                        return
                     self.pools[kind].add(server)
                     self.waiting.pop(key, None)
                 elif tries + 1 >= self.options.max_waiting_retries:

@@ -42,7 +42,13 @@ class AscendProxy:
         await self._change("add", backend.role, [backend], timeout_s)
 
     async def remove_backend(self, backend: Backend, timeout_s: float) -> None:
-        await self._change("remove", backend.role, [backend], timeout_s)
+        await self._remove(backend, [backend.role], timeout_s)
+
+    async def _remove(self, backend: Backend, roles: Collection[Role], timeout_s: float) -> None:
+        # A busy proxy also marks an address that it does not list. Adding that one then ends its polling for good.
+        listed = await self._list_by_role(timeout_s)
+        present = (role for role in roles if backend.url in listed[role])
+        await asyncio.gather(*(self._change("remove", role, [backend], timeout_s) for role in present))
 
     async def _stays_marked(self, backend: Backend, timeout_s: float) -> bool:
         """Whether the proxy lists a removed backend, and is a version that cannot cancel the removal."""
@@ -93,4 +99,4 @@ class ReplicaAscendProxy(AscendProxy):
                 await asyncio.sleep(ADD_POLL_PERIOD_S)
 
     async def remove_backend(self, backend: Backend, timeout_s: float) -> None:
-        await asyncio.gather(*(self._change("remove", role, [backend], timeout_s) for role in ROLES))
+        await self._remove(backend, ROLES, timeout_s)

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 from yrnode.host.host import Host
 from yrnode.model.spec import ComponentSpec
 from yrnode.model.versions import SECOND_VERSION
 from yrnode.programs.base.exit_causes import explain_by_last_message
+from yrnode.programs.base.hooks import LifecycleHooks
 from yrnode.programs.base.process_check import PROCESS
 from yrnode.programs.base.program import CheckDescription, Program
 from yrnode.programs.router import host_checks, keepalived_spec, router_spec
@@ -21,6 +24,12 @@ def _build_specs(host: Host) -> list[ComponentSpec]:
     if router is None or host.node not in router.all_nodes:
         return []
     return [*keepalived_spec.build_specs(host), router_spec.build_spec(host)]
+
+
+class _RouterHooks(LifecycleHooks):
+    def complete_spec(self, spec: ComponentSpec) -> ComponentSpec:
+        """The sample proxy's workers share a temporary file with a fixed name, which in /tmp another user may own."""
+        return replace(spec, env={"TMPDIR": str(spec.working_dir), **spec.env})
 
 
 CHECKS = (
@@ -53,6 +62,7 @@ PROGRAM = Program(
     rollout=ROLLOUT,
     explain_exit=explain_by_last_message,
     checks=CHECKS,
+    create_hooks=_RouterHooks,
     list_executables=host_checks.list_executables,
     list_host_checks=host_checks.list_checks,
 )

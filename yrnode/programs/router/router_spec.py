@@ -44,7 +44,6 @@ BACKEND_POLL_PERIOD_S = 1
 """How often the sample proxy applies changes of its backends. Its default of 10 s delays a restart."""
 PROXY_START_TIMEOUT_S = 300.0
 """Some releases of the sample proxy import vLLM, which can take minutes from a cold disk."""
-PROXY_PACKAGES = ("fastapi", "httpx", "uvicorn")
 _IMPORT = re.compile(r"^(?:import|from(?= [\w.]+ import )) (\w+)", re.MULTILINE)
 PROMETHEUS_PORT = 29000
 """The default of vllm-router, which does not start if the port is in use."""
@@ -69,11 +68,16 @@ def _choose_python(host: Host, router: Router) -> str:
     added = environment.expand_variables(router.env, host.engine_env).get("PYTHONPATH", "")
     script = router.script or Path()
     paths = [str(script.parent), *filter(None, added.split(":")), *site.getsitepackages()]
-    packages = {*PROXY_PACKAGES, *_IMPORT.findall(read_text(script))} - sys.stdlib_module_names
-    if all(PathFinder.find_spec(package, paths) for package in packages):
+    names = _list_imports(script)
+    packages = names.union(*(_list_imports(script.parent / f"{name}.py") for name in names))
+    if packages and all(PathFinder.find_spec(package, paths) for package in packages):
         return "python3"
     program = environment.find_program(host.cluster.bin.vllm, host.engine_env)
     return find_interpreter(program, host.engine_env) or "python3"
+
+
+def _list_imports(file: Path) -> set[str]:
+    return set(_IMPORT.findall(read_text(file))) - sys.stdlib_module_names
 
 
 def build_spec(host: Host) -> ComponentSpec:
