@@ -8,7 +8,7 @@ PY := $(VENV)/bin/python
 VLLM := .vllm
 ASCEND := .ascend
 # The releases of vllm-ascend for test-ascend, oldest first.
-RELEASES ?= 0.18.0 0.23.0.post1 0.26.0rc1
+RELEASES ?= 0.18.0 0.23.0.post1 0.26.0rc1 0.35.0rc1
 ROUTER := .vllm-router
 PEERS := .bench-peers
 VERSIONS := .versions
