@@ -1,4 +1,4 @@
-"""The lists of switches agree with the parsers of the real releases."""
+"""What yrnode lists about flags is true in the real parsers. The lists need not be complete."""
 
 import json
 import subprocess
@@ -7,6 +7,7 @@ import pytest
 
 from tests.support.ascend import build_env
 from yrnode.config import vllm_switches
+from yrnode.programs.vllm.spec import block_settings
 
 pytestmark = [pytest.mark.ascend, pytest.mark.timeout(1800)]
 
@@ -17,8 +18,8 @@ from vllm.entrypoints.cli.serve import ServeSubcommand
 from vllm.utils.argparse_utils import FlexibleArgumentParser
 
 parser = ServeSubcommand().subparser_init(FlexibleArgumentParser().add_subparsers())
-actions = ((name[2:], a) for a in parser._actions for name in a.option_strings if name.startswith("--"))
-print(json.dumps({name: {"values": a.nargs, "is_off": a.default is False} for name, a in actions}))
+actions = ((name[2:], a) for name, a in parser._option_string_actions.items() if name.startswith("--"))
+print(json.dumps({name: {"values": a.nargs, "default": str(a.default)} for name, a in actions}))
 """
 
 
@@ -31,18 +32,18 @@ def flags(lab):
     return {name: flag for name, flag in json.loads(done.stdout.splitlines()[-1]).items() if name != "help"}
 
 
-def test_false_switches_off_every_flag_that_may_be_on(flags):
-    negated = {name for name in flags if f"no-{name}" in flags}
-    # Its default None only counts as false.
-    assert {name for name in negated if not flags[name]["is_off"]} - {"enable-lora"} <= vllm_switches.ON_BY_DEFAULT
-    assert vllm_switches.ON_BY_DEFAULT & flags.keys() <= negated
+def test_a_flag_that_false_switches_off_has_a_negation(flags):
+    assert "enable-prefix-caching" in flags
+    assert [name for name in vllm_switches.ON_BY_DEFAULT & flags.keys() if f"no-{name}" not in flags] == []
 
 
 def test_a_switch_is_a_flag_without_a_value(flags):
-    assert [name for name, flag in flags.items() if vllm_switches.is_switch(name) != (flag["values"] == 0)] == []
+    assert [name for name, flag in flags.items() if vllm_switches.is_switch(name) and flag["values"] != 0] == []
 
 
-def test_the_flags_with_several_values_are_known(flags):
-    several = {name for name, flag in flags.items() if flag["values"] in ("+", "*")}
-    with_commas = {"collect-detailed-traces", "numa-bind-cpus"}
-    assert several - with_commas == vllm_switches.WITH_SEVERAL_VALUES & flags.keys()
+def test_the_flags_with_several_values_take_them(flags):
+    assert {flags[name]["values"] for name in vllm_switches.WITH_SEVERAL_VALUES & flags.keys()} <= {"+", "*"}
+
+
+def test_the_defaults_that_keep_the_cache_are_those_of_the_parser(flags):
+    assert {name: flags[name]["default"] for name in block_settings.DEFAULTS} == block_settings.DEFAULTS

@@ -72,8 +72,8 @@ def test_a_name_that_only_resembles_a_secret(name: str) -> None:
 
 
 def test_only_two_settings_of_vllm_are_secrets() -> None:
-    keys = (*block_settings.HARMFUL_KEYS.values(), *block_settings.HARMLESS_KEYS.values())
-    names = block_settings.HARMFUL_FLAGS.union(block_settings.HARMLESS_FLAGS, *keys)
+    harmful = {"spec-tokens", "num_speculative_tokens", "speculative_token_tree", "prefix-caching-hash-algo"}
+    names = block_settings.HARMLESS_FLAGS.union(harmful, *block_settings.HARMLESS_KEYS.values())
     assert set(filter(is_secret_name, names)) == {"api-key", "hf-token"}
     assert {name for name in names if "***" in Redactor()(f"{name}: 2048")} == {"api-key", "hf-token"}
 

@@ -17,7 +17,6 @@ from yrnode.node.operator.rollout import RolloutStep, request_rollout
 from yrnode.policy.revisions.effects import describe_effects
 from yrnode.policy.revisions.rollout_plan import plan_rollout
 from yrnode.policy.revisions.start_request import create_start_rollout
-from yrnode.programs.vllm.spec import block_settings
 from yrnode.programs.vllm.spec.block_format import compute_block_format
 
 OPERATOR = Cause(Reason.OPERATOR, "requested")
@@ -126,17 +125,22 @@ def test_a_harmless_change_keeps_the_cache_and_the_other_replica(old, new):
     assert node.decide_revisions() == {"blue": 2}
 
 
-def test_no_setting_is_both_harmful_and_harmless():
-    assert not block_settings.HARMFUL_FLAGS & block_settings.HARMLESS_FLAGS
-    assert not any(keys & block_settings.HARMLESS_KEYS[flag] for flag, keys in block_settings.HARMFUL_KEYS.items())
-
-
 @pytest.mark.parametrize("file", sorted(Path(__file__).parents[2].glob("config/*.yaml")), ids=lambda file: file.name)
-def test_the_examples_have_no_unknown_setting(file):
+def test_only_settings_that_change_the_blocks_are_harmful_in_the_examples(file):
     cluster = load_cluster(file)
-    keys = {f"{flag}.{key}" for flag, keys in block_settings.HARMFUL_KEYS.items() for key in keys}
-    known = {"tensor_parallel", *keys, *block_settings.HARMFUL_FLAGS, *block_settings.HARMFUL_VARIABLES}
-    assert {name for group in cluster.groups.values() for name in compute_block_format(cluster, group)} <= known
+    harmful = {"model", "tensor_parallel", "quantization", "PYTHONHASHSEED", "ascend_store.backend"}
+    harmful |= {"speculative-config.method", "speculative-config.num_speculative_tokens"}
+    assert {name for group in cluster.groups.values() for name in compute_block_format(cluster, group)} <= harmful
+
+
+@pytest.mark.parametrize(
+    ("flag", "is_harmful"),
+    [("disable-prefix-caching", False), ("enable-uvicorn-access-log", False), ("enable-sliding-window", True)],
+)
+def test_the_opposite_of_a_flag_is_as_harmful_as_the_flag(flag, is_harmful):
+    node = TwoRevisions({f"groups.blue.args.{flag}": True})
+    old, new = (compute_block_format(loaded.cluster, loaded.cluster.groups["blue"]) for loaded in node.loaded)
+    assert (old != new) == is_harmful
 
 
 def test_apply_names_the_setting_that_empties_the_cache():

@@ -1,4 +1,7 @@
-"""The kinds of flags of `vllm serve`, in vLLM 0.18 to 0.26. The Ascend lab compares them with the real parsers."""
+"""The kinds of flags of `vllm serve`, as far as the meaning of a cluster file depends on them.
+
+An addition would change that meaning. For later flags, `yrnode check` asks the installed vLLM (`vllm_config.py`).
+"""
 
 
 def _list_names(text: str) -> frozenset[str]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
@@ -16,11 +17,11 @@ from yrnode.host.environment import expand_variables
 from yrnode.model.layout import BlockFormat
 from yrnode.model.limits import MAX_NAME_LENGTH
 from yrnode.programs.vllm.spec import block_settings
+from yrnode.programs.vllm.spec.connector_kinds import ConnectorKind, list_connectors
 from yrnode.programs.vllm.spec.kv_connectors import build_transfer_config
 from yrnode.programs.vllm.spec.rank_spec import HASH_SEED
 
 _STORE = "ascend_store"
-_STORE_CONNECTORS = ("AscendStoreConnector", "MooncakeConnectorStoreV1")
 _FAKE_VLLM_PREFIX = "fake-"
 
 
@@ -37,18 +38,10 @@ def compute_transfer_format(cluster: Cluster, group: Group) -> BlockFormat:
     for server in layout.list_distinct_servers(group):
         flags = parse_flags(merge_rank_args(group, server.node, server.first_rank))
         transfer = flags.pop(KV_TRANSFER_KEY, None) or build_transfer_config(group, None, 0)
-        own = {"bin.vllm": repr(cluster.bin.vllm), "connectors": " ".join(_list_connector_names(transfer))}
+        names = " ".join(connector.name for connector in list_connectors(transfer))
+        own = {"bin.vllm": repr(cluster.bin.vllm), "connectors": names}
         nodes.append(own | _select_harmful_settings(cluster, group, server, flags, ()))
     return _merge_nodes(nodes)
-
-
-def _list_connector_names(connector: Any) -> Iterator[str]:
-    if isinstance(connector, dict):
-        yield str(connector.get("kv_connector"))
-        extra = connector.get("kv_connector_extra_config")
-        parts = extra.get("connectors") if isinstance(extra, dict) else None
-        for part in parts if isinstance(parts, list) else ():
-            yield from _list_connector_names(part)
 
 
 def _merge_nodes(nodes: Sequence[Mapping[str, str]]) -> BlockFormat:
@@ -92,23 +85,24 @@ def _select_harmful_settings(
     return settings | _select_variables(cluster, group, server)
 
 
-def _list_store_settings(connector: Any) -> Iterator[Mapping[str, Any]]:
+def _list_store_settings(transfer: object) -> Iterator[Mapping[str, Any]]:
     """Yield the `kv_connector_extra_config` of each store that reads or writes. A decode rank's does neither."""
-    if not isinstance(connector, dict):
-        return
-    extra = connector.get("kv_connector_extra_config")
-    extra = extra if isinstance(extra, dict) else {}
-    is_idle = connector.get("kv_role") == "kv_consumer"
-    is_idle = is_idle and not extra.get("consumer_is_to_load") and not extra.get("consumer_is_to_put")
-    if connector.get("kv_connector") in _STORE_CONNECTORS and not is_idle:
-        yield extra
-    parts = extra.get("connectors")
-    for part in parts if isinstance(parts, list) else ():
-        yield from _list_store_settings(part)
+    for connector in list_connectors(transfer):
+        is_active = connector.reads_cache or connector.extra.get("consumer_is_to_put")
+        if connector.kind is ConnectorKind.STORE and is_active:
+            yield connector.extra
+
+
+def _remove_negation(flag: str) -> str:
+    """vLLM switches `enable-…` off with `no-enable-…`, and since 0.35 also with `disable-…`."""
+    return re.sub(r"^disable-", "enable-", flag.removeprefix("no-"))
+
+
+_HARMLESS_SETTINGS = frozenset(map(_remove_negation, block_settings.HARMLESS_FLAGS))
 
 
 def _list_harmful_values(flag: str, value: Any) -> Iterator[tuple[str, str]]:
-    if flag.removeprefix("no-") in block_settings.HARMLESS_FLAGS or flag.startswith(_FAKE_VLLM_PREFIX):
+    if _remove_negation(flag) in _HARMLESS_SETTINGS or flag.startswith(_FAKE_VLLM_PREFIX):
         return
     if isinstance(value, dict):
         for key in value.keys() - block_settings.HARMLESS_KEYS.get(flag, frozenset()):

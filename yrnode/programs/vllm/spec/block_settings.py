@@ -4,8 +4,7 @@ The key of a block has the last part of the model's path, the parallel ranks, an
 and media. Its value is the raw memory of all layers. So a setting is harmful if it changes the keys, the layout of
 that memory, or by more than rounding the numbers in it.
 
-Only the harmless settings decide, because an unknown one counts as harmful. The harmful ones are listed so that
-`tests/ascend/test_block_settings.py` finds those of a release that are in neither list.
+An unknown setting counts as harmful, so one of a later release costs at most the content of the cache.
 """
 
 from __future__ import annotations
@@ -15,37 +14,14 @@ def _list_names(*texts: str, prefix: str = "") -> frozenset[str]:
     return frozenset(prefix + name for text in texts for name in text.split())
 
 
-HARMFUL_FLAGS = _list_names(
-    # The weights, and the code that runs them. The file of `config` may contain any flag.
-    """model revision code-revision config config-format hf-config-path hf-overrides model-class-overrides model-impl
-    runner convert load-format model-loader-extra-config ignore-patterns worker-cls worker-extension-cls
-    diffusion-config weight-transfer-config""",
-    # Data types and attention.
-    """dtype quantization quantization-config kv-cache-dtype kv-cache-dtype-skip-layers calculate-kv-scales
-    override-attention-dtype attention-backend attention-config disable-sliding-window kv-sharing-fast-prefill
-    mamba-backend mamba-cache-dtype mamba-ssm-cache-dtype""",
-    # Which tokens, heads and layers are in a block.
-    """tensor-parallel-size pipeline-parallel-size decode-context-parallel-size prefill-context-parallel-size
-    cp-kv-cache-interleave-size dcp-kv-cache-interleave-size block-size mamba-block-size mamba-cache-mode
-    prefix-match-unit prefix-caching-hash-algo disable-hybrid-kv-cache-manager""",
-    # A draft model adds layers, and its number of tokens enlarges the state of a Mamba layer.
-    "speculative-config spec-method spec-model spec-tokens",
-    # An adapter's name is in the hash, but not its weights.
-    "lora-modules default-mm-loras lora-dtype lora-target-modules enable-tower-connector-lora",
-    # What the same image or video becomes.
-    """media-io-kwargs mm-processor-kwargs mm-encoder-only mm-encoder-attn-dtype mm-encoder-fp8-scale-path
-    video-pruning-rate io-processor-plugin""",
-    # Except for their harmless keys. Another connector may come with the store, or replace it.
-    "additional-config kv-transfer-config",
-)
-
 HARMLESS_FLAGS = _list_names(
     # The server.
     """help headless api-server-count grpc host port uds root-path middleware api-key allow-credentials
     allowed-origins allowed-methods allowed-headers ssl-keyfile ssl-certfile ssl-ca-certs ssl-cert-reqs ssl-ciphers
     enable-ssl-refresh enable-request-id-headers disable-fastapi-docs enable-offline-docs h11-max-header-count
     h11-max-incomplete-event-size served-model-name shutdown-timeout fail-on-environ-validation
-    disable-frontend-multiprocessing enable-tokenizer-info-endpoint enable-server-load-tracking""",
+    disable-frontend-multiprocessing enable-tokenizer-info-endpoint enable-server-load-tracking
+    sse-keep-alive-interval""",
     # From a request to token IDs, which are in the hash.
     """tokenizer tokenizer-mode tokenizer-revision skip-tokenizer-init tokens-only chat-template
     chat-template-content-format trust-request-chat-template default-chat-template-kwargs renderer-num-workers
@@ -63,19 +39,19 @@ HARMLESS_FLAGS = _list_names(
     aggregate-engine-logging enable-logging-iteration-details enable-per-request-metrics enable-mfu-metrics
     show-hidden-metrics-for-version kv-cache-metrics kv-cache-metrics-sample cudagraph-metrics kv-events-config
     otlp-traces-endpoint collect-detailed-traces enable-layerwise-nvtx-tracing profiler-config ray-workers-use-nsight
-    jit-monitor-mode jit-monitor-verbose use-tqdm-on-load""",
+    jit-monitor-mode jit-monitor-verbose use-tqdm-on-load log-level logging-config""",
     # The scheduler.
     """max-model-len max-num-seqs max-num-batched-tokens max-num-scheduled-tokens max-num-partial-prefills
     max-long-partial-prefills long-prefill-token-threshold scheduling-policy scheduler-cls scheduler-reserve-full-isl
     watermark prefill-schedule-interval async-scheduling enable-chunked-prefill disable-chunked-mm-input
-    enable-prefix-caching""",
+    enable-prefix-caching max-num-active-seqs max-num-queued-reqs max-num-queued-tokens async-scheduling-depth""",
     # Amounts and places of memory.
     """gpu-memory-utilization kv-cache-memory-bytes num-gpu-blocks-override kv-offloading-size kv-offloading-backend
     offload-backend cpu-offload-gb cpu-offload-params offload-group-size offload-num-in-group offload-prefetch-step
     offload-params enable-sleep-mode enable-cumem-allocator mm-processor-cache-gb mm-processor-cache-type
     mm-shm-cache-max-object-size-mb mm-tensor-ipc mm-ipc-gpu-memory-gb skip-mm-profiling ec-transfer-config
     enable-lora max-loras max-lora-rank max-cpu-loras fully-sharded-loras specialize-active-lora
-    enable-mixed-moe-lora-format enable-moe-shared-loras""",
+    enable-mixed-moe-lora-format enable-moe-shared-loras device-memory-utilization""",
     # How the same weights are read.
     """trust-remote-code hf-token download-dir allow-deprecated-quantization safetensors-load-strategy
     safetensors-prefetch-num-threads safetensors-prefetch-block-size pt-load-map-location
@@ -98,31 +74,13 @@ HARMLESS_FLAGS = _list_names(
     mamba-cache-philox-rounds""",
 )
 
-HARMFUL_KEYS = {
-    "additional-config": _list_names(
-        """enable_kv_nz enable_sparse_c8 enable_sparse_sfa_c8 enable_sparse_li_c8 c8_enable_reshape_optim
-        enable_hamming_sparse hamming_sparse sparse_kv_offload_config enable_dsa_cp xlite_graph_config
-        draft_window_size"""
-    ),
-    "speculative-config": _list_names(
-        """method model revision code_revision quantization kv_cache_dtype attention_backend num_speculative_tokens
-        num_speculative_tokens_per_batch_size tensor_parallel_size draft_tensor_parallel_size parallel_drafting
-        use_heterogeneous_vocab draft_load_config draft_model_config draft_parallel_config target_model_config
-        target_parallel_config speculative_token_tree"""
-    ),
-    "ascend_store": _list_names(
-        """backend use_layerwise discard_partial_chunks layerwise_num_shared_buffers layerwise_independent_layers
-        prefill_tp_size decode_tp_size prefill_pp_size prefill_pp_layer_partition"""
-    ),
-}
-"""By flag whose value is JSON. `ascend_store` is the store's `kv_connector_extra_config`."""
-
 HARMLESS_KEYS = {
     "additional-config": _list_names(
         # The scheduler, logs and processes.
         """scheduler_config recompute_scheduler_enable enable_balance_scheduling batch_job_sched_config
         short_request_first_config profiling_chunk_config SLO_limits_for_dynamic_batch ascend_log_path dump_config
-        dump_config_path msmonitor_use_daemon enable_cpu_binding enable_sleep_mode_extra_cleanup refresh""",
+        dump_config_path msmonitor_use_daemon enable_cpu_binding enable_sleep_mode_extra_cleanup refresh
+        npu_op_timeout_seconds""",
         # Graphs, kernels and sampling.
         """ascend_compilation_config ascend_fusion_config enable_npugraph_ex fuse_muls_add fuse_qknorm_rope
         pa_shape_list enable_mlapo weight_nz_mode weight_prefetch_config enable_transpose_kv_cache_by_block
@@ -144,6 +102,7 @@ HARMLESS_KEYS = {
         h2d_stagger_us layerwise_max_transfer_blocks layerwise_max_transfer_bytes layerwise_prefetch_layers"""
     ),
 }
+"""By flag whose value is JSON. `ascend_store` is the store's `kv_connector_extra_config`."""
 
 ASCEND_PREFIX = "VLLM_ASCEND_"
 HARMLESS_ASCEND_VARIABLES = _list_names(
