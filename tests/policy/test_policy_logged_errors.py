@@ -91,6 +91,7 @@ def advise(error: str, reason: Reason = R.START_FAILED, create: Any = stopping, 
         ("ImportError: a.so: cannot allocate memory in static TLS block", "install it"),
         ("ValueError: Model architectures ['A'] are not supported", "install releases"),
         ("RuntimeError: HCCL_BUFFSIZE is too SMALL", "raise HCCL_BUFFSIZE"),
+        ("AssertionError: Decode KV pooling requires HDK 26.1.0 or later", "install the HDK"),
         (OWN, "correct what the exception names"),
     ],
 )

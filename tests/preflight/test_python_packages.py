@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.preflight.contexts import CLUSTER, create_context, install_distribution
+from tests.preflight.contexts import CLUSTER, create_context, install_distribution, write_files
 from tests.support.etcd import ETCD_35
 from yrnode.preflight.command import CommandResult, run_command, run_commands
 from yrnode.process import process_table
@@ -52,6 +52,24 @@ def test_transformers_must_have_the_model_whatever_its_version(tmp_path: Path) -
     assert check() == {"vllm": "good", "transformers": "blocker"}
     (tmp_path / "site/transformers/models/glm_moe_dsa").mkdir(parents=True)
     assert check() == {"vllm": "good", "transformers": "good"}
+
+
+def test_variables_that_neither_vllm_nor_a_plugin_reads_are_named(tmp_path: Path) -> None:
+    site = tmp_path / "site"
+    for name in ("vllm", "vllm-ascend"):
+        install_distribution(site, name, "9.0")
+    files = {
+        "vllm/envs.py": 'variables = {"VLLM_KNOWN": 1, "VLLM_GONE_TOO_LONG": 2}',
+        "vllm_ascend-9.0.dist-info/entry_points.txt": "[vllm.platform_plugins]\nascend = vllm_ascend:register",
+        "vllm_ascend/deep/worker.py": "# VLLM_ASCEND_GONE=1 was needed.\nos.getenv('VLLM_ASCEND_KNOWN')",
+    }
+    write_files(site, files)
+    names = ("VLLM_KNOWN", "VLLM_GONE", "VLLM_ASCEND_KNOWN", "VLLM_ASCEND_GONE", "HCCL_BUFFSIZE")
+    text = CLUSTER.replace("[python, -m, x]", f"[{sys.executable}, -m, x]")
+    context = create_context(tmp_path, f"{text}env: {{PYTHONPATH: {site}, {', '.join(f'{n}: 1' for n in names)}}}\n")
+    _, found = python_packages.check_python_packages(context)
+    assert found.severity == "warning"
+    assert found.message == "vllm 9.0 with vllm-ascend 9.0 ignores VLLM_ASCEND_GONE, VLLM_GONE"
 
 
 # programs

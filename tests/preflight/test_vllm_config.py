@@ -13,7 +13,7 @@ from yrnode.programs.vllm.spec.vllm_python import VLLM_MODULE
 
 SERVE = """
 import os
-from argparse import ArgumentParser as FlexibleArgumentParser
+from argparse import ArgumentParser as FlexibleArgumentParser, BooleanOptionalAction
 from vllm.engine.arg_utils import EngineArgs
 
 class ServeSubcommand:
@@ -23,6 +23,8 @@ class ServeSubcommand:
             parser.add_argument(name)
         parser.add_argument("--enable-server-load-tracking", action="store_true")
         parser.add_argument("--enable-mfu-metrics", action="store_true")
+        for name, default in (("--new-on", True), ("--new-chosen", None), ("--new-off", False)):
+            parser.add_argument(name, action=BooleanOptionalAction, default=default)
 
     def validate(self, args):
         pass
@@ -111,6 +113,19 @@ def test_findings(tmp_path, keys, severity, words):
     assert (found.name, found.severity) == ("vLLM for serve", severity)
     assert words in found.message
     assert len(announced) == ("program" not in keys)
+
+
+@pytest.mark.parametrize(
+    ("args", "warned"),
+    [
+        ("new-on: false, new-chosen: false, new-off: false", ["new-chosen", "new-on"]),
+        ("new-on: false, no-new-on: true, new-chosen: true", []),
+    ],
+)
+def test_false_for_a_later_flag_that_stays_on_gets_a_warning(tmp_path, args, warned):
+    node = create_node(tmp_path, model=f"{tmp_path}, args: {{{args}}}")
+    _, *found = check_vllm_config(node, lambda _: None)
+    assert [finding.advice for finding in found] == [f"write no-{flag}: true in groups.serve.args" for flag in warned]
 
 
 @pytest.mark.parametrize(

@@ -103,6 +103,17 @@ _TABLE = (
         prevents_start=True,
     ),
     KnownError(
+        "driver-version",
+        "",
+        r"requires HDK \d",
+        ("a setting of this rank needs a newer NPU driver", "该 rank 的某项配置需要更新版本的 NPU 驱动"),
+        (
+            "install the HDK that the log names, or remove that setting, such as the store of a decode group",
+            "安装日志给出的 HDK 版本，或去掉该配置，例如 decode 组的 ascend_store",
+        ),
+        prevents_start=True,
+    ),
+    KnownError(
         "npu-streams",
         "207005 207008 EI0007",
         r"Alloc sq cq fail|stream resources? (?:is|are) insufficient|insufficient.stream.resources",

@@ -6,6 +6,7 @@ import ast
 import importlib.metadata
 import importlib.util
 import inspect
+import re
 import sys
 from typing import Any
 
@@ -14,15 +15,30 @@ from yrnode.preflight.python_probe import find_package, list_required_imports, r
 DISTRIBUTIONS = ("vllm", "vllm-ascend", "transformers", "openyuanrong-datasystem")
 BACKEND = "yuanrong_backend.py"
 CALLER = "pool_worker.py"
+QUOTED_NAME = re.compile(r"""["']([A-Z]\w+)["']""")
 
 
-def describe_packages(model_types: list[str]) -> dict[str, Any]:
+def describe_packages(model_types: list[str], variables: list[str]) -> dict[str, Any]:
     """The fields of `InstalledPackages`."""
     transformers = find_package("transformers")
     return {
         "versions": {name: get_package_version(name) for name in DISTRIBUTIONS},
         "model_types": [name for name in model_types if transformers and (transformers / "models" / name).is_dir()],
+        "ignored_variables": list_ignored_variables(variables),
     }
+
+
+def list_ignored_variables(names: list[str]) -> list[str]:
+    """The variables whose name is no text in the source of vLLM and its plug-ins, which ignore them silently."""
+    entries = (entry for each in importlib.metadata.distributions() for entry in each.entry_points)
+    plugins = {entry.module.partition(".")[0] for entry in entries if entry.group.startswith("vllm.")}
+    packages = [package for name in ("vllm", *plugins) if (package := find_package(name))]
+    # Most names are in these few files.
+    files = (file for pattern in ("envs.py", "**/*.py") for package in packages for file in package.glob(pattern))
+    ignored = set(names)
+    while ignored and (file := next(files, None)):
+        ignored -= set(QUOTED_NAME.findall(file.read_text("utf-8", "replace")))
+    return sorted(ignored)
 
 
 def describe_backend() -> dict[str, Any]:

@@ -1,12 +1,14 @@
-"""Check that the ranks' Python has vLLM, and a transformers that knows GLM-5 if a group serves that."""
+"""Check that the ranks' Python has a vLLM that reads their variables, and a transformers that knows their model."""
 
 from __future__ import annotations
 
 import os
+import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
+from yrnode.config.arguments import merge_rank_env
 from yrnode.host.python_programs import find_python_command
 from yrnode.model.spec import ComponentSpec
 from yrnode.preflight.finding import Finding, PreflightContext
@@ -19,6 +21,9 @@ NAME = "ranks' Python"
 VLLM = "vllm"
 TRANSFORMERS = "transformers"
 FIRST_WITH_GLM5 = "5.2.0"
+VARIABLES = "variables of vLLM"
+_VLLM_VARIABLE = re.compile(r"VLLM_\w+")
+"""Other variables may be for CANN or a library, whose source cannot be searched."""
 
 
 @dataclass(frozen=True)
@@ -27,6 +32,7 @@ class InstalledPackages:
 
     versions: Mapping[str, str | None]
     model_types: Sequence[str] = ()
+    ignored_variables: Sequence[str] = ()
 
 
 def check_python_packages(context: PreflightContext) -> list[Finding]:
@@ -35,21 +41,28 @@ def check_python_packages(context: PreflightContext) -> list[Finding]:
     return list(found) or [Finding.not_applicable(NAME, "no rank on this node")]
 
 
-def read_packages(rank: ComponentSpec) -> InstalledPackages | None:
+def read_packages(rank: ComponentSpec, variables: Sequence[str] = ()) -> InstalledPackages | None:
     """None if the Python of the rank's program is not known. Raises NoResult."""
     python = find_python_command(rank.program, rank.env)
-    return InstalledPackages(**run_probe(PROBE, python, rank, model_types=[model_files.GLM5])) if python else None
+    if not python:
+        return None
+    return InstalledPackages(**run_probe(PROBE, python, rank, model_types=[model_files.GLM5], variables=variables))
 
 
 def _check_installation(context: PreflightContext, ranks: Sequence[ComponentSpec]) -> list[Finding]:
+    cluster = context.host.cluster
+    tables = (merge_rank_env(cluster, cluster.groups[r.group or ""], context.host.node, r.rank or 0) for r in ranks)
+    variables = sorted({name for table in tables for name in table if _VLLM_VARIABLE.fullmatch(name)})
     try:
-        installed = read_packages(ranks[0])
+        installed = read_packages(ranks[0], variables)
     except NoResult as e:
         return [Finding.warning(NAME, str(e), "the versions of its packages", "see bin.vllm, and run it yourself")]
     if installed is None:
         return [Finding.not_applicable(NAME, "bin.vllm is not a Python program")]
-    models = {Path(context.host.cluster.groups[rank.group or ""].model) for rank in ranks}
+    models = {Path(cluster.groups[rank.group or ""].model) for rank in ranks}
     found = [_evaluate_vllm(installed, os.path.basename(ranks[0].program[-1]) == "vllm")]
+    if installed.ignored_variables and installed.versions.get(VLLM):
+        found.append(_describe_ignored_variables(installed))
     if any(model_files.is_glm5(model_files.load_model_config(path)) for path in models if path.is_absolute()):
         found.append(_evaluate_transformers(installed))
     return found
@@ -61,6 +74,14 @@ def _evaluate_vllm(installed: InstalledPackages, is_required: bool) -> Finding:
     if not is_required:
         return Finding.not_applicable(VLLM, "bin.vllm is another program, and its Python has no vllm")
     return Finding.warning(VLLM, "not installed", "an installed vllm", "install it beside bin.vllm")
+
+
+def _describe_ignored_variables(installed: InstalledPackages) -> Finding:
+    names = (VLLM, "vllm-ascend")
+    releases = " with ".join(f"{name} {version}" for name in names if (version := installed.versions.get(name)))
+    message = f"{releases} ignores {', '.join(installed.ignored_variables)}"
+    advice = "remove each from env, and see the release's notes for a flag or a key of additional-config in its place"
+    return Finding.warning(VARIABLES, message, "", advice)
 
 
 def _evaluate_transformers(installed: InstalledPackages) -> Finding:

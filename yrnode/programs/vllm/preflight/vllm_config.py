@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator, Mapping
+from typing import Any
 
+from yrnode.config.arguments import merge_rank_args
 from yrnode.config.group import Group
 from yrnode.model.flag_check import FlagResult
 from yrnode.model.redaction import shorten_text
@@ -34,8 +36,20 @@ def check_vllm_config(context: PreflightContext, announce: Callable[[str], None]
             f"waiting for vLLM to check {', '.join(first_ranks)}: about 30 s, at most {PROBE.timeout_s:g} s; "
             "--quick leaves this out"
         )
-    checks = zip(first_ranks, check_ranks(ranks), strict=True)
-    return [evaluate_rank_check(name, context.host.cluster.groups[name], check) for name, check in checks]
+    found = []
+    for name, rank, check in zip(first_ranks, ranks, check_ranks(ranks), strict=True):
+        group = context.host.cluster.groups[name]
+        found.append(evaluate_rank_check(name, group, check))
+        found += _evaluate_switches(name, merge_rank_args(group, context.host.node, rank.rank or 0), check)
+    return found
+
+
+def _evaluate_switches(name: str, args: Mapping[str, Any], check: CheckedRank) -> Iterator[Finding]:
+    """A cluster file has one meaning on all nodes, so `false` cannot depend on the defaults of an installation."""
+    for flag in sorted(check.switches_on):
+        if args.get(flag) is False:
+            message = f"{flag}: false gives no flag, so vLLM's default applies, which may be on"
+            yield Finding.warning(f"{flag} for {name}", message, "", f"write no-{flag}: true in groups.{name}.args")
 
 
 def evaluate_rank_check(name: str, group: Group, check: CheckedRank) -> Finding:

@@ -31,11 +31,15 @@ class FlagStage(IntEnum):
 
 @dataclass(frozen=True)
 class CheckedRank:
-    """`stage`: the step that has given the result. `detail`: one line without secrets."""
+    """`stage`: the step that has given the result. `detail`: one line without secrets.
+
+    `switches_on`: the flags that vLLM has on, or may choose to switch on.
+    """
 
     result: FlagResult
     stage: FlagStage
     detail: str = ""
+    switches_on: frozenset[str] = frozenset()
 
 
 def check_ranks(ranks: Sequence[ComponentSpec]) -> list[CheckedRank]:
@@ -76,7 +80,10 @@ def _check_batch(ranks: Sequence[ComponentSpec]) -> list[CheckedRank]:
         results = run_probe(PROBE, python, replace(first, env=common), module=module, commands=commands, uid=uid)
     except (NoResult, UnknownProgram, OSError) as e:
         return [CheckedRank(FlagResult.NOT_CHECKED, FlagStage.FLAGS, str(e))] * len(ranks)
-    return [CheckedRank(FlagResult(result), FlagStage[stage.upper()], detail) for result, stage, detail in results]
+    return [
+        CheckedRank(FlagResult(result), FlagStage[stage.upper()], detail, frozenset(switches))
+        for result, stage, detail, *switches in results
+    ]
 
 
 def _list_words(rank: ComponentSpec) -> list[str]:

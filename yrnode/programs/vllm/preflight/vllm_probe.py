@@ -47,10 +47,18 @@ class MissingCache:
         raise Stopped
 
 
-def check_commands(module: str, commands: list[dict[str, Any]], uid: int) -> list[list[str]]:
-    """Return `[RESULT, STAGE, MESSAGE]` for each command, which has `words` and its own variables, `env`.
+class PartialWorker(MissingCache):
+    """The attributes with which the store's worker begins to choose its backend."""
 
-    `uid`: of the ranks. The sandbox may have replaced that user.
+    def __init__(self, backend: str, kv_role: str) -> None:
+        self.backend = backend
+        self.kv_role = kv_role
+
+
+def check_commands(module: str, commands: list[dict[str, Any]], uid: int) -> list[list[str]]:
+    """Return `[RESULT, STAGE, MESSAGE, *SWITCHES]` for each command, which has `words` and its own variables, `env`.
+
+    `uid`: of the ranks. The sandbox may have replaced that user. `SWITCHES`: the flags that are on, or may be.
     """
     try:
         importlib.import_module(SERVE_MODULE if module.startswith("vllm.") else module)
@@ -72,19 +80,22 @@ def check_in_fork(module: str, words: list[str], env: dict[str, str], uid: int) 
         signal.setitimer(signal.ITIMER_REAL, remaining_s)
         os.environ.update(env)
         importlib.import_module("__main__").isolate_environment()
-        file.write_text(json.dumps(check_command(module, words, uid)))
+        switches: list[str] = []
+        file.write_text(json.dumps([*check_command(module, words, uid, switches), *switches]))
     finally:
         os._exit(0)
 
 
-def check_command(module: str, words: list[str], uid: int) -> list[str]:
+def check_command(module: str, words: list[str], uid: int, switches: list[str]) -> list[str]:
+    """Adds to `switches`, which are known even if a later stage fails."""
     stage = FLAGS
     try:
         if not module.startswith("vllm."):
             parse_words(importlib.import_module(f"{module}.options").parse_options, words)
             return [ACCEPTED, stage, ""]
-        parser, command = create_parser()
+        parser, serve_parser, command = create_parser()
         args = parse_words(parser.parse_args, words)
+        switches += list_switches_on(serve_parser, args)
         command.validate(args)
         model = words[1]
         has_model = os.path.isabs(model) and os.access(os.path.join(model, "config.json"), os.R_OK)
@@ -105,16 +116,24 @@ def check_command(module: str, words: list[str], uid: int) -> list[str]:
     return [ACCEPTED, stage, ""]
 
 
-def create_parser() -> tuple[Any, Any]:
+def create_parser() -> tuple[Any, Any, Any]:
     serve = importlib.import_module(SERVE_MODULE)
     try:
         parser = serve.FlexibleArgumentParser(prog="vllm")
         command = serve.ServeSubcommand()
         # This also loads the plug-ins.
-        command.subparser_init(parser.add_subparsers(dest="subparser"))
+        subparsers = parser.add_subparsers(dest="subparser")
+        command.subparser_init(subparsers)
     except Exception as e:
         raise Unavailable(f"cannot load vLLM's parser: {type(e).__name__}: {e}") from None
-    return parser, command
+    return parser, subparsers.choices["serve"], command
+
+
+def list_switches_on(parser: Any, args: Namespace) -> list[str]:
+    """The flags that `--no-…` would switch off. With the value None, vLLM chooses later."""
+    actions = parser._option_string_actions
+    flags = (flag for flag in actions if getattr(args, actions[flag].dest, False) is not False)
+    return [flag.removeprefix("--no-") for flag in flags if flag.startswith("--no-")]
 
 
 def parse_words(parse: Any, words: list[str]) -> Any:
@@ -185,20 +204,41 @@ def check_connectors(transfer: Any, config: Any) -> None:
     for inner in extra.get("connectors", ()):
         check_connectors(type(transfer)(**inner), config)
     if connector.__name__ == "AscendStoreConnector":
-        import_backend(connector.__module__.rpartition(".")[0], str(extra.get("backend", "mooncake")).lower())
+        backend = str(extra.get("backend", "mooncake")).lower()
+        check_backend(connector.__module__.rpartition(".")[0], PartialWorker(backend, transfer.kv_role))
     elif connector.__name__ == "MooncakeConnector" and connector.__module__.startswith("vllm_ascend.") and config:
         check_mooncake_sizes(connector, transfer, config)
 
 
-def import_backend(package: str, name: str) -> None:
-    backends = getattr(importlib.import_module(f"{package}.pool_worker"), "backend_map", None)
+def check_backend(package: str, worker: PartialWorker) -> None:
+    module = importlib.import_module(f"{package}.pool_worker")
+    backends = getattr(module, "backend_map", None)
+    name = worker.backend
     if backends is None:
         return
     if name in backends:
-        getattr(importlib.import_module(backends[name]["path"]), backends[name]["name"])
+        source = importlib.import_module(backends[name]["path"])
+        getattr(source, backends[name]["name"])
+        setattr(source, backends[name]["name"], stop)
+        check_backend_conditions(module, worker)
     # That this backend is missing is reported by `yuanrong_backend.py`, with the cure.
     elif name != "yuanrong" or importlib.util.find_spec(f"{package}.backend.yuanrong_backend"):
         raise ValueError(f"vllm-ascend has no backend {name}, only {', '.join(backends)}")
+
+
+def check_backend_conditions(module: Any, worker: PartialWorker) -> None:
+    """Run the worker's own assertions before it creates the backend, such as that about the driver's version."""
+    try:
+        module.KVPoolWorker._init_backend(worker, MissingCache(), {})
+    except AssertionError:
+        raise
+    except (Stopped, Exception):
+        # A release with other methods reports its conditions only at the start.
+        return
+
+
+def stop(*_: object, **__: object) -> NoReturn:
+    raise Stopped
 
 
 def check_mooncake_sizes(connector: Any, transfer: Any, config: Any) -> None:
