@@ -9,6 +9,7 @@ import pytest
 
 from tests.programs.conftest import HostOf, by_name, flags
 from tests.support.rendering import compute_group_digest
+from yrnode.config.ports import list_group_port_usages
 from yrnode.programs.vllm.spec import rank_spec
 
 PD = """
@@ -136,3 +137,30 @@ def test_a_module_path_is_sent_only_if_it_is_set(create_host: HostOf, given: str
 def test_both_groups_may_have_the_same_engine_id(create_host: HostOf) -> None:
     same = 'mooncake: {engine_id: "0"}'
     assert transfer(create_host, "rank/d/0", "n1", same, same)["engine_id"] == "0"
+
+
+def test_the_cluster_file_chooses_the_connector_and_its_ports(create_host: HostOf) -> None:
+    given = "mooncake: {connector: MooncakeConnectorV2, kv_port: 30100}"
+    expected = mooncake("kv_producer") | {"kv_connector": "MooncakeConnectorV2"}
+    assert transfer(create_host, "rank/p/0", "n0", p=given, d=given) == expected
+    for text, ports in ((MOONCAKE, [(30100, 30107)]), (given, [(30100, 30107), (30108, 30109)])):
+        cluster = create_host(PD.format(p=text, d=text), "n1").cluster
+        uses = list_group_port_usages(cluster, "d", "n1")
+        assert [(use.first, use.last) for use in uses if "Mooncake" in use.what] == ports
+
+
+def test_the_client_gets_the_layerwise_setting_of_its_connector_and_its_own_keys(create_host: HostOf) -> None:
+    store = "ascend_store: {extra: {use_layerwise: true, load_async: true}, client: {request_timeout_ms: 500}}"
+    spec = by_name(create_host(STORE.format(role="both").replace("ascend_store: {}", store)))["rank/s/0"]
+    expected = {"worker_addr": spec.env["DS_WORKER_ADDR"], "use_layerwise": True, "request_timeout_ms": 500}
+    assert list(map(json.loads, spec.files.values())) == [expected]
+
+
+def test_later_keys_change_the_digest_only_if_they_are_used(create_host: HostOf) -> None:
+    def compute(mooncake: str, store: str) -> str:
+        both = f"mooncake: {{{mooncake}}}, ascend_store: {{{store}}}"
+        return compute_group_digest(create_host(PD.format(p=both, d=both), "n0").cluster, "p")
+
+    # As release 0.2.0 computes it.
+    assert compute("", "") == compute("connector: MooncakeConnectorV1", "client: {}") == "6a63e6794beb"
+    assert len({compute("", ""), compute("connector: Other", ""), compute("", "client: {a: 1}")}) == 3

@@ -25,16 +25,18 @@ FAULT_TOLERANCE_FLAGS = ("enable-fault-tolerance", "fault-tolerance-config")
 """In vLLM, each of them alone enables fault tolerance."""
 CONFIG_FLAG = "config"
 """It names a file with further flags."""
+FIRST_MOONCAKE = "MooncakeConnectorV1"
 
 
 class Mooncake(Model):
     """Mooncake transfers KV blocks from prefill to decode ranks."""
 
-    connector: Text = "MooncakeConnectorV1"
+    connector: Text = FIRST_MOONCAKE
     """The connector's name in vllm-ascend. The guides of 0.35 use `MooncakeConnectorV2`."""
     kv_port: Port = 30000
-    """First port of the transfer. Each NPU uses this port plus its number in the group. Mooncake itself takes random
-    ports from 20000 to 27999 on a machine with 8 NPUs, and to 35999 with 16: there, write 36000 or more."""
+    """First port of the transfer. Each NPU uses this port plus its number in the group. With another connector than
+    V1, a port for each rank follows those of all NPUs. Mooncake itself takes random ports from 20000 to 27999 on a
+    machine with 8 NPUs, and to 35999 with 16: there, write 36000 or more."""
     engine_id: Text | None = None
     """`engine_id` of the connector. It is not needed: vllm-ascend appends a new random part at each start of a
     rank."""
@@ -53,6 +55,8 @@ class AscendStore(Model):
     """The storage backend."""
     extra: dict[str, Any] = Field(default={})
     """More keys of `kv_connector_extra_config`."""
+    client: dict[str, Any] = Field(default={})
+    """More keys of the file that `YR_CONFIG_PATH` names, such as `request_timeout_ms`."""
 
 
 class KvConnector(Model):

@@ -102,6 +102,8 @@ def _list_third_version(cluster: Cluster, _: str) -> Iterator[str]:
     for name, group in cluster.groups.items():
         if group.kv_connector.mooncake and "connector" in group.kv_connector.mooncake.model_fields_set:
             yield f"groups.{name}.kv_connector.mooncake.connector"
+        if group.kv_connector.ascend_store and "client" in group.kv_connector.ascend_store.model_fields_set:
+            yield f"groups.{name}.kv_connector.ascend_store.client"
 
 
 _ADDED: Mapping[str, Callable[[Cluster, str], Iterator[str]]] = {

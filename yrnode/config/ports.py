@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from yrnode.config import hccl, layout
 from yrnode.config.arguments import get_rank_settings
 from yrnode.config.cluster import Cluster
-from yrnode.config.group import Group
+from yrnode.config.group import FIRST_MOONCAKE, Group, Mooncake
 from yrnode.config.yaml import KeyPath, KeyProblem, format_key_path
 
 LAST_PORT = 65535
@@ -81,12 +81,22 @@ def list_group_port_usages(cluster: Cluster, name: str, node: str) -> Iterator[P
         yield PortUsage(port, port, f"the master port of {name}", ("groups", name, "args", "master-port"))
     if group.rpc_port and is_head and layout.get_data_parallel_size(group) > 1:
         yield PortUsage(group.rpc_port, group.rpc_port, f"the rpc port of {name}", ("groups", name, "rpc_port"))
-    if group.kv_connector.mooncake and group.ranks.get(node):
-        # Each device listens on kv_port plus its number in the whole group.
-        width = layout.get_devices_per_part(group)
-        first = group.kv_connector.mooncake.kv_port + layout.get_first_rank(group, node) * width
-        path = ("groups", name, "kv_connector", "mooncake", "kv_port")
-        yield PortUsage(first, first + group.ranks[node] * width - 1, f"Mooncake of {name}", path)
+    if group.kv_connector.mooncake and count:
+        yield from _list_transfer_ports(name, group, group.kv_connector.mooncake, node)
+
+
+def _list_transfer_ports(name: str, group: Group, mooncake: Mooncake, node: str) -> Iterator[PortUsage]:
+    """Each device listens on kv_port plus its number in the whole group. The schedulers' ports follow."""
+    path = ("groups", name, "kv_connector", "mooncake", "kv_port")
+    width = layout.get_devices_per_part(group)
+    part = layout.get_first_rank(group, node)
+    count = group.ranks[node]
+    first = mooncake.kv_port + part * width
+    yield PortUsage(first, first + count * width - 1, f"Mooncake of {name}", path)
+    rank, position = divmod(part, group.nodes_per_rank)
+    if mooncake.connector != FIRST_MOONCAKE and position == 0:
+        first = mooncake.kv_port + sum(group.ranks.values()) * width + rank
+        yield PortUsage(first, first + count - 1, f"Mooncake's schedulers of {name}", path)
 
 
 def _list_server_ports(name: str, group: Group, node: str) -> Iterator[PortUsage]:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 from yrnode.config import hccl, layout
 from yrnode.config.arguments import merge_node_args, merge_node_env, merge_rank_args
 from yrnode.config.cluster import Cluster
@@ -20,6 +22,8 @@ from yrnode.programs.vllm.spec.block_format import (
     get_key_name,
     stores_in_workers,
 )
+
+_LATER_KEYS = ("nodes_per_rank", "per_rank", "kv_connector.mooncake.connector", "kv_connector.ascend_store.client")
 
 
 def _describe_targets(cluster: Cluster, nodes: tuple[str, ...]) -> dict[str, TargetSettings]:
@@ -43,10 +47,8 @@ def _describe_group(cluster: Cluster, name: str) -> TargetSettings:
 def _select_group(cluster: Cluster, name: str) -> Settings:
     group = cluster.groups[name]
     nodes = layout.list_group_nodes(group)
-    # The digest of a group without the later keys must stay the one that 0.1.0 computes.
-    unused = [key for key in ("nodes_per_rank", "per_rank") if getattr(group, key) == Group.model_fields[key].default]
     settings: dict[str, object] = {
-        f"groups.{name}": group.model_dump(mode="json", exclude={"restart_with", *unused}),
+        f"groups.{name}": _dump_group(group),
         "env": cluster.env,
         "nodes": {node: {"env": cluster.nodes[node].env, "nic": cluster.nodes[node].nic} for node in nodes},
         "bin.vllm": cluster.bin.vllm,
@@ -63,6 +65,19 @@ def _select_group(cluster: Cluster, name: str) -> Settings:
         peer = cluster.groups[find_peer(cluster, name) or ""]
         settings[f"sizes of the peer of {name}"] = [layout.get_data_parallel_size(peer), peer.tensor_parallel]
     return settings
+
+
+def _dump_group(group: Group) -> dict[str, Any]:
+    """The digest of a group that uses no later key must stay the one that 0.1.0 computes."""
+    values = group.model_dump(mode="json", exclude={"restart_with"})
+    for path in _LATER_KEYS:
+        *parents, key = path.split(".")
+        part, table = group, values
+        for parent in parents:
+            part, table = getattr(part, parent), table[parent]
+        if part is not None and getattr(part, key) == type(part).model_fields[key].default:
+            del table[key]
+    return values
 
 
 def _resolve_group(cluster: Cluster, name: str, settings: Settings) -> Settings:

@@ -83,6 +83,7 @@ def _build_spec(host: Host, server: Server, group: Group) -> ComponentSpec:
     run_dir = host.get_run_dir(name)
     head = layout.find_api_server(group, server)
     reads_ahead = cluster.restarts.read_ahead and group.model.startswith("/")
+    store = group.kv_connector.ascend_store
     spec = ComponentSpec(
         name,
         "rank",
@@ -107,7 +108,7 @@ def _build_spec(host: Host, server: Server, group: Group) -> ComponentSpec:
         created_dirs=(run_dir,),
         stale_paths=(run_dir,),
         api_socket=layout.get_server_socket(cluster, server),
-        files=datasystem_client.build_client_files(host, name, env) if group.kv_connector.ascend_store else {},
+        files=datasystem_client.build_client_files(host, name, store, env) if store else {},
         url=layout.get_server_url(cluster, head),
         account=find_account(group.user),
         stack_dir=stack_dir,
