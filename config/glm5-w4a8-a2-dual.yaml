@@ -1,4 +1,5 @@
 # GLM-5 W4A8 on two Atlas 800 A2 with 8 NPUs and one rank each. n0 receives all requests and distributes them.
+# For vllm-ascend 0.23.0.post1 and 0.26.0rc1, and 0.18.0 with the patches of openYuanrong's guide.
 # Adjust the values marked "change", and copy the same file to both machines. Later changes: `yrnode apply` on one.
 
 cluster: glm5                         # change if several clusters share one etcd: each needs its own name

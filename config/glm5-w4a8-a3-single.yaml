@@ -1,4 +1,5 @@
 # GLM-5 W4A8 on one Atlas 800 A3 with 16 NPUs and one rank. The datasystem stores KV blocks.
+# For vllm-ascend 0.23.0.post1 and 0.26.0rc1, and 0.18.0 with the patches of openYuanrong's guide.
 # Adjust the values marked "change". `yrnode render` prints the resulting commands.
 
 cluster: glm5                         # change if several clusters share one etcd: each needs its own name

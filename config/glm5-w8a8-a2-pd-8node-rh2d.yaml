@@ -3,6 +3,7 @@
 # stores them.
 # With Remote H2D, NPUs read KV blocks directly from the memory of other machines. It needs HDK 25.5.0 and CANN 8.5.0
 # or later, and huge pages of 2 MB on each machine. For 512000MB, run before the start: sysctl vm.nr_hugepages=256000
+# For vllm-ascend 0.23.0.post1 and 0.26.0rc1, and 0.18.0 with the patches of openYuanrong's guide.
 # Adjust the values marked "change", and copy the same file to all machines. Later changes: `yrnode apply` on one.
 
 cluster: glm5-pd                      # change if several clusters share one etcd: each needs its own name

@@ -1,6 +1,7 @@
 # GLM-5 W8A8 on eight Atlas 800I A2 with separate prefill and decode. p0 to p3 prefill (one rank of 8 NPUs each),
 # d0 to d3 decode (two ranks of 4 NPUs each). Mooncake transfers KV blocks from prefill to decode, and the datasystem
 # stores them.
+# For vllm-ascend 0.23.0.post1 and 0.26.0rc1, and 0.18.0 with the patches of openYuanrong's guide.
 # Adjust the values marked "change", and copy the same file to all machines. Later changes: `yrnode apply` on one.
 
 cluster: glm5-pd                      # change if several clusters share one etcd: each needs its own name

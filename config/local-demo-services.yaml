@@ -1,5 +1,6 @@
 # The demo with a service: the rank starts only when Redis accepts connections. It needs redis-server in PATH.
 #   yrnode run --config config/local-demo-services.yaml
+# For vllm-ascend 0.23.0.post1 and 0.26.0rc1, in place of the fake.
 # All its files are in state/, run/ and log/ beside this file.
 
 cluster: demo-services

@@ -1,5 +1,6 @@
 # A demo on one machine: etcd, the datasystem worker, and two ranks of a fake vLLM, which needs no NPU and no model.
 #   yrnode run --config config/local-demo.yaml
+# For vllm-ascend 0.23.0.post1 and 0.26.0rc1, in place of the fake.
 # All its files are in state/, run/ and log/ beside this file.
 
 cluster: demo                       # change if several clusters share one etcd: each needs its own name

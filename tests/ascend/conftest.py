@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.support.ascend import RELEASES, WITHOUT_BACKEND, create_lab
+from tests.support.ascend import RELEASES, create_lab
 
 
 @pytest.fixture(scope="session", params=RELEASES)
@@ -11,9 +11,10 @@ def lab(request, tmp_path_factory):
     return create_lab(request.param, tmp_path_factory.mktemp("lab"))
 
 
-@pytest.fixture(scope="session", params=[release for release in RELEASES if release != WITHOUT_BACKEND])
+@pytest.fixture(scope="session", params=RELEASES)
 def cured_lab(request, tmp_path_factory):
-    """A release whose yuanrong backend starts."""
+    """A release whose yuanrong backend works with the lab's datasystem."""
     lab = create_lab(request.param, tmp_path_factory.mktemp("cured"))
-    lab.cure()
+    if objections := lab.cure():
+        pytest.skip(f"the store cannot work: {objections[0]}")
     return lab

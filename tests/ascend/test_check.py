@@ -8,14 +8,13 @@ from dataclasses import replace
 import pytest
 
 from tests.support import netns
-from tests.support.ascend import ROOT, WITHOUT_BACKEND, create_lab
+from tests.support.ascend import EXAMPLES, WITHOUT_BACKEND, create_lab, list_named_releases, render
 from tests.support.ascend_cluster import RANK_PORT, build_cluster_file, build_group, running
-from tests.support.node import BIN
 from yrnode.config.load import load_cluster
+from yrnode.model.versions import parse_version
 from yrnode.preflight.finding import PreflightContext
 from yrnode.programs import specs
 from yrnode.programs.vllm.preflight.vllm_flags import check_ranks
-from yrnode.programs.vllm.preflight.yuanrong_backend import check_yuanrong_backend
 
 pytestmark = [pytest.mark.ascend, pytest.mark.timeout(1800)]
 OLD_MODULE = "vllm_ascend.distributed.mooncake_connector"
@@ -52,10 +51,7 @@ def run_check(text, *options):
 def probe_file(lab, text, directory):
     """The lab's error for the first rank of each group, without its type and place."""
     (directory / "cluster.yaml").write_text(text)
-    words = [BIN / "yrnode", "render", "--all", "-o", "json", "--config", directory / "cluster.yaml"]
-    render = directory / "render.json"
-    render.write_bytes(subprocess.run(words, capture_output=True, check=True, timeout=60).stdout)
-    results = lab.probe([render], level=2, model="dense", ranks=["rank/*/0"])
+    results = lab.probe([render(directory / "cluster.yaml", directory)], level=2, model="dense", ranks=["rank/*/0"])
     pattern = r"^\w+: (1 validation error for \w+ (Value error|Assertion failed), )?| \[type=.*| \(\w+\.py:\d+\)$"
     return {result["rank"].split("/")[1]: re.sub(pattern, "", result["error"] or "") for result in results}
 
@@ -78,10 +74,14 @@ def test_check_rejects_what_the_lab_rejects(lab, tmp_path):
     accepted = {"headless", "external", "stale-p", "stale-d"} if lab.release == "0.18.0" else {"headless"}
     assert {name for name, cause in causes.items() if not cause} == accepted
 
-    # The backend is one finding for all groups. 0.18.0 fails on an assertion that it has one.
-    cause = "no yuanrong backend" if lab.release == WITHOUT_BACKEND else causes["store"]
-    assert found["vllm-ascend"]["severity"] == "blocker"
-    assert cause in found["vllm-ascend"]["message"]
+    # The backend is one finding for all groups.
+    (backend,) = (f for name, f in found.items() if name.startswith("vllm-ascend") and f["severity"] == "blocker")
+    if lab.release == WITHOUT_BACKEND:
+        assert "no yuanrong backend" in backend["message"]
+    elif causes["store"] == "the backend does not see the worker's keys":
+        assert "which datasystem 0.8.1 does not have" in backend["message"]
+    else:
+        assert causes["store"] in backend["message"]
     for name, cause in (causes | {"store": ""}).items():
         finding = found[f"vLLM for {name}"]
         assert finding["severity"] == ("blocker" if cause else "good"), finding
@@ -91,8 +91,8 @@ def test_check_rejects_what_the_lab_rejects(lab, tmp_path):
         assert "remove groups.stale-p.kv_connector.mooncake.module_path" in found["vLLM for stale-p"]["advice"]
 
 
-@pytest.mark.ci
-def test_the_examples_are_accepted_after_the_printed_cure(lab, tmp_path):
+@pytest.mark.ci_store
+def test_the_printed_cure_makes_the_store_usable(lab, tmp_path):
     lab = create_lab(lab.release, tmp_path / "own")
     router = {"node": "n0", "script": str(lab.proxy), "groups": ["a", "b"], "user": "root"}
     text = build_file(lab, {name: {"kv_connector": STORE} for name in "ab"}, f"router: {json.dumps(router)}\n")
@@ -100,20 +100,51 @@ def test_the_examples_are_accepted_after_the_printed_cure(lab, tmp_path):
     assert found["router's imports"]["severity"] == "good"
     if lab.release == WITHOUT_BACKEND:
         assert "0001-Implement-yuanrong-backend.patch" in found["vllm-ascend"]["advice"]
-    else:
+    elif command := found["vllm-ascend"].get("command"):
         for _ in range(2):
-            subprocess.run(["sh", "-c", found["vllm-ascend"]["command"]], check=True, timeout=60)
+            subprocess.run(["sh", "-c", command], check=True, timeout=60)
         code, found, errors = run_check(text, "--quick")
         assert code == 0, errors
+    else:
+        assert found["vllm-ascend"]["severity"] == "good"
 
-    contexts = [
-        context for path in sorted((ROOT / "config").glob("glm5-*.yaml")) for context in list_nodes(lab, path)
-    ]
-    ranks = [context.specs[0] for context in contexts]
-    checks = [(check.result.value, check.stage.name, check.detail) for check in check_ranks(ranks)]
-    assert checks == [("accepted", "CONNECTORS", "")] * len(ranks)
-    problems = {f.name for context in contexts for f in check_yuanrong_backend(context) if f.severity == "blocker"}
-    assert problems == ({"vllm-ascend"} if lab.release == WITHOUT_BACKEND else set())
+
+@pytest.mark.ci
+def test_an_example_is_accepted_by_its_releases_and_gets_the_cause_of_any_other(lab, tmp_path):
+    examples = [example for example in EXAMPLES if example.name.startswith("glm5-")]
+    ranks = {(path, node.specs[0].group): node.specs[0] for path in examples for node in list_nodes(lab, path)}
+    checks = dict(zip(ranks, check_ranks(list(ranks.values())), strict=True))
+    others = [render(example, tmp_path) for example in examples if lab.release not in list_named_releases(example)]
+    errors = {(r["render"], r["rank"].split("/")[1]): r["error"] for r in lab.probe(others, ranks=["rank/*/0"])}
+    for (example, group), check in checks.items():
+        print(example.name, group, check.result.value, check.detail)
+        if error := errors.get((example.stem, group)):
+            assert check.result.value == "rejected"
+            assert check.detail
+            assert all(part in error for part in check.detail.split(": ")), error
+        else:
+            assert (check.result.value, check.stage.name, check.detail) == ("accepted", "CONNECTORS", "")
+
+
+def test_check_asks_the_release_about_variables_switches_and_the_driver(lab, tmp_path):
+    lab = create_lab(lab.release, tmp_path / "own")
+    (tmp_path / "version.info").write_text("Version=25.5.0\n")
+    (worker,) = lab.site_packages.glob("vllm_ascend/**/ascend_store/pool_worker.py")
+    worker.write_text(worker.read_text().replace("/usr/local/Ascend/driver", str(tmp_path)))
+    env = {"VLLM_ASCEND_BALANCE_SCHEDULING": "0", "VLLM_ENGINE_READY_TIMEOUT_S": "900", "VLLM_USE_V1": "1"}
+    args = dict.fromkeys(("enable-prefix-caching", "enforce-eager", "swa-bounded-replay"), False)
+    groups = {"serve": {"env": env, "args": args, "kv_connector": STORE}}
+    groups["decode"] = {"role": "consumer", "kv_connector": STORE}
+    _, found, _ = run_check(build_file(lab, groups))
+    is_new = parse_version(lab.release) >= (0, 35, 0)
+    assert found["variables of vLLM"]["message"].endswith(
+        f"ignores {'VLLM_ASCEND_BALANCE_SCHEDULING, ' * is_new}VLLM_USE_V1"
+    )
+    assert {name for name in found if name.removesuffix(" for serve") in args} == (
+        {"swa-bounded-replay for serve"} if is_new else set()
+    )
+    assert found["vLLM for serve"]["severity"] == "good"
+    assert ("requires HDK 26.1.0" in found["vLLM for decode"]["message"]) == is_new
 
 
 def list_nodes(lab, example):

@@ -1,25 +1,20 @@
-"""The real releases accept every rank of the files in config/, and reject what they should."""
+"""The releases that a file of config/ names accept each of its ranks. They reject what they should."""
 
 import json
-import subprocess
+import re
 from fnmatch import fnmatch
 
 import pytest
 
-from tests.support.ascend import ROOT
-from tests.support.ascend_cluster import build_cluster_file, build_group
-from tests.support.node import BIN
+from tests.support.ascend import EXAMPLES, ROOT, list_named_releases, render
+from tests.support.ascend_cluster import build_cluster_file, build_group, build_prefill_decode_file
+from yrnode.config.load import load_cluster
+from yrnode.config.ports import list_node_ports
 
 pytestmark = [pytest.mark.ascend, pytest.mark.timeout(1800)]
-EXAMPLES = sorted((ROOT / "config").glob("*.yaml"))
+GUIDE = ROOT / "config" / "glm5-w8a8-a2-pd-8node.yaml"
+WITHOUT_STORE = ROOT / "config" / "glm5-w8a8-a2-pd-8node-v2.yaml"
 OLD_MODULE = "vllm_ascend.distributed.mooncake_connector"
-
-
-def render(cluster_file, directory):
-    words = [BIN / "yrnode", "render", "--all", "-o", "json", "--config", cluster_file]
-    path = directory / f"{cluster_file.stem}.json"
-    path.write_bytes(subprocess.run(words, capture_output=True, check=True, timeout=60).stdout)
-    return path
 
 
 def list_ranks(path):
@@ -27,8 +22,10 @@ def list_ranks(path):
     return [component["name"] for component in components if component["name"].startswith("rank/")]
 
 
-def probe_examples(lab, directory, level, ranks=("*",)):
-    renders = [render(example, directory) for example in EXAMPLES]
+def probe_examples(lab, directory, level, ranks=("*",), examples=EXAMPLES):
+    renders = [render(example, directory) for example in examples if lab.release in list_named_releases(example)]
+    if not renders:
+        pytest.skip("no such example is for this release")
     results = lab.probe(renders, level=level, ranks=ranks)
     found = {(result["render"], result["rank"]): (result["passed"], result["error"]) for result in results}
     expected = [
@@ -45,19 +42,34 @@ def test_the_configuration_of_every_rank_is_accepted(lab, tmp_path):
     probe_examples(lab, tmp_path, level=1)
 
 
-@pytest.mark.parametrize(
-    "ranks",
-    [pytest.param(["*/0", "*/1"], marks=pytest.mark.ci, id="first"), pytest.param(["*/[2-9]", "*/??"], id="others")],
-)
-def test_the_connectors_of_every_rank_start_after_the_cure(cured_lab, tmp_path, ranks):
-    for result in probe_examples(cured_lab, tmp_path, level=2, ranks=ranks):
+def test_the_connectors_of_every_rank_start_after_the_cure(cured_lab, tmp_path):
+    for result in probe_examples(cured_lab, tmp_path, level=2):
         assert "YuanrongBackend finds a stored key" in result["notes"]
         if "-pd-" in result["render"]:
             assert any(note.startswith("Mooncake announces 10.0.0.") for note in result["notes"])
 
 
+@pytest.mark.ci_store
+def test_the_store_of_a_guide_finds_a_key_in_a_real_worker(cured_lab, tmp_path):
+    (result,) = probe_examples(cured_lab, tmp_path, level=2, ranks=["rank/prefill/0"], examples=[GUIDE])
+    assert "YuanrongBackend finds a stored key" in result["notes"]
+
+
+def test_the_connectors_without_the_store_start_on_the_ports_that_yrnode_reserves(lab, tmp_path):
+    cluster = load_cluster(WITHOUT_STORE)
+    nodes = {node.address: name for name, node in cluster.nodes.items()}
+    for result in probe_examples(lab, tmp_path, level=2, examples=[WITHOUT_STORE]):
+        announced = re.findall(r"(Mooncake|Mooncake's scheduler) announces (\S+):(\d+)", " ".join(result["notes"]))
+        assert len(announced) == 2
+        for what, address, port in announced:
+            (use,) = (use for use in list_node_ports(cluster, nodes[address]) if use.first <= int(port) <= use.last)
+            assert use.what.startswith(what)
+
+
 def test_the_old_module_of_mooncake_is_rejected(lab, tmp_path):
-    path = render(ROOT / "config" / "glm5-w8a8-a2-pd-8node.yaml", tmp_path)
+    cluster_file = tmp_path / "cluster.yaml"
+    cluster_file.write_text(build_prefill_decode_file(lab))
+    path = render(cluster_file, tmp_path)
     connector = r"\"kv_connector\":\"MooncakeConnectorV1\""
     path.write_text(
         path.read_text().replace(connector, rf"{connector},\"kv_connector_module_path\":\"{OLD_MODULE}\"")

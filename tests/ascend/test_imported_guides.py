@@ -1,28 +1,27 @@
-"""The guides' scripts, reduced and imported, serve with the real programs, and again after a rank was killed.
-
-yrnode runs from an environment of its own, as the quick start installs it.
-"""
+"""The guides' scripts, reduced and imported, serve with the real programs, and again after a rank was killed."""
 
 import json
-import os
 import re
-import signal
 import subprocess
-import time
 
 import pytest
 from ruamel.yaml import YAML
 
-from tests.support import netns
-from tests.support.ascend import RANK_ENV, ROOT
-from tests.support.ascend_cluster import READY_S, LabNode, running
+from tests.ascend.installed_cluster import (
+    FIRST,
+    SECOND,
+    InstalledNode,
+    adapt_to_lab,
+    install_checkout,
+    kill_and_wait,
+    start,
+)
+from tests.support.ascend import ROOT
+from tests.support.ascend_cluster import running
 from tests.support.node import BIN
-from yrnode.programs.etcd.certificate_authority import issue_certificates
 
 pytestmark = [pytest.mark.ascend, pytest.mark.timeout(2400)]
 SCRIPTS = ROOT / "tests" / "script_importer" / "scripts"
-INSTALLATION = ROOT / ".venv" / "quickstart"
-FIRST, SECOND = netns.address(0), netns.address(1)
 
 # Each pattern with its replacement.
 SMALL_MACHINES = {
@@ -46,19 +45,6 @@ ONE_PREFILL_AND_ONE_DECODE_NODE = {
 }
 
 
-class InstalledNode(LabNode):
-    program = INSTALLATION / "bin" / "yrnode"
-
-
-@pytest.fixture(scope="module", autouse=True)
-def _install_this_checkout(tmp_path_factory):
-    assert (INSTALLATION / ".installed").exists(), f"run: make {INSTALLATION.relative_to(ROOT)}/.installed"
-    python = INSTALLATION / "bin" / "python"
-    install = [python, "-m", "pip", "install", "-q", "--no-deps", "--no-index", "--no-build-isolation", ROOT]
-    subprocess.run(install, check=True, timeout=300)
-    assert subprocess.run([python, "-c", "import httpx"], capture_output=True, check=False).returncode == 1
-
-
 def import_guide(lab, paths, replacements, directory, rank_env):
     """Reduce and import the scripts. Return the cluster file, with directories of its own for each node."""
     replacements = replacements | {
@@ -74,48 +60,19 @@ def import_guide(lab, paths, replacements, directory, rank_env):
         copy.write_text(text)
     done = subprocess.run([InstalledNode.program, "import", *copies], capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr
-    cluster = YAML(typ="safe").load(done.stdout)
-    # It takes the place of CANN's scripts.
-    script = directory / "set_env.sh"
-    script.write_text("".join(f"export {name}={value}\n" for name, value in (RANK_ENV | rank_env).items()))
-    cluster["env_from"] = [str(script)]
-    issue_certificates(directory / "ca", {"all": [node["address"] for node in cluster["nodes"].values()]})
-    cluster["etcd"]["tls"] = str(directory / "ca/all")
-    for name, node in cluster["nodes"].items():
-        node |= {f"{kind}_dir": f"./{name}/{kind}" for kind in ("state", "run", "log")}
-    return cluster
+    return adapt_to_lab(YAML(typ="safe").load(done.stdout), directory, rank_env)
 
 
 @pytest.fixture
 def programs(cured_lab, tmp_path, monkeypatch):
     """Put etcd and the lab, which has vllm and dscli, into PATH."""
+    install_checkout()
     (tmp_path / "bin").mkdir()
     (tmp_path / "bin" / "etcd").symlink_to(BIN / "etcd")
     monkeypatch.setenv("PATH", f"{tmp_path}/bin:{cured_lab.dir}/bin:/usr/sbin:/usr/bin:/sbin:/bin")
     return cured_lab
 
 
-def start(cluster):
-    began = time.monotonic()
-    cluster.start()
-    cluster.wait_ready(READY_S)
-    print(f"\nready after {time.monotonic() - began:.0f} s")
-
-
-def kill_and_wait(cluster, node, rank, is_answering):
-    """Kill the rank. Its group must restart once, and answer again."""
-    group = rank.split("/")[1]
-    generation = cluster[node].status()["groups"][group]["generation"]
-    began = time.monotonic()
-    os.kill(cluster[node].pids()[rank], signal.SIGKILL)
-    cluster.wait("restart", lambda: cluster[node].status()["groups"][group]["generation"] > generation)
-    cluster.wait_ready(READY_S)
-    cluster.wait("answer", is_answering)
-    print(f"{rank} killed: answered again after {time.monotonic() - began:.0f} s")
-    assert cluster[node].status()["groups"][group]["generation"] == generation + 1
-
-
-@pytest.mark.ci
 def test_prefill_and_decode_serve_through_the_sample_proxy(programs, tmp_path):
     (tmp_path / "faults").mkdir()
     (tmp_path / "faults" / "prompt").write_text("raise")

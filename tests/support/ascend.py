@@ -4,17 +4,18 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import shutil
 import subprocess
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from tests.support.node import cluster_text, yrnode
+from tests.support.node import BIN, cluster_text, yrnode
 
 ROOT = Path(__file__).resolve().parents[2]
 SOURCE = ROOT / "tests" / "tools" / "ascend_lab" / "ascend_lab"
-RELEASES = os.environ.get("YRNODE_ASCEND_RELEASES", "0.18.0 0.23.0.post1 0.26.0rc1").split()
+RELEASES = os.environ.get("YRNODE_ASCEND_RELEASES", "0.18.0 0.23.0.post1 0.26.0rc1 0.35.0rc1").split()
 """The selected releases, oldest first."""
 WITHOUT_BACKEND = "0.18.0"
 """This release has no yuanrong backend, so no cure helps."""
@@ -22,6 +23,7 @@ RANK_ENV = {"VLLM_NO_USAGE_STATS": "1", "HF_HUB_OFFLINE": "1"}
 """Keeps a rank from trying to reach the internet."""
 EXAMPLE_ENV = {"OMP_NUM_THREADS": "1", "PYTORCH_NPU_ALLOC_CONF": "expandable_segments:True"}
 """As in the examples. Otherwise vLLM sets them after its imports, and its processes cannot be copies of a standby."""
+EXAMPLES = sorted((ROOT / "config").glob("*.yaml"))
 PROXY = "load_balance_proxy_server_example.py"
 
 
@@ -59,13 +61,15 @@ class Lab:
         return self.dir / "models" / kind
 
     def cure(self):
-        """Run the command that `yrnode check` prints for the yuanrong backend."""
+        """Run the command that `yrnode check` prints for the yuanrong backend. Return its other objections."""
         text = cluster_text(ranks=1).replace("vllm: [python, -m, yrnode.fake_vllm]", f"vllm: {self.vllm}")
         with yrnode(text, start=False) as node:
             findings = json.loads(node.cli("check", "--quick", "-o", "json", timeout=300).stdout)["checks"]
-        (command,) = [finding["command"] for finding in findings if finding["name"] == "vllm-ascend"]
-        assert str(self.dir) in command, "it would change the shared installation"
-        subprocess.run(["sh", "-c", command], check=True, timeout=60)
+        blockers = [f for f in findings if f["name"].startswith("vllm-ascend") and f["severity"] == "blocker"]
+        for command in filter(None, (finding.get("command") for finding in blockers)):
+            assert str(self.dir) in command, "it would change the shared installation"
+            subprocess.run(["sh", "-c", command], check=True, timeout=60)
+        return [finding["message"] for finding in blockers if not finding.get("command")]
 
     def probe(self, renders: Sequence[Path], *, level=1, model="glm5", ranks: Sequence[str] = ()):
         """Give ranks to the real programs. `renders`: files with the output of `yrnode render --all -o json`.
@@ -79,6 +83,19 @@ class Lab:
         assert results, done.stderr[-3000:]
         assert done.returncode == any(result["error"] for result in results), done.stderr[-3000:]
         return results
+
+
+def list_named_releases(example):
+    """The releases that a file of config/ is for."""
+    (line,) = re.findall(r"^# For vllm-ascend (.*)", example.read_text(), re.MULTILINE)
+    return re.findall(r"\d+\.\d+\.\d+(?:rc\d+|\.post\d+)?", line)
+
+
+def render(cluster_file, directory):
+    words = [BIN / "yrnode", "render", "--all", "-o", "json", "--config", cluster_file]
+    path = directory / f"{cluster_file.stem}.json"
+    path.write_bytes(subprocess.run(words, capture_output=True, check=True, timeout=60).stdout)
+    return path
 
 
 def build_env():
