@@ -91,7 +91,6 @@ def test_check_rejects_what_the_lab_rejects(lab, tmp_path):
         assert "remove groups.stale-p.kv_connector.mooncake.module_path" in found["vLLM for stale-p"]["advice"]
 
 
-@pytest.mark.ci_store
 def test_the_printed_cure_makes_the_store_usable(lab, tmp_path):
     lab = create_lab(lab.release, tmp_path / "own")
     router = {"node": "n0", "script": str(lab.proxy), "groups": ["a", "b"], "user": "root"}
