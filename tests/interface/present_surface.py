@@ -11,6 +11,7 @@ from pathlib import Path
 from tests.api.fake_node_service import FakeNodeService
 from tests.interface import describe_program
 from tests.interface.described_json import ROUTES, add_old_keys, build_all_schemas, list_examples, resolve
+from tests.interface.event_reasons import describe_event_reasons
 from tests.interface.full_scrape import scrape_all_metrics
 from tests.interface.surface_lines import SURFACES, describe_file_schema, describe_json, describe_metrics, walk_json
 from yrnode import __version__
@@ -35,6 +36,7 @@ def describe_present():
         *(line for text in scrape_all_metrics() for line in describe_metrics(text)),
         *describe_program.list_variables(),
         *describe_program.list_event_names(),
+        *describe_event_reasons(describe_program.SOURCE),
         *(f"event what={add_deprecated_keys('events', {'type': kind.value})['what']}" for kind in EventType),
     }
 

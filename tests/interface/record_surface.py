@@ -8,6 +8,7 @@ import subprocess
 import sys
 from pathlib import Path
 
+from tests.interface.event_reasons import describe_event_reasons
 from tests.interface.real_answers import Scenario
 from tests.interface.surface_lines import (
     SURFACES,
@@ -42,6 +43,8 @@ def describe_scenario(scenario):
 def describe_release(commit):
     bin_dir = build_release(commit)
     lines = describe_program(bin_dir)
+    if commit != FORMAT_1:
+        lines |= describe_event_reasons(bin_dir.parent / "source/yrnode")
     fake_vllm = "yrnode.demo.engine" if commit == FORMAT_1 else "yrnode.fake_vllm"
     return lines | describe_scenario(Scenario(bin_dir, lines, fake_vllm).run())
 

@@ -5,6 +5,8 @@ route GET /events               parameter GET /events since      json GET /statu
 metric yrnode_peer_up gauge     label yrnode_peer_up peer        value GET /status .service.state=serving
 event type=ready                reason killed                    check rank.health
 file groups.*.args              file router.kind=command         variable YRNODE_CONFIG
+
+The reasons of each type of event are in `event_reasons`.
 """
 
 from pathlib import Path
@@ -99,3 +101,10 @@ def list_missing(recorded, present):
     """A key without a type is there if it has any type."""
     untyped = {line.rpartition(" ")[0] for line in present if line.startswith("json ")}
     return sorted(recorded - present - untyped)
+
+
+def list_breaks(recorded, present):
+    """What is gone, and each new label of a recorded metric, with which its series begin anew."""
+    metrics = {line.split()[1] for line in recorded if line.startswith("metric ")}
+    labels = (line for line in present - recorded if line.startswith("label ") and line.split()[1] in metrics)
+    return {*(f"gone: {line}" for line in list_missing(recorded, present)), *(f"new: {line}" for line in labels)}

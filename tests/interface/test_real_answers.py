@@ -36,6 +36,19 @@ def test_no_answer_has_a_key_that_is_not_described(scenario, present):
     assert list_missing(lines, present) == []
 
 
+def test_events_have_the_reasons_that_the_guard_reads_from_the_source(scenario, present):
+    emitted = {(event["type"], event["reason"]) for _, event in scenario.answers["events"]}
+    for kind, reason in emitted:
+        is_passed_on = {f"event type={kind} reason=*", f"cause {reason}"} <= present
+        assert is_passed_on or f"event type={kind} reason={reason}" in present
+    # The source does not show which causes these types pass on.
+    assert emitted >= {
+        *(("group-restarting", reason) for reason in ("killed", "operator")),
+        *(("starting", reason) for reason in ("start", "killed", "operator")),
+        ("incident-opened", "killed"),
+    }
+
+
 def test_the_answers_have_their_deprecated_keys(scenario):
     missing = set()
     for subject, answers in scenario.answers.items():
