@@ -12,6 +12,8 @@ from tests.support.pages import ROOT
 FORMAT_1 = "1140e47"
 FORMAT_2 = "750b868"
 VERSION_0_2_0 = "66112e3f"
+VERSIONS = {FORMAT_2: "0.1.0", VERSION_0_2_0: "0.2.0"}
+"""Of the releases whose daemon can be replaced while its components run."""
 _PROGRAMS = ("etcd", "etcdctl", "dscli")
 _SCRIPT = "#!{python}\nimport sys\nfrom yrnode.cli.main import main\nsys.exit(main())\n"
 

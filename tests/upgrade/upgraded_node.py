@@ -1,4 +1,4 @@
-"""A node that begins with release 750b868, and whose daemon is replaced while its components run."""
+"""A node that begins with an earlier release, and whose daemon is replaced while its components run."""
 
 from __future__ import annotations
 
@@ -6,27 +6,36 @@ import contextlib
 import re
 import signal
 import sys
+from functools import partial
+
+import pytest
 
 from tests.support import routed_node
 from tests.support.cluster import RunningCluster
 from tests.support.node import BIN
-from tests.support.releases import FORMAT_2, build_release
+from tests.support.releases import FORMAT_2, VERSIONS, build_release
 from yrnode.model.substitutes import SUBSTITUTES
 
 EVENT_KEYS = ("seq", "at", "target", "type", "reason", "message", "detail", "instance", "generation", "culprit")
 DAMAGE = re.compile(r".*(ignored|lost data|unreadable|Traceback|internal error|record restored).*")
 
 
+def from_each_release(in_ci):
+    """CI has time for one release in each test."""
+    releases = [pytest.param(release, marks=() if release == in_ci else pytest.mark.slow) for release in VERSIONS]
+    return pytest.mark.parametrize("release", releases)
+
+
 class UpgradedNode(routed_node.Node):
-    def __init__(self, *arguments):
+    def __init__(self, release, *arguments):
         super().__init__(*arguments)
-        self.program = build_release(FORMAT_2) / "yrnode"
+        self.program = self._old_program = build_release(release) / "yrnode"
 
     def upgrade(self, ending=signal.SIGUSR1):
         self._replace_daemon(BIN / "yrnode", ending)
 
     def downgrade(self):
-        self._replace_daemon(build_release(FORMAT_2) / "yrnode", signal.SIGUSR1)
+        self._replace_daemon(self._old_program, signal.SIGUSR1)
 
     def _replace_daemon(self, program, ending):
         pids = self.pids()
@@ -39,11 +48,11 @@ class UpgradedNode(routed_node.Node):
 
 
 @contextlib.contextmanager
-def start_old_cluster(text, nodes=1):
+def start_old_cluster(text, nodes=1, release=FORMAT_2):
     """Yield it when it is ready. Afterwards, no daemon may have met data that it could not read."""
     # Otherwise each daemon would take the Python beside it.
     text = text.replace("vllm: [python,", f"vllm: [{sys.executable},")
-    cluster = RunningCluster(text, [f"n{i}" for i in range(nodes)], UpgradedNode)
+    cluster = RunningCluster(text, [f"n{i}" for i in range(nodes)], partial(UpgradedNode, release))
     try:
         cluster.start()
         cluster.wait_ready(240)
