@@ -1,4 +1,4 @@
-"""Cluster files with all keys and spellings of 750b868, in seeded combinations."""
+"""Cluster files with all keys and spellings of the earlier releases, by themselves and in seeded combinations."""
 
 from __future__ import annotations
 
@@ -131,6 +131,36 @@ LAYOUTS = (
     (OWN_ROUTER, CHOICES | ROUTER_CHOICES),
     ({"groups.p.tensor_parallel": "2"}, CHOICES | {"groups.p.devices": ("{a: [3, 1, 7, 5]}",)}),
 )
+SERVICE = "{{argv: [redis-server, --bind, <address>], nodes: [a], {}}}"
+SECOND_CHOICES = {
+    "api.peer_port": ("8500",),
+    "network.trusted": ("true",),
+    "groups.p.mode": ("hybrid",),
+    "groups.p.model": ("/models/m/",),
+    "groups.p.args": (*FLAGS, "{config: /srv/vllm.yaml}", "{--enforce-eager: yes, enable-chunked-prefill: no}"),
+    "groups.p.env": (*VARIABLES, "{A: True, PATH: '/x:$PATH'}"),
+    "groups.p.per_rank": ("{1: {args: {seed: 2}, env: {A: 1}, port: 7310}}",),
+    "services.s": (
+        SERVICE.format("check: 'tcp://<address>:6379', needed_by: [p], env: {A: 1}, user: root"),
+        SERVICE.format("part_of: p, start_timeout: 1h30m"),
+    ),
+    "notify": (
+        "{nodes: [a], port: 8600, language: zh, receivers: {o: {kind: feishu, url_file: ./u, secret_file: ./s}}}",
+        "{proxy: 'http://10.0.0.9:3128', receivers: {o: {kind: dingtalk, url: 'https://h.example/x', secret: s}}}",
+    ),
+    "checks": ("{rank.canary: {mode: off}, rank.answers: {mode: act}}",),
+}
+SPARE = {"nodes.c.address": "10.0.0.3", "spares": "{nodes: [c], after: 5m, at_most_every: 2h, automatic: false}"}
+SPLIT_RANK = {"groups.d.ranks": "{b: 1, c: 1}", "groups.d.nodes_per_rank": "2", "groups.d.tensor_parallel": "2"}
+ROUTERS = {"router.nodes": "[a, b]", "router.address": "10.0.0.100", "bin.keepalived": "/opt/k", "bin.nft": "/opt/n"}
+SECOND_LAYOUTS = (
+    (STORE, SECOND_CHOICES),
+    (SPARE, {}),
+    ({"nodes.c.address": "10.0.0.3", **SPLIT_RANK}, {}),
+    ({"router.kind": "vllm-router", "router.groups": "[p, d]", **ROUTERS}, {}),
+    ({**PAIR, **STORE, **ROUTER}, {"router.kind": ("layerwise-proxy",), "router.prefill": ("[p]",), **PAIR_CHOICES}),
+)
+"""With what 0.2.0 has added, or reads otherwise."""
 
 
 def format_file(settings):
@@ -156,16 +186,21 @@ def _format_lines(tree, indent):
             yield f"{indent}{name}: {value}\n"
 
 
-def list_variants(combinations=80):
-    """Each value once by itself, and random combinations. 750b868 rejects some of them."""
+def list_variants(layouts):
+    """Each value once by itself. A release rejects some of them."""
     texts = []
     seen = set()
-    for layout, choices in LAYOUTS:
+    for layout, choices in layouts:
         new = [(key, value) for key, values in choices.items() for value in values if (key, value) not in seen]
         seen.update(new)
         texts += [format_file(BASE | layout | dict(setting)) for setting in ((), *([item] for item in new))]
+    return texts
+
+
+def list_combinations(count):
     rng = random.Random(1)
-    for _ in range(combinations):
+    texts = []
+    for _ in range(count):
         layout, choices = rng.choice(LAYOUTS)
         chosen = {key: rng.choice(choices[key]) for key in rng.sample(sorted(choices), 6)}
         texts.append(format_file(BASE | layout | chosen))

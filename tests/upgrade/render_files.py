@@ -1,13 +1,13 @@
-"""Print what the yrnode of this Python makes of cluster files. Argument: a JSON file with their texts.
+"""Print what the yrnode of this Python makes of cluster files. Argument: a JSON file with a list of revisions.
 
-It uses only functions that 750b868 has too.
+Each has a `text`, or is the `stored` of an earlier release's result. It uses only functions that 750b868 has too.
 """
 
-import inspect
 import json
 import sys
 from pathlib import Path
 
+from yrnode import __version__
 from yrnode.config.load import parse_cluster_file
 from yrnode.model.errors import UsageError
 from yrnode.model.revision import Revision
@@ -21,21 +21,21 @@ except ModuleNotFoundError:  # 750b868
     from yrnode.components.specs import build_specs
 
 ENV = {"PATH": "/nonexistent", "HOME": "/home/someone"}
-READING = [Revision(1, "").reading] if "reading" in inspect.signature(parse_cluster_file).parameters else []
-"""That of a revision that 750b868 has stored."""
 
 
-def render_file(text, base):
+def render_file(base, text, version=__version__, **stored):
     try:
-        cluster = parse_cluster_file(text.encode(), "cluster.yaml", base, *READING).cluster
+        file = parse_cluster_file(text.encode(), "cluster.yaml", base, **stored)
+        cluster = file.cluster
         hosts = [Host(cluster, node, ENV, ENV, cluster.nodes[node].nic or "eth0") for node in cluster.nodes]
         specs = {f"{spec.name} on {host.node}": spec for host in hosts for spec in build_specs(host)}
     except UsageError as e:
         return {"error": e.lines}
-    # The revision has no version, like one that 750b868 has stored.
-    loaded = LoadedRevision(Revision(1, text), cluster)
-    earlier = {name: next(iter(getattr(spec, "earlier_commands", ())), spec) for name, spec in specs.items()}
+    origin = {"version": version, "reading": getattr(file, "reading", version)}
+    loaded = LoadedRevision(Revision(1, text, **(origin if hasattr(file, "reading") else {})), cluster)
+    earlier = {name: s.select_command(version) if hasattr(file, "reading") else s for name, s in specs.items()}
     return {
+        "stored": {"text": text, **origin},
         "values": cluster.model_dump(mode="json"),
         "commands": {name: describe_command(spec) for name, spec in specs.items()},
         "earlier_commands": {name: describe_command(command) for name, command in earlier.items()},
@@ -49,4 +49,4 @@ def describe_command(spec):
 
 if __name__ == "__main__":
     file = Path(sys.argv[1])
-    print(json.dumps([render_file(text, file.parent) for text in json.loads(file.read_text())]))
+    print(json.dumps([render_file(file.parent, **revision) for revision in json.loads(file.read_text())]))

@@ -1,4 +1,4 @@
-"""A cluster file that 750b868 accepts is accepted today, and has the same values, commands and environments."""
+"""A cluster file of an earlier release is accepted today, and has the same values, commands and environments."""
 
 from __future__ import annotations
 
@@ -12,9 +12,17 @@ from pathlib import Path
 import pytest
 
 from tests.support.pages import ROOT
-from tests.support.releases import FORMAT_2, build_release
-from tests.upgrade.file_variants import BASE, PAIR, ROUTER, format_file, list_variants
-from yrnode import __version__
+from tests.support.releases import FORMAT_2, VERSION_0_2_0, VERSIONS, build_release
+from tests.upgrade.file_variants import (
+    BASE,
+    LAYOUTS,
+    PAIR,
+    ROUTER,
+    SECOND_LAYOUTS,
+    format_file,
+    list_combinations,
+    list_variants,
+)
 from yrnode.config.load import parse_cluster_file
 from yrnode.model.revision import Revision
 from yrnode.node.revisions.rendering import LoadedRevision, render_layouts
@@ -22,32 +30,39 @@ from yrnode.node.revisions.rendering import LoadedRevision, render_layouts
 pytestmark = pytest.mark.timeout(400)
 
 FIRST_MODULE = "vllm_ascend.distributed.mooncake_connector"
+VARIANTS = {FORMAT_2: list_variants(LAYOUTS), VERSION_0_2_0: list_variants(SECOND_LAYOUTS) + list_combinations(40)}
+each_release = pytest.mark.parametrize("release", VERSIONS)
 
 
 @pytest.fixture(scope="module")
-def source():
-    return build_release(FORMAT_2).parent / "source"
+def files(tmp_path_factory):
+    """By release: the texts that it accepts, each with what that release and this version make of it."""
+    file = tmp_path_factory.mktemp("files") / "revisions.json"
+    return {release: compare_files(release, file) for release in VERSIONS}
 
 
-@pytest.fixture(scope="module")
-def files(source, tmp_path_factory):
-    """The texts that 750b868 accepts, each with what 750b868 and this version make of it."""
+def get_source(release):
+    return build_release(release).parent / "source"
+
+
+def compare_files(release, file):
+    source = get_source(release)
     pages = "".join(page.read_text() for page in sorted(source.glob("docs/*.md")))
-    published = [file.read_text() for file in sorted(source.glob("config/*.yaml"))]
+    published = [example.read_text() for example in sorted(source.glob("config/*.yaml"))]
     published += re.findall(r"^```yaml\n(cluster:.*?)^```", pages, re.MULTILINE | re.DOTALL)
-    texts = published + list_variants()
-    file = tmp_path_factory.mktemp("files") / "texts.json"
-    file.write_text(json.dumps(texts))
-    old = render_files(source.parent / "bin" / "python", source, file)
-    new = render_files(sys.executable, ROOT, file)
-    accepted = [found for found in zip(texts, old, new, strict=True) if "error" not in found[1]]
-    assert [text for text, _, _ in accepted[: len(published)]] == published
-    assert len(accepted) > 0.7 * len(texts)
-    return accepted
+    revisions = [{"text": text} for text in published + VARIANTS[release]]
+    old = render_files(source.parent / "bin" / "python", source, revisions, file)
+    old = [result for result in old if "error" not in result]
+    texts = [result["stored"]["text"] for result in old]
+    assert texts[: len(published)] == published
+    assert len(texts) > 0.7 * len(revisions)
+    new = render_files(sys.executable, ROOT, [result["stored"] for result in old], file)
+    return list(zip(texts, old, new, strict=True))
 
 
-def render_files(python, source, file):
+def render_files(python, source, revisions, file):
     """The directories of the installation are replaced, because each version names its own."""
+    file.write_text(json.dumps(revisions))
     command = [python, "-I", Path(__file__).with_name("render_files.py"), file]
     output = subprocess.run(command, stdout=subprocess.PIPE, text=True, check=True, timeout=300).stdout
     return json.loads(output.replace(str(Path(python).parent), "BIN").replace(str(source), "SOURCE"))
@@ -73,7 +88,7 @@ ADDED_FLAG = "--enable-mfu-metrics"
 
 
 def apply_changes(text, name, old, address):
-    """Return the command of 750b868 with all changes that were made since."""
+    """Return the command of 750b868 with the changes of 0.2.0."""
     if not name.startswith("rank/"):
         return old
     argv = old["argv"]
@@ -89,50 +104,62 @@ def apply_changes(text, name, old, address):
     return sort_devices({"argv": argv, "env": env})
 
 
-def test_all_files_are_still_accepted(files):
-    assert {text: new["error"] for text, _, new in files if "error" in new} == {}
+@each_release
+def test_all_files_are_still_accepted(files, release):
+    assert {text: new["error"] for text, _, new in files[release] if "error" in new} == {}
 
 
-def test_the_files_have_all_keys_of_the_release(files, source):
-    keys = set(re.findall(r"^\| `(\w+)` \|", (source / "docs" / "cluster-file.md").read_text(), re.MULTILINE))
-    keys -= {"etcd", "worker", "rank", "router"}
+def test_the_files_have_all_keys_of_the_releases(files):
+    page = get_source(VERSION_0_2_0) / "docs" / "cluster-file.md"
+    keys = set(re.findall(r"^\| `(\w+)` \|", page.read_text(), re.MULTILINE))
+    keys -= {"etcd", "worker", "rank", "router", "service"}
+    texts = "".join(text for found in files.values() for text, _, _ in found)
     assert len(keys) > 60
-    assert keys - {key for text, _, _ in files for key in re.findall(r"(\w+):", text)} == set()
+    assert keys - set(re.findall(r"(\w+):", texts)) == set()
 
 
-def test_values_keep_their_meaning(files):
+@each_release
+def test_values_keep_their_meaning(files, release):
     new_defaults = {"module_path": FIRST_MODULE, "python": ["python3"]}
-    for text, old, new in files:
+    for text, old, new in files[release]:
         values = list_leaves(new["values"])
         for path, value in list_leaves(old["values"]).items():
             has_new_default = values[path] is None and new_defaults.get(path[-1]) == value
             assert values[path] == value or has_new_default, f"{path} in\n{text}"
 
 
-def test_commands_and_environments_stay_the_same(files):
-    for text, old, new in files:
+@each_release
+def test_commands_and_environments_stay_the_same(files, release):
+    for text, old, new in files[release]:
         assert new["commands"].keys() == old["commands"].keys()
         for name, command in old["commands"].items():
             address = old["values"]["nodes"][name.rpartition(" on ")[2]]["address"]
             found = new["commands"][name]
-            assert (ADDED_FLAG in found["argv"]) == name.startswith("rank/")
-            found = {**found, "argv": [word for word in found["argv"] if word != ADDED_FLAG]}
-            assert found == apply_changes(text, name, command, address), f"{name} of\n{text}"
+            expected = command
+            if release == FORMAT_2:
+                assert (ADDED_FLAG in found["argv"]) == name.startswith("rank/")
+                found = {**found, "argv": [word for word in found["argv"] if word != ADDED_FLAG]}
+                expected = apply_changes(text, name, command, address)
+            assert found == expected, f"{name} of\n{text}"
 
 
-def test_a_group_with_a_node_of_the_release_starts_as_that_node_does(files):
-    for text, old, new in files:
+@each_release
+def test_a_group_with_a_node_of_the_release_starts_as_that_node_does(files, release):
+    for text, old, new in files[release]:
         assert new["earlier_commands"] == {name: sort_devices(found) for name, found in old["commands"].items()}, text
 
 
-def test_stored_revisions_differ_only_where_they_did(files):
+@each_release
+def test_stored_revisions_differ_only_where_they_did(files, release):
     """A rollout is pending where the digests of two revisions differ. Saved start times have them too."""
-    for text, old, new in files:
+    for text, old, new in files[release]:
         assert new["digests"] == old["digests"], text
 
 
-@pytest.mark.parametrize(("version", "pending"), [("0.1.0", set()), (__version__, {"p", "router"})])
-def test_an_earlier_default_is_a_change_only_if_this_version_applies_it(version, pending):
+@pytest.mark.parametrize(
+    ("version", "pending"), [("0.1.0", set()), ("0.2.0", {"p", "router"})]
+)
+def test_an_earlier_default_is_a_change_only_if_a_later_version_applies_it(version, pending):
     def load_revision(number, settings):
         text = format_file(BASE | PAIR | ROUTER | settings)
         cluster = parse_cluster_file(text.encode(), "cluster.yaml", Path("/")).cluster
