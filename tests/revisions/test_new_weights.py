@@ -130,7 +130,7 @@ def test_keys_that_may_be_the_same_need_an_empty_cache(edits: Edits, warning: st
 def test_the_cache_is_emptied_until_all_nodes_record_their_blocks() -> None:
     history = History(version=FIRST_VERSION)
     history.apply(in_both({"model": B}))
-    assert history.preview() == (True, ["to avoid the outage, first run yrnode 0.2.0 on all nodes"])
+    assert history.preview() == (True, ["to avoid the outage, first run yrnode 0.2.0 or later on all nodes"])
 
 
 @pytest.mark.parametrize(

@@ -24,7 +24,7 @@ def build_versions(snapshot: Snapshot) -> VersionsJson:
     highest = max(nodes, key=parse_version, default=reached.version)
     is_upgrade = len(nodes) > 1 or _has_earlier_start(highest, snapshot)
     awaited = versions.list_awaited_nodes(highest, snapshot) if is_upgrade and snapshot.cluster_synced else []
-    settings = [f"settings of the cluster file that are new in {highest}"] if awaited else []
+    settings = [f"settings of the cluster file that are newer than {reached.version}"] if awaited else []
     return {
         "reached": reached.version,
         "reached_at": format_timestamp(reached.reached_at) if reached.reached_at else None,

@@ -182,7 +182,8 @@ def describe_versions(versions: Json) -> Iterator[str]:
     if len(versions["nodes"]) > 1 or awaited or behind:
         yield "; ".join(f"yrnode {version} on {shorten_names(nodes)}" for version, nodes in versions["nodes"].items())
     if awaited:
-        yield f"the upgrade waits for {shorten_names(awaited)}; when it is complete, no node can return to {reached}"
+        ending = f"when no node runs {reached} any more, none can return to it"
+        yield f"the upgrade waits for {shorten_names(awaited)}; {ending}"
     yield from (f"postponed: {work}" for work in versions["postponed"])
     if behind:
         yield f"the cluster has reached {reached}, and {shorten_names(behind)} may misread its data; upgrade there"

@@ -10,13 +10,13 @@ from tests.simulation.revisions.cluster import RevisionCluster
 from tests.simulation.revisions.cluster_files import ClusterFile, render_file
 from tests.simulation.revisions.node import IO_S, RevisionNode, Task
 from tests.simulation.spares import invariants
+from yrnode import __version__
 from yrnode.model.action import PublishVersion, Write, WriteRecords, WriteReplacements
 from yrnode.model.cluster import NodeRegistration
 from yrnode.model.rendered import RenderedRevision
 from yrnode.model.replacement import Machine, Replacements, Shutdown, SpareSettings
 from yrnode.model.revision import Revision, get_number
 from yrnode.model.snapshot import Connection, Snapshot
-from yrnode.model.versions import SECOND_VERSION
 from yrnode.node.state import NodeState
 from yrnode.policy.cluster import replacements as policy
 
@@ -42,7 +42,7 @@ class FileWithSpares(ClusterFile):
 class EtcdWithSpares(SimulatedEtcd):
     def register_node(self, name: str, registration: NodeRegistration) -> None:
         self._set(shutdowns={node: value for node, value in self.state.shutdowns.items() if node != name})
-        super().register_node(name, replace(registration, version=SECOND_VERSION))
+        super().register_node(name, replace(registration, version=__version__))
 
     def record_shutdown(self, node: str) -> None:
         self._set(shutdowns={**self.state.shutdowns, node: Shutdown()})

@@ -60,7 +60,7 @@ def _describe_remedy(name: str, snapshot: Snapshot) -> str:
     if new is None or not describe_block_change(name, snapshot.group_layouts[name], current, snapshot):
         return ""
     if not lists_left_blocks(snapshot):
-        return f"first run yrnode {SECOND_VERSION} on all nodes"
+        return f"first run yrnode {SECOND_VERSION} or later on all nodes"
     if not new.key_name:
         return "write the model's directory as model, and unset VLLM_MODEL_REDIRECT_PATH"
     collision = find_collision(name, current, snapshot)
