@@ -6,8 +6,11 @@ import json
 import os
 import signal
 import threading
+import urllib.error
 import urllib.request
 from contextlib import AbstractContextManager
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -91,3 +94,68 @@ def test_the_router_gets_both_ranks_of_a_single_group() -> None:
         found = node.cli("drain", "--yes", timeout=100)
         assert found.returncode == 0, found.stdout + found.stderr
         assert get_roles(node) == {}
+
+
+KEY = "key-of-the-router"
+WITH_VALIDATION = """
+import os
+from vllm_router import router
+from vllm_router.launch_router import main
+
+create = router._Router
+router._Router = lambda **options: create(**options, api_key_validation_urls=[os.environ["VALIDATION_URL"]])
+main()
+"""
+"""The package's launcher lacks this option of the router."""
+
+
+class KeyValidation(BaseHTTPRequestHandler):
+    def do_GET(self):
+        self.send_response(200 if self.headers["Authorization"] == f"Bearer {KEY}" else 401)
+        self.end_headers()
+
+
+@pytest.fixture
+def validation_url():
+    with ThreadingHTTPServer(("127.0.0.1", 0), KeyValidation) as server:
+        threading.Thread(target=server.serve_forever, daemon=True).start()
+        yield f"http://127.0.0.1:{server.server_port}"
+        server.shutdown()
+
+
+@pytest.mark.parametrize("models", [["a"], ["a", "b"]])
+def test_a_router_with_a_key_and_a_worker_for_each_engine(tmp_path, validation_url, models):
+    launcher = tmp_path / "launcher.py"
+    launcher.write_text(WITH_VALIDATION)
+    first = free_everywhere(1, 9)
+    groups = "".join(
+        f"\n  {name}: {{model: {name}, mode: {('hybrid', 'headless')[at]}, ranks: {{n0: 2}}, port: {first + 5 + at}, "
+        f"devices: {{n0: [{2 * at}, {2 * at + 1}]}}}}"
+        for at, name in enumerate(models)
+    )
+    router = f"""router:
+  {{node: n0, kind: vllm-router, port: {first + 7}, groups: [{", ".join(models)}],
+  args: {{prometheus-port: {first + 8}, intra-node-data-parallel-size: 2}},
+  env: {{OPENAI_API_KEY: {KEY}, VALIDATION_URL: "{validation_url}"}}}}"""
+    program = f"bin: {{vllm_router: [{Path(ROUTER).with_name('python')}, {launcher}], "
+    with routed_node.running(
+        cluster_of(1, groups=groups, first=first, more=router).replace("bin: {", program)
+    ) as node:
+
+        def list_workers(key=KEY):
+            request = urllib.request.Request(f"{node.router}/list_workers", None, {"Authorization": f"Bearer {key}"})
+            with _OPEN(request, timeout=5) as answer:
+                return sorted(json.load(answer)["urls"])
+
+        node.wait_members(**dict.fromkeys(models, "in"))
+        assert list_workers() == [f"http://{node.url(f'rank/{name}/0')}@{n}" for name in models for n in (0, 1)]
+        with pytest.raises(urllib.error.HTTPError, match="401"):
+            list_workers("another")
+        node.wait("completion", lambda: node.component("router")["checks"]["completion"]["status"] == "ok", 60)
+        verified = node.cli("verify", timeout=100)
+        assert verified.returncode == 0, verified.stdout + verified.stderr
+        assert node.cli("drain", "--yes", timeout=100).returncode == 0
+        assert list_workers() == []
+        shown = [node.cli(*words).stdout for words in (["render"], ["status", "-o", "json"], ["logs", "router"])]
+        assert all(shown)
+        assert KEY not in f"{shown} {node.events()} {verified.stdout}"

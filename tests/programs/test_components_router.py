@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from tests.programs.conftest import HostOf, by_name
+from tests.support.routed_node import FAKE_PROXY
 from yrnode.model.errors import UsageError
 from yrnode.model.spec import ComponentSpec, RequiredPort
 from yrnode.preflight import programs
@@ -16,6 +17,7 @@ from yrnode.preflight.finding import PreflightContext
 from yrnode.programs import specs
 from yrnode.programs.host_checks import list_executables
 from yrnode.programs.router.host_checks import check_script
+from yrnode.programs.router.preflight_flags import check_router_flags
 
 NODES = """
 cluster: c
@@ -156,3 +158,47 @@ def test_the_sample_proxy_keeps_a_python_that_has_its_packages(
     for source in ("from vllm_ascend.patch import helper", "import regex as re", "import beside", "import runpy"):
         script.write_text(source)
         assert router(create_host, text).argv[0] == f"{tmp_path}/python3.11"
+
+
+@pytest.mark.parametrize(
+    ("of_ranks", "own", "for_health", "for_completions"),
+    [("", "", "", ""), ("r", "", "r", "r"), ("", "o", "o", "o"), ("r", "o", "o", "r"), ("", '"o\\n"', "", "")],
+)
+def test_the_key_for_vllm_router(create_host, of_ranks, own, for_health, for_completions):
+    text = ONE.replace("model: m", f"model: m, args: {{api-key: {of_ranks}}}") if of_ranks else ONE
+    spec = router(create_host, text + "kind: vllm-router" + (f", env: {{OPENAI_API_KEY: {own}}}" if own else ""))
+    params = {check.name: check.params for check in spec.checks}
+    assert params["health"]["headers"] == ({"Authorization": f"Bearer {for_health}"} if for_health else {})
+    assert params["completion"]["key"] == for_completions
+
+
+HELP = "--host --port --policy --intra-node-data-parallel-size"
+TWO_ENGINES = "args: {intra-node-data-parallel-size: 2}"
+
+
+@pytest.mark.parametrize(
+    ("usage", "mode", "settings", "severity", "text"),
+    [
+        (HELP, "external", "args: {pol: random}", "good", "has all"),
+        (HELP, "external", "args: {api-key-validation-urls: x}", "warning", "not list --api-key-validation-urls"),
+        (HELP, "external", "env: {API_KEY_VALIDATION_URLS: x}", "warning", "accepts requests without a key"),
+        (f"{HELP} --api-key-validation-urls", "external", "env: {API_KEY_VALIDATION_URLS: x}", "good", "has all"),
+        ("no help", "external", "args: {}", "not here", "not tested, because"),
+        (HELP, "headless", TWO_ENGINES, "good", "has all"),
+        (HELP, "hybrid", TWO_ENGINES, "warning", "is 2, but a server of g reaches 1"),
+    ],
+)
+def test_the_installed_router_is_asked_for_its_flags(create_host, tmp_path, usage, mode, settings, severity, text):
+    program = write_program(tmp_path / "router", f"#!/bin/sh\necho {usage}\n")
+    file = ONE.replace("vllm_router: /bin/sh", f"vllm_router: {program}").replace("m}", f"m, mode: {mode}}}")
+    host = create_host(f"{file}kind: vllm-router, {settings}}}\n")
+    [found] = check_router_flags(PreflightContext(host, specs.build_specs(host)))
+    assert (found.severity.value, text in found.message) == (severity, True), found
+
+
+def test_the_flags_of_a_proxy_are_read_from_its_script(create_host):
+    host = create_host(
+        SPLIT.replace(", PMORE", "").replace(", DMORE", "") + f"script: {FAKE_PROXY}, args: {{x: 1}}}}"
+    )
+    [found] = check_router_flags(PreflightContext(host, specs.build_specs(host)))
+    assert "does not list --x, and" in found.message

@@ -97,6 +97,21 @@ async def test_requests_to_vllm_router() -> None:
     ]
 
 
+@pytest.mark.parametrize(
+    ("models", "backend", "suffixes"),
+    [({}, REGULAR, [""]), ({"s": "m"}, REGULAR, ["@0", "@1"]), ({"d": "m"}, DECODE, [""])],
+)
+async def test_the_engines_of_a_server_count_as_one_backend(models, backend, suffixes):
+    server = Server({"urls": [f"{backend.url}@1", f"{backend.url}@0"]})
+    async with connect(server, lambda http, url: VllmRouter(http, url, models, engines=2)) as client:
+        assert await client.list_backends(2.0) == {backend.url}
+        await client.add_backend(backend, 2.0)
+        await client.remove_backend(backend, 2.0)
+    named = [body["url"] if body else path.partition("url=")[2] for _, path, body in server.requests[1:]]
+    workers = [backend.url + suffix for suffix in suffixes]
+    assert named == [*workers, *dict.fromkeys([*workers, backend.url])]
+
+
 @pytest.mark.parametrize("make", [proxy, vllm_router])
 @pytest.mark.parametrize(
     ("answer", "status", "says"),
@@ -140,7 +155,7 @@ async def test_the_client_depends_on_the_kind_of_router() -> None:
         if router:
             file["router"] = {"node": "n", "prefill": "p", "decode": "d", **router}
         cluster = Cluster.model_validate(file)
-        return create_client(cluster, build_router_layout(cluster), http, "n")
+        return create_client(cluster, build_router_layout(cluster), http, "n", {})
 
     async with aiohttp.ClientSession() as http:
         assert isinstance(made(kind="ascend-proxy", script="/p.py"), AscendProxy)

@@ -22,13 +22,14 @@ _LOCAL_ERRORS = frozenset(
 
 
 class HttpCheck(Check):
-    """params: `url`."""
+    """params: `url`, and optionally `headers`."""
 
     async def probe(self, subject: CheckSubject) -> CheckResult:
         url = self.params["url"]
         shown = unquote(url)
+        headers = self.params.get("headers")
         try:
-            status, _ = await send_request(self.context.http, "GET", url, allow_redirects=False)
+            status, _ = await send_request(self.context.http, "GET", url, headers=headers, allow_redirects=False)
         except aiohttp.ClientError as e:
             return classify_request_error(e, f"{shown}: {describe_request_error(e)}")
         return self.evaluate_status(shown, status, subject)

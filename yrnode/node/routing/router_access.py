@@ -38,7 +38,9 @@ class RouterAccess:
         known = {backend.url: backend for backend in (*others, *self.former_backends.values(), *self.backends)}
         self.cluster: Cluster = cluster
         layout = self._library.node_state.router_layout
-        clients = {node: create_client(cluster, layout, self.http, node) for node in list_router_urls(cluster)}
+        revision = self._library.node_state.revisions.router_revision
+        env = self._library.loaded.get(revision, self._library.current).engine_env
+        clients = {node: create_client(cluster, layout, self.http, node, env) for node in list_router_urls(cluster)}
         self.clients = {node: client for node, client in clients.items() if client is not None}
         self.backends = list_backends(cluster)
         urls = {backend.url for backend in self.backends}

@@ -24,9 +24,12 @@ def list_checks(stage: Stage) -> Checks:
         case Stage.START:
             return {programs.NAME: check_script}
         case Stage.PROBE:
-            from yrnode.programs.router import preflight_imports
+            from yrnode.programs.router import preflight_flags, preflight_imports
 
-            return {preflight_imports.NAME: preflight_imports.check_router_imports}
+            return {
+                preflight_imports.NAME: preflight_imports.check_router_imports,
+                preflight_flags.NAME: preflight_flags.check_router_flags,
+            }
     return {}
 
 

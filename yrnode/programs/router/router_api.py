@@ -33,6 +33,10 @@ class RouterClient(Protocol):
         """Send no new requests to the backend. It may be listed until the router has no requests at all."""
 
 
+def build_headers(key: str) -> dict[str, str]:
+    return {"Authorization": f"Bearer {key}"} if key else {}
+
+
 async def request_router(http: aiohttp.ClientSession, method: str, url: str, timeout_s: float, **options: Any) -> Any:
     """The JSON, or else the text, of a response with status 200. RouterError for everything else."""
     timeout = aiohttp.ClientTimeout(total=timeout_s)

@@ -6,7 +6,7 @@ from http import HTTPStatus
 
 from yrnode.checks.check_context import CheckSubject
 from yrnode.checks.http import HttpCheck
-from yrnode.model.check_result import CheckResult, ok
+from yrnode.model.check_result import CheckResult, fail, ok
 from yrnode.programs.router.router_completion import RouterContext
 
 
@@ -18,4 +18,6 @@ class RouterHealthCheck(HttpCheck):
         lacks_group = self.context.get_shared(RouterContext).lacks_group
         if status == HTTPStatus.SERVICE_UNAVAILABLE and (subject.is_ready or lacks_group()):
             return ok(f"{url}: HTTP {status}; it runs, but lacks working backends")
+        if status == HTTPStatus.UNAUTHORIZED and "headers" in self.params:
+            return fail(f"{url}: HTTP {status}; write a key that the router accepts as router.env.OPENAI_API_KEY")
         return super().evaluate_status(url, status, subject)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 import site
 import sys
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from dataclasses import replace
 from importlib.machinery import PathFinder
 from pathlib import Path
@@ -14,7 +14,7 @@ from urllib.parse import urlsplit
 
 import aiohttp
 
-from yrnode.config.arguments import format_arguments, merge_rank_args
+from yrnode.config.arguments import format_arguments, merge_rank_args, merge_rank_env
 from yrnode.config.cluster import CheckSettings, Cluster
 from yrnode.config.layout import get_head_node, get_router_health, get_router_url, list_backends, list_router_groups
 from yrnode.config.routed_groups import build_router_layout, list_roles
@@ -32,8 +32,8 @@ from yrnode.model.spec import CheckSpec, ComponentSpec, RequiredPort
 from yrnode.process.paths import read_text
 from yrnode.programs.base.process_check import build_process_check
 from yrnode.programs.router.ascend_proxy import AscendProxy, ReplicaAscendProxy
-from yrnode.programs.router.router_api import RouterClient
-from yrnode.programs.router.vllm_router import VllmRouter
+from yrnode.programs.router.router_api import RouterClient, build_headers
+from yrnode.programs.router.vllm_router import VllmRouter, count_engines
 from yrnode.programs.vllm.spec import rank_spec
 from yrnode.programs.vllm.spec.decode_ranks import is_decode_group
 
@@ -45,6 +45,7 @@ BACKEND_POLL_PERIOD_S = 1
 PROXY_START_TIMEOUT_S = 300.0
 """Some releases of the sample proxy import vLLM, which can take minutes from a cold disk."""
 _IMPORT = re.compile(r"^(?:import|from(?= [\w.]+ import )) (\w+)", re.MULTILINE)
+KEY_VARIABLE = "OPENAI_API_KEY"
 PROMETHEUS_PORT = 29000
 """The default of vllm-router, which does not start if the port is in use."""
 
@@ -112,9 +113,10 @@ def build_spec(host: Host) -> ComponentSpec:
 
 
 def _build_checks(host: Host, router: Router, url: str) -> tuple[CheckSpec, ...]:
-    health = CheckSpec(
-        "health", period_s=2.0, timeout_s=5.0, gate=True, params={"url": url + get_router_health(router)}
-    )
+    params: dict[str, Any] = {"url": url + get_router_health(router)}
+    if router.kind == "vllm-router":
+        params["headers"] = build_headers(_find_key(host.cluster, host.engine_env))
+    health = CheckSpec("health", period_s=2.0, timeout_s=5.0, gate=True, params=params)
     by_group = list_completion_params(host, url)
     completion = CheckSpec(
         "completion",
@@ -193,15 +195,28 @@ def _build_variables(host: Host, router: Router) -> dict[str, str]:
     keys = {rank_spec.get_request_settings(host, host.cluster.groups[name])[1] for name in groups} - {""}
     if len(keys) > 1:
         raise UsageError(f"router.kind: {router.kind} has one key for all its servers; give both groups the same")
-    return {**env, "OPENAI_API_KEY": keys.pop()} if keys else env
+    return {**env, KEY_VARIABLE: keys.pop()} if keys else env
+
+
+def _find_key(cluster: Cluster, env: Mapping[str, str]) -> str:
+    """For a vllm-router that validates keys. It passes a client's key on, so it has to accept that of the ranks."""
+    if cluster.router is None or cluster.router.kind != "vllm-router":
+        return ""
+    group = cluster.groups[list_roles(cluster)[-1][0]]
+    head = group, get_head_node(group), 0
+    key = rank_spec.get_api_key(merge_rank_args(*head), merge_rank_env(cluster, *head))
+    if KEY_VARIABLE in cluster.router.env:
+        key = environment.expand_variables(cluster.router.env, env)[KEY_VARIABLE]
+    return key if key.isprintable() else ""
 
 
 def create_client(
-    cluster: Cluster, layout: RouterLayout, http: aiohttp.ClientSession, node: str
+    cluster: Cluster, layout: RouterLayout, http: aiohttp.ClientSession, node: str, env: Mapping[str, str]
 ) -> RouterClient | None:
     """For the API of this node's router. None without a router, and for one without a known API.
 
-    `layout`: that of the router's own revision. In `cluster`, its groups may run other ones.
+    `layout`: that of the router's own revision. In `cluster`, its groups may run other ones. `env`: after the
+    scripts of `env_from`.
     """
     router = cluster.router
     url = get_router_url(cluster, node)
@@ -215,7 +230,8 @@ def create_client(
         models[name] = (
             rank_spec.get_served_name(group, merge_rank_args(group, get_head_node(group), 0)) or group.model
         )
-    return VllmRouter(http, url, models if _needs_gateway(layout) else {})
+    key = _find_key(cluster, env)
+    return VllmRouter(http, url, models if _needs_gateway(layout) else {}, count_engines(router), key)
 
 
 def list_completion_params(host: Host, url: str) -> dict[str, dict[str, Any]]:
@@ -224,5 +240,6 @@ def list_completion_params(host: Host, url: str) -> dict[str, dict[str, Any]]:
     for name in list_roles(host.cluster)[-1]:
         group = host.cluster.groups[name]
         model, key = rank_spec.get_request_settings(host, group)
+        key = key or _find_key(host.cluster, host.engine_env)
         params[name] = {"url": url, "model": model, "key": key, "is_encoder": is_encoder_group(group)}
     return params

@@ -2,44 +2,70 @@
 
 Prefill and decode servers can be added at run time only with --enable-igw. The router then accepts a server without a
 request to it, and does not retry requests to a dead one. It also routes by model, with one name for each server.
+
+With --intra-node-data-parallel-size, it has a worker `URL@N` for each engine of a server. With --enable-igw it does
+not create these itself, and cannot use them for prefill and decode.
 """
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping
+from typing import Any
 
 import aiohttp
 
+from yrnode.config.router import Router
 from yrnode.model.redaction import shorten_text
-from yrnode.model.routing import Backend
-from yrnode.programs.router.router_api import RouterError, request_router
+from yrnode.model.routing import Backend, Role
+from yrnode.programs.router.router_api import RouterError, build_headers, request_router
+
+ENGINES_FLAG = "intra-node-data-parallel-size"
+
+
+def count_engines(router: Router) -> int:
+    """How many the router assumes behind each server."""
+    value = str(router.args.get(ENGINES_FLAG))
+    return int(value) if re.fullmatch("[1-9][0-9]{0,3}", value) else 1
 
 
 class VllmRouter:
-    """`models`: the served model's name, by group. Empty without --enable-igw."""
+    """`models`: the served model's name, by group. Empty without --enable-igw. `engines`: see `count_engines`."""
 
-    def __init__(self, http: aiohttp.ClientSession, url: str, models: Mapping[str, str]) -> None:
+    def __init__(
+        self, http: aiohttp.ClientSession, url: str, models: Mapping[str, str], engines: int = 1, key: str = ""
+    ) -> None:
         self._http = http
         self._url = url
         self._models = models
+        self._engines = engines
+        self._headers = build_headers(key)
 
     async def list_backends(self, timeout_s: float) -> frozenset[str]:
-        answer = await request_router(self._http, "GET", f"{self._url}/list_workers", timeout_s)
+        answer = await self._request("GET", "list_workers", timeout_s)
         try:
-            return frozenset(map(str, answer["urls"]))
+            return frozenset(re.sub(r"@\d+$", "", str(url)) for url in answer["urls"])
         except (KeyError, TypeError):
             raise RouterError(f"{self._url}/list_workers: {shorten_text(str(answer), 160)}") from None
 
     async def add_backend(self, backend: Backend, timeout_s: float) -> None:
         if backend.group not in self._models:
-            await self._post("add_worker", timeout_s, params={"url": backend.url})
-        else:
-            model = self._models[backend.group]
-            worker = {"url": backend.url, "worker_type": backend.role.value, "model_id": model}
-            await self._post("workers", timeout_s, json=worker)
+            await self._request("POST", "add_worker", timeout_s, params={"url": backend.url})
+            return
+        for url in self._list_workers(backend):
+            worker = {"url": url, "worker_type": backend.role.value, "model_id": self._models[backend.group]}
+            await self._request("POST", "workers", timeout_s, json=worker)
 
     async def remove_backend(self, backend: Backend, timeout_s: float) -> None:
-        await self._post("remove_worker", timeout_s, params={"url": backend.url})
+        for url in dict.fromkeys((*self._list_workers(backend), backend.url)):
+            await self._request("POST", "remove_worker", timeout_s, params={"url": url})
 
-    async def _post(self, path: str, timeout_s: float, **options: Mapping[str, str]) -> None:
-        await request_router(self._http, "POST", f"{self._url}/{path}", timeout_s, **options)
+    def _list_workers(self, backend: Backend) -> list[str]:
+        """The URLs that stand for the backend in requests to the router."""
+        if self._models and self._engines > 1 and backend.role is Role.REGULAR:
+            return [f"{backend.url}@{engine}" for engine in range(self._engines)]
+        return [backend.url]
+
+    async def _request(self, method: str, path: str, timeout_s: float, **options: Mapping[str, str]) -> Any:
+        url = f"{self._url}/{path}"
+        return await request_router(self._http, method, url, timeout_s, headers=self._headers, **options)
