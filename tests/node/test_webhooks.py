@@ -73,10 +73,25 @@ async def test_a_wrong_key_is_an_error(chat, kind, error):
     assert str(await get_failure(create_client(chat, kind, secret="another key"))) == error
 
 
-@pytest.mark.parametrize(("kind", "pause_s"), [*zip(KINDS, (60, 60, 60, 7, 7), strict=True)])
+@pytest.mark.parametrize(("kind", "pause_s"), [*zip(KINDS, (60, 600, 60, 7, 7), strict=True)])
 async def test_too_many_messages_cause_a_pause(chat, kind, pause_s):
     chat.inject_error(kind, "rate")
     assert (await get_failure(create_client(chat, kind))).pause_s == pause_s
+
+
+@pytest.mark.parametrize("code", [90030, "130101"])
+async def test_dingtalk_has_further_codes_for_too_many_messages(chat, code):
+    chat.inject_error("dingtalk", (200, {"errcode": code, "errmsg": "webhook over limit"}))
+    assert (await get_failure(create_client(chat, "dingtalk"))).pause_s == 600
+
+
+async def test_the_older_answer_of_feishu_counts_unless_there_is_a_newer_one(chat):
+    client = create_client(chat, "feishu")
+    chat.inject_error("feishu", (200, {"StatusCode": 0, "StatusMessage": "success"}))
+    await client.send_message(MESSAGE)
+    for answer in ({"StatusCode": 7, "StatusMessage": "no"}, {"StatusCode": 0, "code": 7, "msg": "no"}):
+        chat.inject_error("feishu", (200, answer))
+        assert str(await get_failure(client)) == "error 7: no"
 
 
 @pytest.mark.parametrize(

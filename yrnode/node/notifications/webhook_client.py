@@ -30,8 +30,6 @@ from yrnode.timing import run_with_timeout
 TIMEOUT_S = 10.0
 FILES_TIMEOUT_S = 5.0
 MAX_FILE_BYTES = 4096
-RATE_PAUSE_S = 60.0
-"""After too many messages, if the service names no time."""
 MAX_PAUSE_S = 600.0
 _MIN_TOKEN_LENGTH = 8
 
@@ -196,17 +194,19 @@ def _read_answer(service: WebhookFormat, response: aiohttp.ClientResponse, body:
     answer = None
     with contextlib.suppress(ValueError):
         answer = parse_json(body)
-    code = answer.get(service.code_key) if service.code_key and isinstance(answer, dict) else None
+    fields = answer if isinstance(answer, dict) else {}
+    results = ((fields.get(key), fields.get(other, "")) for key, other in service.result_keys.items())
+    code, message = next((result for result in results if result[0] is not None), (None, ""))
     pause_s = 0.0
-    if response.status == 429 or code in service.rate_codes:
+    if response.status == 429 or str(code) in map(str, service.rate_codes):
         seconds = response.headers.get("Retry-After", "")
-        pause_s = min(float(seconds), MAX_PAUSE_S) if re.fullmatch("[0-9]{1,9}", seconds) else RATE_PAUSE_S
-    if isinstance(answer, dict) and code not in (None, 0, "0"):
-        return f"error {code}: {answer.get(service.message_key, '')}"[:MAX_FILE_BYTES], pause_s
+        pause_s = min(float(seconds), MAX_PAUSE_S) if re.fullmatch("[0-9]{1,9}", seconds) else service.rate_pause_s
+    if code not in (None, 0, "0"):
+        return f"error {code}: {message}"[:MAX_FILE_BYTES], pause_s
     text = body[:MAX_FILE_BYTES].decode(errors="replace")
     if not 200 <= response.status < 300:
         return f"HTTP {response.status} {text}", pause_s
-    if service.code_key and code is None:
+    if service.result_keys and code is None:
         # For example the login page of a proxy.
         return f"HTTP {response.status} without a result of the service: {text}", 0.0
     return "", 0.0

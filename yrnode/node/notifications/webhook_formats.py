@@ -26,13 +26,14 @@ class WebhookRequest:
 
 @dataclass(frozen=True)
 class WebhookFormat:
-    """`build_request`: gets the signing key, which may be empty, and the wall time. `code_key`, `message_key`: of the
-    result in the answer. `rate_codes`: the results for too many messages."""
+    """`build_request`: gets the signing key, which may be empty, and the wall time. `result_keys`: for each key that
+    may have the code of the result, that of its message. `rate_codes`: the results for too many messages.
+    `rate_pause_s`: how long the service then rejects messages, if it names no time."""
 
     build_request: Callable[[Notification, str, float], WebhookRequest]
-    code_key: str = ""
-    message_key: str = ""
+    result_keys: Mapping[str, str] = field(default_factory=dict)
     rate_codes: tuple[int, ...] = ()
+    rate_pause_s: float = 60.0
 
 
 def cut_text(text: str, max_bytes: int) -> str:
@@ -111,9 +112,9 @@ def _build_json(notification: Notification, secret: str, wall: float) -> Webhook
 
 
 WEBHOOK_FORMATS = {
-    "feishu": WebhookFormat(_build_feishu, "code", "msg", (11232,)),
-    "dingtalk": WebhookFormat(_build_dingtalk, "errcode", "errmsg", (130101, 410100)),
-    "wecom": WebhookFormat(_build_wecom, "errcode", "errmsg", (45009,)),
+    "feishu": WebhookFormat(_build_feishu, {"code": "msg", "StatusCode": "StatusMessage"}, (11232,)),
+    "dingtalk": WebhookFormat(_build_dingtalk, {"errcode": "errmsg"}, (90030, 130101, 410100), rate_pause_s=600.0),
+    "wecom": WebhookFormat(_build_wecom, {"errcode": "errmsg"}, (45009,)),
     "slack": WebhookFormat(_build_slack),
     "json": WebhookFormat(_build_json),
 }
