@@ -18,7 +18,7 @@ from yrnode.store.connect import load_credentials
 NAME = "etcd upgrade"
 DOWNGRADE = "etcd downgrade"
 TIMEOUT_S = 2.0
-REQUIRED_PATCH = {(3, 5): 26}
+REQUIRED_PATCH = {(3, 4): 0, (3, 5): 26, (3, 6): 11}
 """By minor version: the earliest patch from which etcd supports the upgrade to the next one."""
 _MAX_ANSWER_BYTES = 4096
 
@@ -57,8 +57,12 @@ def evaluate_etcd_upgrade(running: str, cluster: str, new: str) -> list[Finding]
     if new_minor > (major, minor + 1):
         advice = f"roll out {major}.{minor + 1} on all members first"
         return [Finding.blocker(NAME, message, "one minor version at a time", advice)]
-    patch = REQUIRED_PATCH.get((major, minor), 0)
-    if new_minor > own_minor and running_key[0][2] < patch:
+    if new_minor < own_minor:
+        return []
+    if (patch := REQUIRED_PATCH.get((major, minor))) is None:
+        reason = f"not tested, because yrnode does not know which patch of {major}.{minor} this step needs"
+        return [Finding.warning(NAME, f"{message}; {reason}", "", "see etcd's guide to the upgrade")]
+    if running_key[0][2] < patch:
         required = f"{major}.{minor}.{patch} or later"
         return [Finding.blocker(NAME, message, f"{required} before this step", f"roll out {required} first")]
     return []
