@@ -1,4 +1,4 @@
-"""The membership of a ready etcd member is read only when it can have changed."""
+"""When the membership of a ready etcd member is read, and which token a single member gets."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ class FakeMemberClient:
         return self.membership
 
 
-async def test_the_membership_is_read_once_per_instance_and_data_id(tmp_path: Path) -> None:
+def create_member(tmp_path):
     file = tmp_path / "cluster.yaml"
     file.write_text(cluster_text(ranks=1))
     spec = ComponentSpec("etcd", "etcd", Tier.ETCD, (), {}, Path(), Path())
@@ -44,7 +44,30 @@ async def test_the_membership_is_read_once_per_instance_and_data_id(tmp_path: Pa
     owner = InstanceOwner("c/n0", tmp_path / "state", tmp_path / "run")
     cluster = load_cluster(file)
     shared = {EtcdContext: EtcdContext(NO_CREDENTIALS, lambda: cluster, lambda: True, lambda: asyncio.sleep(0))}
-    member = EtcdMembership("etcd", HookContext(node_state, cluster, "n0", owner, EventLog(None), shared))
+    return EtcdMembership("etcd", HookContext(node_state, cluster, "n0", owner, EventLog(None), shared)), node_state
+
+
+async def test_a_single_member_gets_a_new_token_unless_it_has_data(tmp_path):
+    member, node_state = create_member(tmp_path)
+    node_state.adopt_component(replace(node_state.components["etcd"], state=ComponentState.CLEANING))
+
+    async def prepare():
+        assert await asyncio.create_task(member._prepare_member()) is None
+        return member.argument_values
+
+    try:
+        first, second = await prepare(), await prepare()
+        assert list(first) == list(second) == [f"--initial-cluster-token={member._cluster}"]
+        assert first != second
+        (member._data_dir / "member/wal").mkdir(parents=True)
+        (member._data_dir / "member/wal/0.wal").write_bytes(b"x" * 64)
+        assert await prepare() == {}
+    finally:
+        await member.close()
+
+
+async def test_the_membership_is_read_once_per_instance_and_data_id(tmp_path: Path) -> None:
+    member, node_state = create_member(tmp_path)
     real_client, client = member._member_client, FakeMemberClient()
     member._member_client = cast(EtcdMemberClient, client)
     (tmp_path / "state").mkdir()

@@ -208,6 +208,34 @@ def recover_on_last_members(c: EtcdMachines) -> None:
     assert c.pids("rank") == ranks
 
 
+def test_a_recovery_on_the_first_member_has_another_identity_and_keeps_it() -> None:
+    with etcd_machines(3, {"serve": "n0"}, tls=True, datasystem=False) as c:
+
+        def read_cluster_id() -> int:
+            return c.run_etcdctl("n0", "member", "list")["header"]["cluster_id"]
+
+        def grow() -> None:
+            c.set_members(*c.nodes)
+            c.apply("--rollout", on="n0")
+            c.wait_for_members(*c.nodes)
+
+        grow()
+        first = read_cluster_id()
+        power_off(c, "n1", "n2")
+        c.wait_for_status("n0", "switch on or reconnect n1, n2")
+        run_command(c["n0"], *RECOVER)
+        recovered = read_cluster_id()
+        assert recovered != first
+        power_off(c, "n0")
+        c.power_on("n0")
+        c.wait_for_members("n0")
+        for name in ("n1", "n2"):
+            c.power_on(name)
+        c.wait_for_config(revision=102)
+        grow()
+        assert read_cluster_id() == recovered
+
+
 @pytest.mark.skipif(not ETCD_34.exists(), reason="needs Debian's etcd")
 def test_an_open_etcd_is_followed_only_on_command() -> None:
     with etcd_machines(3, {"serve": "n2"}, tls=False, datasystem=False, etcd=ETCD_34) as c:

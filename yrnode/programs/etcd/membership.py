@@ -13,6 +13,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+import secrets
 import time
 from collections.abc import Sequence
 from dataclasses import replace
@@ -22,6 +23,7 @@ from yrnode.checks.check_context import CheckContext
 from yrnode.config.layout import get_etcd_client_url, get_node_directories
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.etcd_member import (
+    EtcdDataState,
     EtcdMemberOperation,
     EtcdMemberStep,
     EtcdMemberView,
@@ -153,7 +155,7 @@ class EtcdMembership(LifecycleHooks):
         try:
             while self._view.state is ComponentState.CLEANING and self._node in self._members.peer_urls:
                 if len(self._members.peer_urls) == 1:
-                    await self._set_unused_data_aside()
+                    await self._prepare_single_member()
                     return None
                 view = await self._create_view(was_removed, added_id)
                 if view.peer_urls != self._members.peer_urls:
@@ -185,10 +187,19 @@ class EtcdMembership(LifecycleHooks):
             await self._announcer.stop_announcing()
         return None
 
-    async def _set_unused_data_aside(self) -> None:
+    async def _prepare_single_member(self) -> None:
+        """Without data it gets a token of its own, from which etcd derives the IDs that it then keeps in its data.
+
+        With the IDs of an earlier cluster that began on this node, it would follow the leader of that one.
+        """
         if await asyncio.to_thread(etcd_wal.is_wal_unused, self._data_dir / "member/wal"):
             await asyncio.to_thread(etcd_data_dir.set_data_aside, self._data_dir)
             self._emit_event(EventType.ETCD_DATA_SET_ASIDE, policy.INTERRUPTED_FIRST_START)
+        # etcd itself reports a directory that cannot be read.
+        with contextlib.suppress(OSError):
+            if await asyncio.to_thread(etcd_data_dir.get_data_state, self._data_dir) is not EtcdDataState.COMPLETE:
+                token = f"--initial-cluster-token={self._cluster}"
+                self.argument_values = {token: f"{token}-{secrets.token_hex(8)}"}
 
     async def _create_view(self, was_removed: bool, added_id: int) -> EtcdMemberView:
         peer_urls = self._members.peer_urls
