@@ -10,6 +10,9 @@ A node that dies sends no such advertisement, so its connections are reset as us
 
 from __future__ import annotations
 
+import base64
+import os
+import re
 import shlex
 from dataclasses import dataclass
 from ipaddress import IPv4Address
@@ -26,6 +29,8 @@ CUT_OFF_FILE = "cut-off"
 _HIGHEST_PRIORITY = 250
 _PRIORITY_STEP = 40
 """The next node waits 80 ms longer, so that no two take the address at once."""
+_NOT_IN_QUOTES = re.compile(r'["\x00-\x1f]|\$\{_|\$_\w+ ')
+"""Neither program has an escape for these. keepalived replaces its own variables, whose names begin with `_`."""
 
 
 @dataclass(frozen=True)
@@ -56,6 +61,7 @@ def format_keepalived_config(settings: AddressSettings, directory: Path, repair_
     return f"""\
 global_defs {{
     vrrp_version 3
+    vrrp_check_unicast_src
     vrrp_priority -20
     vrrp_garp_master_refresh 10
     vrrp_higher_prio_send_advert true
@@ -81,7 +87,7 @@ vrrp_script listens {{
     fall 2
 }}
 vrrp_script has_rules {{
-    script "/bin/sh '{repair_script}'"
+    script "{_format_script_command(repair_script)}"
     interval 5
     timeout 30
     fall 3
@@ -89,7 +95,7 @@ vrrp_script has_rules {{
 vrrp_instance router {{
     state BACKUP
     nopreempt
-    interface {settings.nic}
+    interface "{settings.nic}"
     virtual_router_id {settings.router_id}
     priority {priority}
     advert_int {ADVERTISEMENT_PERIOD_S}
@@ -159,6 +165,25 @@ def format_repair_script(settings: AddressSettings, nft: tuple[str, ...], rules_
     """The reload of a firewall may remove all tables. The address would then reach no router."""
     find = shlex.join((*nft, "list", "chain", "ip", settings.table, "translate"))
     return f"{find} || {shlex.join((*nft, '--file', str(rules_file)))}\n"
+
+
+def find_unquotable(text: str) -> str:
+    """The first part of a path or an interface's name that the files cannot express, or an empty string."""
+    found = _NOT_IN_QUOTES.search(text)
+    return found[0] if found else ""
+
+
+def format_config_flag(file: Path) -> str:
+    """keepalived reads the path as a pattern."""
+    return "--use-file=" + re.sub(r"[][*?{}\\]", r"\\\g<0>", str(file))
+
+
+def _format_script_command(script: Path) -> str:
+    """Some builds of keepalived put each word in single quotes for a shell, so no escape works for all."""
+    if not re.search(r"['\\]", str(script)):
+        return f"/bin/sh '{script}'"
+    encoded = base64.b64encode(os.fsencode(shlex.join(("/bin/sh", str(script))))).decode()
+    return f"/bin/sh -c 'echo {encoded} | base64 -d | /bin/sh'"
 
 
 def _to_name(address: str) -> str:

@@ -23,6 +23,10 @@ def list_checks(stage: Stage) -> Checks:
     match stage:
         case Stage.START:
             return {programs.NAME: check_script}
+        case Stage.REVISION:
+            from yrnode.programs.router import preflight_keepalived
+
+            return {preflight_keepalived.NAME: preflight_keepalived.check_keepalived}
         case Stage.PROBE:
             from yrnode.programs.router import preflight_flags, preflight_imports
 

@@ -15,6 +15,7 @@ from yrnode.preflight.finding import Executable
 from yrnode.programs.command.service_checks import build_checks
 from yrnode.programs.router.address_files import (
     AddressSettings,
+    format_config_flag,
     format_keepalived_config,
     format_repair_script,
     format_rules,
@@ -40,13 +41,14 @@ def list_executables(host: Host) -> list[Executable]:
     return [Executable(key, argv, env, component=KEEPALIVED) for key, argv in programs.items() if _find_router(host)]
 
 
-def build_specs(host: Host) -> list[ComponentSpec]:
+def build_settings(host: Host) -> AddressSettings | None:
+    """None if this node runs no keepalived."""
     router = _find_router(host)
     if router is None or router.address is None:
-        return []
+        return None
     # Any node may get a router, and one that received no advertisements would take the address too.
     peers = dict.fromkeys(node.address for node in host.cluster.nodes.values() if node.address != host.address)
-    settings = AddressSettings(
+    return AddressSettings(
         shared=router.address,
         port=router.port,
         own=host.address,
@@ -54,6 +56,12 @@ def build_specs(host: Host) -> list[ComponentSpec]:
         peers=tuple(sorted(peers)),
         position=router.nodes.index(host.node),
     )
+
+
+def build_specs(host: Host) -> list[ComponentSpec]:
+    settings = build_settings(host)
+    if settings is None:
+        return []
     directory = host.get_run_dir(KEEPALIVED)
     config, rules = directory / "keepalived.conf", directory / "rules.nft"
     repair_script = directory / "repair-rules.sh"
@@ -61,7 +69,7 @@ def build_specs(host: Host) -> list[ComponentSpec]:
     env = _build_environment(host)
     nft = environment.find_program(host.cluster.bin.nft, env)
     keepalived = environment.find_program(host.cluster.bin.keepalived, env)
-    flags = ("--vrrp", "--dont-fork", "--log-console", "--no-syslog", f"--use-file={config}")
+    flags = ("--vrrp", "--dont-fork", "--log-console", "--no-syslog", format_config_flag(config))
     spec = ComponentSpec(
         KEEPALIVED,
         SERVICE,
@@ -73,7 +81,7 @@ def build_specs(host: Host) -> list[ComponentSpec]:
         starts_without=(Tier.ETCD, Tier.CACHE),
         may_leave_working_dir=True,
         checks=build_checks(""),
-        url=f"http://{router.address}:{router.port}",
+        url=f"http://{settings.shared}:{settings.port}",
         created_dirs=(directory,),
         stale_paths=(pid_file, vrrp_pid_file),
         files={

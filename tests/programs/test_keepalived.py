@@ -1,0 +1,97 @@
+"""keepalived's files with unusual names, the check of the installed program, and whose advertisements count."""
+
+import contextlib
+import socket
+import subprocess
+import time
+
+import pytest
+
+from tests.support import netns
+from tests.support.several_routers import ADDRESS, find_programs
+from yrnode.preflight.finding import PreflightContext
+from yrnode.programs.router import address_files, keepalived_spec
+from yrnode.programs.router.preflight_keepalived import check_keepalived
+
+FILE = """
+cluster: c
+nodes: {n0: {address: 10.77.0.1, nic: lo}, n1: {address: 10.77.0.2}}
+groups: {g: {model: m, ranks: {n0: 1}}}
+router: {kind: vllm-router, nodes: [n0, n1], address: 10.77.0.100}
+"""
+
+
+def check(create_host, text):
+    [found] = check_keepalived(PreflightContext(create_host(text), ()))
+    return found.severity.value, found.message
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "key"),
+    [
+        ("cluster: c", "cluster: c\nrun_dir: '/run/a\"b'", "run_dir"),
+        ("nic: lo", "run_dir: '/run/${_PWD}'", "nodes.n0.run_dir"),
+        ("nic: lo", "nic: 'e\"0'", "nodes.n0.nic"),
+    ],
+)
+def test_a_name_that_the_files_cannot_express_is_reported_with_its_key(create_host, old, new, key):
+    severity, message = check(create_host, FILE.replace(old, new))
+    assert (severity, message.partition(": ")[0]) == ("blocker", key)
+
+
+@pytest.mark.parametrize(
+    ("log", "severity", "text"),
+    [
+        ("(Line 11) Unknown keyword 'track_file'", "blocker", "does not know the keyword track_file"),
+        ("no such interface", "not here", "not tested, because its --config-test has failed: no such interface"),
+    ],
+)
+def test_the_installed_program_tests_the_configuration(create_host, tmp_path, log, severity, text):
+    program = tmp_path / "keepalived"
+    program.write_text(f'echo "{log}" > "${{1#*=}}"; exit 5')
+    found = check(create_host, f"{FILE}bin: {{keepalived: [/bin/sh, {program}]}}")
+    assert (found[0], text in found[1]) == (severity, True)
+
+
+def wait(condition):
+    deadline = time.monotonic() + 60
+    while not condition():
+        assert time.monotonic() < deadline
+        time.sleep(0.1)
+
+
+@pytest.mark.long
+def test_the_real_program_reads_unusual_paths_and_ignores_a_former_node(create_host, tmp_path):
+    netns.require_namespaces()
+    programs = find_programs()
+    text = FILE.replace("nic: lo", "nic: eth0").replace("10.77.0.2}", "10.77.0.2, nic: eth0}") + f"bin: {programs}\n"
+
+    def holds(node):
+        with switch.nodes[node].entered(), socket.socket() as probe, contextlib.suppress(OSError):
+            probe.bind((ADDRESS, 0))
+            return True
+
+    def start(node, text):
+        run_dir = str(tmp_path / node / "li's a\\b #[x]{y}").replace("'", "''")
+        host = create_host(f"{text}run_dir: '{run_dir}'\n", node)
+        [spec] = keepalived_spec.build_specs(host)
+        [directory] = spec.created_dirs
+        directory.mkdir(parents=True)
+        for path, content in {**spec.files, directory / address_files.WITHDRAWN_FILE: "0\n"}.items():
+            path.write_text(content)
+        with switch.nodes[node].entered(), (tmp_path / f"{node}.log").open("w") as log:
+            assert [found.severity.value for found in check_keepalived(PreflightContext(host, ()))] == ["good"]
+            stack.enter_context(socket.create_server((host.address, 8000)))
+            process = stack.enter_context(subprocess.Popen(spec.argv, stderr=log, start_new_session=True))
+        stack.callback(process.terminate)
+        wait(lambda: holds(node))
+        return directory
+
+    with contextlib.ExitStack() as stack:
+        switch = stack.enter_context(contextlib.closing(netns.Switch(["n0", "n1"])))
+        directory = start("n1", text.replace("10.77.0.1,", "10.77.0.9,"))
+        start("n0", text)
+        wait(lambda: "10.77.0.1 not a unicast peer" in (tmp_path / "n1.log").read_text())
+        assert holds("n1")
+        (directory / address_files.WITHDRAWN_FILE).write_text("1\n")
+        wait(lambda: not holds("n1"))
