@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from yrnode.cli.certs import _build_copy_command
 from yrnode.cli.main import main
 
 FILE = """
@@ -146,3 +147,12 @@ def test_an_error_is_one_line(
     (line,) = capsys.readouterr().err.splitlines()
     assert words in line
     assert not list(file.parent.rglob("*.crt"))
+
+
+def test_the_printed_command_copies_to_a_path_with_quotes(tmp_path):
+    source, destination = tmp_path / "a's/certs", tmp_path / "li's $x/certs"
+    source.mkdir(parents=True)
+    (source / "node.key").touch(0o600)
+    command = _build_copy_command(source, "203.0.113.2", destination)
+    subprocess.run(["sh", "-c", f'ssh() {{ sh -c "$2"; }}; {command}'], check=True, timeout=60)
+    assert (destination / "node.key").stat().st_mode & 0o777 == 0o600

@@ -112,5 +112,10 @@ def _build_copy_command(source: Path, address: str, destination: Path) -> str:
     if find_interface(address) is not None:
         # Existing files keep their owner, since etcd may run as another user.
         return f"{mkdir} && {shlex.join(['cp', '-r', '--preserve=mode', str(source), f'{destination.parent}/'])}"
+    if shlex.quote(str(destination.parent)) != str(destination.parent):
+        # Only some versions of scp pass the remote path through a shell, so no quoting is right for all.
+        pack = shlex.join(["tar", "-C", str(source.parent), "-cf", "-", source.name])
+        unpack = shlex.join(["tar", "-C", str(destination.parent), "--overwrite", "--no-same-owner", "-xpf", "-"])
+        return f"{pack} | {shlex.join(['ssh', f'root@{address}', f'{mkdir} && {unpack}'])}"
     copy = shlex.join(["scp", "-pr", str(source), f"root@{address}:{destination.parent}/"])
     return f"{shlex.join(['ssh', f'root@{address}', mkdir])} && {copy}"

@@ -8,6 +8,7 @@ import contextlib
 import http.client
 import json
 import os
+import shlex
 import socket
 import struct
 import sys
@@ -324,7 +325,7 @@ class DaemonClient:
                 )
         return DaemonUnreachable(
             f"yrnode does not run on {location.node or 'this node'}: no answer on {location.socket}; "
-            f"start it: systemctl start yrnode, or yrnode run --config {location.file}"
+            f"start it: systemctl start yrnode, or yrnode run --config {shlex.quote(str(location.file))}"
         )
 
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 import grp
 import os
 import pwd
+import shlex
 import stat
 from collections.abc import Iterator
 from contextlib import suppress
@@ -17,7 +18,9 @@ from pathlib import Path
 def find_world_writable_files(*files: Path) -> list[str]:
     """Return a line with the fix for each regular file that every user can write. Empty if yrnode is not root."""
     return [
-        f"every user can write {f}, and root acts on it; run: chmod o-w {f}" for f in files if _is_world_writable(f)
+        f"every user can write {f}, and root acts on it; run: chmod o-w {shlex.quote(str(f))}"
+        for f in files
+        if _is_world_writable(f)
     ]
 
 

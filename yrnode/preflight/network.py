@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import shlex
+
 import psutil
 
 from yrnode.checks.address import check_address, needs_address_check
@@ -37,7 +39,7 @@ def evaluate_network_interface(
     if name is None:
         return Finding.warning(NAME, f"no interface has {address}", address, f"correct nodes.{node}.address")
     if name not in up:
-        return Finding.warning(NAME, f"{name} is down", f"{name} up", f"ip link set {name} up")
+        return Finding.warning(NAME, f"{name} is down", f"{name} up", f"ip link set {shlex.quote(name)} up")
     return Finding.ok(NAME, f"{name} with {address}")
 
 

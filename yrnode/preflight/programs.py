@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shlex
 from collections.abc import Iterable
 from dataclasses import replace
 from pathlib import Path
@@ -44,6 +45,6 @@ def check_writable_programs(context: PreflightContext, executables: Iterable[Exe
         path = find_program(argv, host.engine_env)[0]
         if os.path.isabs(path) and path in run_by_root and find_world_writable_files(Path(path)):
             message = f"{key}: every user can write {path}, and root runs it"
-            advice = f"run: chmod o-w {path}"
+            advice = f"run: chmod o-w {shlex.quote(path)}"
             found.append(Finding.start_blocker(WRITABLE, message, "", advice))
     return found

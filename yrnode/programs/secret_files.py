@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shlex
 import stat
 from collections.abc import Iterator
 from pathlib import Path
@@ -25,7 +26,11 @@ def check_secret_files(file: str, cluster: Cluster) -> list[Finding]:
     for path, content in _list_secrets(Path(file), cluster):
         if _is_readable_by_all(path):
             message = f"every user of this host can read {path}, which contains {content}"
-            found.append(Finding.warning(NAME, message, "readable by yrnode's user alone", f"run: chmod o-r {path}"))
+            found.append(
+                Finding.warning(
+                    NAME, message, "readable by yrnode's user alone", f"run: chmod o-r {shlex.quote(str(path))}"
+                )
+            )
     programs = (find_program(argv, os.environ)[0] for _, argv in cluster.bin if argv)
     used_by_root = [Path(file), *cluster.env_from, *(Path(path) for path in programs if os.path.isabs(path))]
     if writers := dict.fromkeys(line for path in used_by_root for line in find_writers(path)):
