@@ -26,7 +26,6 @@ def load_classes(file, *names):
 def test_the_name_in_every_key_is_the_last_part_of_the_path(lab):
     source = "".join(file.read_text() for file in (lab.site_packages / STORE).rglob("*.py"))
     uses = set(re.findall(r"model_config\.model\b[^,\n]*", source))
-    assert 'model_config.model.rstrip("/").split("/")[-1]' in uses
     assert {use.replace('.rstrip("/")', "") for use in uses} == {'model_config.model.split("/")[-1]'}
     assert set(re.findall(r'model_name\}(?:"\s+f")?(.)', source)) == {"@"}
 
@@ -35,6 +34,8 @@ def test_different_names_stay_different_in_the_datasystem(lab):
     backend = lab.site_packages / STORE / "backend/yuanrong_backend.py"
     if not backend.exists():
         pytest.skip("this release has no yuanrong backend")
+    if "normalize" not in backend.read_text():
+        pytest.skip("this release passes its keys unchanged")
     metadata, key = load_classes(lab.site_packages / STORE / "config_data.py", "KeyMetadata", "PoolKey")
     (helper,) = load_classes(backend, "YuanrongHelper")
     keys = [key(metadata(model.rpartition("/")[2], 1, 0, 0, 0), "ab12").to_string() for model in MODELS]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 from dataclasses import replace
 from pathlib import Path
@@ -32,12 +33,18 @@ def write_dump(directory: Path, process: str, pid: int, function: str, at: float
     return path
 
 
-@pytest.mark.parametrize(
-    ("version", "has_flag"),
-    [("0.32.0", False), ("0.9.2", False), ("0.33.0.dev4+g1", False), ("0.33.0", True), ("0.35.0+empty", True)],
-)
-def test_the_flag_depends_on_the_version(tmp_path: Path, version: str, has_flag: bool) -> None:
-    assert ("--watchdog-config" in prepare_stack_dumps(create_spec(tmp_path, version))) is has_flag
+@pytest.mark.parametrize("is_editable", [False, True])
+@pytest.mark.parametrize("flag", ["--watchdog-config", "--renamed-config"])
+def test_the_flag_depends_on_the_installed_source(tmp_path: Path, flag: str, is_editable: bool) -> None:
+    spec = create_spec(tmp_path, "0.99.0.dev4+g1")
+    site = next(tmp_path.glob("lib/*/site-packages"))
+    (site / "vllm/engine/arg_utils.py").write_text(f'group.add_argument("{flag}")')
+    if is_editable:
+        (checkout := tmp_path / "a checkout").mkdir()
+        (site / "vllm").rename(checkout / "vllm")
+        origin = {"url": checkout.as_uri(), "dir_info": {"editable": True}}
+        (next(site.glob("*.dist-info")) / "direct_url.json").write_text(json.dumps(origin))
+    assert prepare_stack_dumps(spec)[:1] == ((flag,) if flag == "--watchdog-config" else ())
 
 
 def test_no_flag_if_another_vllm_may_run(tmp_path: Path) -> None:

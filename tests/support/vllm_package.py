@@ -6,11 +6,16 @@ import shutil
 import sys
 from pathlib import Path
 
+from yrnode.model.versions import is_before
+
 
 def install_fake_vllm(prefix: Path, version: str) -> Path:
     """Replace any earlier version, and return the program."""
     shutil.rmtree(prefix / "lib", ignore_errors=True)
-    (prefix / f"lib/python3.11/site-packages/vllm-{version}.dist-info").mkdir(parents=True)
+    site = prefix / "lib/python3.11/site-packages"
+    (site / f"vllm-{version}.dist-info").mkdir(parents=True)
+    (site / "vllm/engine").mkdir(parents=True)
+    (site / "vllm/engine/arg_utils.py").write_text("" if is_before(version, "0.33.0") else '"--watchdog-config"')
     program = prefix / "bin/vllm"
     program.parent.mkdir(exist_ok=True)
     command = f'FAKE_VLLM_VERSION={version} exec {sys.executable} -m yrnode.fake_vllm "$@"'

@@ -1,13 +1,16 @@
-"""Locate the installation behind `bin.vllm` without running it: its Python, its module and its version."""
+"""Locate the installation behind `bin.vllm` without running it: its Python, its module and its source."""
 
 from __future__ import annotations
 
+import json
 import re
 from collections.abc import Iterable
 from pathlib import Path
+from urllib.parse import unquote, urlsplit
 
 from yrnode.host.python_programs import find_python_command, locate_word
 from yrnode.model.spec import ComponentSpec
+from yrnode.process.paths import read_text
 from yrnode.process.user_rights import use_rights_of
 
 VLLM_MODULE = "vllm.entrypoints.cli.main"
@@ -59,8 +62,8 @@ def find_module(spec: ComponentSpec) -> str:
         return ""
 
 
-def list_installed_versions(spec: ComponentSpec) -> list[str]:
-    """The versions of vLLM in the environment of its script. Empty for a wrapper, or another vLLM in PYTHONPATH."""
+def read_installed_sources(spec: ComponentSpec, file: str) -> list[str]:
+    """A file of each vLLM in the environment of its script. Empty for a wrapper, or another vLLM in PYTHONPATH."""
     paths = (Path(path) for path in spec.env.get("PYTHONPATH", "").split(":") if path)
     try:
         script = Path(spec.argv[0]).resolve()
@@ -69,9 +72,16 @@ def list_installed_versions(spec: ComponentSpec) -> list[str]:
         if any((path / "vllm").exists() for path in paths):
             return []
         records = script.parent.parent.glob("lib*/python*/*-packages/vllm-*.dist-info")
-        return [record.stem.removeprefix("vllm-") for record in records]
-    except OSError:
+        return [(_find_source_root(record) / file).read_text("utf-8") for record in records]
+    except (OSError, ValueError):
         return []
+
+
+def _find_source_root(record: Path) -> Path:
+    """The official images install vLLM as an editable package, whose files stay in its checkout."""
+    origin = json.loads(read_text(record / "direct_url.json") or "{}")
+    is_editable = origin.get("dir_info", {}).get("editable")
+    return Path(unquote(urlsplit(origin.get("url", "")).path)) if is_editable else record.parent
 
 
 def _script_contains(path: Path, text: str) -> bool:

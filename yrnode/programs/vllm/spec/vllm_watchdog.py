@@ -1,25 +1,23 @@
 """Switch on vLLM's stack dumps if the installed version has them.
 
-An older version exits on the unknown flag, and vLLM may be replaced while yrnode runs. So this is decided before each
-start, from the package's files: `vllm --version` imports PyTorch, which takes many seconds.
+Another version exits on the unknown flag, and vLLM may be replaced while yrnode runs. So this is decided before each
+start, from the package's files: `vllm serve --help` imports PyTorch, which takes many seconds.
 """
 
 from __future__ import annotations
 
 import contextlib
 import math
-import re
 
 from yrnode.config.fields import to_json
 from yrnode.model.spec import ComponentSpec
 from yrnode.process.user_rights import use_rights_of
 from yrnode.programs.vllm.logs.stack_dumps import list_dumps
-from yrnode.programs.vllm.spec.vllm_python import list_installed_versions
+from yrnode.programs.vllm.spec.vllm_python import read_installed_sources
 
-FIRST_VERSION = (0, 33)
+FLAG = "--watchdog-config"
 KEPT_DUMPS = 100
 """Files of one rank. Each of its processes also writes one when it is stopped."""
-_RELEASE = re.compile(r"(\d+)\.(\d+)[.\d]*(\.post\d+)?(\+.*)?")
 
 
 def prepare_stack_dumps(spec: ComponentSpec) -> tuple[str, ...]:
@@ -39,10 +37,10 @@ def choose_watchdog_arguments(spec: ComponentSpec) -> tuple[str, ...]:
     # The dump exists before a second canary is missed, which is the earliest that a running engine counts as hung.
     timeout_s = next(check.params["answer_s"] for check in spec.checks if check.name == "canary")
     config = {"timeout": math.ceil(1.5 * timeout_s), "check_interval": 1, "dump_dir": str(spec.stack_dir)}
-    return "--watchdog-config", to_json(config)
+    return FLAG, to_json(config)
 
 
 def _has_watchdog(spec: ComponentSpec) -> bool:
-    """False if in doubt, as for a wrapper script, a development version, or another vLLM in PYTHONPATH."""
-    releases = [_RELEASE.fullmatch(version) for version in list_installed_versions(spec)]
-    return bool(releases) and all(r and (int(r[1]), int(r[2])) >= FIRST_VERSION for r in releases)
+    """False if in doubt, as for a wrapper script, or another vLLM in PYTHONPATH."""
+    sources = read_installed_sources(spec, "vllm/engine/arg_utils.py")
+    return bool(sources) and all(f'"{FLAG}"' in source for source in sources)
