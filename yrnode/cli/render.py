@@ -20,7 +20,7 @@ from yrnode.config.local_node import identify_node
 from yrnode.deprecated.json_keys import add_deprecated_keys
 from yrnode.host.proxy_variables import NO_PROXY_VARIABLES
 from yrnode.model.derived import derive_once
-from yrnode.model.layout import SERVICE, name_service
+from yrnode.model.layout import ROUTER, SERVICE, name_service
 from yrnode.model.redaction import Redactor, redact_service
 from yrnode.model.secrets import redact_argv, redact_env, redact_text
 from yrnode.model.spec import NIC_PLACEHOLDER, RPC_PORT_PLACEHOLDER, ComponentSpec
@@ -94,14 +94,15 @@ def render_node(cluster: Cluster, node: str, specs: Sequence[ComponentSpec]) -> 
             "after": [other.name for other in specs if spec.starts_after(other) or spec.has_part(other)]
             + services.get(spec.group, []),
         }
-        for spec in map(_hide_service_secrets, specs)
+        for spec in map(_hide_command_secrets, specs)
     ]
     return {"node": node, "components": components}
 
 
-def _hide_service_secrets(spec: ComponentSpec) -> ComponentSpec:
-    if spec.kind != SERVICE:
-        return spec
+def _hide_command_secrets(spec: ComponentSpec) -> ComponentSpec:
+    if spec.kind not in (SERVICE, ROUTER):
+        # A command of `bin` may begin with `env` or `sh -c`.
+        return replace(spec, argv=tuple(redact_service(spec.argv)))
     # `${NAME}` may have put a secret anywhere. The lists of all nodes are too long to search them for each one.
     searched = {name: value for name, value in spec.env.items() if name not in NO_PROXY_VARIABLES}
     redact = Redactor(list_spec_secrets([replace(spec, env=searched)]))

@@ -54,7 +54,8 @@ def _redact(value: Any, is_secret: bool) -> Any:
         return Redactor()(value)
     if not isinstance(value, Sequence):
         return value
-    return redact_argv(value) if all(isinstance(v, str) for v in value) else [_redact(v, False) for v in value]
+    is_command = all(isinstance(word, str) for word in value)
+    return redact_argv(redact_service(value)) if is_command else [_redact(item, False) for item in value]
 
 
 def format_config_change(change: ConfigChange) -> ChangeJson:

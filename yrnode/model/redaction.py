@@ -12,7 +12,15 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 from urllib.parse import quote, quote_plus, unquote
 
-from yrnode.model.secrets import REDACTED, SECRET_NAMES, is_secret_name, redact_text
+from yrnode.model.secrets import (
+    FLAG_FORM,
+    REDACTED,
+    SECRET_NAMES,
+    is_secret_name,
+    is_value_of_secret,
+    pair_with_flags,
+    redact_text,
+)
 from yrnode.model.webhook_secrets import WEBHOOK_URL, find_notify_secrets
 
 MIN_SECRET_LENGTH = 4
@@ -25,9 +33,10 @@ _HARMLESS = re.compile(r"true|false|none|null|\d{1,5}", re.IGNORECASE)
 _NAME = rf"(?<![a-z0-9])(?!(?<![\w-])(?-i:PWD)=){SECRET_NAMES}(?:[-_.](?!(?:file|path|dir)\b)[\w.-]{{0,255}})?"
 _HARMLESS_NAME = re.compile(r"[-_.](?:file|path|dir)$|key[-_.]prefix$", re.IGNORECASE)
 _SERVICE_SECRET_NAME = re.compile(r"(?i:passw(?:or)?d)$|(?:^|_)(?:AUTH|PASS|PW)$")
-"""Further names, such as PGPASSWORD. Only for services: elsewhere, they would make valid files invalid."""
-_SHELL_NAME = re.compile(r"(?<![\w.${-])(?:([\w.-]+)=|(-[\w.-]+)[ \t]+(?!-))")
-_SHELL_VALUE = re.compile(r""""([^"]*)"|'([^']*)'|([^\s;&|"']+)""")
+"""Further names, such as PGPASSWORD. Only in services and commands: elsewhere, they would reject valid files."""
+_SHELL_NAME = re.compile(r"(?<![\w.${-])(?:([\w.-]+)=|(-[\w.-]+)[ \t]+)")
+_SHELL_PART = re.compile(r""""([^"]*)"|'([^']*)'|\\(.)|([^\s;&|"'\\]+)""")
+_SHELL_VALUE = re.compile(rf"(?:{_SHELL_PART.pattern})+")
 _VALUE = (
     r"(?:\[[^\]\n]*\]?"
     r"|\"(?:[^\"\\\n]|\\.)*\"?|'(?:[^'\\\n]|\\.)*'?"
@@ -38,7 +47,9 @@ _VALUE = (
 _ASSIGNMENT = re.compile(rf"({_NAME}\\*[\"']?\s{{0,3}}(?:=>|[:=])\s{{0,3}}){_VALUE}", re.IGNORECASE)
 # The value of a flag may be the next word, also in a list of words. A match that began at each dash of a long word
 # would take quadratic time.
-_FLAG = re.compile(rf"((?<![\w-])\w*-[\w-]*{_NAME}(?:\\*[\"']\s*,\s*|\s+))(?!-){_VALUE}", re.IGNORECASE)
+_FLAG = re.compile(
+    rf"((?<![\w-])\w*-[\w-]*{_NAME}(?:\\*[\"']\s*,\s*|\s+))(?!(?-i:{FLAG_FORM})(?!\S)){_VALUE}", re.IGNORECASE
+)
 _URL_CREDENTIALS = re.compile(r"(://)([^/\s\"']+)@")
 _KNOWN_FORM = re.compile(
     r"(\bbearer\s+)[\w.~+/=-]{8,}"
@@ -59,7 +70,7 @@ def shorten_text(text: str, max_length: int) -> str:
 
 
 class Redactor:
-    """`known_secrets` are redacted wherever they occur: as they are, escaped, or quoted for a URL."""
+    """`known_secrets` are redacted wherever they occur: as they are, escaped, or quoted for a shell or URL."""
 
     def __init__(self, known_secrets: Iterable[str] = ()) -> None:
         forms = {form for value in known_secrets for form in _list_written_forms(value)}
@@ -95,13 +106,16 @@ def find_secret_values(data: object, name: str = "") -> list[str]:
             return find_secret_values(services) + find_service_secrets(services)
         # Below the name of a secret, the names of its parts do not matter.
         below = {key: name if _holds_secret(name) else f"{key}" for key in data}
-        return [secret for key, value in data.items() for secret in find_secret_values(value, below[key])]
+        found = [secret for key, value in data.items() for secret in find_secret_values(value, below[key])]
+        commands = list(data.values()) if name == "bin" else data.get("argv")
+        return found + find_service_secrets(commands)
     if isinstance(data, str):
         passwords = [match[2].rpartition(":")[2] for match in _URL_CREDENTIALS.finditer(data)]
         return [data, *passwords] if _holds_secret(name) else passwords
     if isinstance(data, Sequence):
         found = [secret for value in data for secret in find_secret_values(value, name)]
-        return found + _find_flag_values([f"{word}" for word in data])
+        pairs = pair_with_flags([f"{word}" for word in data], _holds_secret)
+        return found + [value for flag, _, value in pairs if _holds_secret(flag)]
     return []
 
 
@@ -117,7 +131,7 @@ def find_service_secrets(data: object, name: str = "") -> list[str]:
 
 
 def redact_service(data: Any, name: str = "", found: list[str] | None = None) -> Any:
-    """Redact a service's settings or a part of them, also inside shell commands. `found` receives the secrets."""
+    """Redact a service's settings, a part of them, or any command, also inside `sh -c`. `found` gets the secrets."""
     found = [] if found is None else found
     if isinstance(data, Mapping):
         return {key: redact_service(value, f"{key}", found) for key, value in data.items()}
@@ -129,35 +143,33 @@ def redact_service(data: Any, name: str = "", found: list[str] | None = None) ->
     if not isinstance(data, list | tuple):
         return data
     words = []
-    flag = ""
-    for word in data:
-        is_flag = isinstance(word, str) and word.startswith("-")
-        key, equals, value = word.partition("=") if isinstance(word, str) else ("", "", "")
+    pairs = pair_with_flags([word if isinstance(word, str) else "" for word in data], _holds_service_secret)
+    for word, (flag, start, value) in zip(data, pairs, strict=True):
+        key, equals, assigned = value.partition("=")
+        if not isinstance(word, str):
+            words.append(redact_service(word, flag, found))
         # The argument after `sh -c` may begin with an assignment, followed by a command.
-        if (
+        elif (
             equals
             and re.fullmatch(r"[\w.-]+", key)
             and not re.fullmatch(r"-[a-z]*c", flag)
-            and (is_flag or not _holds_service_secret(flag))
+            and not _holds_service_secret(flag)
         ):
-            words.append(f"{key}={redact_service(value, key, found)}")
+            words.append(f"{start}{key}={redact_service(assigned, key, found)}")
         else:
-            words.append(redact_service(word, "" if is_flag else flag, found))
-        if is_flag:
-            flag = "" if equals else word
+            words.append(start + redact_service(value, flag, found))
     return words
 
 
 def _redact_shell_text(text: str, found: list[str]) -> str:
     for match in reversed(list(_SHELL_NAME.finditer(text))):
-        value = _SHELL_VALUE.match(text, match.end())
-        if value is None or not _holds_service_secret(match[1] or match[2]):
-            continue
-        start, end = value.span(value.lastindex or 0)
+        value = _SHELL_VALUE.match(text, match.end()) if _holds_service_secret(match[1] or match[2]) else None
         # The shell reads such a value from a variable or a command.
-        if not re.match(r'"?(?:\$[A-Za-z_{(]|`)', value[0]):
-            found.append(text[start:end])
-            text = text[:start] + REDACTED + text[end:]
+        if value is None or re.match(r'"?(?:\$[A-Za-z_{(]|`)', value[0]):
+            continue
+        if match[1] or is_value_of_secret(value[0], match[2]):
+            found.append(_SHELL_PART.sub(lambda part: part[part.lastindex or 0], value[0]))
+            text = text[: value.start()] + REDACTED + text[value.end() :]
     return redact_text(text)
 
 
@@ -165,26 +177,19 @@ def _holds_service_secret(name: str) -> bool:
     return _holds_secret(name) or _SERVICE_SECRET_NAME.search(name) is not None
 
 
-def _find_flag_values(argv: Sequence[str]) -> list[str]:
-    """List the values that `redact_argv` redacts."""
-    found = []
-    is_secret_value = False
-    for word in argv:
-        if word.startswith("-"):
-            name, equals, value = word.partition("=")
-            is_secret_value = _holds_secret(name) and not equals
-            found += [value] if equals and _holds_secret(name) else []
-        elif is_secret_value:
-            found.append(word)
-    return found
-
-
 def _list_written_forms(value: str) -> set[str]:
     value = value.strip()
     if len(value) < MIN_SECRET_LENGTH or _HARMLESS.fullmatch(value):
         return set()
     quoted = (quote(value, safe=""), quote_plus(value, safe=""))
-    forms = (value, unquote(value), *quoted, json.dumps(value)[1:-1], repr(value)[1:-1])
+    forms = (
+        value,
+        unquote(value),
+        *quoted,
+        value.replace("'", "'\"'\"'"),
+        json.dumps(value)[1:-1],
+        repr(value)[1:-1],
+    )
     return {form for form in forms if len(form) >= MIN_SECRET_LENGTH}
 
 

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from itertools import pairwise
 
 REDACTED = "***"
 _MEASURES = (
@@ -28,6 +29,12 @@ _JSON_SECRET = re.compile(
     rf'("(?:[^"]*[-_.])?{_SECRET_OR_KEY}(?:[-_.][^"]*)?"\s*:\s*)"(?:[^"\\]|\\.)*"', re.IGNORECASE
 )
 _URL_CREDENTIALS = re.compile(r"(://)[^/\s]+@")
+FLAG_FORM = r"(?:--?|--[a-z][\w.-]*|-[A-Za-z][0-9]?|-[a-z][a-z_.-]*)(?:=(?s:.*))?"
+_NEEDS_VALUE = re.compile(
+    rf"-+(?!-|(?:no|ask|prompt|enable|disable|use|skip|require|with|without|hf)[-_])[\w.-]*{_SECRET_OR_KEY}",
+    re.IGNORECASE,
+)
+"""`--no-password`, `--password-stdin` and vLLM's `--hf-token` may stand alone."""
 
 
 def is_secret_name(name: str) -> bool:
@@ -41,18 +48,38 @@ def redact_text(text: str) -> str:
     return _JSON_SECRET.sub(rf'\1"{REDACTED}"', _URL_CREDENTIALS.sub(rf"\1{REDACTED}@", text))
 
 
+def is_value_of_secret(word: str, bare_flag: str) -> bool:
+    """Whether a word after a secret flag is a value, which may begin with a dash, and not the next flag.
+
+    `bare_flag`: that flag, unless it has a value already.
+    """
+    return not re.fullmatch(FLAG_FORM, word) or _NEEDS_VALUE.fullmatch(bare_flag) is not None
+
+
+def pair_with_flags(
+    argv: Sequence[str], holds_secret: Callable[[str], bool] = is_secret_name
+) -> Iterator[tuple[str, str, str]]:
+    """Yield for each word the flag to which its value belongs, the text before the value, and the value.
+
+    Example: `--a b --c=d` gives ("", "", "--a"), ("--a", "", "b") and ("--c", "--c=", "d").
+    """
+    flag = ""
+    for previous, word in pairwise(("", *argv)):
+        bare_flag = flag if previous == flag else ""
+        if not word.startswith("-") or (holds_secret(flag) and is_value_of_secret(word, bare_flag)):
+            yield flag, "", word
+        elif assignment := re.fullmatch(r"([\w.-]+)=(.*)", word, re.DOTALL):
+            flag = ""
+            yield assignment[1], f"{assignment[1]}=", assignment[2]
+        else:
+            flag = word
+            yield "", "", word
+
+
 def redact_argv(argv: Sequence[str]) -> list[str]:
     """Redact the values of secret flags. A flag may have several."""
-    redacted: list[str] = []
-    is_secret_value = False
-    for word in argv:
-        if word.startswith("-"):
-            name, equals, _ = word.partition("=")
-            is_secret_value = is_secret_name(name) and not equals
-            redacted.append(f"{name}={REDACTED}" if equals and is_secret_name(name) else redact_text(word))
-        else:
-            redacted.append(REDACTED if is_secret_value else redact_text(word))
-    return redacted
+    pairs = pair_with_flags(argv)
+    return [start + (REDACTED if is_secret_name(flag) else redact_text(value)) for flag, start, value in pairs]
 
 
 def redact_env(env: Mapping[str, str]) -> dict[str, str]:

@@ -16,7 +16,7 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from yrnode.deprecated.variables import add_component_variables
-from yrnode.model.redaction import shorten_text
+from yrnode.model.redaction import redact_service, shorten_text
 from yrnode.model.secrets import redact_argv
 
 TICKS_PER_S = os.sysconf("SC_CLK_TCK")
@@ -248,7 +248,7 @@ def parse_cmdline(cmdline: bytes) -> list[str]:
     argv = text.rstrip("\0").split("\0")
     if len(argv) == 1 or not text.endswith("\0"):
         argv = " ".join(argv).split()
-    return redact_argv(argv)
+    return redact_argv(redact_service(argv))
 
 
 def read_ticks() -> int:

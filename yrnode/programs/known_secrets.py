@@ -82,6 +82,7 @@ def _is_literal_secret(value: str) -> bool:
 
 def list_file_secrets(data: Any, file: str) -> list[str]:
     """The secrets in the data of a cluster file, which may be invalid, and in the file with etcd's password."""
+    data = _restore_numbers(data)
     etcd = data.get("etcd") if isinstance(data, dict) else None
     if not isinstance(etcd, dict):
         return find_secret_values(data)
@@ -91,6 +92,13 @@ def list_file_secrets(data: Any, file: str) -> list[str]:
         path = Path(file).absolute().parent / etcd["auth"]["password_file"]
         secrets.append(path.read_text("utf-8", "replace").strip())
     return secrets
+
+
+def _restore_numbers(data: Any) -> Any:
+    """A program gets the password `00123456` as it is written, although YAML reads a number."""
+    if isinstance(data, dict):
+        return {key: _restore_numbers(value) for key, value in data.items()}
+    return list(map(_restore_numbers, data)) if isinstance(data, list) else getattr(data, "text", data)
 
 
 def list_running_secrets(run_dir: Path) -> list[str]:

@@ -1,0 +1,75 @@
+"""A secret is hidden whatever its form, in every list of words of the cluster file."""
+
+import json
+import shlex
+
+import pytest
+
+from tests.programs.conftest import by_name
+from yrnode.cli.render import render_node
+from yrnode.config.diff import diff_clusters
+from yrnode.config.redacted_text import redact_yaml
+from yrnode.config.yaml import parse_yaml
+from yrnode.model.redaction import Redactor
+from yrnode.process.process_table import parse_cmdline
+from yrnode.programs.known_secrets import create_redactor, find_secret_key, list_file_secrets
+
+HEAD = "cluster: c\nnodes: {n0: {address: 192.0.2.21}}\ndatasystem: false\n"
+GROUPS = "groups: {g: {model: /m, ranks: {n0: 1}}}\n"
+PLACES = {
+    "service": GROUPS + "services: {s: {nodes: [n0], argv: %s}}",
+    "router": GROUPS + "router: {node: n0, kind: command, argv: %s}",
+    "bin": GROUPS + "bin: {vllm: %s}",
+}
+MARK = "87654321"
+SECRETS = ["-abc87654321", "--abc87654321", "-a=87654321", "a b 87654321", "it's-87654321", "0087654321", "-87654321"]
+
+
+def list_commands(secret):
+    yield ["prog", "--requirepass", secret, "--verbose"]
+    yield ["prog", f"--db-password={secret}", "--verbose"]
+    yield ["env", f"PGPASSWORD={secret}", "prog", "--verbose"]
+    yield ["sh", "-c", f"exec prog --requirepass {shlex.quote(secret)} --verbose"]
+
+
+@pytest.mark.parametrize("place", PLACES)
+@pytest.mark.parametrize("secret", SECRETS)
+def test_it_is_shown_nowhere(create_host, place, secret):
+    before = create_host(HEAD + PLACES[place] % "[other]").cluster
+    for argv in list_commands(secret):
+        # A number has no quotes.
+        text = HEAD + PLACES[place] % json.dumps(argv).replace('"0087654321"', "0087654321")
+        host = create_host(text)
+        redact = create_redactor(host.cluster, "c.yaml", ())
+        of_logs = Redactor(list_file_secrets(parse_yaml(text.encode(), "c.yaml").data, "c.yaml"))
+        shown = {
+            "render": render_node(host.cluster, "n0", list(by_name(host).values())),
+            "apply": diff_clusters(before, host.cluster),
+            "config show": redact_yaml(text, redact),
+            "status": parse_cmdline("".join(f"{word}\0" for word in argv).encode()),
+        }
+        for name, output in shown.items():
+            assert MARK not in str(output), name
+            assert "--verbose" in str(output), name
+        assert {each(f"wrong: {secret}.") for each in (redact, of_logs)} == {"wrong: ***."}
+        assert find_secret_key(host.cluster.model_dump(mode="json"))
+
+
+def test_each_key_of_vllm_is_hidden(create_host):
+    host = create_host(HEAD + GROUPS.replace("/m", "/m, args: {api-key: [--a87654321, -b87654321], seed: 1}"))
+    (rank,) = (spec for name, spec in by_name(host).items() if name.startswith("rank/"))
+    argv = render_node(host.cluster, "n0", [rank])["components"][0]["argv"]
+    assert argv[-5:] == ["--api-key", "***", "***", "--seed", "1"]
+
+
+@pytest.mark.parametrize("flag", ["--no-password", "--password-stdin", "--enable-token", "--hf-token"])
+def test_a_flag_after_a_switch_is_no_secret(create_host, flag):
+    argv = ["prog", flag, "--host", "somewhere", "-v"]
+    host = create_host(HEAD + PLACES["service"] % json.dumps(argv))
+    assert render_node(host.cluster, "n0", [by_name(host)["service/s"]])["components"][0]["argv"] == argv
+    assert Redactor()(" ".join(argv)) == " ".join(argv)
+    assert not find_secret_key(host.cluster.model_dump(mode="json"))
+
+
+def test_an_unknown_one_is_hidden_in_a_log():
+    assert Redactor()("prog --requirepass -abc87654321 -v") == "prog --requirepass *** -v"
