@@ -72,6 +72,13 @@ router: {{node: n0, {router}}}
 
 
 @pytest.mark.parametrize("models", [("/m", "/m/"), ("/m/", "/m")])
+def test_a_text_that_is_valid_only_in_an_earlier_reading_keeps_it(models: tuple[str, str]) -> None:
+    found = read_models(*models, PROXY)
+    assert (found.reading, build_router_layout(found.cluster).replicas) == (FIRST_VERSION, ("a", "b"))
+    assert ["keeps the reading of yrnode 0.1.0: its last slash" in line for line in found.warnings] == [True]
+
+
+@pytest.mark.parametrize("models", [("org/m", "org/m/"), ("org/m/", "org/m")])
 def test_the_sample_proxy_names_a_last_slash_as_the_difference(models: tuple[str, str]) -> None:
     with pytest.raises(UsageError) as error:
         read_models(*models, PROXY)
@@ -80,7 +87,9 @@ def test_the_sample_proxy_names_a_last_slash_as_the_difference(models: tuple[str
 
 @pytest.mark.parametrize("router", [BOTH, "script: /p.py, prefill: a, decode: b"])
 def test_a_valid_file_with_that_difference_gets_a_warning(router: str) -> None:
-    assert read_models("/m", "/m/", router).warnings == (f"c.yaml:5: groups.b.model: {SLASH}",)
+    difference, change = read_models("/m", "/m/", router).warnings
+    assert difference == f"c.yaml:5: groups.b.model: {SLASH}"
+    assert "yrnode 0.1.0 reads it otherwise" in change
 
 
 @pytest.mark.parametrize(

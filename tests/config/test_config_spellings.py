@@ -13,7 +13,7 @@ from yrnode.config.newer_settings import find_newer_settings
 from yrnode.config.vllm_switches import ON_BY_DEFAULT
 from yrnode.host.host import Host
 from yrnode.model.errors import UsageError
-from yrnode.model.versions import FIRST_VERSION, SECOND_VERSION
+from yrnode.model.versions import FIRST_VERSION, READINGS, SECOND_VERSION
 from yrnode.programs.specs import build_specs
 
 FILE = """\
@@ -43,7 +43,7 @@ NAME, FLAG, VARIABLE, LAST = "served-model-name: glm-5", "seed: 1", "A: 1", "asc
 ENV = {"PATH": "/nonexistent", "LD_LIBRARY_PATH": "/before"}
 
 
-def read(old: str, new: str, reading: str = SECOND_VERSION) -> ClusterFile:
+def read(old: str, new: str, reading: str = READINGS[-1]) -> ClusterFile:
     assert old in FILE
     return parse_cluster_file(FILE.replace(old, new).encode(), "c.yaml", Path("/etc"), reading)
 
@@ -82,29 +82,35 @@ REJECTED_BY_THE_FIRST_VERSION = [
     ("/models/glm", '"/models/GLM（新）"', '"/models/GLM\\uff08新\\uff09"'),
     ("/models/glm", "/models/GLM（新）", '"/models/GLM\\uff08新\\uff09"'),
 ]
-MISREAD_BY_THE_FIRST_VERSION = [
-    *((FLAG, f"{flag}: false", f"no-{flag}: true") for flag in sorted(ON_BY_DEFAULT)),
+REJECTED_BY_VLLM_IN_THE_FIRST_READING = [
     *(
         (FLAG, f"enable_prefix_caching: {word}", "no-enable-prefix-caching: true")
-        for word in ("False", "no", "OFF", '"false"', "0")
+        for word in ("no", "OFF", '"false"', "0")
     ),
     *((FLAG, f"trust-remote-code: {word}", "trust-remote-code: false") for word in ("no", "off", "'false'")),
     *((FLAG, f"enforce-eager: {word}", "enforce-eager: true") for word in ("yes", "on", '"True"', "1")),
-    (FLAG, "compilation-config.use_inductor: false", 'compilation-config.use_inductor: "false"'),
     (FLAG, "additional-config.refresh: true", 'additional-config.refresh: "true"'),
+]
+RUN_OTHERWISE_IN_THE_FIRST_READING = [
+    *((FLAG, f"{flag}: false", f"no-{flag}: true") for flag in sorted(ON_BY_DEFAULT)),
+    (FLAG, "enable_prefix_caching: False", "no-enable-prefix-caching: true"),
+    (FLAG, "compilation-config.use_inductor: false", 'compilation-config.use_inductor: "false"'),
     *((VARIABLE, f"A: {word}", f'A: "{word}"') for word in ("True", "FALSE")),
     (VARIABLE, "LD_LIBRARY_PATH: /opt/lib:$LD_LIBRARY_PATH", "LD_LIBRARY_PATH: /opt/lib:/before"),
     (VARIABLE, "PYTHONPATH: '$PYTHONPATH:/x'", "PYTHONPATH: /x"),
     (LAST, f"{LAST}env: {{B: True}}", f"{LAST}env: {{B: 'True'}}"),
     ("10.0.0.2}", "10.0.0.2, env: {B: True}}", "10.0.0.2, env: {B: 'True'}}"),
 ]
+MISREAD_BY_THE_FIRST_VERSION = REJECTED_BY_VLLM_IN_THE_FIRST_READING + RUN_OTHERWISE_IN_THE_FIRST_READING
 
 
 @pytest.mark.parametrize(("old", "written", "clean"), REJECTED_BY_THE_FIRST_VERSION + MISREAD_BY_THE_FIRST_VERSION)
 def test_an_ordinary_spelling_gives_the_clean_result(old: str, written: str, clean: str) -> None:
     found = read(old, written)
     assert render(found) == render(read(old, clean))
-    assert found.warnings == ()
+    assert read(old, clean).warnings == ()
+    has_run = (old, written, clean) in RUN_OTHERWISE_IN_THE_FIRST_READING
+    assert ["yrnode 0.1.0 reads it otherwise" in warning for warning in found.warnings] == [True] * has_run
 
 
 @pytest.mark.parametrize(
@@ -155,6 +161,12 @@ def test_the_datasystem_can_be_switched_off_with_no() -> None:
 def test_the_last_slash_of_a_model(reading: str, model: str) -> None:
     found = read("/models/glm", "/models/glm/", reading)
     assert (found.cluster.groups["serve"].model, found.reading) == (model, reading)
+
+
+def test_a_last_slash_gets_a_warning_only_if_clients_see_it() -> None:
+    assert read("/models/glm", "/models/glm/").warnings == ()
+    (warning,) = read(f"/models/glm\n    args:\n      {NAME}", "/models/glm/\n    args:").warnings
+    assert "model: yrnode 0.1.0 reads it otherwise: its last slash is removed, also from the name in" in warning
 
 
 CACHING = "enable-prefix-caching"

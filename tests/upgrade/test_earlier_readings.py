@@ -13,9 +13,17 @@ import pytest
 
 from tests.support.cluster import cluster_of
 from tests.support.node import BIN
-from tests.support.releases import FORMAT_1, FORMAT_2, build_release
+from tests.support.releases import FORMAT_1, FORMAT_2, VERSION_0_2_0, build_release
 from tests.support.revisions import apply_edit, get_target, remove_datasystem, run_command
 from tests.upgrade.upgraded_node import start_old_cluster
+from yrnode.config.load import read_cluster_file
+from yrnode.config.vllm_switches import ON_BY_DEFAULT
+from yrnode.model.errors import UsageError
+from yrnode.model.revision import Revision
+from yrnode.model.versions import THIRD_VERSION
+from yrnode.node.revisions.files import RevisionFiles
+from yrnode.node.revisions.rendering import Renderer, render_layouts
+from yrnode.node.revisions.startup import find_local_config
 
 pytestmark = pytest.mark.timeout(900)
 
@@ -85,6 +93,67 @@ def test_a_stored_text_renders_as_in_its_release(commit, tmp_path):
         # This release has stored no text.
         (tmp_path / "state" / "starts.json").write_text("{}")
     assert render_rank(BIN, file) == (earlier, MISREAD_LINES)
+
+
+WORDS = """\
+cluster: c
+nodes: {a: {address: 127.0.0.1}}
+state_dir: ./state
+groups: {serve: {ranks: {a: 1}, model: m, args: {served-model-name: [m, True], %s}}}
+services: {s: {nodes: [a], argv: [/bin/prog, FALSE, 1.10]}}
+"""
+START_FROM_FILE = """
+import json, sys
+from yrnode.model.revision import Revision
+from yrnode.node.revisions.files import RevisionFiles, SavedRevisions
+from yrnode.node.revisions.rendering import render_layouts
+from yrnode.node.revisions.startup import find_local_config
+
+local = find_local_config(sys.argv[1], "a")
+files = RevisionFiles(local.renderer.state_dir)
+(local.renderer.state_dir / "revisions").mkdir(parents=True)
+files.save_text(local.current)
+files.save_state(SavedRevisions(local.current.id, file=sys.argv[1], node="a"))
+loaded = local.renderer.load_revision(local.current)
+later = Revision(1, local.current.text, reading="0.3.0")
+print(json.dumps([local.current.id, render_layouts(loaded, loaded).digests, later.id]))
+"""
+
+
+def render_words(directory, file):
+    done = run(directory / "yrnode", "render", "--config", file, "-o", "json")
+    commands = {part["name"]: part["argv"] for part in json.loads(done.stdout)["components"]}
+    rank = commands["rank/serve/0"]
+    return rank[rank.index("--served-model-name") :], commands["service/s"], done.stderr
+
+
+@pytest.mark.parametrize("flags", [[], sorted(ON_BY_DEFAULT)], ids=["first reading", "second reading"])
+def test_a_revision_of_the_second_version_keeps_its_id_and_its_words(flags, tmp_path):
+    """A flag that was added to `ON_BY_DEFAULT` since then needs a later reading."""
+    release = build_release(VERSION_0_2_0)
+    file = tmp_path / "cluster.yaml"
+    file.write_text(WORDS % ", ".join(f"{flag}: false" for flag in flags))
+    fresh = read_cluster_file(file)
+    assert (fresh.reading, fresh.cluster.services["s"].argv[1]) == (THIRD_VERSION, "FALSE")
+    stored, digests, later = json.loads(run(release / "python", "-c", START_FROM_FILE, file).stdout)
+
+    *words, warnings = render_words(BIN, file)
+    assert tuple(words) == render_words(release, file)[:2]
+    assert warnings.count("keeps the reading of yrnode 0.2.0") == 2
+    assert "differs from the current" not in warnings
+    local = find_local_config(str(file), "a")
+    loaded = local.renderer.load_revision(local.current)
+    assert (local.current.id, render_layouts(loaded, loaded).digests) == (stored, digests)
+    known = RevisionFiles(tmp_path / "state").list_ids()
+    assert local.renderer.mark_reading(Revision(1, fresh.text), known, "file").id == stored
+    # 0.2.0 uses a revision only if it computes the same ID.
+    assert Revision(1, fresh.text, reading=THIRD_VERSION).id != later
+
+
+def test_a_later_reading_is_not_taken_for_the_own_one(tmp_path):
+    renderer = Renderer(str(tmp_path / "cluster.yaml"), "a", tmp_path, {})
+    with pytest.raises(UsageError, match=r"it has the reading of yrnode 9\.0\.0"):
+        renderer.parse_revision(Revision(1, FILE, reading="9.0.0"))
 
 
 def list_nodes_without_caching(cluster):

@@ -21,7 +21,9 @@ from yrnode.config.layout import get_etcd_peer_urls, get_node_directories
 from yrnode.model.errors import CommandFailed, UsageError
 from yrnode.model.layout import ETCD_COMPONENT
 from yrnode.model.revision import Revision, RolloutRequest
+from yrnode.model.versions import READINGS, SECOND_VERSION, is_before, parse_version
 from yrnode.node.operator.apply import reject_fixed_changes
+from yrnode.node.persisted_state import PersistedState
 from yrnode.node.revisions.files import RevisionFiles
 from yrnode.node.revisions.rendering import LoadedRevision
 from yrnode.node.revisions.startup import LocalConfig, find_local_config
@@ -52,7 +54,8 @@ def apply_locally(args: argparse.Namespace, file: str, text: str) -> int:
     revision = Revision(
         current.number + is_changed, text, applied_by, time.time(), current.scripts_changed_in, __version__
     )
-    revision = renderer.mark_reading(revision, [current.id, *RevisionFiles(renderer.state_dir).list_ids()], file)
+    known = [current.id, *RevisionFiles(renderer.state_dir).list_ids()]
+    revision = renderer.mark_reading(revision, known, file, _choose_latest_reading(local))
     print_warnings(renderer.parse_file(revision, file).warnings)
     old = renderer.parse_placed(current, file)
     revision = renderer.mark_replacements(revision, old, file)
@@ -95,6 +98,13 @@ def apply_locally(args: argparse.Namespace, file: str, text: str) -> int:
         }
         print(json.dumps(result))
     return 0
+
+
+def _choose_latest_reading(local: LocalConfig) -> str:
+    """The other nodes must make the same revision of the text, and may run 0.2.0 until a later version is reached."""
+    reached = PersistedState(local.renderer.state_dir).load_cluster_version().version
+    latest = max(SECOND_VERSION, reached, local.current.reading, key=parse_version)
+    return next(reading for reading in reversed(READINGS) if not is_before(latest, reading))
 
 
 def _needs_new_etcd(old: Cluster, new: Cluster, node: str) -> bool:

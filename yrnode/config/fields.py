@@ -38,18 +38,25 @@ _NOT_RESERVED = re.compile(r"(?!YRNODE_|ETCD_|ETCDCTL_)")
 
 
 class ValueKind(Enum):
-    """Marks the types whose spellings are examined before the validation (`value_kinds.py`)."""
+    """Marks the types whose spellings are examined before the validation (`value_kinds.py`).
+
+    A text without a mark is TEXT. SECRET: its key has a twin that ends in `_file`. EXPANDED_COMMAND: `${NAME}` is
+    replaced in it.
+    """
 
     ARGS = auto()
     BOOLEAN = auto()
+    COMMAND = auto()
     DURATION = auto()
     ENV = auto()
+    EXPANDED_COMMAND = auto()
     FLAGS = auto()
     INTEGER = auto()
     JSON = auto()
     MODEL = auto()
-    PATH = auto()
+    SECRET = auto()
     SIZE = auto()
+    TEXT = auto()
 
 
 class Model(BaseModel):
@@ -127,9 +134,13 @@ def _parse_path(value: object, info: ValidationInfo) -> Path:
 
 def _parse_argv(value: object, info: ValidationInfo) -> object:
     words = [value] if isinstance(value, str) else value
-    if not isinstance(words, list | tuple) or not words or not all(isinstance(w, str) for w in words) or not words[0]:
+    if not isinstance(words, list | tuple) or not words or words[0] == "":
         raise ValueError("it is no command; write a name, a path, or a list of words such as [python, -m, x]")
-    return (resolve_path(words[0], info) if "/" in words[0] else words[0], *words[1:])
+    # YAML reads the port in `[redis-server, --port, 6379]` as a number.
+    if odd := next((at for at, word in enumerate(words, 1) if not isinstance(word, str | int | float)), 0):
+        raise ValueError(f"it is no command, because word {odd} is no text; put that in quotes")
+    program, *rest = map(to_text, words)
+    return (resolve_path(program, info) if "/" in program else program, *rest)
 
 
 def _check_model(value: str, info: ValidationInfo) -> str:
@@ -204,13 +215,12 @@ Size = Annotated[
     WithJsonSchema({"type": "string", "pattern": units.SIZE_PATTERN, "examples": ["512000MB"]}),
     ValueKind.SIZE,
 ]
-FilePath = Annotated[
-    Path, BeforeValidator(_parse_path), WithJsonSchema({"type": "string", "format": "path"}), ValueKind.PATH
-]
+FilePath = Annotated[Path, BeforeValidator(_parse_path), WithJsonSchema({"type": "string", "format": "path"})]
 Argv = Annotated[
     tuple[str, ...],
     BeforeValidator(_parse_argv),
     WithJsonSchema({"anyOf": [{"type": "string"}, {"type": "array", "items": {"type": "string"}, "minItems": 1}]}),
+    ValueKind.COMMAND,
 ]
 ModelRef = Annotated[str, AfterValidator(_check_model), ValueKind.MODEL]
 Address = Annotated[str, AfterValidator(_check_address), WithJsonSchema({"type": "string", "format": "ipv4"})]

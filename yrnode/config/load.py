@@ -2,9 +2,9 @@
 
 import os
 import stat
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
-from itertools import islice
+from itertools import islice, pairwise
 from pathlib import Path
 from typing import Any
 
@@ -16,17 +16,18 @@ from yrnode.config.decoding import clean_text, decode_leniently, decode_text
 from yrnode.config.doubtful_values import find_doubtful_values
 from yrnode.config.error_messages import format_validation_errors
 from yrnode.config.file_permissions import find_world_writable_files
+from yrnode.config.layout_flags import find_layout_flags
 from yrnode.config.limit_problems import find_exceeded_limit
 from yrnode.config.limits import MAX_BYTES, MAX_PROBLEMS, AboveLimit
 from yrnode.config.paths import find_file
-from yrnode.config.readings import SecondReading
+from yrnode.config.readings import Reading, list_readings
 from yrnode.config.served_models import find_slash_differences
 from yrnode.config.spellings import normalize_spellings
 from yrnode.config.validation import find_problems
 from yrnode.config.yaml import Document, KeyPath, KeyProblem, parse_yaml, reject_large_file
 from yrnode.deprecated.cluster_file import translate_file_keys
 from yrnode.model.errors import UsageError
-from yrnode.model.versions import FIRST_VERSION, SECOND_VERSION
+from yrnode.model.versions import FIRST_VERSION, READINGS, is_before
 
 
 @dataclass(frozen=True)
@@ -67,11 +68,11 @@ def read_text(file: str) -> str:
 
 
 def parse_cluster_file(
-    content: bytes, file: str, base: Path, reading: str = SECOND_VERSION, *, is_stored: bool = False
+    content: bytes, file: str, base: Path, reading: str = READINGS[-1], *, is_stored: bool = False
 ) -> ClusterFile:
     """`file`: its name in messages. Relative paths begin at `base`. Raises UsageError.
 
-    `is_stored`: it is a revision, which no limit may reject that was added later.
+    `reading`: the latest one to use. `is_stored`: it is a revision, which no limit may reject that was added later.
     """
     reject_large_file(content, file)
     text = decode_text(content, file)
@@ -80,18 +81,43 @@ def parse_cluster_file(
     # Before the parser, which would report a later line.
     characters.reject_misleading_characters(clean_text(text), file)
     written = normalize_spellings(translate_file_keys(parse_yaml(content, file, is_stored=is_stored)))
-    second = SecondReading(written)
-    cluster = _validate_values(written if reading == FIRST_VERSION else second.document, base, reading, is_stored)
-    kept = f"this text keeps the reading of yrnode {FIRST_VERSION}"
-    differences = [(path, f"{kept}: {problem}") for path, problem in second.differences]
+    readings = list_readings(written)
+    documents = {FIRST_VERSION: written} | {v: step.document for v, step in readings.items() if step.differences}
+    candidates = {version: document for version, document in documents.items() if not is_before(reading, version)}
+    used, cluster = _validate_latest(candidates, base, is_stored)
     problems = [
-        *(differences if reading == FIRST_VERSION else second.guesses),
-        *find_doubtful_values(second.document),
+        *_describe_readings(readings, used),
+        *find_doubtful_values(readings[READINGS[-1]].document),
         *find_slash_differences(cluster),
+        *find_layout_flags(cluster),
     ][:MAX_PROBLEMS]
     lines = [*written.slips.items(), *((written.line(path), written.format_problem(path, p)) for path, p in problems)]
     warnings = tuple(dict.fromkeys(line for _, line in sorted(lines)))
-    return ClusterFile(Path(file), cluster, text, reading if differences else FIRST_VERSION, warnings)
+    return ClusterFile(Path(file), cluster, text, used, warnings)
+
+
+def _validate_latest(documents: Mapping[str, Document], base: Path, is_stored: bool) -> tuple[str, Cluster]:
+    """Return the last reading in which the text is valid, because an earlier release may have run it so."""
+    errors = []
+    for reading, document in reversed(list(documents.items())):
+        try:
+            return reading, _validate_values(document, base, reading, is_stored)
+        except AboveLimit:
+            raise
+        except UsageError as error:
+            errors.append(error)
+    raise errors[0]
+
+
+def _describe_readings(readings: Mapping[str, Reading], used: str) -> Iterator[KeyProblem]:
+    for earlier, version in pairwise(READINGS):
+        step = readings[version]
+        if is_before(used, version):
+            kept = f"this text keeps the reading of yrnode {earlier}"
+            yield from ((path, f"{kept}: {text}") for path, text in step.differences)
+        else:
+            yield from ((path, f"yrnode {earlier} reads it otherwise: {text}") for path, text in step.surprises)
+            yield from step.guesses
 
 
 def load_cluster(given: str | os.PathLike[str] | None = None) -> Cluster:
@@ -122,7 +148,8 @@ def parse_leniently(file: str) -> Any:
 
 def validate_cluster(document: Document, base: Path) -> Cluster:
     """Convert a document to a cluster. Relative paths begin at `base`. Raises UsageError."""
-    return _validate_values(SecondReading(normalize_spellings(document)).document, base, SECOND_VERSION)
+    latest = READINGS[-1]
+    return _validate_values(list_readings(normalize_spellings(document))[latest].document, base, latest)
 
 
 def _validate_values(document: Document, base: Path, reading: str, is_stored: bool = False) -> Cluster:

@@ -9,6 +9,7 @@ from yrnode.config import hccl
 from yrnode.config.characters import has_look_alikes
 from yrnode.config.cluster import Cluster
 from yrnode.config.decoding import clean_text
+from yrnode.config.fields import ValueKind
 from yrnode.config.kv_connectors import KV_TRANSFER_KEY, has_mixed_roles
 from yrnode.config.limits import format_length
 from yrnode.config.served_models import divide_by_model
@@ -98,7 +99,10 @@ def _list_newer_spellings(cluster: Cluster, document: Document, text: str) -> It
         yield "a tab between words"
 
 
-def _list_third_version(cluster: Cluster, _: str) -> Iterator[str]:
+def _list_third_version(cluster: Cluster, text: str) -> Iterator[str]:
+    for kind, path, words in list_values(parse_yaml(text.encode(), "", is_stored=True).data):
+        if kind is ValueKind.COMMAND and not all(isinstance(word, str) for word in words):
+            yield f"a number or boolean without quotes in {format_key_path(path)}"
     for name, group in cluster.groups.items():
         if group.kv_connector.mooncake and "connector" in group.kv_connector.mooncake.model_fields_set:
             yield f"groups.{name}.kv_connector.mooncake.connector"

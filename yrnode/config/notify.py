@@ -8,7 +8,7 @@ from urllib.parse import urlsplit
 
 from pydantic import Field
 
-from yrnode.config.fields import FilePath, Model, Name, Port, Seq, Text, require
+from yrnode.config.fields import FilePath, Model, Name, Port, Seq, Text, ValueKind, require
 from yrnode.config.yaml import KeyProblem
 
 MAX_SENDERS = 5
@@ -41,11 +41,11 @@ class Receiver(Model):
 
     kind: Literal["feishu", "dingtalk", "wecom", "slack", "json"]
     """The service. feishu is also for Lark, and json for a program of your own."""
-    url: Url | None = None
+    url: Annotated[Url, ValueKind.SECRET] | None = None
     """The URL of its webhook. It is a secret, which `yrnode apply` does not store in an open etcd."""
     url_file: SecretFile | None = None
     """A file that has only the URL, on each sender. It is read again for each message."""
-    secret: Annotated[Text, require(bool, "it is empty; write the key or remove it")] | None = None
+    secret: Annotated[Text, require(bool, "it is empty; write the key or remove it"), ValueKind.SECRET] | None = None
     """The key that signs the messages, for feishu, dingtalk and json. They are not signed when left out."""
     secret_file: SecretFile | None = None
     """A file that has only this key, on each sender."""

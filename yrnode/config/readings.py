@@ -1,6 +1,7 @@
-"""The values that yrnode 0.1.0 accepts, but reads otherwise than they are meant.
+"""The values that an earlier yrnode accepts, but reads otherwise than they are meant.
 
-A revision keeps the reading with which it was applied (`Revision.reading`), so an upgrade changes no command.
+A revision keeps the reading with which it was applied (`Revision.reading`), so an upgrade changes no command. For the
+same reason, a reading never changes after its release.
 """
 
 import re
@@ -13,21 +14,45 @@ from yrnode.config.spellings import BOOLEAN_WORDS
 from yrnode.config.value_kinds import convert_values, list_values
 from yrnode.config.vllm_switches import ON_BY_DEFAULT, is_switch
 from yrnode.config.yaml import Document, KeyPath, KeyProblem
+from yrnode.model.versions import READINGS
 
 _SWITCH_WORDS = {**BOOLEAN_WORDS, "1": True, "0": False}
 
 
-class SecondReading:
-    """`document`: with the values as they are meant.
+class Reading:
+    """The step from the previous reading to this one. `document`: with the values as they are meant here.
 
-    `differences`: what the first reading makes of each value that it reads otherwise, and a spelling for both.
-    `guesses`: the values that may be meant as text.
+    `differences`: what the previous reading makes of each value that it reads otherwise, and a spelling for both.
+    `surprises`: those with which a working deployment may behave otherwise now. `guesses`: the values that may be
+    meant as text.
     """
 
     def __init__(self, written: Document) -> None:
         self.differences: list[KeyProblem] = []
+        self.surprises: list[KeyProblem] = []
         self.guesses: list[KeyProblem] = []
         self._written = written
+        self.document = replace(written, data=convert_values(written.data, self._convert))
+
+    def _convert(self, kind: ValueKind, path: KeyPath, value: Any) -> Any:
+        raise NotImplementedError
+
+    def _add_difference(self, path: KeyPath, text: str, *, is_surprise: bool = True) -> None:
+        self.differences.append((path, text))
+        if is_surprise:
+            self.surprises.append((path, text))
+
+    def _keep_capitals(self, path: KeyPath, value: Any) -> Any:
+        """YAML reads `True` as a boolean, whose text is `true`."""
+        text = self._written.unquoted.get(path, "")
+        if not isinstance(value, bool) or text == text.lower():
+            return value
+        self._add_difference(path, "it is passed in lower case; write it so, or in quotes to keep its capitals")
+        return text
+
+
+class SecondReading(Reading):
+    def __init__(self, written: Document) -> None:
         self._switched_off = {
             (path[:2], normalize_vllm_flag(name))
             for kind, path, table in list_values(written.data)
@@ -35,13 +60,13 @@ class SecondReading:
             for name, value in table.items()
             if normalize_vllm_flag(name) in ON_BY_DEFAULT and _parse_switch(value) is False
         }
-        self.document = replace(written, data=convert_values(written.data, self._convert))
+        super().__init__(written)
 
     def _convert(self, kind: ValueKind, path: KeyPath, value: Any) -> Any:
         if kind is ValueKind.JSON:
             return self._read_json(path, value)
         if kind is ValueKind.MODEL and isinstance(value, str) and re.fullmatch(r"\.{0,2}/.*[^/]/+", value, re.DOTALL):
-            self.differences.append((path, "its last slash is removed; write it without one"))
+            self._report_slash(path)
         if not isinstance(value, dict):
             return value
         if kind is ValueKind.ENV:
@@ -52,18 +77,25 @@ class SecondReading:
             return self._add_negations(path, args) if path[0] == "groups" else args
         return value
 
+    def _report_slash(self, path: KeyPath) -> None:
+        args = self._written.get(path[:-1]).get("args")
+        flags = {normalize_vllm_flag(name): value for name, value in args.items()} if isinstance(args, dict) else {}
+        if flags.get("served-model-name"):
+            self._add_difference(path, "its last slash is removed; write it without one", is_surprise=False)
+        else:
+            advice = "write it without one, or write the clients' names in served-model-name"
+            self._add_difference(path, f"its last slash is removed, also from the name in requests; {advice}")
+
     def _read_variable(self, path: KeyPath, value: Any) -> Any:
-        text = self._written.unquoted.get(path, "")
-        if isinstance(value, bool) and text != text.lower():
-            self.differences.append((path, f'{text} becomes {text.lower()}; write "{text}"'))
-            return text
-        if not isinstance(value, str) or "$" not in value:
+        if not isinstance(value, str):
+            return self._keep_capitals(path, value)
+        if "$" not in value:
             return value
         name = str(path[-1])
         # Only its own name is certain to be a reference. A password or `$ORIGIN` must stay as it is.
         own_reference = re.compile(rf"(?<![\\$])\${re.escape(name)}(?![A-Za-z0-9_])")
         if own_reference.search(value):
-            self.differences.append((path, f"${name} is not replaced by the previous value; write ${{{name}}}"))
+            self._add_difference(path, f"${name} is not replaced by the previous value; write ${{{name}}}")
             return own_reference.sub(lambda _: f"${{{name}}}", value)
         return value
 
@@ -78,11 +110,13 @@ class SecondReading:
             return self._read_dotted_key(path, value)
         if flag == "config" and path[0] == "groups" and value is not False:
             text = "yrnode's own flags override those of this file; write the ones that matter in args too"
-            self.differences.append((path, text))
+            # `yrnode check` names the values of that file that matter.
+            self._add_difference(path, text, is_surprise=False)
         switch = _parse_switch(value)
         if is_switch(flag) and switch is not None and not isinstance(value, bool):
             advice = f"no-{flag}: true" if flag in ON_BY_DEFAULT and not switch else _format(switch)
-            self.differences.append((path, f"{value} is passed as a value; write {advice}"))
+            # vLLM did not start with it.
+            self._add_difference(path, f"{value} is passed as a value; write {advice}", is_surprise=False)
             return switch
         return value
 
@@ -95,7 +129,9 @@ class SecondReading:
         if not isinstance(value, bool) or (not value and str(of_group).lower() not in BOOLEAN_WORDS):
             return value
         if isinstance(self._written.get(path), bool):
-            self.differences.append((path, f'{_format(value)} is not passed as a value; write "{_format(value)}"'))
+            text = f'{_format(value)} is not passed as a value; write "{_format(value)}"'
+            # vLLM did not start with a dotted key alone.
+            self._add_difference(path, text, is_surprise=not value)
         return _format(value)
 
     def _read_json(self, path: KeyPath, value: Any) -> Any:
@@ -107,7 +143,7 @@ class SecondReading:
         if meant is None or isinstance(value, bool):
             return value
         advice = f'write {_format(meant)}, or "{value}" for the text'
-        self.differences.append((path, f"{value} is passed as text, which counts as true; {advice}"))
+        self._add_difference(path, f"{value} is passed as text, which counts as true; {advice}", is_surprise=False)
         self.guesses.append((path, f"{value} is read as {_format(meant)}; {advice}"))
         return meant
 
@@ -122,8 +158,34 @@ class SecondReading:
                 result[f"no-{flag}"] = not value
                 if self._written.get((*path, name)) is False:
                     text = f"false gives no flag, so vLLM's default applies, which may be on; write no-{flag}: true"
-                    self.differences.append(((*path, name), text))
+                    self._add_difference((*path, name), text)
         return result
+
+
+class ThirdReading(Reading):
+    """`True` keeps its capitals in a list of words, as it does in `env`."""
+
+    def _convert(self, kind: ValueKind, path: KeyPath, value: Any) -> Any:
+        if kind in (ValueKind.COMMAND, ValueKind.EXPANDED_COMMAND):
+            return self._read_words(path, value)
+        if kind is ValueKind.ARGS and isinstance(value, dict):
+            # The value of a dotted key is JSON.
+            return {name: v if "." in name else self._read_words((*path, name), v) for name, v in value.items()}
+        return value
+
+    def _read_words(self, path: KeyPath, value: Any) -> Any:
+        if not isinstance(value, list):
+            return value
+        return [self._keep_capitals((*path, at), word) for at, word in enumerate(value)]
+
+
+def list_readings(written: Document) -> dict[str, Reading]:
+    """By version, oldest first. The first reading is the document itself."""
+    readings: dict[str, Reading] = {}
+    for version, step in zip(READINGS[1:], (SecondReading, ThirdReading), strict=True):
+        readings[version] = step(written)
+        written = readings[version].document
+    return readings
 
 
 def _parse_switch(value: object) -> bool | None:

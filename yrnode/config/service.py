@@ -5,20 +5,13 @@ from ipaddress import IPv4Address
 from typing import Annotated
 from urllib.parse import urlsplit
 
-from pydantic import AfterValidator, BeforeValidator, Field
+from pydantic import AfterValidator, Field
 
-from yrnode.config.fields import Argv, Env, Model, PositiveDuration, Seq, User, require, to_text
+from yrnode.config.fields import Argv, Env, Model, PositiveDuration, Seq, User, ValueKind, require
 
 ADDRESS_PLACEHOLDER = "<address>"
 HEAD_PLACEHOLDER = "<head_address>"
 _CHECK = re.compile(r"(?P<scheme>tcp|https?)://(?P<host>[^:/]+):(?P<port>[0-9]{1,5})(?P<path>/[!-~]*)?")
-
-
-def _convert_words(value: object) -> object:
-    """YAML reads the port in `[redis-server, --port, 6379]` as a number."""
-    if not isinstance(value, list):
-        return value
-    return [to_text(word) if isinstance(word, int | float) else word for word in value]
 
 
 def _validate_check(url: str) -> str:
@@ -38,7 +31,7 @@ def _validate_check(url: str) -> str:
 class Service(Model):
     """A program of your own. `<address>` in `argv`, `env` and `check` stands for the address of its node."""
 
-    argv: Annotated[Argv, BeforeValidator(_convert_words)]
+    argv: Annotated[Argv, ValueKind.EXPANDED_COMMAND]
     """A name, a path, or a list of words. No shell reads them. The program must stay in the foreground."""
     nodes: Annotated[Seq[str], require(bool, "it is empty; add at least one")]
     """The nodes that run it, one process each."""

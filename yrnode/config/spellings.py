@@ -39,7 +39,8 @@ def normalize_spellings(document: Document) -> Document:
     if not renamed:
         return document
     lines = {rename(path): line for path, line in document.lines.items()}
-    return replace(document, lines=lines, unquoted={rename(path): text for path, text in document.unquoted.items()})
+    unquoted = {rename(path): text for path, text in document.unquoted.items()}
+    return replace(document, lines=lines, unquoted=unquoted, glued=frozenset(map(rename, document.glued)))
 
 
 def _normalize_text(kind: ValueKind, text: str) -> object:

@@ -256,8 +256,12 @@ def _check_args(path: KeyPath, group: Group) -> Iterator[KeyProblem]:
     for table, args in list_arg_tables(path, group):
         for flag, value in args.items():
             key, expected = own.get(flag, ("", None))
-            if key and (expected is None or str(value) != str(expected)):
-                yield (*table, flag), f"{_OWN_KEY} {key} of the group"
+            if key == "port" and args is not group.args:
+                rank = table[3] if table[2] == "per_rank" else "RANK"
+                yield (*table, flag), f"{_OWN_KEY} per_rank.{rank}.port"
+            elif key and (expected is None or str(value) != str(expected)):
+                rest = "" if args is group.args else ", which counts for all its ranks"
+                yield (*table, flag), f"{_OWN_KEY} {key} of the group{rest}"
             if has_connector and flag.partition(".")[0] == kv_connectors.KV_TRANSFER_KEY:
                 yield (*table, flag), "kv_connector writes it; keep one of the two"
         if group.mode != "external":

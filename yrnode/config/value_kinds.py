@@ -4,6 +4,7 @@ import functools
 import types
 import typing
 from collections.abc import Callable, Mapping
+from pathlib import Path
 from typing import Any
 
 from yrnode.config.cluster import Cluster
@@ -12,7 +13,15 @@ from yrnode.config.fields import Model, ValueKind
 from yrnode.config.yaml import KeyPath
 
 Convert = Callable[[ValueKind, KeyPath, Any], Any]
-_PLAIN_KINDS = {bool: ValueKind.BOOLEAN, int: ValueKind.INTEGER, Any: ValueKind.JSON}
+_PLAIN_KINDS = {
+    bool: ValueKind.BOOLEAN,
+    # `datasystem: false` stands for the whole mapping.
+    Datasystem: ValueKind.BOOLEAN,
+    int: ValueKind.INTEGER,
+    str: ValueKind.TEXT,
+    Path: ValueKind.TEXT,
+    Any: ValueKind.JSON,
+}
 
 
 def convert_values(data: Mapping[str, Any], convert: Convert) -> Any:
@@ -35,7 +44,7 @@ def _convert(value: Any, annotation: Any, path: KeyPath, convert: Convert) -> An
     origin = typing.get_origin(annotation)
     parts = typing.get_args(annotation)
     if origin is typing.Annotated:
-        kind = next((part for part in parts if isinstance(part, ValueKind)), None)
+        kind = next((part for part in reversed(parts) if isinstance(part, ValueKind)), None)
         return convert(kind, path, value) if kind else _convert(value, parts[0], path, convert)
     if origin in (typing.Union, types.UnionType):
         return functools.reduce(lambda result, part: _convert(result, part, path, convert), parts, value)
@@ -45,11 +54,14 @@ def _convert(value: Any, annotation: Any, path: KeyPath, convert: Convert) -> An
         return [_convert(item, parts[0], (*path, index), convert) for index, item in enumerate(value)]
     if origin is not None:
         return value
-    if isinstance(annotation, type) and issubclass(annotation, Model) and isinstance(value, dict):
+    is_model = isinstance(annotation, type) and issubclass(annotation, Model)
+    if is_model and isinstance(value, dict):
         fields = _get_annotations(annotation)
         return {key: _convert(item, fields.get(key), (*path, key), convert) for key, item in value.items()}
-    # `datasystem: false` stands for the whole mapping.
-    kind = _PLAIN_KINDS.get(bool if annotation is Datasystem else annotation)
+    # A text or a list may stand for a whole mapping, as in `etcd.tls` and `spares`.
+    if is_model and isinstance(value, list):
+        return _convert(value, tuple[str, ...], path, convert)
+    kind = _PLAIN_KINDS.get(annotation, ValueKind.TEXT if is_model else None)
     return convert(kind, path, value) if kind else value
 
 

@@ -9,6 +9,7 @@ import math
 import re
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
+from itertools import pairwise
 from typing import Any
 
 from yrnode.config import limits
@@ -67,6 +68,8 @@ class Document:
     slips: Mapping[int, str] = field(default_factory=dict)
     """By line: a complete message about valid YAML that is probably a typing error."""
     value_count: int = 0
+    glued: frozenset[KeyPath] = frozenset()
+    """The items of lists that follow a comma without a space."""
 
     def get(self, path: KeyPath) -> Any:
         value: Any = self.data
@@ -128,7 +131,9 @@ def _read_document(text: str, file: str, is_stored: bool) -> Document:
     if not isinstance(data, dict):
         line = node.start_mark.line + 1
         raise UsageError(f"{file}:{line}: the file is no mapping; write keys such as cluster: demo")
-    return Document(file, data, reader.lines, reader.unquoted, reader.slips, reader.value_count)
+    return Document(
+        file, data, reader.lines, reader.unquoted, reader.slips, reader.value_count, frozenset(reader.glued)
+    )
 
 
 @functools.lru_cache(maxsize=2)
@@ -202,6 +207,7 @@ class _Reader:
         self.lines: dict[KeyPath, int] = {}
         self.unquoted: dict[KeyPath, str] = {}
         self.slips: dict[int, str] = {}
+        self.glued: set[KeyPath] = set()
         self.problems: list[str] = []
 
     def read(self, node: Any, path: KeyPath, depth: int) -> Any:
@@ -218,6 +224,8 @@ class _Reader:
                 self.unquoted[path] = node.value
             return _parse_scalar(node)
         if tag.endswith(":seq"):
+            pairs = enumerate(pairwise(node.value), 1)
+            self.glued.update((*path, at) for at, (a, b) in pairs if a.end_mark.index + 1 == b.start_mark.index)
             return [self.read(item, (*path, index), depth + 1) for index, item in enumerate(node.value)]
         values = {}
         for name, key, item in self._list_entries(node, path, depth):

@@ -15,7 +15,7 @@ from yrnode.model.flag_check import FlagCheck
 from yrnode.model.formats import Extensible
 from yrnode.model.lifecycle import ComponentState
 from yrnode.model.limits import Count, Name, Text, WallTime, truncate_fields
-from yrnode.model.versions import FIRST_VERSION, READINGS
+from yrnode.model.versions import FIRST_VERSION, READINGS, SECOND_VERSION
 
 _ID = re.compile(r"([1-9][0-9]{0,8})-[0-9a-f]{8}")
 
@@ -42,7 +42,9 @@ class Revision(Extensible):
 
 
 def hash_text(text: str, reading: str = FIRST_VERSION) -> str:
-    marked = text if reading == FIRST_VERSION else f"{reading}\0{text}"
+    """0.2.0 would take any later reading for its own. With another mark than it expects, it rejects the revision."""
+    marks = {FIRST_VERSION: "", SECOND_VERSION: f"{SECOND_VERSION}\0"}
+    marked = marks.get(reading, f"reading {reading}\0") + text
     return hashlib.sha256(marked.encode(errors="surrogatepass")).hexdigest()[:8]
 
 

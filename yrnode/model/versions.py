@@ -15,7 +15,7 @@ SECOND_VERSION = "0.2.0"
 THIRD_VERSION = "0.3.0"
 COMMAND_CHANGES = (SECOND_VERSION,)
 """The versions that changed the command line or environment of a rank for the same cluster file, oldest first."""
-READINGS = (FIRST_VERSION, SECOND_VERSION)
+READINGS = (FIRST_VERSION, SECOND_VERSION, THIRD_VERSION)
 """The versions that read the same text of a cluster file otherwise than the one before, oldest first."""
 _NUMBERS = re.compile(r"(\d{1,9})\.(\d{1,9})\.(\d{1,9})", re.ASCII)
 

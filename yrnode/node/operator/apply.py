@@ -23,11 +23,12 @@ from yrnode.model.errors import RequestRejected, UsageError
 from yrnode.model.event import CONFIG, EventType
 from yrnode.model.identity import Requester
 from yrnode.model.limits import Count, Name, Text
+from yrnode.model.redaction import find_secret_values
 from yrnode.model.replacement import find_successors
 from yrnode.model.revision import CurrentRevision, Revision, get_number, name_revision
 from yrnode.model.secrets import REDACTED
 from yrnode.model.snapshot import Snapshot
-from yrnode.model.versions import FIRST_VERSION, SECOND_VERSION, is_before
+from yrnode.model.versions import FIRST_VERSION, READINGS, is_before
 from yrnode.node.operator.etcd_nodes import list_version_warnings, reject_unsafe_members
 from yrnode.node.revisions.history import find_revision, list_revisions
 from yrnode.node.revisions.library import RevisionLibrary
@@ -39,6 +40,7 @@ from yrnode.policy.revisions import current as policy
 from yrnode.policy.revisions.effects import describe_effects
 from yrnode.policy.revisions.warnings import list_pending_warnings
 from yrnode.programs.health_checks import list_check_versions
+from yrnode.programs.known_secrets import find_secret_comment
 from yrnode.store.errors import StoreError
 from yrnode.store.revisions import RevisionStore
 
@@ -99,8 +101,7 @@ async def apply_revision(
             or stored is None
             or stored.id != current.revision.id
         )
-        if is_changed and (problem := find_storage_problem(new.revision, new.cluster, current.cluster)):
-            raise UsageError(f"{request.file}: {problem}")
+        exposed = await _check_storage(sync, new, request.file) if is_changed else []
         await asyncio.to_thread(_reject_newer_settings, new, current, request.file, snapshot)
         changes: list[ChangeEffectJson] = []
         warnings: list[str] = []
@@ -115,7 +116,7 @@ async def apply_revision(
             "revision": new.revision.number if is_changed else current.revision.number,
             "compared": _describe_compared(stored) if stored else None,
             "changes": changes,
-            "warnings": [f"warning: {state.redact(line)}" for line in doubts] + warnings,
+            "warnings": [f"warning: {state.redact(line)}" for line in doubts] + exposed + warnings,
             "replacements": await asyncio.to_thread(_describe_replacements, sync.library, new.revision),
             "older_revision": None if request.number else _find_older_revision(known, current.revision, request.text),
         }
@@ -134,13 +135,35 @@ async def apply_revision(
     return applied
 
 
+async def _check_storage(sync: RevisionSync, new: LoadedRevision, file: str) -> list[str]:
+    """Raises UsageError. Secrets that an earlier release has stored in etcd already only give a warning."""
+    current = sync.library.current
+    problem = await asyncio.to_thread(find_storage_problem, new.revision, new.cluster, current.cluster)
+    if not problem:
+        return []
+    with contextlib.suppress(StoreError):
+        if await sync.store.read_revision(current.revision.id) and await asyncio.to_thread(
+            _is_as_exposed, new, current, problem
+        ):
+            return [f"warning: {file}: {problem}"]
+    raise UsageError(f"{file}: {problem}")
+
+
+def _is_as_exposed(new: LoadedRevision, current: LoadedRevision, problem: str) -> bool:
+    secrets, known = (set(find_secret_values(each.cluster.model_dump(mode="json"))) for each in (new, current))
+    is_same = problem == find_storage_problem(current.revision, current.cluster, current.cluster)
+    return is_same and secrets <= known and not find_secret_comment(new.revision.text)
+
+
 def _choose_latest_reading(known: Sequence[Revision], snapshot: Snapshot) -> str:
     """Return the last reading that all nodes have. An absent node has those that the cluster has used."""
-    present = snapshot.cluster.nodes
-    awaited = list_awaited_nodes(SECOND_VERSION, snapshot)
-    if any(not is_before(revision.reading, SECOND_VERSION) for revision in known):
-        awaited = [node for node in awaited if node in present]
-    return FIRST_VERSION if awaited else SECOND_VERSION
+    for reading in reversed(READINGS):
+        awaited = list_awaited_nodes(reading, snapshot)
+        if any(not is_before(revision.reading, reading) for revision in known):
+            awaited = [node for node in awaited if node in snapshot.cluster.nodes]
+        if not awaited:
+            return reading
+    return FIRST_VERSION
 
 
 def _find_older_revision(known: Sequence[Revision], current: Revision, text: str) -> int | None:

@@ -1,0 +1,75 @@
+"""Find flags in `args` with which vLLM places a rank otherwise than yrnode. They get a warning, because earlier
+releases accept them."""
+
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+from yrnode.config import layout
+from yrnode.config.arguments import list_arg_tables
+from yrnode.config.cluster import Cluster
+from yrnode.config.group import Group
+from yrnode.config.vllm_arguments import parse_flags
+from yrnode.config.yaml import KeyProblem
+
+GROUP_KEYS = {
+    "tensor-parallel-size": "tensor_parallel",
+    **dict.fromkeys(("data-parallel-size", "data-parallel-size-local"), "ranks"),
+    **dict.fromkeys(("data-parallel-rank", "data-parallel-start-rank"), "ranks"),
+    **dict.fromkeys(("headless", "data-parallel-hybrid-lb", "data-parallel-multi-port-external-lb"), "mode"),
+    **dict.fromkeys(("nnodes", "node-rank"), "nodes_per_rank"),
+    "data-parallel-rpc-port": "rpc_port",
+    "device-ids": "devices",
+    "port": "port",
+}
+"""By flag, the key of a group from which it follows."""
+_SHORT_NAMES = {
+    "tp": "tensor-parallel-size",
+    "dp": "data-parallel-size",
+    "pp": "pipeline-parallel-size",
+    "pcp": "prefill-context-parallel-size",
+}
+
+
+def find_layout_flags(cluster: Cluster) -> Iterator[KeyProblem]:
+    for name, group in cluster.groups.items():
+        for table, args in list_arg_tables(("groups", name), group):
+            for key in args:
+                if problem := next(_list_problems(group, args, key), ""):
+                    yield (*table, key), problem
+
+
+def _list_problems(group: Group, args: Mapping[str, Any], key: str) -> Iterator[str]:
+    value = args[key]
+    if key in layout.PARALLEL_FLAGS:
+        needed = layout.count_devices(group, {**group.args, key: value})
+        given = layout.get_devices_per_rank(group)
+        if value is not False and not str(value).isdecimal():
+            yield "yrnode cannot count the NPUs of a rank from it; write a whole number"
+        elif needed != given:
+            yield f"with it, a rank uses {needed} NPUs, and it gets {given}; write it only in the group's args"
+    # A list may contain further flags.
+    for written, parsed in parse_flags({key: value}).items():
+        flag = _expand_flag(written)
+        if flag in layout.PARALLEL_FLAGS and flag != key:
+            yield f"yrnode does not count its NPUs in this spelling; write {flag} in the group's args"
+        elif flag in GROUP_KEYS and parsed != _get_assumed(group, flag):
+            yield f"yrnode ignores it when it places the ranks; instead, write {GROUP_KEYS[flag]} of the group"
+        elif (flag, parsed) == ("data-parallel-backend", "ray") and layout.get_data_parallel_size(group) > 1:
+            yield "ray starts the other ranks itself, and yrnode starts them too; remove it"
+
+
+def _expand_flag(written: str) -> str:
+    """vLLM accepts abbreviations, and rejects those that fit several flags."""
+    known = (flag for flag in (*GROUP_KEYS, *layout.PARALLEL_FLAGS) if flag.startswith(written))
+    return _SHORT_NAMES.get(written) or next(known, written)
+
+
+def _get_assumed(group: Group, flag: str) -> int | None:
+    """Return the value with which the flag changes nothing."""
+    return {
+        "tensor-parallel-size": group.tensor_parallel,
+        "data-parallel-size": layout.get_data_parallel_size(group),
+        "data-parallel-rpc-port": group.rpc_port,
+        "nnodes": 1,
+        "node-rank": 0,
+    }.get(flag)
