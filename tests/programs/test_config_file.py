@@ -8,7 +8,7 @@ import pytest
 from tests.programs.conftest import by_name, flags
 from yrnode.config.cluster import Cluster
 from yrnode.model.versions import FIRST_VERSION
-from yrnode.preflight.finding import PreflightContext
+from yrnode.preflight.finding import PreflightContext, Severity
 from yrnode.programs.base.spec_secrets import list_spec_secrets
 from yrnode.programs.vllm.preflight.config_files import check_config_files
 from yrnode.programs.vllm.spec.rank_spec import get_request_settings
@@ -92,6 +92,7 @@ def test_a_revision_of_the_first_version_keeps_its_command(configure, tmp_path):
         ("tensor-parallel-size: 4", {}, "correct groups.serve.tensor_parallel"),
         ("port: 8000", {}, "correct groups.serve.port"),
         ("port: 8000", {"port": 7301}, ""),
+        ("port: 8000", {"per_rank": {"0": {"port": 7301}}}, ""),
         ("data_parallel_size: 2", {}, "correct groups.serve.ranks"),
         ("data-parallel-size: 1\nheadless: false\nhost: 0.0.0.0\ndata-parallel-rpc-port: 1", {}, ""),
         ("nnodes: 2", {}, "correct groups.serve.nodes_per_rank"),
@@ -108,3 +109,22 @@ def test_a_revision_of_the_first_version_keeps_its_command(configure, tmp_path):
 )
 def test_the_cluster_file_must_have_what_places_ranks(configure, text, keys, expected):
     assert [expected in finding for finding in list_findings(configure(text, **keys))] == [True] * bool(expected)
+
+
+@pytest.mark.parametrize(
+    ("text", "args", "passed"),
+    [
+        ("port: 6379", {}, {"port": "6600"}),
+        ("tensor-parallel-size: 4\nhost: 127.0.0.1", {}, {"tensor-parallel-size": "1", "host": "0.0.0.0"}),
+        ("pipeline-parallel-size: 2\nkv-transfer-config: {kv_role: kv_consumer}", {}, {}),
+        ("seed: 1", {"config": "vllm.yaml"}, {}),
+    ],
+)
+def test_a_file_that_the_first_version_ran_gets_only_warnings_and_the_same_flags(configure, text, args, passed):
+    host = configure(text, args)
+    assert {finding.severity for finding in check_config_files(PreflightContext(host, ()))} == {Severity.WARNING}
+    assert flags(by_name(host)["rank/serve/0"].argv).items() >= passed.items()
+
+
+def test_no_rank_starts_without_its_file(configure):
+    assert [finding.blocks_start for finding in check_config_files(PreflightContext(configure(None), ()))] == [True]

@@ -1,4 +1,7 @@
-"""Compare the file of vLLM's `--config` with the cluster file, which alone places ranks and ports on all nodes."""
+"""Compare the file of vLLM's `--config` with the cluster file, which alone places ranks and ports on all nodes.
+
+A difference is only a warning, because 0.1.0 runs such files.
+"""
 
 from __future__ import annotations
 
@@ -6,24 +9,17 @@ from collections.abc import Iterator, Mapping
 from typing import Any
 
 from yrnode.config import layout
-from yrnode.config.arguments import merge_rank_args
+from yrnode.config.arguments import get_rank_settings, merge_rank_args
 from yrnode.config.group import CONFIG_FLAG, FAULT_TOLERANCE_FLAGS, Group
 from yrnode.config.kv_connectors import KV_TRANSFER_KEY
+from yrnode.config.layout_flags import GROUP_KEYS
 from yrnode.config.vllm_arguments import parse_flags
 from yrnode.model.errors import UsageError
 from yrnode.preflight.finding import Finding, PreflightContext
-from yrnode.programs.vllm.spec.config_file import OPTIONAL_FLAGS, OWN_KEYS, list_written_flags, read_file_args
+from yrnode.programs.vllm.spec.config_file import OPTIONAL_FLAGS, list_written_flags, read_file_args
 from yrnode.programs.vllm.spec.rank_spec import derive_arguments
 
 NAME = "config file of vLLM"
-_GROUP_KEYS = {
-    **OWN_KEYS,
-    **dict.fromkeys(("data-parallel-size", "data-parallel-size-local"), "ranks"),
-    **dict.fromkeys(("data-parallel-rank", "data-parallel-start-rank"), "ranks"),
-    **dict.fromkeys(("headless", "data-parallel-hybrid-lb"), "mode"),
-    **dict.fromkeys(("nnodes", "node-rank"), "nodes_per_rank"),
-}
-"""By flag, the key of a group from which it follows."""
 _SHARED_FLAGS = (*layout.PARALLEL_FLAGS, *FAULT_TOLERANCE_FLAGS, "host", "uds", "root-path", "ssl-certfile")
 """Flags that other nodes need too."""
 _API_FLAGS = ("port", "host", "uds", "root-path", "ssl-certfile")
@@ -47,12 +43,16 @@ def check_config_files(context: PreflightContext) -> list[Finding]:
             file_args = read_file_args(str(path))
         except OSError as e:
             message = f"{key}.args.config: cannot read {path}: {e.strerror or e}"
-            found.append(Finding.start_blocker(NAME, message, "", "write the absolute path of a file on this node"))
+            # With any other error, the rank itself may be able to read it.
+            create = Finding.start_blocker if isinstance(e, FileNotFoundError) else Finding.warning
+            found.append(create(NAME, message, "", "write the absolute path of a file on this node"))
         except UsageError as e:
             found.append(Finding.warning(NAME, f"its values are not checked: {e}", "", f"move them to {key}.args"))
         else:
+            if get_rank_settings(group, server.first_rank).port:
+                args["port"] = server.port
             conflicts = list_conflicts(key, group, file_args, args, derive_arguments(host, server, group))
-            found += (Finding.start_blocker(NAME, f"{path} has {text}", "", advice) for text, advice in conflicts)
+            found += (Finding.warning(NAME, f"{path} has {text}", "", advice) for text, advice in conflicts)
     return list(dict.fromkeys(found))
 
 
@@ -63,13 +63,14 @@ def list_conflicts(
     written = list_written_flags(group) | {flag for flag, value in args.items() if value is not False}
     for flag, value in file_args.items():
         assumed = derived.get(flag, _DEFAULTS.get(flag))
-        is_needed = flag in _GROUP_KEYS or flag in _SHARED_FLAGS or (flag in derived and flag not in OPTIONAL_FLAGS)
+        is_needed = flag in GROUP_KEYS or flag in _SHARED_FLAGS or (flag in derived and flag not in OPTIONAL_FLAGS)
         is_unused = ("headless" in derived and flag in _API_FLAGS) or (assumed is None and flag.endswith("rpc-port"))
         if is_needed and not is_unused and flag not in written and value != assumed:
-            own = _GROUP_KEYS.get(flag)
+            own = GROUP_KEYS.get(flag)
             setting = f"{flag}: {value}" if isinstance(value, str) else flag
             advice = f"correct {key}.{own}" if own else f"write it in {key}.args too"
-            yield f"{setting}, which differs from the cluster file", f"{advice}, or remove it from that file"
+            effect = "the cluster file overrides" if flag in derived else "the cluster file lacks"
+            yield f"{setting}, which {effect}", f"{advice}, or remove it from that file"
     transfer = parse_flags(file_args).get(KV_TRANSFER_KEY)
     is_decode = isinstance(transfer, dict) and transfer.get("kv_role") == "kv_consumer"
     if is_decode and group.role != "consumer" and not args.get(KV_TRANSFER_KEY):

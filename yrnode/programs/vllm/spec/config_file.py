@@ -28,7 +28,9 @@ _VLLM_DEFAULTS = {"tensor-parallel-size": "1", "host": "0.0.0.0"}  # noqa: S104
 def leave_to_file(group: Group, derived: Mapping[str, Any], file_args: Mapping[str, Any] | None) -> dict[str, Any]:
     """Return yrnode's flags without the defaults that may override the file. `file_args`: of `find_file_args`."""
     left = {flag for flag in OPTIONAL_FLAGS if file_args is None or flag in file_args}
-    left |= {flag for flag, value in _VLLM_DEFAULTS.items() if derived.get(flag) == value}
+    # With another value in the file, the rank would lack NPUs, or yrnode could not reach it.
+    in_file = {**_VLLM_DEFAULTS, **(file_args or {})}
+    left |= {flag for flag, value in _VLLM_DEFAULTS.items() if derived.get(flag) == value == in_file[flag]}
     left -= list_written_flags(group)
     return {flag: value for flag, value in derived.items() if flag not in left}
 
