@@ -76,7 +76,6 @@ def measure_alarms(node: RunningNode, model: Path, probes: int) -> Iterator[Resu
     params = {"url": vllm.url(node, RANK), "model": "tiny", "key": "", "group": "serve", "answer_s": 60.0}
     params |= {
         "weights": str(model),
-        "block_size": BLOCK_SIZE,
         "nodes": 1,
         "is_prefill": False,
         "shares_cache": False,

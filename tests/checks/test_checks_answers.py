@@ -12,8 +12,10 @@ import pytest
 from aiohttp import web
 from aiohttp.test_utils import TestServer
 
+from tests.checks.cached_ranks import format_counts
 from tests.checks.conftest import create_context
 from yrnode.checks.check_context import Check, CheckSubject
+from yrnode.explain.status.cache_stats import CacheCounts
 from yrnode.fake_vllm.text_model import continue_text
 from yrnode.model.check_result import CheckResult, CheckStatus
 from yrnode.model.spec import CheckSpec
@@ -24,6 +26,7 @@ from yrnode.programs.vllm.checks.answer_records import AnswerRecords, load_answe
 from yrnode.programs.vllm.checks.answer_requests import evaluate_answer
 from yrnode.programs.vllm.checks.rank_check import RankContext
 from yrnode.programs.vllm.checks.speed import SLOW_TIMINGS
+from yrnode.programs.vllm.client import cache_counters
 from yrnode.programs.vllm.client.completion import TRANSFER, ModelServer
 
 SUBJECT = CheckSubject("rank/serve/0", "i1", 1)
@@ -32,7 +35,8 @@ PLACE = dict.fromkeys(("do_remote_prefill", "remote_engine_id", "remote_host", "
 
 
 class Lab:
-    """`spoil(name, prompt, is_repeated)`: whether the server of that name answers wrongly. Time is virtual."""
+    """`spoil(name, prompt, is_repeated)`: whether the server of that name answers wrongly. Time is virtual.
+    `block`: a shorter prompt has no cache hit, and does not count as repeated."""
 
     def __init__(self, http: aiohttp.ClientSession, file: Path) -> None:
         self.spoil: Callable[[str, str, bool], bool] = lambda *_: False
@@ -40,6 +44,9 @@ class Lab:
         self.requests: list[tuple[str, dict[str, Any]]] = []
         self.seconds, self.tokens, self.status = {"own": 0.2, "other": 0.2}, [1, 2, 3], 200
         self.now, self.is_on_trial, self.url, self._prompts = 1.0, False, "", set[str]()
+        self.block, self.max_words = 16, 10**6
+        self.counts = {"own": CacheCounts(), "other": CacheCounts()}
+        self._local = set[tuple[str, str]]()
         self.context = create_context(
             http,
             answer_records=AnswerRecords(file),
@@ -51,7 +58,7 @@ class Lab:
     async def handle(self, request: web.Request) -> web.Response:
         name, path = request.match_info["name"], request.match_info["path"]
         if path == "metrics":
-            return web.Response(text='vllm:num_requests_running{engine="0"} 0.0\n')
+            return web.Response(text='vllm:num_requests_running{engine="0"} 0.0\n' + format_counts(self.counts[name]))
         if path == "tokenize":
             return web.json_response({"tokens": self.tokens})
         self.requests.append((name, body := await request.json()))
@@ -62,7 +69,13 @@ class Lab:
             return web.Response(status=404)
         self.now += self.seconds[name]
         prompt = body.get("prompt") or body["messages"][0]["content"]
-        is_wrong = self.spoil(name, prompt, prompt in self._prompts)
+        if (words := len(prompt.split())) > self.max_words:
+            return web.Response(status=400)
+        hits = words * (prompt in self._prompts and words > self.block)
+        local = hits * ((name, prompt) in self._local)
+        self.counts[name] += CacheCounts(words, local, words - local, hits - local)
+        is_wrong = self.spoil(name, prompt, hits > 0)
+        self._local.add((name, prompt))
         self._prompts.add(prompt)
         text = "!!!!" if is_wrong else "".join(continue_text(prompt)[: body["max_tokens"]])
         choice = {"text": text, "message": {"content": text}, "finish_reason": "length"}
@@ -71,7 +84,7 @@ class Lab:
 
     def create(self, name: str = "answers", **params: Any) -> Check:
         defaults = {"url": f"{self.url}/own", "model": "m", "key": "", "group": "serve", "is_prefill": False}
-        defaults |= {"idle_s": 0.001, "answer_s": 60.0, "weights": "/m", "block_size": 16, "nodes": 1}
+        defaults |= {"idle_s": 0.001, "answer_s": 60.0, "weights": "/m", "nodes": 1}
         defaults |= {"shares_cache": False, "command": "c", "replicas": ()}
         check = create_check(
             "rank", CheckSpec(name, period_s=1.0, timeout_s=1.0, params=defaults | params), self.context
@@ -92,7 +105,8 @@ class Lab:
 
 
 @pytest.fixture
-async def lab(tmp_path: Path) -> AsyncIterator[Lab]:
+async def lab(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Lab]:
+    monkeypatch.setattr(cache_counters, "COUNT_DELAYS_S", (0.0,))
     async with aiohttp.ClientSession() as http:
         lab, app = Lab(http, tmp_path / "answers.json"), web.Application()
         app.router.add_route("*", "/{name}/{path:.*}", lab.handle)
@@ -141,6 +155,29 @@ async def test_wrong_blocks_of_another_rank(lab: Lab) -> None:
         name == "own" and ("other", prompt) in {(n, b.get("prompt")) for n, b in lab.requests}
     )
     assert "of kind shared-cache, only" in (await lab.run(lab.create(shares_cache=True))).detail
+
+
+@pytest.mark.parametrize("kind", ["cache", "shared-cache"])
+async def test_wrong_blocks_are_found_whatever_their_size(lab, kind):
+    lab.block = 2048
+    lab.calibrate("shared-cache")
+    await lab.create(url=f"{lab.url}/other").probe(replace(SUBJECT, component="rank/serve/1"))
+    check = lab.create(shares_cache=kind != "cache")
+    assert f"{kind}: not tested, because no prompt has had a hit yet" in (await lab.run(check)).detail
+    assert max(len(body.get("prompt", "").split()) for _, body in lab.requests) < 400, "a rollout waits for these"
+    assert (await lab.run(check, 40)).detail.endswith(f", {kind}")
+    lab.spoil = lambda _, prompt, is_repeated: is_repeated
+    assert f"{kind}, only when the prompt comes from the cache" in (await lab.run(check, 7)).detail
+
+
+async def test_a_cache_probe_without_a_hit_is_not_tested_and_does_not_prolong_the_calibration(lab):
+    lab.block, lab.max_words = 2048, 2000
+    result = await lab.run(check := lab.create(), REQUIRED_RIGHT)
+    untested = "cache: not tested, because no prompt that the model accepts had a hit"
+    assert result.detail == f"calibrated: {', '.join(KINDS[:-1])}; {untested}"
+    lab.requests.clear()
+    await lab.run(check, len(KINDS))
+    assert len(lab.requests) == len(KINDS) + 1
 
 
 async def test_single_wrong_answers_and_errors_are_no_alarm(lab: Lab) -> None:

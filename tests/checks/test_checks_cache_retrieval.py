@@ -11,11 +11,13 @@ import pytest
 from tests.checks.cached_ranks import PROMPT_WORDS, CachedRanks
 from tests.checks.conftest import Clock, create_context
 from yrnode.checks.check_context import CheckContext, CheckSubject
+from yrnode.explain.status.cache_stats import CacheCounts
 from yrnode.model.check_result import CheckResult, CheckStatus
 from yrnode.model.spec import CheckSpec
 from yrnode.programs.vllm.checks.cache_retrieval import MAX_PERIOD_FACTOR, CacheRetrievalCheck
 from yrnode.programs.vllm.checks.engine_activity import EngineActivity
 from yrnode.programs.vllm.checks.rank_check import RankContext
+from yrnode.programs.vllm.client import cache_counters
 
 OK, FAIL, UNKNOWN = CheckStatus.OK, CheckStatus.FAIL, CheckStatus.UNKNOWN
 PERIOD_S, TIMEOUT_S = 30.0, 0.15
@@ -28,7 +30,7 @@ class Checks:
     clock: Clock
 
     def create(self, name: str, instance: str = "i1") -> RankCheck:
-        params = {"url": f"{self.ranks.url}/{name}", "model": "m", "key": "", "group": "serve", "words": PROMPT_WORDS}
+        params = {"url": f"{self.ranks.url}/{name}", "model": "m", "key": "", "group": "serve"}
         params |= {"idle_s": PERIOD_S, "answer_s": TIMEOUT_S}
         check = CacheRetrievalCheck(CheckSpec("cache", period_s=1.0, timeout_s=60.0, params=params), self.context)
         return RankCheck(self, CheckSubject(name, instance, 1), check)
@@ -58,7 +60,8 @@ class RankCheck:
 
 
 @pytest.fixture
-def checks(http: aiohttp.ClientSession, ranks: CachedRanks) -> Checks:
+def checks(http: aiohttp.ClientSession, ranks: CachedRanks, monkeypatch: pytest.MonkeyPatch) -> Checks:
+    monkeypatch.setattr(cache_counters, "COUNT_DELAYS_S", (0.0,))
     clock = Clock()
     return Checks(ranks, create_context(http, clock=clock), clock)
 
@@ -78,7 +81,7 @@ async def test_each_rank_gets_prompts_that_another_has_stored(checks: Checks) ->
         assert [r.status for r in results] == [OK, OK]
         assert checks.ranks.hits["b"] >= n // 2 * PROMPT_WORDS
     assert checks.ranks.hits["a"] >= 2 * PROMPT_WORDS, "both ranks, not always the same one"
-    assert len(checks.context.get_shared(RankContext).activities.cached_prompts["serve"]) == 2
+    assert len(a.check._group.newest) == 2
 
 
 async def test_a_new_instance_stores_a_prompt_before_it_gets_an_old_one(checks: Checks) -> None:
@@ -179,3 +182,82 @@ async def test_an_http_error_is_a_failure_but_not_a_lost_prompt(checks: Checks) 
     checks.ranks.status = 500
     result = await a.probe()
     assert (result.status, result.measurements) == (FAIL, {})
+
+
+async def run_periods(ranks, count):
+    """Return the last results. None may be a failure."""
+    for _ in range(count):
+        results = [await rank.probe(PERIOD_S / len(ranks)) for rank in (*ranks, *ranks)]
+        assert [result.status for result in results] == [OK] * len(results)
+    return results
+
+
+async def test_a_rank_that_is_alone_is_not_tested_and_gets_no_longer_prompt(checks):
+    (result, _) = await run_periods([await checks.start("a")], 5)
+    assert result.detail == "not tested, because no other rank of the group on this node has stored a prompt"
+    assert set(checks.ranks.lengths) == {PROMPT_WORDS}
+
+
+async def test_large_blocks_get_longer_prompts_less_often_and_never_at_a_start(checks):
+    checks.ranks.block = 2048
+    ranks = [await checks.start("a"), await checks.start("b")]
+    assert set(checks.ranks.lengths) == {PROMPT_WORDS}
+    results = await run_periods(ranks, 15)
+    assert all(" 2560 tokens from the external cache" in result.detail for result in results)
+    checks.ranks.requests.clear()
+    await run_periods(ranks, 16)
+    assert set(checks.ranks.lengths) == {2560}
+    assert sum(checks.ranks.lengths) <= 2 * 32 * 2 * PROMPT_WORDS, "two first prompts for each rank and period"
+    checks.ranks.requests.clear()
+    await checks.start("a", "i2")
+    assert set(checks.ranks.lengths) == {PROMPT_WORDS}
+
+
+async def test_a_dead_link_is_noticed_with_large_blocks(checks):
+    checks.ranks.block, checks.ranks.dead_links = 2048, {"b"}
+    a, b = await checks.start("a"), await checks.start("b")
+    for _ in range(40):
+        await a.probe()
+        if (result := await b.probe()).measurements.get("lost") == 2:
+            break
+    assert (result.status, result.measurements) == (FAIL, {"lost": 2})
+
+
+async def test_misses_during_an_outage_leave_no_longer_prompt(checks):
+    checks.ranks.islands = {"a": "1"}
+    ranks = [await checks.start("a"), await checks.start("b")]
+    await run_periods(ranks, 4)
+    assert max(checks.ranks.lengths) > 2 * PROMPT_WORDS
+    checks.ranks.islands = {}
+    await run_periods(ranks, 15)
+    checks.ranks.islands = {"a": "2"}
+    checks.ranks.requests.clear()
+    assert "not tested, because the prompt had no hit" in (await run_periods(ranks, 5))[0].detail
+    assert set(checks.ranks.lengths) == {PROMPT_WORDS}
+
+
+@pytest.mark.parametrize(
+    ("values", "reason"),
+    [
+        ({"max_words": 2000}, "no prompt that the model accepts had a hit"),
+        ({"block": 10**6}, "no prompt of up to 40960 tokens had a hit"),
+        ({"slow_words": 1000}, "a prompt of 1280 words took too long"),
+        ({"fatal_words": 1000}, "a prompt of 1280 words got no answer"),
+        ({"has_counters": False}, "the rank's metrics count no lookups"),
+        ({"clients": CacheCounts(9, 0, 9, 5)}, "other requests have raised the same counter"),
+    ],
+)
+async def test_without_a_hit_it_is_not_tested_and_returns_to_short_prompts(checks, values, reason):
+    vars(checks.ranks).update({"block": 2048} | values)
+    ranks = [await checks.start("a"), await checks.start("b")]
+    await run_periods(ranks, 30)
+    checks.ranks.requests.clear()
+    assert all(f"not tested, because {reason}" in result.detail for result in await run_periods(ranks, 2))
+    assert set(checks.ranks.lengths) == {PROMPT_WORDS}
+
+
+async def test_a_prompt_that_may_have_ended_the_engine_is_not_sent_to_the_next_one(checks):
+    checks.ranks.block, checks.ranks.fatal_words = 2048, 1000
+    for instance in ("i1", "i2"):
+        await run_periods([await checks.start("a", instance), await checks.start("b", instance)], 10)
+    assert checks.ranks.lengths.count(1280) == 1

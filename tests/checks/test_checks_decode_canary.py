@@ -73,7 +73,7 @@ class Pair:
         return await self.check.probe(RANK)
 
     def create_target(self) -> RankToVerify:
-        return RankToVerify("rank/d/0", "d", completion.create_server(self.params), True, 100, tuple(self.ready))
+        return RankToVerify("rank/d/0", "d", completion.create_server(self.params), True, tuple(self.ready))
 
 
 @pytest_asyncio.fixture

@@ -15,10 +15,11 @@ from tests.checks.conftest import COMPLETION, Serve
 from tests.support.etcd import free_port
 from yrnode.explain.status.cache_stats import CacheCounts
 from yrnode.model.check_result import CheckStatus
-from yrnode.programs.vllm.client import verification
+from yrnode.programs.vllm.client import cache_counters, cache_verification, verification
 from yrnode.programs.vllm.client.completion import ModelServer, evaluate_completion
 from yrnode.programs.vllm.client.verification import (
     NOT_CONFIGURED,
+    BlockSharing,
     RankReport,
     RankToVerify,
     VerificationReport,
@@ -28,14 +29,22 @@ from yrnode.programs.vllm.client.verification import (
 
 @pytest.fixture(autouse=True)
 def short_timeouts(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(verification, "LONG_PROMPT_TIMEOUT_S", 0.3)
-    monkeypatch.setattr(verification, "STORE_DELAYS_S", (0.01, 0.01, 0.01))
+    monkeypatch.setattr(cache_verification, "LONG_PROMPT_TIMEOUT_S", 0.3)
+    monkeypatch.setattr(cache_verification, "STORE_DELAYS_S", (0.0, 0.0, 0.0))
+    monkeypatch.setattr(cache_counters, "COUNT_DELAYS_S", (0.0,))
 
 
-async def verify(ranks: CachedRanks, *names: str, external: bool = True) -> VerificationReport:
-    servers = {name: ModelServer(f"{ranks.url}/{name}", "m", "") for name in names}
-    targets = [RankToVerify(name, "serve", server, external, PROMPT_WORDS) for name, server in servers.items()]
-    return await verify_ranks(targets)
+async def verify(
+    ranks: CachedRanks, *names: str, external: bool = True, **sharing: BlockSharing
+) -> VerificationReport:
+    """A rank is in the group `serve`, or in that of its first letter if `sharing` has it."""
+    groups = {name: name[0] if name[0] in sharing else "serve" for name in names}
+    targets = [RankToVerify(n, groups[n], ModelServer(f"{ranks.url}/{n}", "m", ""), external) for n in names]
+    return await verify_ranks(targets, sharing=sharing)
+
+
+def list_results(report: VerificationReport) -> list[str]:
+    return [rank.external_cache for rank in report.ranks]
 
 
 def find_failed(report: VerificationReport) -> set[str]:
@@ -75,6 +84,79 @@ async def test_a_model_that_rejects_long_prompts_gets_shorter_ones(ranks: Cached
     report = await verify(ranks, "a", "b")
     assert report.passed
     assert report.external_hits == 160
+
+
+@pytest.mark.parametrize(
+    ("block", "max_words", "longest"), [(2048, 10**5, 2560), (32768, 10**5, 40960), (4096, 5000, 4480)]
+)
+@pytest.mark.parametrize("has_prefix_caching", [True, False])
+async def test_the_prompt_grows_until_every_rank_has_a_hit(ranks, block, max_words, longest, has_prefix_caching):
+    ranks.block, ranks.max_words, ranks.has_prefix_caching = block, max_words, has_prefix_caching
+    report = await verify(ranks, "a", "b", "c")
+    assert (report.passed, report.is_cache_tested, list_results(report)) == (True, True, ["ok"] * 3)
+    assert ranks.hits == dict.fromkeys("abc", longest)
+    assert [len(prompt.split()) for rank, prompt in ranks.requests if rank == "c"][1:] == [PROMPT_WORDS, longest]
+
+
+async def test_a_dead_link_fails_with_large_blocks_too(ranks):
+    ranks.block, ranks.dead_links = 2048, {"b"}
+    assert find_failed(await verify(ranks, "a", "b")) == {"b"}
+
+
+@pytest.mark.parametrize("values", [{}, {"block": 2048}, {"has_prefix_caching": False}, {"max_words": 1000}])
+async def test_ranks_that_do_not_find_the_prompts_of_others_fail(ranks, values):
+    vars(ranks).update(values, islands={"a": "1", "b": "2", "c": "3"})
+    report = await verify(ranks, "a", "b", "c")
+    assert (report.passed, report.is_cache_tested, [r.has_missed for r in report.ranks]) == (False, True, [True] * 3)
+
+
+async def test_one_rank_without_hits_fails_although_others_have_some(ranks):
+    ranks.islands = {"c": "1"}
+    report = await verify(ranks, "a", "b", "c")
+    assert (report.passed, list_results(report)) == (False, ["ok", "ok", "no hit for a prompt that a has stored"])
+
+
+@pytest.mark.parametrize(
+    ("values", "reason"),
+    [
+        ({"block": 2048, "max_words": 2000}, "no prompt that the model accepts had a hit"),
+        ({"block": 10**6}, "no prompt of up to 40960 tokens had a hit"),
+        ({"block": 2048, "slow_words": 1000}, "a prompt of 1280 words took too long, and shorter ones had no hit"),
+        ({"has_counters": False}, "the rank's metrics count no lookups in the cache"),
+        ({"block": 10**6, "clients": CacheCounts(9, 0, 9, 5)}, "other requests have raised the same counter of hits"),
+    ],
+)
+async def test_what_cannot_be_measured_is_not_tested(ranks, values, reason):
+    vars(ranks).update(values)
+    report = await verify(ranks, "a", "b", "c")
+    assert (report.passed, report.is_cache_tested) == (True, False)
+    assert list_results(report) == [f"not tested, because {reason}"] * 3
+
+
+async def test_a_longer_prompt_stands_out_from_the_misses_of_clients(ranks):
+    ranks.clients = CacheCounts(3000, 0, 3000, 2000)
+    assert list_results(await verify(ranks, "a", "b")) == ["ok", "ok"]
+    assert max(ranks.lengths) == 1280
+
+
+async def test_replicas_get_the_prompts_of_each_other(ranks):
+    same, other = BlockSharing("format"), BlockSharing("another")
+    assert list_results(await verify(ranks, "a", "b", a=same, b=same)) == ["ok", "ok"]
+    ranks.islands = {"b0": "b", "b1": "b"}
+    report = await verify(ranks, "a0", "a1", "b0", "b1", a=same, b=same)
+    assert (report.passed, report.is_cache_tested) == (False, True)
+    assert list_results(await verify(ranks, "a0", "a1", "b0", "b1", a=same, b=other)) == ["ok"] * 4
+    report = await verify(ranks, "a0", "b0", a=same, b=other)
+    assert (report.passed, report.is_cache_tested) == (True, False)
+    assert "because it needs two working ranks with the same model and block format" in list_results(report)[0]
+
+
+async def test_a_connector_that_may_share_nothing_is_tested_only_by_a_hit(ranks):
+    blocks = BlockSharing("a", "it is unknown")
+    assert list_results(await verify(ranks, "a0", "a1", a=blocks)) == ["ok", "ok"]
+    ranks.islands = {"a0": "1"}
+    report = await verify(ranks, "a0", "a1", a=blocks)
+    assert (report.passed, list_results(report)) == (True, ["not tested, because it is unknown"] * 2)
 
 
 async def test_a_hung_rank_fails_alone(ranks: CachedRanks, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -183,7 +183,7 @@ def test_nan_is_an_error_although_vllm_calls_it_a_bad_request() -> None:
 @pytest.mark.parametrize("name", ["embedding", "score", "transcription"])
 async def test_verify_expects_no_cache_hits_without_generated_text(serve: Serve, name: str) -> None:
     mock = Server(name)
-    ranks = [RankToVerify(f"rank/serve/{at}", "serve", await mock.start(serve), True, 320) for at in range(2)]
+    ranks = [RankToVerify(f"rank/serve/{at}", "serve", await mock.start(serve), True) for at in range(2)]
     report = await verify_ranks(ranks, await mock.start(serve))
     assert (report.passed, report.router) == (True, "ok")
     assert mock.paths.count(BY_NAME[name].path) == 3

@@ -35,8 +35,8 @@ from yrnode.model.lifecycle import Tier
 from yrnode.model.redaction import Redactor
 from yrnode.model.spec import CheckSpec
 from yrnode.programs.etcd.certificate_authority import issue_certificates
-from yrnode.programs.vllm.client.completion import LONG_PROMPT_WORDS as WORDS
 from yrnode.programs.vllm.client.completion import ModelServer
+from yrnode.programs.vllm.client.prompt_length import FIRST_WORDS as WORDS
 from yrnode.programs.vllm.client.verification import NOT_REACHED, RankToVerify, verify_ranks
 from yrnode.store.connect import load_credentials
 
@@ -200,8 +200,9 @@ async def test_collect_has_a_directory_for_each_node_and_names_the_dead_one(lab)
     assert [name for name, text in files.items() if SECRET in text or "PRIVATE KEY" in text] == []
 
 
-async def test_a_prompt_of_this_node_is_found_by_a_rank_of_another(lab):
-    ranks = CachedRanks()
+@pytest.mark.parametrize(("block", "hits"), [(16, WORDS), (500, 2 * WORDS)])
+async def test_a_prompt_of_this_node_is_found_by_a_rank_of_another(lab, block, hits):
+    ranks = CachedRanks(block=block)
     app = web.Application()
     app.add_routes(ranks.routes)
     async with TestServer(app) as server:
@@ -210,13 +211,13 @@ async def test_a_prompt_of_this_node_is_found_by_a_rank_of_another(lab):
         other = view(RANK, Tier.ENGINE)
         spec = replace(other.spec, checks=(canary,), uses_external_cache=True)
         lab.nodes["n1"].state = snapshot(replace(other, spec=spec))
-        own = RankToVerify("rank/serve/0", "serve", ModelServer(str(server.make_url("/a")), "m", ""), True, WORDS)
+        own = RankToVerify("rank/serve/0", "serve", ModelServer(str(server.make_url("/a")), "m", ""), True)
         gaps = {}
         dead = RemoteRank("rank/serve/2", "serve", "n2", lab.create_client(), gaps)
         report = await verify_ranks([own, *list_remote_ranks(lab.cluster, "n0", gaps), dead])
     assert [(rank.health, rank.counts.external_hits) for rank in report.ranks] == [
-        ("ok", WORDS),
-        ("ok", WORDS),
+        ("ok", hits),
+        ("ok", hits),
         (NOT_REACHED, 0),
     ]
     assert (list(gaps), report.tested_ranks, report.is_cache_tested, report.passed) == (["n2"], 2, True, False)

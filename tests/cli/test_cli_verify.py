@@ -10,7 +10,8 @@ from yrnode.cli.verify import format_text
 from yrnode.programs.vllm.client.verification import NOT_CONFIGURED, NOT_REACHED, RankReport, VerificationReport
 
 GOOD, DOWN = RankReport("rank/a/0", "ok", "ok"), RankReport("rank/a/1", "Connection refused", "not tested")
-NO_HITS = RankReport("rank/a/2", "ok", "ok", uses_external_cache=True)
+NO_HITS = RankReport("rank/a/2", "ok", "ok", uses_external_cache=True, external_cache="no hit for a prompt that …")
+ALONE = replace(NO_HITS, external_cache="not tested, because it is alone")
 
 
 @pytest.mark.parametrize(
@@ -19,22 +20,19 @@ NO_HITS = RankReport("rank/a/2", "ok", "ok", uses_external_cache=True)
         ((GOOD,), "ok", "passed"),
         ((GOOD, DOWN), "ok", "FAILED: rank/a/1; the request through the router was answered"),
         ((GOOD, DOWN), "HTTP 503", "FAILED: the router, rank/a/1"),
-        ((NO_HITS, NO_HITS), NOT_CONFIGURED, "FAILED: the external cache had no hits"),
+        ((GOOD, NO_HITS), NOT_CONFIGURED, "FAILED: the external cache had no hits for rank/a/2"),
+        ((ALONE,), "ok", "passed"),
     ],
 )
 def test_the_last_line(ranks: tuple[RankReport, ...], router: str, line: str) -> None:
     assert format_text(VerificationReport(ranks, router))[-1] == line
 
 
-WITHOUT_PARTNER = "external cache not tested, which needs two working ranks of one group"
-
-
 @pytest.mark.parametrize(
     ("ranks", "line"),
     [
         ((GOOD,), "1 of 2 ranks tested; external cache not tested; for all nodes: yrnode verify --all"),
-        ((NO_HITS,), f"1 of 2 ranks tested; {WITHOUT_PARTNER}; for all nodes: yrnode verify --all"),
-        ((NO_HITS, replace(NO_HITS, group="other")), f"2 of 2 ranks tested; {WITHOUT_PARTNER}"),
+        ((ALONE, ALONE), "2 of 2 ranks tested; external cache not tested"),
         ((NO_HITS, NO_HITS), "2 of 2 ranks tested; external cache tested"),
         ((GOOD, replace(DOWN, health=NOT_REACHED)), "1 of 2 ranks tested; external cache not tested"),
     ],
@@ -43,8 +41,12 @@ def test_what_was_tested(ranks: tuple[RankReport, ...], line: str) -> None:
     assert format_text(VerificationReport(ranks, cluster_ranks=2))[-2] == line
 
 
-def test_replicas_with_one_rank_each_need_no_external_hits() -> None:
-    assert VerificationReport((NO_HITS, replace(NO_HITS, group="other"))).passed
+def test_ranks_that_are_not_tested_for_one_reason_share_a_line() -> None:
+    lines = format_text(VerificationReport((ALONE, replace(ALONE, name="b", not_tested="not tested, because X"))))
+    assert lines[-4:-2] == [
+        "rank/a/2, b: external cache: not tested, because it is alone",
+        "b: not tested, because X",
+    ]
 
 
 def test_a_node_that_is_lost_after_the_check_of_its_ranks_fails() -> None:

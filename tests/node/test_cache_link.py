@@ -70,13 +70,18 @@ def assert_no_restart(node: RunningNode, seconds: float, condition: Callable[[],
     assert (generation(node), node.pids()) == before
 
 
+def has_hit(node, name):
+    status, detail = check(node, "cache", name)
+    return status == "ok" and "tokens from the external cache" in detail
+
+
 def list_events(node: RunningNode, event_type: str) -> list[dict[str, Any]]:
     return [e for e in node.events() if e["type"] == event_type]
 
 
 def test_idle_ranks_retrieve_prompts_that_the_other_has_stored(node: RunningNode) -> None:
     for name in (HEALTHY, BROKEN):
-        node.wait("a hit", lambda n=name: (c := check(node, "cache", n))[0] == "ok" and " 0 tokens" not in c[1], 20)
+        node.wait("a hit", lambda n=name: has_hit(node, n), 20)
 
 
 def test_a_lost_connection_of_an_idle_rank_is_reported_without_a_restart(node: RunningNode) -> None:
@@ -146,7 +151,7 @@ def test_a_frozen_worker_under_load_restarts_without_the_ranks(node: RunningNode
     node.wait("its detection", lambda: node.component("worker")["state"] != "ready", 20)
     node.wait_ready()
     assert [c.result(90)["usage"]["completion_tokens"] for c in calls] == [4, 4, 4]
-    node.wait("hits again", lambda: " 0 tokens" not in (c := check(node, "cache", BROKEN))[1] and c[0] == "ok", 60)
+    node.wait("hits again", lambda: has_hit(node, BROKEN), 60)
     after = node.pids()
     assert after.pop("worker") != before.pop("worker")
     assert (after, generation(node)) == (before, n)

@@ -25,6 +25,7 @@ PARALLEL = ("--data-parallel-size", "2")
     ("config", "flags", "expected"),
     [
         ('{"n_routed_experts": 256}', PARALLEL, True),
+        ('{"n_future_experts": 4}', PARALLEL, True),
         ('{"text_config": {"num_experts": 8}}', PARALLEL, True),
         ('{"num_experts": 0}', (), True),
         ('{"num_experts": 0}', PARALLEL, False),

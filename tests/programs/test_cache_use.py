@@ -30,6 +30,8 @@ MOONCAKE = {"kv_connector": "MooncakeConnectorV1", "kv_connector_extra_config": 
         (ascend_store("kv_producer"), True),
         (ascend_store("kv_consumer"), False),
         (ascend_store("kv_consumer", consumer_is_to_load=True), True),
+        (ascend_store("kv_consumer", enable_lookup=True), True),
+        (ascend_store("kv_both", enable_lookup=False), False),
         (combine("kv_producer", MOONCAKE, ascend_store("kv_producer")), True),
         (combine("kv_consumer", MOONCAKE, ascend_store("kv_consumer")), False),
         (combine("kv_consumer", MOONCAKE, ascend_store()), False),

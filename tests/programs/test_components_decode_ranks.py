@@ -10,6 +10,7 @@ from tests.programs.conftest import HostOf, by_name
 from yrnode.model.errors import UsageError
 from yrnode.model.spec import CheckSpec
 from yrnode.programs.vllm.spec.decode_ranks import list_prefill_backends
+from yrnode.programs.vllm.spec.verified_rank import describe_block_sharing
 
 TEXT = """
 cluster: c
@@ -118,3 +119,48 @@ def test_every_test_request_can_be_switched_off(create_host: HostOf, name: str, 
 def test_other_checks_cannot_be_switched_off(create_host: HostOf) -> None:
     with pytest.raises(UsageError, match=r"checks\.rank\.health\.mode: only .*rank\.canary, .* can be off"):
         get_kinds(create_host, PRODUCER, CONSUMER, more="checks: {rank.health: {mode: off}}")
+
+
+def combine(role, *names):
+    extra = {"connectors": [{"kv_connector": name} for name in names]}
+    config = {"kv_connector": "MultiConnector", "kv_role": f"kv_{role}", "kv_connector_extra_config": extra}
+    return f"args: {{kv-transfer-config: {json.dumps(config)}}}"
+
+
+@pytest.mark.parametrize(
+    ("p", "d", "is_known", "canary"),
+    [
+        (PRODUCER + V2, CONSUMER + V2, True, "decode-canary"),
+        (PRODUCER + LAYERWISE_V2, CONSUMER + LAYERWISE_V2, True, SWITCHED_OFF),
+        (PRODUCER + V2.replace("MooncakeConnectorV2", "Mine"), CONSUMER + V2, False, SWITCHED_OFF),
+        (write(V1, "producer"), combine("consumer", "Mine", "AscendStoreConnector"), False, SWITCHED_OFF),
+        (write(V1, "producer"), combine("consumer", V1, "Mine"), False, "decode-canary"),
+    ],
+)
+def test_an_unknown_connector_is_named(create_host, p, d, is_known, canary):
+    spec = by_name(create_host(TEXT.format(p=p, d=d, router=PD), "n1"))["rank/d/0"]
+    assert spec.not_tested == ("" if is_known else "not tested, because yrnode does not know the connector Mine")
+    assert get_kinds(create_host, p, d)["rank.canary"] == canary
+
+
+@pytest.mark.parametrize(
+    ("args", "seats"),
+    [
+        ("max-num-seqs: 8", 8),
+        ("additional-config: {enable_balance_scheduling: true}", 1),
+        ("additional-config: {enable_balance_scheduling: false}", 128),
+        ("additional-config.scheduler_config.enable_balance_scheduling: true", 1),
+    ],
+)
+def test_balance_scheduling_is_found_wherever_a_release_has_it(create_host, args, seats):
+    spec = by_name(create_host(TEXT.format(p="port: 6600", d=f"args: {{{args}}}", router="groups: [p, d]"), "n1"))
+    assert [check.params["seats"] for check in spec["rank/d/0"].checks if check.name == "progress"] == [seats]
+
+
+@pytest.mark.parametrize(
+    ("d", "is_shared"),
+    [(STORE, True), (STORE + ", tensor_parallel: 2", False), (STORE + ", args: {dtype: half}", False)],
+)
+def test_replicas_share_blocks_only_with_the_same_format(create_host, d, is_shared):
+    cluster = create_host(TEXT.format(p=STORE[2:], d=d[2:], router="groups: [p, d]"), "n1").cluster
+    assert (describe_block_sharing(cluster, "p") == describe_block_sharing(cluster, "d")) is is_shared

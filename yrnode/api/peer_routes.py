@@ -20,6 +20,8 @@ from yrnode.model.errors import UsageError
 from yrnode.model.spec import ComponentSpec
 from yrnode.node.daemon.node_service import LocalNodeService
 from yrnode.process.python_command import build_yrnode_command
+from yrnode.programs.vllm.client.cache_verification import LONG_PROMPT_TIMEOUT_S
+from yrnode.programs.vllm.client.prompt_length import FIRST_WORDS, MAX_TOKENS
 from yrnode.programs.vllm.client.verification import RankToVerify
 from yrnode.programs.vllm.spec.verified_rank import describe_rank
 
@@ -101,5 +103,12 @@ class PeerRoutes:
         return web.json_response(asdict(counts) if counts else None)
 
     async def _send_prompt(self, request: web.Request) -> web.Response:
-        result = await self._find_checked_rank(request).send_prompt(parse_number(request, "seed"))
+        rank = self._find_checked_rank(request)
+        words = min(parse_number(request, "words"), 2 * MAX_TOKENS)
+        timeout_s = parse_number(request, "timeout_ms") / 1000 or LONG_PROMPT_TIMEOUT_S
+        # A client before version 0.3.0 names no length, and expects a shorter prompt if the model rejects one.
+        for length in [words] if words else [FIRST_WORDS // part for part in (1, 2, 4, 8)]:
+            result = await rank.send_prompt(parse_number(request, "seed"), length, timeout_s)
+            if result.is_answered or result.error:
+                break
         return web.json_response(asdict(replace(result, error=self._redact(result.error))))

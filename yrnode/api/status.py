@@ -145,6 +145,7 @@ def _build_component(component: ComponentView, snapshot: Snapshot, clock: WallCl
         "restarts": component.restart_count,
         "failures": component.failure_count,
         "reason": describe_component_cause(component, snapshot),
+        "not_tested": component.spec.not_tested,
         "checks": {check.name: _build_check(component.checks[check.name], clock) for check in component.spec.checks},
         "group": component.spec.group,
         "standby": cast("StandbyJson", {**asdict(standby), "state": standby.state.value}) if standby else None,

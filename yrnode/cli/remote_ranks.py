@@ -13,7 +13,8 @@ from yrnode.cli.peer_client import PeerClient, PeerError
 from yrnode.config.cluster import Cluster
 from yrnode.config.layout import list_node_servers
 from yrnode.explain.status.cache_stats import CacheCounts
-from yrnode.programs.vllm.client.verification import NOT_REACHED, TIMEOUT_S, PromptResult, RankReport
+from yrnode.programs.vllm.client.cache_verification import PromptResult
+from yrnode.programs.vllm.client.verification import NOT_REACHED, TIMEOUT_S, RankReport
 
 STEP_TIMEOUT_S = 2 * TIMEOUT_S + 10.0
 """The check of a rank has two requests."""
@@ -37,8 +38,9 @@ class RemoteRank:
     async def read_counts(self) -> CacheCounts | None:
         return await self._request_step("counts", CacheCounts)
 
-    async def send_prompt(self, seed: int) -> PromptResult:
-        return await self._request_step("prompt", PromptResult, seed=seed) or PromptResult(error=NOT_REACHED)
+    async def send_prompt(self, seed: int, words: int, timeout_s: float) -> PromptResult:
+        query = {"seed": seed, "words": words, "timeout_ms": round(1000 * timeout_s)}
+        return await self._request_step("prompt", PromptResult, **query) or PromptResult(error=NOT_REACHED)
 
     async def _request_step(self, step: str, kind: type[T], **query: Any) -> T | None:
         return await asyncio.to_thread(self._post, f"/verify/{step}", kind, query)

@@ -116,7 +116,8 @@ def describe_component(name: str, status: Json) -> list[str]:
         parts.append(router["error"] or f"{count} of {len(router['backends'])} ranks registered")
     if standby := component["standby"]:
         parts.append(f"standby {standby['state']} ({format_bytes(standby['memory_bytes'])})")
-    return list(filter(None, parts))
+    # A daemon before version 0.3.0 has no such key.
+    return list(filter(None, (*parts, component.get("not_tested"))))
 
 
 def format_progress(progress: Json | None) -> str:

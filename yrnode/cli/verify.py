@@ -8,7 +8,7 @@ from typing import Any
 
 from yrnode.cli.remote_ranks import list_remote_ranks
 from yrnode.cli.running_config import RunningConfig, find_running_config, list_configured_secrets
-from yrnode.cli.table import format_table, print_result
+from yrnode.cli.table import format_table, print_result, sanitize_text, shorten_names
 from yrnode.config.layout import get_router_url, list_node_servers, list_router_groups, list_router_urls
 from yrnode.model.errors import UsageError
 from yrnode.model.layout import ROUTER
@@ -19,7 +19,7 @@ from yrnode.programs.router.router_spec import find_prompt_hazard, list_completi
 from yrnode.programs.vllm.client import verification
 from yrnode.programs.vllm.client.completion import ModelServer
 from yrnode.programs.vllm.client.verification import NOT_CONFIGURED, RankTester, VerificationReport
-from yrnode.programs.vllm.spec.verified_rank import describe_rank
+from yrnode.programs.vllm.spec.verified_rank import describe_block_sharing, describe_rank
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -51,7 +51,9 @@ def run_verification(config: str | None, *nodes: str | None, all_nodes: bool = F
     node_urls = list_router_urls(cluster).values() if all_nodes else ()
     urls = list(dict.fromkeys([url, *node_urls])) if url and not hazard else []
     routers = [server for each in urls for server in _create_router_servers(configs[0], each)]
-    report = asyncio.run(verification.verify_ranks(ranks, *routers))
+    groups = {rank.group for rank in ranks}
+    sharing = {name: describe_block_sharing(configs[0].get_target_cluster(name), name) for name in groups}
+    report = asyncio.run(verification.verify_ranks(ranks, *routers, sharing=sharing))
     redact = Redactor([*list_configured_secrets(configs[0].location), *list_spec_secrets(specs)])
     return VerificationReport(
         ranks=tuple(rank.redact(redact) for rank in report.ranks),
@@ -87,16 +89,21 @@ def format_text(report: VerificationReport) -> list[str]:
     table = format_table(titles, rows) if rows else []
     gaps = [f"node {node} not reached: {reason}" for node, reason in sorted(report.gaps.items())]
     verdict = "passed" if report.passed else f"FAILED: {_describe_failure(report)}"
-    return [*table, *router, "", *method, *gaps, _describe_coverage(report), verdict]
+    return [*table, *router, "", *method, *gaps, *_list_notes(report), _describe_coverage(report), verdict]
+
+
+def _list_notes(report: VerificationReport) -> list[str]:
+    """What the table does not show. Ranks with the same note share a line."""
+    names: dict[str, list[str]] = {}
+    for rank in report.ranks:
+        cache = "" if rank.external_cache in ("", "ok") else f"external cache: {rank.external_cache}"
+        for note in filter(None, (rank.not_tested, cache)):
+            names.setdefault(note, []).append(rank.name)
+    return [sanitize_text(f"{shorten_names(ranks)}: {note}") for note, ranks in names.items()]
 
 
 def _describe_coverage(report: VerificationReport) -> str:
-    if report.is_cache_tested:
-        cache = "external cache tested"
-    elif any(rank.uses_external_cache for rank in report.ranks):
-        cache = "external cache not tested, which needs two working ranks of one group"
-    else:
-        cache = "external cache not tested"
+    cache = "external cache tested" if report.is_cache_tested else "external cache not tested"
     more = "; for all nodes: yrnode verify --all" if len(report.ranks) < report.cluster_ranks else ""
     return f"{report.tested_ranks} of {report.cluster_ranks} ranks tested; {cache}{more}"
 
@@ -106,5 +113,6 @@ def _describe_failure(report: VerificationReport) -> str:
     failed = [rank.name for rank in report.ranks if not rank.passed] or [f"node {node}" for node in report.gaps]
     if report.router not in ("ok", NOT_CONFIGURED):
         return ", ".join(["the router", *failed])
-    problem = ", ".join(failed) or "the external cache had no hits"
+    missed = shorten_names([rank.name for rank in report.ranks if rank.has_missed])
+    problem = ", ".join(failed) or f"the external cache had no hits for {missed}"
     return f"{problem}; the request through the router was answered" if report.router == "ok" else problem

@@ -31,6 +31,7 @@ Its own options, with times in seconds:
   --fake-decode-only        a consumer dies of a prompt that no prefill rank has computed, as quantized models do
   --fake-hang-on-term       after SIGTERM, wait for clients that get no answer, as vLLM sometimes does
   --fake-block-bytes        size of a block in the external cache
+  --fake-block-size         tokens in a block, whatever `--block-size` says, as for a model with Mamba layers
   --fake-keep-read          use blocks of the external cache in place, without a copy
   --fake-scale-down-time    duration of `scale_down`
   --fake-join-timeout       how long an engine waits for the others to get the same instruction (from 0.34)

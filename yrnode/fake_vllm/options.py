@@ -26,7 +26,7 @@ IGNORED_WITH_VALUE = (
     "max-num-partial-prefills", "mm-processor-kwargs",
     "override-generation-config", "prefill-context-parallel-size",
     "decode-context-parallel-size", "profiler-config", "quantization", "revision",
-    "scheduling-policy", "seed", "speculative-config", "swap-space", "tokenizer", "tokenizer-mode",
+    "scheduling-policy", "seed", "swap-space", "tokenizer", "tokenizer-mode",
     "tool-call-parser", "uvicorn-log-level",
 )  # fmt: skip
 IGNORED_TYPES = {"api-server-count": int, "gpu-memory-utilization": float, "seed": int}
@@ -115,6 +115,8 @@ class VllmOptions(argparse.Namespace):
     fake_decode_only: bool = False
     fake_hang_on_term: bool = False
     fake_block_bytes: int = 1024
+    fake_block_size: int = 0
+    speculative_config: dict[str, Any] | None = None
     fake_keep_read: bool = False
     fake_busy_file: str = ""
     fake_faults: str = ""
@@ -172,8 +174,9 @@ class VllmOptions(argparse.Namespace):
     @property
     def has_balance_scheduling(self) -> bool:
         """Whether no rank of the group begins a request while one of them is full."""
-        default = os.environ.get("VLLM_ASCEND_BALANCE_SCHEDULING") == "1"
-        return bool((self.additional_config or {}).get("enable_balance_scheduling", default))
+        config = self.additional_config or {}
+        default = RELEASE < (0, 35) and os.environ.get("VLLM_ASCEND_BALANCE_SCHEDULING") == "1"
+        return bool((config | config.get("scheduler_config", {})).get("enable_balance_scheduling", default))
 
     def get_engine_title(self, rank: int) -> str:
         return f"EngineCore_DP{rank}" if self.data_parallel_size > 1 else "EngineCore"
@@ -276,5 +279,6 @@ def parse_options(argv: list[str]) -> VllmOptions:
     options.model = options.model_tag or options.model or "Qwen/Qwen3-0.6B"
     options.served_model_name = options.served_model_name or (options.model,)
     options.enable_fault_tolerance |= options.fault_tolerance_config is not None
+    options.block_size = options.fake_block_size or options.block_size
     options.root_path = options.root_path.rstrip("/")
     return options

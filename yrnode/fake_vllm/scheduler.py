@@ -181,7 +181,8 @@ class Scheduler:
         size = self.options.block_size
         total = len(request.tokens)
         stats = self.cache_stats
-        usable = request.hashes[: (total - 1) // size]
+        # Speculative decoding computes the last block of a prompt again.
+        usable = request.hashes[: max(0, (total - 1) // size - bool(self.options.speculative_config))]
         if self.options.enable_prefix_caching:
             request.full_blocks = self.pool.count_cached(usable)
             self.pool.hold(usable[: request.full_blocks])

@@ -97,4 +97,5 @@ def is_fatal(options: VllmOptions, transfer: Mapping[str, Any]) -> bool:
 
 
 def has_mooncake(options: VllmOptions) -> bool:
-    return any(f"MooncakeConnectorV{n}" in json.dumps(options.kv_transfer_config) for n in (1, 2))
+    config = json.dumps(options.kv_transfer_config)
+    return any(f'"Mooncake{name}"' in config for name in ("ConnectorV1", "ConnectorV2", "PullConnector"))

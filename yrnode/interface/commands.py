@@ -246,6 +246,8 @@ class VerifiedRankJson(TypedDict):
     external_hits: Annotated[int | str, Doc("tokens found in the external cache, or `not configured`")]
     external_queries: Annotated[int | str, Doc("tokens looked up there, or `not configured`")]
     hit_rates: Annotated[VerifiedRatesJson, Doc("the rates of these counts")]
+    external_cache: Annotated[str, Doc("`ok`, `no hit for …` or `not tested, because …`; empty if it does not apply")]
+    not_tested: Annotated[str, Doc("`not tested, because …` if yrnode does not know a connector, otherwise empty")]
 
 
 class VerifiedStackJson(TypedDict):
@@ -260,7 +262,7 @@ class VerificationJson(VerifiedStackJson):
     ranks: Annotated[dict[str, VerifiedRankJson], Doc("the ranks of this node; with `--all`, of all nodes")]
     tested_ranks: Annotated[int, Doc("how many ranks were tested; a headless server counts as one")]
     cluster_ranks: Annotated[int, Doc("how many the cluster has")]
-    external_cache_tested: Annotated[bool, Doc("a rank got a prompt that another one had stored")]
+    external_cache_tested: Annotated[bool, Doc("a rank has found a prompt that another one had stored, or had to")]
     gaps: Annotated[dict[str, str], Doc("with `--all`: by node, why it was not reached")]
 
 

@@ -125,6 +125,7 @@ class ComponentJson(ComponentSummaryJson):
     since: Annotated[str, Doc("when its state began")]
     failures: Annotated[int, Doc("its failure count")]
     checks: Annotated[dict[str, CheckJson], Doc("its checks")]
+    not_tested: Annotated[str, Doc("`not tested, because …` if yrnode does not know a part of it, otherwise empty")]
     group: Annotated[str | None, Doc("its group")]
     standby: Annotated[StandbyJson | None, Doc("the process that is prepared to replace it")]
     should_run: Annotated[bool, Doc("no operator has stopped it")]

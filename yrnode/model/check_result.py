@@ -39,6 +39,7 @@ class Measurements(TypedDict, total=False):
     refused: float  # flag of `canary`: the server rejects the test request, but answers
     invalid_body: float  # flag of `canary`: the status is 200, but the body is no answer
     unavailable: float  # flag of a test request: the queue may be full, as status 503 shows
+    prompt_tokens: float  # of a test request that was answered
     errors_s: float  # `canary`: for how long it has got nothing but errors
     asleep: float  # flag of `sleep`
     stopped_s: float  # `engine`: for how long one of its processes has been seen stopped

@@ -129,6 +129,8 @@ class ComponentSpec:
     unset_env: tuple[str, ...] = ()
     uses_launcher: bool = False
     uses_external_cache: bool = False
+    not_tested: str = ""
+    """For the operator: a part of it that yrnode does not know, and that its checks may therefore not cover."""
     starts_without: tuple[Tier, ...] = ()
     """The lower tiers that it does not wait for."""
     keeps_state_in_etcd: bool = False

@@ -23,6 +23,7 @@ class Outcome(Enum):
     WRONG = "wrong"
     UNFIT = "unfit"  # the probe does not suit the server, which rejects it, for example
     UNANSWERED = "unanswered"  # an error or a timeout, which other checks handle
+    UNTESTED = "untested"  # a probe for the cache that has had no hit, or was too costly to send
 
 
 @dataclass(frozen=True)
@@ -50,7 +51,7 @@ class Calibration:
         return self.right if self.has_passed or (self.right >= EARLY_RIGHT and not self.missed) else 0
 
     def add(self, outcome: Outcome) -> Calibration:
-        if not self.is_open or outcome is Outcome.UNANSWERED:
+        if not self.is_open or outcome in (Outcome.UNANSWERED, Outcome.UNTESTED):
             return self
         return Calibration(self.right + (outcome is Outcome.RIGHT), self.missed + (outcome is not Outcome.RIGHT))
 

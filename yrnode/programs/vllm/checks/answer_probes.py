@@ -93,12 +93,12 @@ PROBES: Mapping[str, Callable[[Random], AnswerProbe]] = {
 }
 
 
-def create_recall_probe(random: Random, block_size: int) -> AnswerProbe:
+def create_recall_probe(random: Random, words: int) -> AnswerProbe:
     """The answer is only in the first block of the prompt, so it depends on the cache if the prompt is sent again."""
     nouns = random.sample(_NOUNS, 6)
     start = f"Keywords: {nouns[0]} {nouns[1]}"
     rest = f" {' '.join(nouns[2:])}\n"
-    filler = _FILLER * -(-block_size // len(_FILLER.split()))
+    filler = _FILLER * -(-words // len(_FILLER.split()))
     return AnswerProbe(f"{(start + rest) * 3}{filler.rstrip()}\n{start}", rest, 4)
 
 

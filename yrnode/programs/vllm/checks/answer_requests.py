@@ -16,7 +16,13 @@ from yrnode.policy.ranks.calibration import Outcome
 from yrnode.programs.vllm.checks.answer_probes import AnswerProbe, is_paraphrase_closer
 from yrnode.programs.vllm.checks.rank_check import PromptCheck
 from yrnode.programs.vllm.client import handshake
-from yrnode.programs.vllm.client.completion import ModelServer, Prompt, request_completion, request_embedding
+from yrnode.programs.vllm.client.completion import (
+    ModelServer,
+    Prompt,
+    count_prompt_tokens,
+    request_completion,
+    request_embedding,
+)
 from yrnode.programs.vllm.client.server_kinds import FORM_ERRORS
 from yrnode.timing import run_with_timeout
 
@@ -30,12 +36,15 @@ _REJECTED = (400, 401, 403, 404, 405, 422, 501)
 
 @dataclass(frozen=True)
 class Answer:
-    """`seconds`: the time of the rank itself, without that of a prefill rank. `is_late`: it is the timeout."""
+    """`seconds`: the time of the rank itself, without that of a prefill rank. `is_late`: it is the timeout.
+    `status`: of the response, 0 without one. `tokens`: of the prompt, 0 if not known."""
 
     outcome: Outcome
     text: str = ""
     seconds: float = 0.0
     is_late: bool = False
+    status: int = 0
+    tokens: int = 0
 
 
 class ProbingCheck(PromptCheck):
@@ -109,7 +118,8 @@ class ProbingCheck(PromptCheck):
             return Answer(Outcome.UNANSWERED, seconds=self.get_time() - started_at, is_late=True)
         except aiohttp.ClientError:
             return Answer(Outcome.UNANSWERED)
-        return replace(evaluate_answer(probe, status, body), seconds=self.get_time() - started_at)
+        answer = replace(evaluate_answer(probe, status, body), status=status, tokens=count_prompt_tokens(body))
+        return replace(answer, seconds=self.get_time() - started_at)
 
 
 def _evaluate_error(status: int) -> Answer:

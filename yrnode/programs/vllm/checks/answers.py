@@ -16,8 +16,10 @@ from yrnode.model.check_result import CheckResult, fail, ok, unknown
 from yrnode.model.spec import CheckSpec
 from yrnode.policy.ranks import calibration
 from yrnode.policy.ranks.calibration import Calibration, Outcome
-from yrnode.programs.vllm.checks.answer_probes import CHAT, PROBES, create_recall_probe, select_sentences
+from yrnode.programs.vllm.checks.answer_probes import CHAT, PROBES, select_sentences
 from yrnode.programs.vllm.checks.answer_requests import STEP_TIMEOUT_FACTOR, Answer, ProbingCheck
+from yrnode.programs.vllm.checks.recall import Recalls
+from yrnode.programs.vllm.client.prompt_length import NOT_TESTED
 from yrnode.timing import run_with_timeout
 
 # A prompt is sent twice: to the same rank, or first to another one of the group. That is a rank which this node
@@ -32,8 +34,6 @@ ROUND_PAUSE_S = 2.0
 """Between two rounds of a calibration, for each node of the group."""
 FIRST_ROUND_ATTEMPTS = 3
 """A rollout waits for the first round, which is repeated if a probe gets no answer."""
-STORE_DELAY_S = 1.0
-"""A rank writes to the external cache in the background."""
 
 
 class _Senders(dict[str, dict[ProbingCheck, CheckSubject]]):
@@ -41,8 +41,8 @@ class _Senders(dict[str, dict[ProbingCheck, CheckSubject]]):
 
 
 class AnswersCheck(ProbingCheck):
-    """params: those of `ProbingCheck`, `weights` (under which the calibration is saved), `block_size`, `nodes` (how
-    many calibrate the group), `shares_cache`.
+    """params: those of `ProbingCheck`, `weights` (under which the calibration is saved), `nodes` (how many calibrate
+    the group), `shares_cache`.
 
     measurements: `broken`, `collapsed`.
     """
@@ -56,6 +56,10 @@ class AnswersCheck(ProbingCheck):
         self._kinds = [kind for kind in PROBES if kind != CHAT or not self.params["is_prefill"]]
         if not self.server.is_decode:
             self._kinds += [CACHE, SHARED_CACHE] if self.params["shares_cache"] else [CACHE]
+        recalls = context.get_shared(Recalls)
+        self._recalls = {kind: recalls[self.params["group"], kind] for kind in self._kinds if kind not in PROBES}
+        for recall in self._recalls.values():
+            recall.length.record_start()
         self._turn = self._random.randrange(len(self._kinds))
         self._broken: list[str] = []
         self._wrong_texts: dict[str, str] = {}
@@ -92,6 +96,11 @@ class AnswersCheck(ProbingCheck):
     def _list_calibrated(self) -> list[str]:
         return [kind for kind, weight in self._get_weights().items() if weight >= calibration.REQUIRED_RIGHT]
 
+    def _list_open(self) -> list[str]:
+        """The kinds that need further rounds. A costly or untested one is calibrated at its own pace."""
+        kinds = (kind for kind, own in self._get_calibrations().items() if own.is_open)
+        return [kind for kind in kinds if kind not in self._recalls or self._recalls[kind].is_cheap]
+
     def _select_kinds(self) -> list[str]:
         """Return the kinds of which a probe is due."""
         calibrations = self._get_calibrations()
@@ -101,7 +110,7 @@ class AnswersCheck(ProbingCheck):
         calibrated = self._list_calibrated()
         in_use = [kind for kind, own in calibrations.items() if kind in calibrated or not own.has_failed]
         may_calibrate = self._is_answering and not self._broken and now >= self._records.next_round_at[self._model]
-        if may_calibrate and any(own.is_open for own in calibrations.values()):
+        if may_calibrate and self._list_open():
             # No other rank begins a round meanwhile.
             self._records.next_round_at[self._model] = now + self.params["idle_s"]
             return in_use
@@ -117,8 +126,9 @@ class AnswersCheck(ProbingCheck):
         return self._kinds
 
     async def _test_kinds(self, subject: CheckSubject, kinds: Sequence[str]) -> None:
-        outcomes = dict(zip(kinds, await self._send_probes(subject, kinds), strict=True))
-        is_rejected = self._first_rounds_left and set(outcomes.values()) == {Outcome.UNFIT}
+        due = list(filter(self._may_send_kind, kinds))
+        outcomes = dict(zip(due, await self._send_probes(subject, due), strict=True))
+        is_rejected = self._first_rounds_left and set(outcomes.values()) - {Outcome.UNTESTED} == {Outcome.UNFIT}
         if is_rejected and MEANING not in kinds and not self.server.is_decode:
             self._kinds = [MEANING]
             return await self._test_kinds(subject, self._begin_instance())
@@ -128,6 +138,13 @@ class AnswersCheck(ProbingCheck):
             await self._confirm_kinds(subject, weights)
         if not self._broken:
             self._continue_calibration(outcomes)
+
+    def _may_send_kind(self, kind: str) -> bool:
+        """A rollout waits for the first round, which therefore has no longer prompts."""
+        if (recall := self._recalls.get(kind)) is None:
+            return True
+        is_due = recall.is_due(self.get_time(), self.params["idle_s"])
+        return is_due and not (self._first_rounds_left and recall.length.is_long)
 
     async def _confirm_kinds(self, subject: CheckSubject, weights: Mapping[str, int]) -> None:
         """Send two probes of each kind, and the others only where they can change its state."""
@@ -145,7 +162,7 @@ class AnswersCheck(ProbingCheck):
             kind: own.add(outcomes[kind]) for kind, own in self._get_calibrations().items() if kind in outcomes
         }
         self._records.save_calibrations(self._model, changes)
-        if all(kind in outcomes for kind, own in self._get_calibrations().items() if own.is_open):
+        if all(kind in outcomes for kind in self._list_open()):
             # The first rounds have no pause, so that an early collapse is noticed.
             is_early = all(own.right < calibration.EARLY_RIGHT for own in changes.values())
             pause_s = 0.0 if is_early else min(ROUND_PAUSE_S, self.params["idle_s"]) * self.params["nodes"]
@@ -157,7 +174,7 @@ class AnswersCheck(ProbingCheck):
         return [answer.outcome for answer in answers]
 
     async def send_kind(self, subject: CheckSubject, kind: str) -> Answer:
-        """Send a new probe. One for the cache is wrong only if the same prompt was answered rightly before."""
+        """Send a new probe."""
         if kind in PROBES:
             return await self.send_probe(subject, PROBES[kind](self._random))
         if kind == MEANING:
@@ -167,13 +184,8 @@ class AnswersCheck(ProbingCheck):
         # Prompts that wait for a lost cache keep their blocks.
         if self.get_activity(subject).lost_retrievals or (kind == SHARED_CACHE and not others):
             return Answer(Outcome.UNANSWERED)
-        probe = create_recall_probe(self._random, self.params["block_size"])
-        sender, first_subject = self._random.choice(others) if others else (self, subject)
-        first = await sender.send_probe(first_subject, probe)
-        if first.outcome is not Outcome.RIGHT:
-            return Answer(Outcome.UNFIT) if first.outcome is Outcome.WRONG else first
-        await asyncio.sleep(min(STORE_DELAY_S, self.params["idle_s"]) if others else 0)
-        return await self.send_probe(subject, probe)
+        first = self._random.choice(others) if others else (self, subject)
+        return await self._recalls[kind].send(self._random, first, (self, subject))
 
     def _build_result(self) -> CheckResult:
         if self._broken:
@@ -186,8 +198,13 @@ class AnswersCheck(ProbingCheck):
             has_collapsed = len(set(self._broken) - {CHAT, CACHE, SHARED_CACHE}) >= COLLAPSE_KINDS
             return fail(detail, broken=len(self._broken), collapsed=has_collapsed)
         calibrations = self._get_calibrations()
-        calibrated = self._list_calibrated()
-        others = {kind: own for kind, own in calibrations.items() if kind not in calibrated}
+        untested = {
+            kind: recall.length.describe(recall.hit)
+            for kind, recall in self._recalls.items()
+            if kind in calibrations and not recall.length.is_proven and not calibrations[kind].has_failed
+        }
+        calibrated = [kind for kind in self._list_calibrated() if kind not in untested]
+        others = {kind: own for kind, own in calibrations.items() if kind not in calibrated and kind not in untested}
         calibrating = [kind for kind, own in others.items() if own.is_open]
         done = min((others[kind].right for kind in calibrating), default=0)
         states = {
@@ -195,6 +212,7 @@ class AnswersCheck(ProbingCheck):
             f"calibrating ({done} of {calibration.REQUIRED_RIGHT})": calibrating,
             "unknown, because the model has not passed them": [kind for kind in others if kind not in calibrating],
         }
-        detail = "; ".join(f"{state}: {', '.join(kinds)}" for state, kinds in states.items() if kinds)
+        parts = [f"{state}: {', '.join(kinds)}" for state, kinds in states.items() if kinds]
+        detail = "; ".join((*parts, *(f"{kind}: {NOT_TESTED}{reason}" for kind, reason in untested.items())))
         has_right_answers = calibrated or any(others[kind].right for kind in calibrating)
         return ok(detail) if has_right_answers else unknown(detail, passes_gate=True)

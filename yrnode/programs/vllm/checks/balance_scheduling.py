@@ -11,10 +11,11 @@ from yrnode.checks.check_context import CheckContext
 from yrnode.policy.ranks.stall_limit import FULL_CACHE
 from yrnode.programs.vllm.checks.engine_activity import EngineActivity
 from yrnode.programs.vllm.checks.rank_check import RankContext
-from yrnode.programs.vllm.client.engine_metrics import READ_ERRORS, EngineReading, read_engines
+from yrnode.programs.vllm.client.engine_metrics import READ_ERRORS, EngineReading, may_be_before, read_engines
 
 SERVERS_AT_ONCE = 16
 READ_TIMEOUT_S = 2.0
+VARIABLE_IGNORED_SINCE = "0.35.0"
 
 
 def may_wait_for_full_rank(activity: EngineActivity, now: float) -> bool:
@@ -26,7 +27,8 @@ def may_wait_for_full_rank(activity: EngineActivity, now: float) -> bool:
 
 
 class FullRanks:
-    """params: `group`, `ranks` (of a head), `seats` (with so many running requests, a rank counts as full)."""
+    """params: `group`, `ranks` (of a head), `seats` (with so many running requests, a rank counts as full),
+    `url` and `balances_by_variable` (a variable that only earlier releases read is set)."""
 
     def __init__(self, context: CheckContext, params: Mapping[str, Any]) -> None:
         self._context = context
@@ -45,10 +47,16 @@ class FullRanks:
             self._turn += SERVERS_AT_ONCE
         readings = dict(zip(urls, await asyncio.gather(*map(self._read, urls)), strict=True))
         before = self._full
-        seats = self._params["seats"]
+        seats = await self._count_seats()
         self._full = {url: engines for url, engines in readings.items() if any(e.running >= seats for e in engines)}
         pairs = (pair for url in before.keys() & self._full for pair in zip(before[url], readings[url], strict=True))
         return any(new.running >= seats and new.has_computed_since(old) for old, new in pairs)
+
+    async def _count_seats(self) -> int:
+        is_set = self._params.get("balances_by_variable")
+        if is_set and await may_be_before(self._context.http, self._params["url"], VARIABLE_IGNORED_SINCE):
+            return 1
+        return int(self._params["seats"])
 
     async def _read(self, url: str) -> list[EngineReading]:
         try:

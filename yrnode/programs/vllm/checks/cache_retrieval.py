@@ -9,17 +9,21 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
 import time
+from collections import defaultdict
 from collections.abc import Collection
-from dataclasses import replace
+from dataclasses import dataclass, field, replace
 
 from yrnode.checks.check_context import CheckContext, CheckSubject
+from yrnode.explain.status.cache_stats import CacheCounts
 from yrnode.model.check_result import CheckResult, CheckStatus, fail, ok, unknown
 from yrnode.model.spec import CheckSpec
 from yrnode.programs.vllm.checks.engine_activity import EngineActivity
 from yrnode.programs.vllm.checks.periodic_completion import PeriodicCompletionCheck
-from yrnode.programs.vllm.client.cache_counters import read_cache_counts
-from yrnode.programs.vllm.client.completion import LONG_PROMPT_WORDS, Prompt, create_long_prompts, create_short_prompt
+from yrnode.programs.vllm.client.cache_counters import find_external_hit, read_rise
+from yrnode.programs.vllm.client.completion import Prompt, create_long_prompt, create_short_prompt
+from yrnode.programs.vllm.client.prompt_length import FIRST_WORDS, NOT_TESTED, Hit, PromptLength
 from yrnode.timing import run_with_timeout
 
 FIRST_PROMPT_TIMEOUT_S = 30.0
@@ -28,22 +32,55 @@ MAX_PERIOD_FACTOR = 16
 """Each lost prompt doubles the period up to this factor: the engine may keep the blocks of every lost prompt."""
 MAX_TIMEOUT_FACTOR = 8
 """Each lost prompt doubles the timeout up to this factor: a slow cache is not a dead link."""
+LONGER_TIMEOUT_FACTOR = 3
+"""For storing a prompt that has been lengthened. One that takes longer is not used."""
+STORE_DELAY_S = 1.0
+"""A rank writes to the external cache in the background."""
+
+
+@dataclass(frozen=True)
+class _StoredPrompt:
+    """`extra_s`: how much longer than usual a rank may take for it."""
+
+    prompt: Prompt
+    words: int
+    stored_at: float
+    extra_s: float
+
+
+@dataclass
+class _GroupPrompts:
+    """What the ranks of a group on this node share. `newest`: by engine, latest last. `lock`: for longer prompts,
+    which must not hold up the canaries."""
+
+    length: PromptLength = field(default_factory=PromptLength)
+    newest: dict[str, _StoredPrompt] = field(default_factory=dict)
+    lock: asyncio.Lock = field(default_factory=asyncio.Lock)
+
+
+class _PromptsByGroup(defaultdict[str, _GroupPrompts]):
+    def __init__(self) -> None:
+        super().__init__(_GroupPrompts)
 
 
 class CacheRetrievalCheck(PeriodicCompletionCheck):
-    """params: those of `PromptCheck`, `words` (prompt length).
+    """params: those of `PromptCheck`.
 
     measurements: `lost`, the number of consecutive long prompts without an answer while short ones were answered.
     A prompt that the cache no longer holds is not a failure.
     """
 
-    _sent_prompts: Collection[str] = ()
+    _received: Collection[_StoredPrompt] = ()
     _retrieves_next = True
+    _stored_at = -math.inf
     _last_hit_time = "none"
+    _verdict = f"{NOT_TESTED}no other rank of the group on this node has stored a prompt"
 
     def __init__(self, spec: CheckSpec, context: CheckContext) -> None:
         super().__init__(spec, context)
-        self._words: int = self.params.get("words", LONG_PROMPT_WORDS)
+        self._group = context.get_shared(_PromptsByGroup)[self.params["group"]]
+        self._length = self._group.length
+        self._length.record_start()
 
     async def probe(self, subject: CheckSubject) -> CheckResult:
         if self.server.generates:
@@ -54,94 +91,154 @@ class CacheRetrievalCheck(PeriodicCompletionCheck):
         return ok("not tested: this server generates no text")
 
     async def probe_starting(self, subject: CheckSubject, activity: EngineActivity) -> CheckResult:
-        result = await self._store_prompt(subject, activity, FIRST_PROMPT_TIMEOUT_S)
-        return await self._retrieve_prompt(subject, activity) if result.status is CheckStatus.OK else result
+        """No longer prompt holds up a start."""
+        words = min(self._length.words, FIRST_WORDS)
+        result = await self._store_prompt(subject, activity, words, FIRST_PROMPT_TIMEOUT_S)
+        if result.status is not CheckStatus.OK:
+            return result
+        own = self._group.newest[self.get_engine_name(subject)]
+        return await self._retrieve_prompt(activity, self._find_new_prompt(own.words) or own)
 
     async def probe_running(self, subject: CheckSubject, activity: EngineActivity) -> CheckResult:
-        elapsed_s = self.get_time() - self._sent_at
+        now = self.get_time()
+        self._length.resume(now)
+        elapsed_s = now - self._sent_at
         group = self.params["group"]
-        lock = self.shared.activities.canary_locks[group]
+        words = self._length.words
+        lock = self._group.lock if self._length.is_long else self.shared.activities.canary_locks[group]
         period_s = self.params["idle_s"] * min(MAX_PERIOD_FACTOR, 2 ** max(0, activity.lost_retrievals - 1))
+        waiting = self.repeat_result(f", {elapsed_s:.0f} s ago")
         # The canary check detects engines that do not answer short prompts either.
         if elapsed_s < period_s or not activity.may_be_probed or lock.locked():
-            return self.repeat_result(f", {elapsed_s:.0f} s ago")
-        if activity.lost_retrievals:
+            return waiting
+        new = self._find_new_prompt(words)
+        own = self._group.newest.get(self.get_engine_name(subject))
+        if activity.lost_retrievals and (stored := new or self._find_new_prompt() or own):
             # A newly stored prompt would not test the link. Without the lock, because this may take long.
-            return await self._retrieve_prompt(subject, activity)
+            return await self._retrieve_prompt(activity, stored)
         if unready := self.shared.describe_other_unready_nodes(group):
             return self.repeat_result(f"; next prompt postponed: {unready}")
         async with lock:
-            if self._retrieves_next and self._find_new_prompt() is not None:
-                return await self._retrieve_prompt(subject, activity)
-            return await self._store_prompt(subject, activity, self.params["answer_s"])
+            if self._retrieves_next and new:
+                return await self._retrieve_prompt(activity, new) if self._is_stored(new) else waiting
+            # A new length is tried at once. After that, a longer prompt is sent as much less often as it costs more.
+            is_new = all(stored.words != words for stored in self._group.newest.values())
+            if is_new or now - self._stored_at >= self.params["idle_s"] * self._length.cost:
+                return await self._store_prompt(subject, activity, words, self.params["answer_s"])
+        return waiting
 
-    def _get_prompts(self) -> dict[str, str]:
-        return self.shared.activities.cached_prompts[self.params["group"]]
-
-    def _find_new_prompt(self) -> str | None:
+    def _find_new_prompt(self, words: int = 0) -> _StoredPrompt | None:
         """The newest prompt that this instance has not received: of another rank, or of its own previous instance."""
-        return next((p for p in reversed(self._get_prompts().values()) if p not in self._sent_prompts), None)
+        new = (stored for stored in reversed(self._group.newest.values()) if stored not in self._received)
+        return next((stored for stored in new if words in (0, stored.words)), None)
 
-    async def _store_prompt(self, subject: CheckSubject, activity: EngineActivity, timeout_s: float) -> CheckResult:
-        for prompt in create_long_prompts(self._words):
-            result = await self._send(activity, prompt, max(timeout_s, self.params["answer_s"]))
-            if not result.measurements.get("refused"):
-                break
-        self._words = len(prompt.split())
+    def _is_stored(self, stored: _StoredPrompt) -> bool:
+        idle_s: float = self.params["idle_s"]
+        return self.get_time() - stored.stored_at >= min(STORE_DELAY_S, idle_s / 4)
+
+    async def _store_prompt(
+        self, subject: CheckSubject, activity: EngineActivity, words: int, timeout_s: float
+    ) -> CheckResult:
+        prompt = create_long_prompt(words)
         self._retrieves_next = True
+        self._stored_at = self.get_time()
+        if words > FIRST_WORDS:
+            result = await self._send_longer_prompt(activity, prompt, words)
+        else:
+            result = await self._send(activity, prompt, max(timeout_s, self.params["answer_s"]))
+        if result.measurements.get("refused"):
+            self._length.record_rejection(words)
+            if self._length.words < min(words, FIRST_WORDS):
+                return await self._store_prompt(subject, activity, self._length.words, timeout_s)
         if result.status is CheckStatus.OK:
-            prompts = self._get_prompts()
-            prompts.pop(self.get_engine_name(subject), None)
-            prompts[self.get_engine_name(subject)] = prompt
+            # After a miss, the other rank computes the whole prompt.
+            extra_s = 2 * result.waited_s if words > FIRST_WORDS else 0.0
+            stored = _StoredPrompt(prompt, words, self.get_time(), extra_s)
+            self._group.newest.pop(self.get_engine_name(subject), None)
+            self._group.newest[self.get_engine_name(subject)] = stored
+            self._mark_received(stored)
+            activity.lost_retrievals = 0
+        elif words > FIRST_WORDS:
+            self._verdict = NOT_TESTED + (self._length.end_reason or f"a prompt of {words} words was not answered")
+        else:
+            return self.save_result(self._count_loss(activity, None) if _is_lost(result) else result)
+        return self.save_result(ok(self._verdict))
+
+    async def _send_longer_prompt(self, activity: EngineActivity, prompt: Prompt, words: int) -> CheckResult:
+        """It has nothing to load, so it is no test of the link, and no fault of the rank if it takes long."""
+        result = unknown("no answer")
+        is_late = False
+        try:
+            timeout_s = LONGER_TIMEOUT_FACTOR * self.params["answer_s"]
+            result = await run_with_timeout(self.send_test(activity, prompt), timeout_s)
+        except asyncio.TimeoutError:
+            is_late = True
+        finally:
+            # The probe is cancelled if the engine has died of the prompt.
+            if result.status is not CheckStatus.OK and not result.measurements.get("refused"):
+                self._length.record_no_answer(words, is_late=is_late or "unavailable" in result.measurements)
         return result
 
-    async def _retrieve_prompt(self, subject: CheckSubject, activity: EngineActivity) -> CheckResult:
-        prompt = self._find_new_prompt() or self._get_prompts()[self.get_engine_name(subject)]
+    async def _retrieve_prompt(self, activity: EngineActivity, stored: _StoredPrompt) -> CheckResult:
         self._retrieves_next = False
-        factor = min(MAX_TIMEOUT_FACTOR, 2**activity.lost_retrievals)
-        return await self._send(activity, prompt, self.params["answer_s"] * factor)
+        is_new = stored not in self._received
+        timeout_s = self.params["answer_s"] * min(MAX_TIMEOUT_FACTOR, 2**activity.lost_retrievals) + stored.extra_s
+        before = await self.read_counts()
+        result = await self._send(activity, stored.prompt, timeout_s)
+        tokens = int(result.measurements.get("prompt_tokens") or stored.words)
+        rise = await read_rise(self.read_counts, before, tokens)
+        hit = find_external_hit(rise, tokens)
+        if _is_lost(result) and (stored.words <= FIRST_WORDS or hit is not Hit.NONE):
+            return self.save_result(self._count_loss(activity, rise))
+        self._mark_received(stored)
+        if _is_lost(result):
+            result = unknown("a longer prompt without a hit timed out")
+        if result.status is not CheckStatus.OK:
+            return self.save_result(result)
+        if is_new:
+            self._record_hit(stored, tokens, hit, rise)
+        if activity.lost_retrievals and hit is Hit.NONE:
+            result = unknown("the cache no longer holds the test prompt", lost=activity.lost_retrievals)
+            return self.save_result(result)
+        activity.lost_retrievals = 0
+        return self.save_result(replace(result, detail=self._verdict, measurements={}))
 
-    async def _send(self, activity: EngineActivity, prompt: str, timeout_s: float) -> CheckResult:
-        hits_before = await self._read_hits()
-        answer = None
-        short_answered = False
-        request = asyncio.create_task(self.send_test(activity, Prompt(prompt)))
+    def _record_hit(self, stored: _StoredPrompt, tokens: int, hit: Hit, rise: CacheCounts | None) -> None:
+        is_shorter = self._length.is_proven and stored.words < self._length.worked
+        # At a start, the prompt may not be stored yet.
+        if not self._is_stored(stored) and hit is not Hit.PROVEN:
+            self._verdict = f"{NOT_TESTED}{hit.value}"
+        elif self._length.record(stored.words, tokens, hit) and rise:
+            self._last_hit_time = time.strftime("%H:%M:%S UTC", time.gmtime())
+            hits = min(tokens, int(rise.external_hits))
+            self._verdict = f"long test prompt answered, {hits} tokens from the external cache"
+        elif not is_shorter:
+            self._verdict = NOT_TESTED + self._length.describe(hit)
+
+    def _mark_received(self, stored: _StoredPrompt) -> None:
+        self._received = [stored, *(p for p in self._group.newest.values() if p in self._received)]
+
+    async def _send(self, activity: EngineActivity, prompt: Prompt, timeout_s: float) -> CheckResult:
+        """The result has `lost` if the prompt timed out, but a short one was answered."""
+        request = asyncio.create_task(self.send_test(activity, prompt))
         try:
             await asyncio.wait({request}, timeout=timeout_s)
             if not request.done():
                 with contextlib.suppress(asyncio.TimeoutError):
                     test = self.send_test(activity, create_short_prompt())
                     short = await run_with_timeout(test, self.params["answer_s"])
-                    short_answered = short.status is CheckStatus.OK
-            if request.done():
-                answer = request.result()
+                    if short.status is CheckStatus.OK and not request.done():
+                        return fail("timed out", lost=1)
+            return request.result() if request.done() else unknown("long and short test prompts both timed out")
         finally:
             request.cancel()
-        hits_after = await self._read_hits()
-        hits = None if hits_before is None or hits_after is None else max(0, hits_after - hits_before)
-        timed_out = unknown("long and short test prompts both timed out")
-        result = self._evaluate(activity, answer, hits) if answer or short_answered else timed_out
-        if not result.measurements.get("lost"):
-            self._sent_prompts = {prompt, *(p for p in self._get_prompts().values() if p in self._sent_prompts)}
-        return self.save_result(result)
 
-    def _evaluate(self, activity: EngineActivity, answer: CheckResult | None, hits: int | None) -> CheckResult:
-        """`answer` is None if the long prompt timed out, but a short one was answered."""
-        if answer is None:
-            activity.lost_retrievals += 1
-            prompts = "prompts with external cache hits" if hits else "long test prompts"
-            detail = f"{prompts} time out, short ones are answered; last external hit: {self._last_hit_time}"
-            return fail(detail, lost=activity.lost_retrievals)
-        if answer.status is not CheckStatus.OK:
-            return answer
-        if activity.lost_retrievals and hits == 0:
-            return unknown("the cache no longer holds the test prompt", lost=activity.lost_retrievals)
-        activity.lost_retrievals = 0
-        if hits:
-            self._last_hit_time = time.strftime("%H:%M:%S UTC", time.gmtime())
-        return replace(answer, detail=f"long test prompt answered, {hits or 0} tokens from the external cache")
+    def _count_loss(self, activity: EngineActivity, rise: CacheCounts | None) -> CheckResult:
+        activity.lost_retrievals += 1
+        prompts = "prompts with external cache hits" if rise and rise.external_hits else "long test prompts"
+        detail = f"{prompts} time out, short ones are answered; last external hit: {self._last_hit_time}"
+        return fail(detail, lost=activity.lost_retrievals)
 
-    async def _read_hits(self) -> int | None:
-        """The engine's count of tokens found in the external cache, None if it does not count them."""
-        counts = await read_cache_counts(self.context.http, self.server.url, self.server.ranks)
-        return int(counts.external_hits) if counts and counts.external_queries else None
+
+def _is_lost(result: CheckResult) -> bool:
+    return "lost" in result.measurements

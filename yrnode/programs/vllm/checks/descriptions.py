@@ -16,6 +16,7 @@ from yrnode.programs.vllm.checks.answer_requests import STEP_TIMEOUT_FACTOR
 from yrnode.programs.vllm.checks.answers import AnswersCheck
 from yrnode.programs.vllm.checks.cache_retrieval import (
     FIRST_PROMPT_TIMEOUT_S,
+    LONGER_TIMEOUT_FACTOR,
     MAX_TIMEOUT_FACTOR,
     CacheRetrievalCheck,
 )
@@ -48,7 +49,8 @@ def _configure_cache(check: CheckSpec, _: CheckSettings) -> CheckSpec:
     if check.off_reason is not None:
         return check
     # The first or a late long prompt, and a short one after it.
-    return schedule_prompts(check, FIRST_PROMPT_TIMEOUT_S + (MAX_TIMEOUT_FACTOR + 2) * check.timeout_s)
+    timeouts = MAX_TIMEOUT_FACTOR + 2 * LONGER_TIMEOUT_FACTOR + 2
+    return schedule_prompts(check, FIRST_PROMPT_TIMEOUT_S + timeouts * check.timeout_s)
 
 
 def _configure_answers(check: CheckSpec, settings: CheckSettings) -> CheckSpec:
@@ -105,7 +107,8 @@ CHECKS = (
     _describe_prompts(
         name="cache",
         create=partial(create_for_each_engine, CacheRetrievalCheck),
-        passes_if="with an external cache: a long prompt that another rank has stored is answered",
+        passes_if="with an external cache: a [long prompt](test-requests.md#cache-tests) "
+        "that another rank has stored is answered",
         configure=_configure_cache,
     ),
     _describe_prompts(

@@ -132,7 +132,7 @@ class EngineActivity:
         lost = 0.0 if reading.answers is None else max(0.0, successes - (reading.answers - (before.answers or 0)))
         successes -= lost
         has_output = reading.tokens > before.tokens or reading.successes > before.successes
-        # A test is too short for chunks, so work without output is that of a client, even while a test waits.
+        # Hardly any test is long enough for chunks, so work without output is that of a client, even beside a test.
         is_chunk = not has_output and all(test.readings == math.inf for test in self._tests)
         tokens, successes, errors = self._subtract_tests(tokens, successes, reading.errors - before.errors)
         if self._is_router_test(tokens, successes, now):
@@ -202,8 +202,6 @@ class EngineActivities:
         self._activities: dict[str, EngineActivity] = {}
         self.canary_locks: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
         """By group. Held while an idle rank gets a canary, so that only one rank of the group does at a time."""
-        self.cached_prompts: defaultdict[str, dict[str, str]] = defaultdict(dict)
-        """By group: the newest prompt that each component should have stored in the external cache, latest last."""
 
     def get_activity(self, component: str, instance: str) -> EngineActivity:
         """The activity of this instance. A new instance keeps only the longest stall of the previous one."""

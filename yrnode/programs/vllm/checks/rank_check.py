@@ -8,10 +8,11 @@ from dataclasses import dataclass, field
 from functools import cached_property
 
 from yrnode.checks.check_context import Check, CheckSubject
-from yrnode.explain.status.cache_stats import CacheHistory
+from yrnode.explain.status.cache_stats import CacheCounts, CacheHistory
 from yrnode.model.check_result import CheckResult, unknown
 from yrnode.programs.vllm.checks.answer_records import AnswerRecords
 from yrnode.programs.vllm.checks.engine_activity import EngineActivities, EngineActivity
+from yrnode.programs.vllm.client.cache_counters import read_cache_counts
 from yrnode.programs.vllm.client.completion import ModelServer, create_server
 
 
@@ -75,6 +76,9 @@ class PromptCheck(RankCheck):
     @cached_property
     def server(self) -> ModelServer:
         return create_server(self.params)
+
+    async def read_counts(self) -> CacheCounts | None:
+        return await read_cache_counts(self.context.http, self.server.url, self.server.ranks)
 
     def is_due(self, period_s: float) -> bool:
         return self.get_time() - self._sent_at >= period_s

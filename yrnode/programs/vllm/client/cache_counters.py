@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import asyncio
+from collections.abc import Awaitable, Callable, Sequence
 
 import aiohttp
 
 from yrnode.explain.status.cache_stats import CacheCounts
 from yrnode.programs.vllm.client.engine_metrics import READ_ERRORS, read_metrics, split_by_engine, sum_values
+from yrnode.programs.vllm.client.prompt_length import Hit
 
 _COUNTERS = (
     b"vllm:prefix_cache_queries_total{",
@@ -19,6 +21,8 @@ _COUNTERS = (
 _PROCESS_START = b"process_start_time_seconds"
 _CREATED = (b"vllm:prefix_cache_queries_created{", b"vllm:external_prefix_cache_queries_created{")
 _PREFIXES = (b"vllm:prefix_cache_", b"vllm:external_prefix_cache_", _PROCESS_START)
+COUNT_DELAYS_S = (0.0, 0.1, 0.4)
+"""With several API servers, one may answer a request before another one has counted it."""
 
 CounterStart = tuple[bytes, ...]
 """The lines that say when the process and its counters started. If they change, the counters have restarted at 0."""
@@ -31,6 +35,36 @@ async def read_cache_counts(http: aiohttp.ClientSession, url: str, ranks: Sequen
     except READ_ERRORS:
         return None
     return counters[1] if counters else None
+
+
+async def read_rise(
+    read: Callable[[], Awaitable[CacheCounts | None]], before: CacheCounts | None, tokens: int
+) -> CacheCounts | None:
+    """How the counters have risen, once they include a prompt of so many tokens. None if they are not available."""
+    rise = None
+    for delay_s in COUNT_DELAYS_S if before else ():
+        await asyncio.sleep(delay_s)
+        after = await read()
+        rise = after.subtract(before) if after and before else None
+        if rise is None or max(rise.local_queries, rise.external_queries) >= tokens:
+            break
+    return rise
+
+
+def find_local_hit(rise: CacheCounts | None, tokens: int) -> Hit:
+    return _find_hit(rise.local_queries, rise.local_hits, tokens) if rise else Hit.NOT_COUNTED
+
+
+def find_external_hit(rise: CacheCounts | None, tokens: int) -> Hit:
+    """The prompt must not be in the local cache."""
+    return _find_hit(rise.external_queries, rise.external_hits, tokens) if rise else Hit.NOT_COUNTED
+
+
+def _find_hit(queries: float, hits: float, tokens: int) -> Hit:
+    """Clients raise the same counters. But with fewer misses than the prompt has tokens, it has had a hit."""
+    if hits:
+        return Hit.PROVEN if queries - hits < tokens else Hit.POSSIBLE
+    return Hit.NONE if queries else Hit.NOT_COUNTED
 
 
 def parse_cache_counters(page: bytes, ranks: Sequence[int] = ()) -> list[tuple[CounterStart, CacheCounts] | None]:

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import random
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any
 
@@ -28,9 +28,6 @@ from yrnode.programs.vllm.client.server_kinds import (
 )
 from yrnode.store.http_responses import MAX_ANSWER_BYTES, MAX_PAGE_BYTES
 
-LONG_PROMPT_WORDS = 320
-"""Each word is at least one token, so the prompt fills more than two blocks of 128 tokens."""
-MIN_PROMPT_WORDS = 40
 TRANSFER = "kv_transfer_params"
 MIN_ONE_TOKEN = {"min_tokens": 1}
 """If prefill generates a stop token, it keeps no blocks, and a router gives the whole prompt to decode."""
@@ -127,6 +124,7 @@ async def request_token(
         result = evaluate_completion(status, body, by_router=by_router, kind=kind)
         if result.status is CheckStatus.OK:
             server.learned.kind = kind
+            result = replace(result, measurements={"prompt_tokens": count_prompt_tokens(body)})
         elif status in _NO_ROUTE:
             # A rollout may have put another model behind a router.
             server.learned.kind = None
@@ -189,14 +187,17 @@ def create_short_prompt(**fields: Any) -> Prompt:
     return Prompt(f"canary {time.time_ns()}", fields)
 
 
-def create_long_prompts(words: int, seed: int | None = None) -> Iterator[str]:
-    """A prompt of several cache blocks, and shorter ones in case the server rejects it, perhaps as too long.
+def create_long_prompt(words: int, seed: int | None = None) -> Prompt:
+    """With the same `seed` it is the same on every node. Without one it is new."""
+    return Prompt(random.Random(seed).randbytes(words).hex(" "))  # noqa: S311  no secret
 
-    With the same `seed` they are the same on every node. Without one they are new.
-    """
-    yield random.Random(seed).randbytes(words).hex(" ")  # noqa: S311  no secret
-    if words > MIN_PROMPT_WORDS:
-        yield from create_long_prompts(words // 2, seed)
+
+def count_prompt_tokens(body: Any) -> int:
+    """As the server has counted them, 0 if the answer does not have the number."""
+    try:
+        return int(body["usage"]["prompt_tokens"])
+    except FORM_ERRORS:
+        return 0
 
 
 def evaluate_completion(

@@ -134,11 +134,16 @@ async def read_load(http: aiohttp.ClientSession, url: str) -> int | None:
 
 async def counts_rejections_as_errors(http: aiohttp.ClientSession, url: str) -> bool:
     """Whether the server may count an invalid request as 5xx, although the client gets status 400."""
+    return await may_be_before(http, url, _COUNTS_REJECTIONS_SINCE)
+
+
+async def may_be_before(http: aiohttp.ClientSession, url: str, release: str) -> bool:
+    """False only if the server reports this release of vLLM or a later one."""
     try:
         version = parse_json(await read_page(http, f"{url}/version") or b"")["version"]
     except READ_ERRORS:
         return True
-    return is_before(str(version), _COUNTS_REJECTIONS_SINCE)
+    return is_before(str(version), release)
 
 
 def distribute_load(load: int | None, reported: Sequence[int]) -> list[int]:

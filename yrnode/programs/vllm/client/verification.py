@@ -2,17 +2,13 @@
 
 A chat goes through the router, as clients send it, or else the request that fits the model. An idle router always
 selects the same ranks, so every rank also gets a test request directly, a decode rank through a prefill rank.
-
-For the external cache, one rank gets a prompt of several blocks, and then the others get the same one: a rank that
-has it in its own cache would not query the external one. A rank that is alone in its group gets the prompt twice.
+Then the ranks get long prompts (`cache_verification.py`).
 """
 
 from __future__ import annotations
 
 import asyncio
 import random
-import secrets
-from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from itertools import compress
@@ -25,10 +21,17 @@ from yrnode.explain.status.cache_stats import CacheCounts, sum_counts
 from yrnode.model.check_result import CheckResult, CheckStatus
 from yrnode.programs.vllm.client import completion
 from yrnode.programs.vllm.client.cache_counters import read_cache_counts
+from yrnode.programs.vllm.client.cache_verification import (
+    NO_HIT,
+    TIMED_OUT,
+    CacheVerification,
+    Member,
+    PromptReceiver,
+    PromptResult,
+)
 from yrnode.programs.vllm.client.completion import (
     MIN_ONE_TOKEN,
     ModelServer,
-    Prompt,
     create_short_prompt,
     evaluate_completion,
     request_completion,
@@ -47,46 +50,34 @@ NOT_CONFIGURED = "not configured"
 NOT_REACHED = "node not reached"
 UNTESTABLE = f"not tested: {NO_HANDSHAKE}"
 TIMEOUT_S = 60.0
-LONG_PROMPT_TIMEOUT_S = 20.0
-TIMED_OUT = "long prompt timed out"
-STORE_DELAYS_S = (0.3, 1.0, 3.0)
-"""vLLM stores prompts in the external cache asynchronously. Each attempt uses a new prompt and waits longer."""
 CHAT_TOKENS = 8
-SEED_BITS = 56
 
 
-@dataclass(frozen=True)
-class PromptResult:
-    """`is_answered`: the rank has computed the prompt. It may also reject it without an `error`."""
-
-    is_answered: bool = False
-    error: str = ""
-
-
-class RankTester(Protocol):
+class RankTester(PromptReceiver, Protocol):
     """The steps of the verification for one rank, of this node or of another."""
-
-    @property
-    def group(self) -> str: ...
 
     async def check(self) -> RankReport: ...
 
-    async def read_counts(self) -> CacheCounts | None: ...
 
-    async def send_prompt(self, seed: int) -> PromptResult: ...
+@dataclass(frozen=True)
+class BlockSharing:
+    """Groups with the same `key` find each other's blocks. `doubt`: why even the ranks of one group may not."""
+
+    key: object
+    doubt: str = ""
 
 
 @dataclass(frozen=True)
 class RankToVerify:
-    """The `RankTester` of a rank on this node. `prompt_words`: length of a long prompt. `prefill_servers`: through
-    which a decode rank is tested."""
+    """The `RankTester` of a rank on this node. `prefill_servers`: through which a decode rank is tested.
+    `not_tested`: as in `ComponentSpec`."""
 
     name: str
     group: str
     server: ModelServer
     uses_external_cache: bool
-    prompt_words: int
     prefill_servers: tuple[ModelServer, ...] = ()
+    not_tested: str = ""
 
     async def check(self) -> RankReport:
         """Read its health, and request a completion."""
@@ -97,22 +88,24 @@ class RankToVerify:
         async with _open_session() as http:
             return await read_cache_counts(http, self.server.url, self.server.ranks)
 
-    async def send_prompt(self, seed: int) -> PromptResult:
-        """Send the long prompt of this seed, or a shorter one if the model rejects it."""
+    async def send_prompt(self, seed: int, words: int, timeout_s: float) -> PromptResult:
+        prompt = completion.create_long_prompt(words, seed)
         try:
             async with _open_session() as http:
-                status = await _send_long_prompt(http, self, seed)
+                request = request_completion(http, self.server, prompt, 2, chat=self.server.kind is CHAT)
+                status, body = await run_with_timeout(request, timeout_s)
         except asyncio.TimeoutError:
             return PromptResult(error=TIMED_OUT)
         except aiohttp.ClientError as e:
             return PromptResult(error=f"long prompt: {describe_request_error(e)}")
-        return PromptResult(status == 200, f"long prompt: HTTP {status}" if status >= 500 else "")
+        error = f"long prompt: HTTP {status}" if status >= 500 else ""
+        return PromptResult(status == 200, error, completion.count_prompt_tokens(body) or words)
 
 
 @dataclass(frozen=True)
 class RankReport:
     """The result of one rank. `counts`: tokens, counted while it received the long prompts, which a decode
-    rank does not get, and neither one that `generates` no text."""
+    rank does not get, and neither one that `generates` no text. `external_cache`: the result of its test."""
 
     name: str
     health: str
@@ -122,6 +115,8 @@ class RankReport:
     is_decode: bool = False
     generates: bool = True
     group: str = ""
+    external_cache: str = ""
+    not_tested: str = ""
 
     def redact(self, redact: Callable[[str], str]) -> RankReport:
         """Its texts have responses of other programs."""
@@ -134,6 +129,11 @@ class RankReport:
     @property
     def passed(self) -> bool:
         return self.health == "ok" and self.completion in ("ok", UNTESTABLE)
+
+    @property
+    def has_missed(self) -> bool:
+        """It has not found a prompt in the external cache that had to be there."""
+        return self.external_cache.startswith(NO_HIT)
 
     @property
     def external_hits(self) -> int | str:
@@ -153,6 +153,8 @@ class RankReport:
             "external_hits": self.external_hits,
             "external_queries": self.external_queries,
             "hit_rates": _get_hit_rates(self.counts),
+            "external_cache": self.external_cache,
+            "not_tested": self.not_tested,
         }
 
 
@@ -172,9 +174,8 @@ class VerificationReport:
 
     @property
     def is_cache_tested(self) -> bool:
-        """Whether a rank got a prompt that another one of its group had stored in the external cache."""
-        groups = Counter(r.group for r in self.ranks if r.uses_external_cache and r.gets_long_prompts and r.passed)
-        return any(count > 1 for count in groups.values())
+        """Whether a rank has found a prompt of another one in the external cache, or had to."""
+        return any(rank.external_cache == "ok" or rank.has_missed for rank in self.ranks)
 
     @property
     def completion(self) -> bool:
@@ -188,10 +189,10 @@ class VerificationReport:
 
     @property
     def passed(self) -> bool:
-        """The router and every rank work, and the external cache had hits if it was tested."""
+        """The router and every rank work, and each had a hit in the external cache if that was tested."""
         if self.router not in ("ok", NOT_CONFIGURED) or self.gaps or not all(r.passed for r in self.ranks):
             return False
-        return not self.is_cache_tested or self.external_hits != 0
+        return not any(rank.has_missed for rank in self.ranks)
 
     def to_dict(self) -> VerificationJson:
         return {
@@ -216,13 +217,23 @@ def _get_hit_rates(counts: CacheCounts) -> VerifiedRatesJson:
     }
 
 
-async def verify_ranks(ranks: Sequence[RankTester], *routers: ModelServer) -> VerificationReport:
-    """Check every rank, and every router for each model. Their errors are part of the report."""
+async def verify_ranks(
+    ranks: Sequence[RankTester], *routers: ModelServer, sharing: Mapping[str, BlockSharing] | None = None
+) -> VerificationReport:
+    """Check every rank, and every router for each model. Their errors are part of the report.
+
+    `sharing`: by group. One without an entry shares blocks with no other.
+    """
     reports = list(await asyncio.gather(*(rank.check() for rank in ranks)))
-    for group in dict.fromkeys(rank.group for rank in ranks):
-        eligible = (at for at, report in enumerate(reports) if report.passed and report.gets_long_prompts)
-        if members := {at: ranks[at] for at in eligible if ranks[at].group == group}:
-            await _check_cache(members, reports)
+    sets: dict[tuple[BlockSharing, bool], dict[int, Member]] = {}
+    for at, (rank, report) in enumerate(zip(ranks, reports, strict=True)):
+        if report.passed and report.gets_long_prompts:
+            blocks = (sharing or {}).get(rank.group, BlockSharing(rank.group))
+            sets.setdefault((blocks, report.uses_external_cache), {})[at] = Member(rank)
+    for (blocks, is_external), members in sets.items():
+        await CacheVerification(list(members.values()), is_external, blocks.doubt).run()
+        for at, m in members.items():
+            reports[at] = replace(reports[at], completion=m.error or "ok", counts=m.counts, external_cache=m.result)
     async with _open_session() as http:
         router_result = await _check_routers(http, routers) if routers else NOT_CONFIGURED
     return VerificationReport(tuple(reports), router_result)
@@ -273,47 +284,4 @@ async def _check_rank(http: aiohttp.ClientSession, rank: RankToVerify) -> RankRe
         health = describe_request_error(e)
         result = "not tested"
     report = RankReport(rank.name, health, result, rank.uses_external_cache, is_decode=rank.server.is_decode)
-    return replace(report, generates=rank.server.generates, group=rank.group)
-
-
-async def _check_cache(members: Mapping[int, RankTester], reports: list[RankReport]) -> None:
-    """Send every member a long prompt that another one has stored, or its own again if it is alone.
-
-    `members`: by the position of their report, which is updated.
-    """
-
-    async def send_prompt(at: int, seed: int) -> int | None:
-        """Return the seed if the prompt was answered. A rank that has failed gets no more prompts."""
-        result = await members[at].send_prompt(seed) if reports[at].passed else PromptResult()
-        if result.error:
-            reports[at] = replace(reports[at], completion=result.error)
-        return seed if result.is_answered else None
-
-    first, *others = members
-    before = {at: await rank.read_counts() for at, rank in members.items()}
-    for delay_s in STORE_DELAYS_S:
-        stored = [await send_prompt(at, secrets.randbits(SEED_BITS)) for at in (first, *others[:1])]
-        await asyncio.sleep(delay_s)
-        seeds = {first: stored[-1], **dict.fromkeys(others, stored[0])}
-        await asyncio.gather(*(send_prompt(at, seed) for at, seed in seeds.items() if seed is not None))
-        for at, rank in members.items():
-            old = before[at]
-            new = await rank.read_counts()
-            report = reports[at]
-            counts = (new.subtract(old) if old and new else None) or CacheCounts()
-            if report.completion == TIMED_OUT:
-                long = "prompts with external cache hits" if counts.external_hits else "long prompts"
-                report = replace(report, completion=f"{long} time out, short ones are answered")
-            reports[at] = replace(report, counts=counts)
-        if not others or all(reports[at].external_hits != 0 or not reports[at].passed for at in members):
-            break
-
-
-async def _send_long_prompt(http: aiohttp.ClientSession, rank: RankToVerify, seed: int) -> int:
-    """Return the HTTP status of the last attempt."""
-    for prompt in completion.create_long_prompts(rank.prompt_words, seed):
-        request = request_completion(http, rank.server, Prompt(prompt), 2, chat=rank.server.kind is CHAT)
-        status, _ = await run_with_timeout(request, LONG_PROMPT_TIMEOUT_S)
-        if status != 400:
-            break
-    return status
+    return replace(report, generates=rank.server.generates, group=rank.group, not_tested=rank.not_tested)

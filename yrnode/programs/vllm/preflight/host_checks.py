@@ -21,6 +21,7 @@ from yrnode.programs.vllm.preflight import (
     rank_network,
     rank_servers,
     transfer_ports,
+    unknown_connectors,
 )
 
 
@@ -45,6 +46,7 @@ def list_checks(stage: Stage) -> Checks:
                 rank_servers.METRICS: rank_servers.check_metrics,
                 "network": rank_network.check_network_variables,
                 network.TIMEOUT: rank_network.check_stall_timeout,
+                unknown_connectors.NAME: unknown_connectors.check_connectors,
                 "hash seed": hash_seed.check_hash_seed,
                 "copying": npu_copy.check_npu_copy,
                 "models": model_files.check_model_files,

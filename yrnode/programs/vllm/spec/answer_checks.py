@@ -16,13 +16,10 @@ from yrnode.programs.vllm.spec.decode_ranks import is_prefill_group
 
 MIN_PERIOD_S = 30.0
 TIMEOUT_S = 30.0
-DEFAULT_BLOCK_SIZE = 128
 
 
-def build_answer_checks(
-    cluster: Cluster, spec: ComponentSpec, canary: CheckSpec, block_size: int
-) -> Iterator[CheckSpec]:
-    """`canary`: it has the address of the rank. `block_size`: 0 for the default."""
+def build_answer_checks(cluster: Cluster, spec: ComponentSpec, canary: CheckSpec) -> Iterator[CheckSpec]:
+    """`canary`: it has the address of the rank."""
     name = canary.params["group"]
     group = cluster.groups[name]
     size = layout.get_data_parallel_size(group)
@@ -33,7 +30,6 @@ def build_answer_checks(
     node = _index_servers(group, name)[spec.name]
     answers = {
         "weights": group.model + role,
-        "block_size": block_size or DEFAULT_BLOCK_SIZE,
         "nodes": len(layout.list_group_nodes(group)) // group.nodes_per_rank if has_own_servers else 1,
         "shares_cache": spec.uses_external_cache and (group.ranks[node] if has_own_servers else size) > 1,
     }

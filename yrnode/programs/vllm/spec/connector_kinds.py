@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from enum import Enum, auto
 from typing import Any
@@ -61,7 +61,9 @@ class Connector:
     @property
     def reads_cache(self) -> bool:
         """A consumer receives its blocks from prefill ranks. It reads from a cache only if it is configured to."""
-        return not self.only_transfers and (self.role != "kv_consumer" or bool(self.extra.get("consumer_is_to_load")))
+        by_role = self.role != "kv_consumer" or self.extra.get("consumer_is_to_load")
+        # vllm-ascend 0.35 has another key, which also applies to a producer.
+        return not self.only_transfers and bool(self.extra.get("enable_lookup", by_role))
 
 
 def list_connectors(config: object, role: str = "") -> Iterator[Connector]:
@@ -76,3 +78,9 @@ def list_connectors(config: object, role: str = "") -> Iterator[Connector]:
             yield from list_connectors(part, role)
     else:
         yield Connector(str(fields.get("kv_connector") or ""), role, extra)
+
+
+def describe_unknown(connectors: Iterable[Connector]) -> str:
+    """Why they cannot be tested, or an empty string."""
+    names = dict.fromkeys(c.name for c in connectors if c.name and c.kind is ConnectorKind.UNKNOWN)
+    return f"yrnode does not know the connector {' and '.join(names)}" if names else ""

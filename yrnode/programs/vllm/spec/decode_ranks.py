@@ -13,7 +13,8 @@ from yrnode.config.peers import list_peers
 from yrnode.config.vllm_arguments import parse_flags
 from yrnode.model.derived import derive_once
 from yrnode.model.routing import Backend, Role
-from yrnode.programs.vllm.spec.connector_kinds import ConnectorKind, list_connectors
+from yrnode.programs.vllm.spec.connector_kinds import Connector, ConnectorKind, describe_unknown, list_connectors
+from yrnode.programs.vllm.spec.kv_connectors import build_transfer_config
 
 
 @derive_once
@@ -60,14 +61,28 @@ def list_prefill_backends(cluster: Cluster, name: str) -> tuple[Backend, ...]:
 
 
 @derive_once
+def list_group_connectors(group: Group) -> tuple[Connector, ...]:
+    """Those of all its ranks."""
+    return tuple(connector for config in _list_configs(group) if config for connector in list_connectors(config))
+
+
+@derive_once
+def describe_unknown_prefills(cluster: Cluster, name: str) -> str:
+    """Which unknown connectors of prefill keep a decode group from being tested, or an empty string."""
+    if not is_decode_group(cluster.groups[name]) or list_handshake_groups(cluster, name):
+        return ""
+    peers = (cluster.groups[peer] for peer in list_peers(cluster, name))
+    return describe_unknown(connector for peer in peers for connector in list_group_connectors(peer))
+
+
+@derive_once
 def _has_handshake(group: Group) -> bool:
     return all(map(_names_handshake_connector, _list_configs(group)))
 
 
 def _list_configs(group: Group) -> list[dict[str, Any]]:
     """The values of `--kv-transfer-config`: one for each node or rank with flags of its own, and one for the rest."""
-    mooncake = group.kv_connector.mooncake
-    derived = {"kv_connector": mooncake.connector, "kv_connector_extra_config": mooncake.extra} if mooncake else {}
+    derived = build_transfer_config(group, None, 0)
     places = {
         (s.node if s.node in group.nodes else "", s.first_rank if str(s.first_rank) in group.per_rank else -1)
         for s in list_distinct_servers(group)

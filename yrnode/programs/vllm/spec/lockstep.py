@@ -15,7 +15,8 @@ from yrnode.process.paths import open_regular
 
 _EXPERT_FLAGS = frozenset(f"--{flag}" for flag in ("enable-expert-parallel", *FAULT_TOLERANCE_FLAGS))
 _MAX_CONFIG_BYTES = 16 * 1024**2
-_EXPERT_KEYS = ("num_experts", "moe_num_experts", "n_routed_experts", "num_local_experts")
+_EXPERT_KEY_SUFFIX = "_experts"
+"""Each family of models has a key of its own for their number, such as `num_experts` or `n_routed_experts`."""
 
 
 def works_in_lockstep(arguments: Sequence[str]) -> bool:
@@ -30,6 +31,7 @@ def _has_experts(model: Path) -> bool:
         # The user of the ranks may own the file.
         with open_regular(Path(os.path.realpath(model / "config.json"))) as file:
             config = json.loads(file.read(_MAX_CONFIG_BYTES))
-        return any(part.get(key) for part in (config, config.get("text_config") or {}) for key in _EXPERT_KEYS)
+        parts = (config, config.get("text_config") or {})
+        return any(value for part in parts for key, value in part.items() if key.endswith(_EXPERT_KEY_SUFFIX))
     except (OSError, ValueError, AttributeError):
         return False

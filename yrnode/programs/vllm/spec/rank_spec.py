@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import re
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from functools import partial
@@ -16,7 +17,7 @@ from yrnode.config.first_defaults import FIRST_MODULE_PATH
 from yrnode.config.group import CONFIG_FLAG, Group
 from yrnode.config.layout import Server
 from yrnode.config.peers import find_peer
-from yrnode.config.vllm_arguments import is_encoder_group
+from yrnode.config.vllm_arguments import is_encoder_group, parse_flags
 from yrnode.config.yaml import format_key_path
 from yrnode.host import environment, proxy_variables
 from yrnode.host.account import build_login_variables, find_account
@@ -31,20 +32,22 @@ from yrnode.policy.ranks.error_causes import classify_rank_error
 from yrnode.programs.base.exit_causes import create_exit_cause
 from yrnode.programs.base.process_check import build_process_check
 from yrnode.programs.base.program import UnexpectedExit
-from yrnode.programs.vllm.client.completion import LONG_PROMPT_WORDS, ModelServer, create_server
+from yrnode.programs.vllm.client.completion import ModelServer, create_server
 from yrnode.programs.vllm.client.handshake import NO_HANDSHAKE
+from yrnode.programs.vllm.client.prompt_length import NOT_TESTED
 from yrnode.programs.vllm.client.verification import RankToVerify
 from yrnode.programs.vllm.logs.engine_errors import find_root_cause
 from yrnode.programs.vllm.spec import config_file, datasystem_client, decode_ranks, kv_connectors
 from yrnode.programs.vllm.spec.answer_checks import build_answer_checks
-from yrnode.programs.vllm.spec.cache_use import has_store, uses_external_cache
+from yrnode.programs.vllm.spec.cache_use import has_store, list_rank_connectors, uses_external_cache
+from yrnode.programs.vllm.spec.connector_kinds import describe_unknown
 from yrnode.programs.vllm.spec.misplaced_variables import reject_service_link
 from yrnode.programs.vllm.spec.network import build_network_variables
 from yrnode.programs.vllm.spec.parallel_arguments import derive_parallel_arguments, list_engine_ranks
 
 SHUTDOWN_TIMEOUT_S = 10
 DEFAULT_MEMORY_SHARE = 0.9
-"""vLLM's default of `gpu-memory-utilization`."""
+"""The lowest of vLLM's defaults for `gpu-memory-utilization`. It is needed before a rank runs."""
 HASH_SEED = "0"
 """The same for all ranks, so that they compute the same keys for cached blocks."""
 METRICS_DIR_VARIABLE = "PROMETHEUS_MULTIPROC_DIR"
@@ -60,6 +63,8 @@ MIN_CANARY_PERIOD_S = 5.0
 MAX_CANARY_PERIOD_S = 30.0
 ROUTER_TEST_PERIOD_S = 8.0
 """A rank must not take the test requests of the router's node for those of clients."""
+_BALANCE_SCHEDULING = re.compile(r'balance_scheduling": ?(?! |false|0|null)')
+"""At any depth: its place in `additional-config` differs between releases."""
 
 
 def build_rank_specs(host: Host) -> list[ComponentSpec]:
@@ -84,6 +89,8 @@ def _build_spec(host: Host, server: Server, group: Group) -> ComponentSpec:
     head = layout.find_api_server(group, server)
     reads_ahead = cluster.restarts.read_ahead and group.model.startswith("/")
     store = group.kv_connector.ascend_store
+    unknown = describe_unknown(list_rank_connectors(argv))
+    unknown = unknown or decode_ranks.describe_unknown_prefills(cluster, server.group)
     spec = ComponentSpec(
         name,
         "rank",
@@ -96,6 +103,7 @@ def _build_spec(host: Host, server: Server, group: Group) -> ComponentSpec:
         rank=server.first_rank,
         unset_env=group.unset,
         uses_external_cache=uses_external_cache(argv),
+        not_tested=unknown and NOT_TESTED + unknown,
         starts_without=() if has_store(argv) or "DS_WORKER_ADDR" in env else (Tier.CACHE,),
         program_length=len(program),
         standby=group.standby,
@@ -240,7 +248,8 @@ def _build_checks(
     # Each request to a prefill rank has a single token, as the router's test has.
     if server.group in layout.list_router_groups(host.cluster) and not load["kv_targets"]:
         load["router_period_s"] = _get_router_test_period_s(host.cluster)
-    load["seats"] = _get_seats(args, spec.env)
+    load["seats"] = _get_seats(args)
+    load["balances_by_variable"] = spec.env.get("VLLM_ASCEND_BALANCE_SCHEDULING", "0") != "0"
     load["abort_timeout_s"] = _get_number(spec.env, "VLLM_MOONCAKE_ABORT_REQUEST_TIMEOUT", 0) or ABORT_TIMEOUT_S
     # All ranks of a group wait for the slowest one, which may run on another node.
     size = layout.get_data_parallel_size(group)
@@ -276,17 +285,16 @@ def _build_checks(
         "canary",
         period_s=min(max(MIN_CANARY_PERIOD_S, size), MAX_CANARY_PERIOD_S),
         depends_on=("health",),
-        off_reason=None if can_be_tested else NO_HANDSHAKE,
+        off_reason=None if can_be_tested else spec.not_tested.removeprefix(NOT_TESTED) or NO_HANDSHAKE,
         params=prompts,
     )
     yield canary
     if is_head and spec.uses_external_cache:
-        # A canary is too short to retrieve anything from the external cache. Each word is at least one token.
-        params = {**prompts, "words": max(LONG_PROMPT_WORDS, 3 * _get_number(args, "block-size", 0))}
+        # A canary is too short to retrieve anything from the external cache.
         off_reason = "a decode rank must not get a prompt" if is_decode else None
-        yield test("cache", gate_period_s=0.1, depends_on=("canary",), off_reason=off_reason, params=params)
+        yield test("cache", gate_period_s=0.1, depends_on=("canary",), off_reason=off_reason, params=prompts)
     if is_head:
-        yield from build_answer_checks(host.cluster, spec, canary, _get_number(args, "block-size", 0))
+        yield from build_answer_checks(host.cluster, spec, canary)
 
 
 def _get_router_test_period_s(cluster: Cluster) -> float:
@@ -295,10 +303,9 @@ def _get_router_test_period_s(cluster: Cluster) -> float:
     return math.inf if settings.mode == "off" else settings.period or ROUTER_TEST_PERIOD_S
 
 
-def _get_seats(args: Mapping[str, Any], env: Mapping[str, str]) -> int:
+def _get_seats(args: Mapping[str, Any]) -> int:
     """With how many running requests a rank may keep the others from admitting any."""
-    by_variable = env.get("VLLM_ASCEND_BALANCE_SCHEDULING", "0") != "0"
-    if by_variable or "balance_scheduling" in str(args.get("additional-config")):
+    if _BALANCE_SCHEDULING.search(to_json(parse_flags(args).get("additional-config"))):
         return 1
     return _get_number(args, "max-num-seqs", 0) or DEFAULT_SEATS
 
@@ -312,8 +319,8 @@ def _has_several_api_servers(server: Server, group: Group, args: Mapping[str, An
 def create_rank_to_verify(spec: ComponentSpec) -> RankToVerify:
     """The rank as the functional checks need it."""
     canary = next(check.params for check in spec.checks if check.name == "canary")
-    words = next((check.params["words"] for check in spec.checks if check.name == "cache"), LONG_PROMPT_WORDS)
-    return RankToVerify(spec.name, spec.group or "", create_server(canary), spec.uses_external_cache, words)
+    server = create_server(canary)
+    return RankToVerify(spec.name, spec.group or "", server, spec.uses_external_cache, not_tested=spec.not_tested)
 
 
 def create_model_server(cluster: Cluster, backend: Backend) -> ModelServer:

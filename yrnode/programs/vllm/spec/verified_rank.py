@@ -6,8 +6,10 @@ from dataclasses import replace
 
 from yrnode.config.cluster import Cluster
 from yrnode.model.spec import ComponentSpec
-from yrnode.programs.vllm.client.verification import RankToVerify
-from yrnode.programs.vllm.spec.decode_ranks import list_prefill_backends
+from yrnode.programs.vllm.client.verification import BlockSharing, RankToVerify
+from yrnode.programs.vllm.spec.block_format import compute_block_format
+from yrnode.programs.vllm.spec.connector_kinds import ConnectorKind, describe_unknown
+from yrnode.programs.vllm.spec.decode_ranks import list_group_connectors, list_prefill_backends
 from yrnode.programs.vllm.spec.rank_spec import create_model_server, create_rank_to_verify
 
 
@@ -18,3 +20,18 @@ def describe_rank(cluster: Cluster, spec: ComponentSpec) -> RankToVerify:
         rank = replace(rank, server=replace(rank.server, rank=engines[0]))
     backends = list_prefill_backends(cluster, rank.group)
     return replace(rank, prefill_servers=tuple(create_model_server(cluster, backend) for backend in backends))
+
+
+def describe_block_sharing(cluster: Cluster, name: str) -> BlockSharing:
+    """`cluster`: of the revision that the group runs."""
+    group = cluster.groups[name]
+    readers = [connector for connector in list_group_connectors(group) if connector.reads_cache]
+    if not any(connector.kind is ConnectorKind.STORE for connector in readers):
+        names = " and ".join(dict.fromkeys(connector.name for connector in readers))
+        return BlockSharing(name, describe_unknown(readers) or f"{names} may keep the blocks of each rank apart")
+    blocks = compute_block_format(cluster, group)
+    if any(len(values) > 1 for values in blocks.values()):
+        return BlockSharing(name, "the ranks of its group differ in settings that may change their blocks")
+    # Another environment may have another vLLM, whose blocks have other keys.
+    environment = repr((cluster.bin.vllm, cluster.env_from, cluster.env))
+    return BlockSharing((frozenset(blocks.items()), environment) if blocks else name)

@@ -1,0 +1,93 @@
+"""Blocks whose size no flag shows, and a connector that yrnode does not know, with a real worker."""
+
+import json
+import os
+import signal
+
+import pytest
+
+from tests.support.node import cluster_text, yrnode
+from tests.support.ports import allocate_ports
+from tests.support.rank_client import Watched, check
+from yrnode.process import process_table
+
+pytestmark = pytest.mark.long
+
+BLOCK = 2048
+ARGS = f", fake-block-size: {BLOCK}, speculative-config: {{method: mtp}}, shutdown-timeout: 1"
+PAIR, REPLICA, OTHER = ("rank/serve/0", "rank/serve/1"), "rank/replica/0", "rank/other/0"
+PREFILL, DECODE = "rank/p/0", "rank/d/0"
+UNKNOWN = "not tested, because yrnode does not know the connector MooncakeConnectorV9"
+CHECKS = "checks: {rank.cache: {period: 300ms, timeout: 3s}, rank.answers: {period: 200ms}}"
+
+
+def build_cluster():
+    """`other` has the store too, but cannot share blocks."""
+    args = f"args: {{served-model-name: demo{ARGS}}}, kv_connector: {{ascend_store: {{}}}}"
+    connector = "args: {fake-decode-only: true}, kv_connector: {mooncake: {connector: MooncakeConnectorV9, kv_port: "
+    groups = {
+        "replica": f"model: demo, {args}",
+        "other": f"model: another, {args}",
+        "p": f"model: pd, role: producer, peer: d, {connector}{allocate_ports(1)}}}}}",
+        "d": f"model: pd, role: consumer, peer: p, {connector}{allocate_ports(1)}}}}}",
+    }
+    lines = (f"  {name}: {{ranks: {{n0: 1}}, port: {allocate_ports(1)}, {keys}}}\n" for name, keys in groups.items())
+    return cluster_text(extra_args=ARGS, more=CHECKS).replace("\napi:", f"\n{''.join(lines)}api:")
+
+
+@pytest.fixture(scope="module")
+def node():
+    with yrnode(build_cluster()) as node:
+        node.wait_ready()
+        yield node
+
+
+def verify(node):
+    done = node.cli("verify", "-o", "json", timeout=180)
+    return done.returncode, json.loads(done.stdout)
+
+
+def test_the_checks_find_the_length_that_has_a_hit(node):
+    def has_hits(name):
+        answers = check(node, "answers", name)[1]
+        return (
+            f" {BLOCK} tokens from the" in check(node, "cache", name)[1]
+            and "shared-cache" in answers
+            and "not tested" not in answers
+        )
+
+    with Watched(node) as watched:
+        node.wait("hits", lambda: all(map(has_hits, PAIR)), 120)
+    assert not watched.failed
+
+
+def test_verify_has_real_hits_and_names_what_it_has_not_tested(node):
+    code, report = verify(node)
+    ranks = report["ranks"]
+    assert (code, report["external_cache_tested"]) == (0, True)
+    for name in (*PAIR, REPLICA):
+        assert (ranks[name]["external_cache"], ranks[name]["external_hits"] >= BLOCK) == ("ok", True)
+    assert ranks[OTHER]["external_cache"].startswith("not tested, because it needs two working ranks")
+    assert [name for name, rank in ranks.items() if rank["not_tested"] == UNKNOWN] == [PREFILL, DECODE]
+    assert node.component(DECODE)["restarts"] == 0, "it dies of an ordinary prompt"
+
+
+def test_check_and_status_name_the_unknown_connector(node):
+    found = [c for c in json.loads(node.cli("check", "-o", "json").stdout)["checks"] if c["name"] == "connectors"]
+    assert [(c["severity"], c["message"]) for c in found] == [("warning", f"group {g}: {UNKNOWN}") for g in "pd"]
+    status = node.cli("status")
+    assert (status.returncode, status.stdout.count(UNKNOWN)) == (0, 2)
+    assert node.component(DECODE)["not_tested"] == UNKNOWN
+    assert "MooncakeConnectorV9" in check(node, "canary", DECODE)[1]
+
+
+def test_a_broken_link_fails_verify_and_the_check(node):
+    leaders = [node.pids()[name] for name in (PAIR[1], REPLICA)]
+    for process in process_table.list_processes():
+        if process.session_id in leaders and "Worker" in process.comm:
+            os.kill(process.pid, signal.SIGUSR2)
+    node.wait("a report", lambda: "external cache hits time out" in check(node, "cache", PAIR[1])[1])
+    done = node.cli("verify", timeout=180)
+    assert done.returncode == 1
+    assert done.stdout.endswith(f"FAILED: {PAIR[1]}, {REPLICA}\n")
+    assert f"{PREFILL}, {DECODE}: {UNKNOWN}" in done.stdout

@@ -1,0 +1,98 @@
+"""The probes `cache` and `shared-cache`: a prompt is sent twice, and the second answer counts if it had a hit."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections import defaultdict
+from dataclasses import dataclass, field
+from random import Random
+
+from yrnode.checks.check_context import CheckSubject
+from yrnode.policy.ranks.calibration import Outcome
+from yrnode.programs.vllm.checks.answer_probes import AnswerProbe, create_recall_probe
+from yrnode.programs.vllm.checks.answer_requests import Answer, ProbingCheck
+from yrnode.programs.vllm.checks.cache_retrieval import STORE_DELAY_S
+from yrnode.programs.vllm.client.cache_counters import find_external_hit, find_local_hit, read_rise
+from yrnode.programs.vllm.client.prompt_length import FIRST_WORDS, Hit, PromptLength
+
+Sender = tuple[ProbingCheck, CheckSubject]
+_UNTESTED = Answer(Outcome.UNTESTED)
+_BAD_REQUEST = 400
+_UNAVAILABLE = 503
+
+
+@dataclass
+class Recall:
+    """One kind of probe, for the ranks of a group on this node. `hit`: of the last probe."""
+
+    length: PromptLength = field(default_factory=PromptLength)
+    hit: Hit = Hit.NONE
+    _sent_at: float = -math.inf
+    _sent_words: int = 0
+    _lock: asyncio.Lock = field(default_factory=asyncio.Lock)
+
+    @property
+    def is_cheap(self) -> bool:
+        """It has hits with the first length, so it can be sent as often as any other kind."""
+        return self.length.is_proven and self.length.worked <= FIRST_WORDS
+
+    def is_due(self, now: float, period_s: float) -> bool:
+        """A new length is tried at once. After that, a longer prompt is sent as much less often as it costs more."""
+        length = self.length
+        length.resume(now)
+        if not length.is_long:
+            return True
+        is_due = length.words != self._sent_words or now - self._sent_at >= period_s * length.cost
+        return is_due and not self._lock.locked()
+
+    async def send(self, random: Random, first: Sender, second: Sender) -> Answer:
+        """The answer is wrong only if the same prompt was answered rightly before."""
+        if not self.length.is_long:
+            return await self._send_twice(random, first, second)
+        async with self._lock:
+            return await self._send_twice(random, first, second)
+
+    async def _send_twice(self, random: Random, first: Sender, second: Sender) -> Answer:
+        check, subject = second
+        is_shared = first[0] is not check
+        words = self._sent_words = self.length.words
+        self._sent_at = check.get_time()
+        probe = create_recall_probe(random, words)
+        answer = await self._store(first, probe, words)
+        if answer.outcome is not Outcome.RIGHT:
+            return Answer(Outcome.UNFIT) if answer.outcome is Outcome.WRONG else answer
+        await asyncio.sleep(min(STORE_DELAY_S, check.params["idle_s"]) if is_shared else 0)
+        before = await check.read_counts()
+        answer = await check.send_probe(subject, probe)
+        if answer.outcome not in (Outcome.RIGHT, Outcome.WRONG):
+            return _UNTESTED if words > FIRST_WORDS else answer
+        tokens = answer.tokens or words
+        rise = await read_rise(check.read_counts, before, tokens)
+        # Without prefix caching, a rank finds its own prompt in the external cache.
+        is_local = not is_shared and rise is not None and rise.local_queries > 0
+        self.hit = find_local_hit(rise, tokens) if is_local else find_external_hit(rise, tokens)
+        return answer if self.length.record(words, tokens, self.hit) else _UNTESTED
+
+    async def _store(self, sender: Sender, probe: AnswerProbe, words: int) -> Answer:
+        check, subject = sender
+        if not check.may_send(subject):
+            return Answer(Outcome.UNANSWERED)
+        answer = Answer(Outcome.UNANSWERED)
+        try:
+            answer = await check.send_probe(subject, probe)
+        finally:
+            # The probe is cancelled if the engine has died of the prompt.
+            if answer.outcome is Outcome.UNANSWERED:
+                self.length.record_no_answer(words, is_late=answer.is_late or answer.status == _UNAVAILABLE)
+        if answer.status == _BAD_REQUEST:
+            self.length.record_rejection(words)
+            return _UNTESTED
+        return _UNTESTED if answer.outcome is Outcome.UNANSWERED and words > FIRST_WORDS else answer
+
+
+class Recalls(defaultdict[tuple[str, str], Recall]):
+    """By group and kind."""
+
+    def __init__(self) -> None:
+        super().__init__(Recall)
