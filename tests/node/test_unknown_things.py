@@ -28,10 +28,13 @@ def build_cluster():
     groups = {
         "replica": f"model: demo, {args}",
         "other": f"model: another, {args}",
-        "p": f"model: pd, role: producer, peer: d, {connector}{allocate_ports(1)}}}}}",
-        "d": f"model: pd, role: consumer, peer: p, {connector}{allocate_ports(1)}}}}}",
+        "p": f"model: pd, role: producer, peer: d, {connector}{allocate_ports(32)}}}}}",
+        "d": f"model: pd, role: consumer, peer: p, {connector}{allocate_ports(32)}}}}}",
     }
-    lines = (f"  {name}: {{ranks: {{n0: 1}}, port: {allocate_ports(1)}, {keys}}}\n" for name, keys in groups.items())
+    lines = [
+        f"  {name}: {{ranks: {{n0: 1}}, devices: {{n0: [{device}]}}, port: {allocate_ports(1)}, {keys}}}\n"
+        for device, (name, keys) in enumerate(groups.items(), len(PAIR))
+    ]
     return cluster_text(extra_args=ARGS, more=CHECKS).replace("\napi:", f"\n{''.join(lines)}api:")
 
 

@@ -7,7 +7,7 @@ from dataclasses import replace
 from yrnode.config.cluster import Cluster
 from yrnode.model.spec import ComponentSpec
 from yrnode.programs.vllm.client.verification import BlockSharing, RankToVerify
-from yrnode.programs.vllm.spec.block_format import compute_block_format
+from yrnode.programs.vllm.spec.block_format import compute_block_format, stores_in_workers
 from yrnode.programs.vllm.spec.connector_kinds import ConnectorKind, describe_unknown
 from yrnode.programs.vllm.spec.decode_ranks import list_group_connectors, list_prefill_backends
 from yrnode.programs.vllm.spec.rank_spec import create_model_server, create_rank_to_verify
@@ -34,4 +34,6 @@ def describe_block_sharing(cluster: Cluster, name: str) -> BlockSharing:
         return BlockSharing(name, "the ranks of its group differ in settings that may change their blocks")
     # Another environment may have another vLLM, whose blocks have other keys.
     environment = repr((cluster.bin.vllm, cluster.env_from, cluster.env))
-    return BlockSharing((frozenset(blocks.items()), environment) if blocks else name)
+    # Variables select the pool of a store that yrnode does not run.
+    pool = "" if stores_in_workers(cluster, blocks) else repr(group.env)
+    return BlockSharing((frozenset(blocks.items()), environment, pool) if blocks else name)
