@@ -27,7 +27,7 @@ def test_the_name_in_every_key_is_the_last_part_of_the_path(lab):
     source = "".join(file.read_text() for file in (lab.site_packages / STORE).rglob("*.py"))
     uses = set(re.findall(r"model_config\.model\b[^,\n]*", source))
     assert {use.replace('.rstrip("/")', "") for use in uses} == {'model_config.model.split("/")[-1]'}
-    assert set(re.findall(r'model_name\}(?:"\s+f")?(.)', source)) == {"@"}
+    assert set(re.findall(r'model_name\}(?:"\s+f"|\{pp_tag\})?(.)', source)) == {"@"}
 
 
 def test_different_names_stay_different_in_the_datasystem(lab):

@@ -165,9 +165,9 @@ def test_only_certain_errors_are_blockers(lab, tmp_path):
         "draft": {"args": {"speculative-config": draft}},
         "parser": {"args": {"enable-auto-tool-choice": True, "tool-call-parser": "none"}},
         "backend": {"kv_connector": {"ascend_store": {"backend": "other"}}},
-        # vllm-ascend rejects this variable with one NPU. It must not reach the other groups of the import.
-        "variable": {"env": {"VLLM_ASCEND_ENABLE_FLASHCOMM1": "1"}},
-        "plain": {},
+        # The unknown variable must not reach the other groups of the import.
+        "variable": {"env": {"VLLM_UNKNOWN": "1"}, "args": {"fail-on-environ-validation": True}},
+        "plain": {"args": {"fail-on-environ-validation": True}},
     }
     text = build_file(lab, groups).replace(str(lab.get_model("dense")), "someone/model", 1)
     _, found, _ = run_check(text)
