@@ -73,3 +73,11 @@ def test_a_flag_after_a_switch_is_no_secret(create_host, flag):
 
 def test_an_unknown_one_is_hidden_in_a_log():
     assert Redactor()("prog --requirepass -abc87654321 -v") == "prog --requirepass *** -v"
+
+
+@pytest.mark.parametrize("written", ["'it''s 87654321'", '"密\\"87654321"'])
+def test_it_is_hidden_in_the_plain_text_of_the_file(written):
+    """The support archive has that text, also inside JSON."""
+    text = f"services:\n  s:\n    argv:\n    - prog\n    - --requirepass\n    - {written}\n"
+    redact = Redactor(list_file_secrets(parse_yaml(text.encode(), "c.yaml").data, "c.yaml"))
+    assert MARK not in redact(text) + redact(json.dumps(text))

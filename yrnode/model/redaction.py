@@ -70,7 +70,7 @@ def shorten_text(text: str, max_length: int) -> str:
 
 
 class Redactor:
-    """`known_secrets` are redacted wherever they occur: as they are, escaped, or quoted for a shell or URL."""
+    """`known_secrets` are redacted wherever they occur: as they are, escaped, or quoted for a shell, YAML or a URL."""
 
     def __init__(self, known_secrets: Iterable[str] = ()) -> None:
         forms = {form for value in known_secrets for form in _list_written_forms(value)}
@@ -182,14 +182,10 @@ def _list_written_forms(value: str) -> set[str]:
     if len(value) < MIN_SECRET_LENGTH or _HARMLESS.fullmatch(value):
         return set()
     quoted = (quote(value, safe=""), quote_plus(value, safe=""))
-    forms = (
-        value,
-        unquote(value),
-        *quoted,
-        value.replace("'", "'\"'\"'"),
-        json.dumps(value)[1:-1],
-        repr(value)[1:-1],
-    )
+    in_quotes = (value.replace("'", "'\"'\"'"), value.replace("'", "''"), json.dumps(value, ensure_ascii=False)[1:-1])
+    forms = {value, unquote(value), *quoted, *in_quotes, repr(value)[1:-1]}
+    # The text of a revision may be a value in JSON.
+    forms |= {json.dumps(form)[1:-1] for form in forms}
     return {form for form in forms if len(form) >= MIN_SECRET_LENGTH}
 
 
