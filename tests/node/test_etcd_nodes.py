@@ -222,7 +222,7 @@ def test_a_recovery_on_the_first_member_has_another_identity_and_keeps_it() -> N
         grow()
         first = read_cluster_id()
         power_off(c, "n1", "n2")
-        c.wait_for_status("n0", "switch on or reconnect n1, n2")
+        c.wait("the outage", lambda: not c["n0"].status()["etcd"]["available"])
         run_command(c["n0"], *RECOVER)
         recovered = read_cluster_id()
         assert recovered != first

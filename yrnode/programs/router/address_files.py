@@ -29,6 +29,8 @@ CUT_OFF_FILE = "cut-off"
 _HIGHEST_PRIORITY = 250
 _PRIORITY_STEP = 40
 """The next node waits 80 ms longer, so that no two take the address at once."""
+_BIN = os.path.realpath("/bin")
+"""keepalived 2.4 disables a script if a directory in its path is a link."""
 _NOT_IN_QUOTES = re.compile(r'["\x00-\x1f]|\$\{_|\$_\w+ ')
 """Neither program has an escape for these. keepalived replaces its own variables, whose names begin with `_`."""
 
@@ -81,7 +83,7 @@ track_file cut_off {{
 }}
 # For a router that ends while yrnode does not run.
 vrrp_script listens {{
-    script "/bin/bash -c ': </dev/tcp/{settings.own}/{settings.port}'"
+    script "{_BIN}/bash -c ': </dev/tcp/{settings.own}/{settings.port}'"
     interval 1
     timeout 5
     fall 2
@@ -181,9 +183,9 @@ def format_config_flag(file: Path) -> str:
 def _format_script_command(script: Path) -> str:
     """Some builds of keepalived put each word in single quotes for a shell, so no escape works for all."""
     if not re.search(r"['\\]", str(script)):
-        return f"/bin/sh '{script}'"
+        return f"{_BIN}/sh '{script}'"
     encoded = base64.b64encode(os.fsencode(shlex.join(("/bin/sh", str(script))))).decode()
-    return f"/bin/sh -c 'echo {encoded} | base64 -d | /bin/sh'"
+    return f"{_BIN}/sh -c 'echo {encoded} | base64 -d | /bin/sh'"
 
 
 def _to_name(address: str) -> str:

@@ -69,7 +69,8 @@ def build_specs(host: Host) -> list[ComponentSpec]:
     env = _build_environment(host)
     nft = environment.find_program(host.cluster.bin.nft, env)
     keepalived = environment.find_program(host.cluster.bin.keepalived, env)
-    flags = ("--vrrp", "--dont-fork", "--log-console", "--no-syslog", format_config_flag(config))
+    # Without a virtual server it runs only VRRP. A build without LVS would read --vrrp as --vrrp_pid.
+    flags = ("--dont-fork", "--log-console", "--no-syslog", format_config_flag(config))
     spec = ComponentSpec(
         KEEPALIVED,
         SERVICE,
