@@ -68,9 +68,9 @@ def test_json_output(run: Run, tmp_path: Path) -> None:
     found = json.loads(out)
     assert (code, found.keys()) == (
         1,
-        {"file", "not_read", "dropped", "unresolved", "open", "next", "compared", "intended"},
+        {"file", "not_read", "dropped", "unresolved", "open", "read", "next", "compared", "intended"},
     )
-    assert found["compared"] == 1
+    assert (found["compared"], found["read"]) == (1, [])
     assert "vLLM: --shutdown-timeout" in [difference["text"] for difference in found["intended"]]
     assert found["file"].startswith("cluster: vllm\n")
     (note,) = found["not_read"]

@@ -72,6 +72,9 @@ X=~/a; Y=b:~/c; run $X $Y ~/b "~/c" a~
 export E=1; F=2 run a; run b; F=3; run c; export F; run d; unset E; run e; export -n F; run f
 E=1; export E=2 F=$E; run a; declare -x E="x y"; run b; export "F=1 2"; run c; E+=z run d
 set -a; E=1; set +a; F=2; run a
+set -eo allexport; E=1; set +o allexport; F=2; run a; bash -ac 'F=3; run b'; bash -o allexport -c -- 'F=4; run c'
+X=b:~; run $X ${Y:-~} $(echo ~) a=~/b --a=~/b ~"a" [1,2]; env E=~/c run a; X=abc; run ${X/a/"&"}
+a-b() { echo log >&2; echo 1; }; export -f a-b; run $(a-b) $(a-b 2>/dev/null) x$(a-b >/dev/null 2>&1) $(bash -c a-b)
 export E=1; env -u E F=2 run a; nohup env F=3 run b >/dev/null 2>&1; (exec run c; run never); command run d; time run e
 run a >/dev/null b 2>&1 c; run d | cat; run e </dev/null; run f & wait
 """.strip().splitlines()

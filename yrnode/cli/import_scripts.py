@@ -34,9 +34,10 @@ def run(args: argparse.Namespace) -> int:
     print_result(args, answer, [result.text.removesuffix("\n")])
     lines = [
         *format_notes("unresolved", notes.unresolved),
-        *format_notes("not read", notes.not_read),
+        *format_notes("not read", notes.not_read, is_complete=True),
         *(f"next: {step}" for step in steps),
         *format_notes("dropped", notes.dropped),
+        *format_notes("read", notes.read),
         f"compared: {proof.describe()}",
     ]
     print(*map(sanitize_text, lines), sep="\n", file=sys.stderr)

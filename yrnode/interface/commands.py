@@ -84,6 +84,7 @@ class ImportJson(TypedDict):
     dropped: Annotated[list[ImportNoteJson], Doc("what is not needed with yrnode")]
     not_read: Annotated[list[ImportNoteJson], Doc("what was not understood")]
     unresolved: Annotated[list[ImportNoteJson], Doc("what you have to decide, with all unintended differences")]
+    read: Annotated[list[ImportNoteJson], Doc("the files that were read although they were not given")]
     next: Annotated[list[str], Doc("the steps before the first start")]
     compared: Annotated[int, Doc("how many processes of the scripts were compared with those of the file")]
     intended: Annotated[list[IntendedDifferenceJson], Doc("the intended differences that occurred")]

@@ -16,6 +16,7 @@ shell/ lists the processes that the scripts start, rank_placement.py finds their
 grouping.py combines the servers of one group, and this module writes the sections of the file.
 """
 
+import os
 import re
 from collections import Counter
 from collections.abc import Mapping, Sequence
@@ -42,6 +43,7 @@ from yrnode.script_importer.router_entry import RouterEntry, find_proxied_groups
 from yrnode.script_importer.script_reader import ScriptContents, classify_processes
 from yrnode.script_importer.service_entries import ServiceEntries
 from yrnode.script_importer.services import RAY_HEAD, RAY_WORKER, name_service
+from yrnode.script_importer.shell.containers import ENGINES
 from yrnode.script_importer.shell.processes import list_started_processes
 from yrnode.script_importer.vllm import ServeCommand
 from yrnode.script_importer.yaml_writer import write_yaml
@@ -72,6 +74,10 @@ def import_scripts(files: Sequence[str], deployment: str | None = None) -> Impor
     contents = classify_processes(place_processes(processes, notes), notes)
     if not contents.servers:
         problem = f"{files[0]}: does not start vLLM" if len(files) == 1 else "none of the files starts vLLM"
+        for process in processes:
+            if (engine := os.path.basename(process.argv[0])) in ENGINES:
+                cause = f"{process.source}: {engine}: the command in the container is not known, or is not vLLM"
+                raise UsageError(f"{cause}; write vllm serve behind the image, or import the script that runs in it")
         raise UsageError(f"{problem}; add the script with vllm serve, or run_dp_template.sh and its server.sh")
     data, comments = _build_sections(contents, notes)
     return ImportResult(write_yaml(data, comments), notes, list_next_steps(data["etcd"]), processes)

@@ -13,6 +13,7 @@ HostPort: TypeAlias = tuple[str, int | None]
 
 _COLLECTING_FLAGS = ("--middleware", "--pd-kv-events")
 """With these, each value counts."""
+_UNKNOWN_WORDS = "its value is not known, so it is left out; write its flags into args"
 _NEGATIVE_NUMBER = re.compile(r"-[0-9.]+")
 
 
@@ -30,16 +31,20 @@ class ParsedFlags(dict[str, FlagValue]):
         """Flags that are given again. Their last value counts."""
         values: dict[str, list[str]] = {}
         current: list[str] | None = None
+        flag = ""
         for word in words:
             name, equals, value = word.partition("=")
             name = (short_names or {}).get(name, name)
             if name.startswith("--") and len(name) > 2 and partial_values.is_known(name):
                 if name[2:] in values:
                     self.repeated.append(name)
+                flag = name
                 values[name[2:]] = [value] if equals else []
                 # a flag with "=" takes no further values
                 current = None if equals else values[name[2:]]
-            elif word.startswith("-") and not _NEGATIVE_NUMBER.fullmatch(word):
+            elif (word.startswith("-") and not _NEGATIVE_NUMBER.fullmatch(word)) or (
+                partial_values.is_further_argument(word, flag, bool(current)) and flag
+            ):
                 self.unexpected.append(word)
                 current = None
             elif current is not None:
@@ -52,7 +57,8 @@ class ParsedFlags(dict[str, FlagValue]):
     def report_unexpected(self, source: ScriptLine, notes: ImportNotes) -> None:
         """Add notes for the words that are not flags."""
         for word in (*self.leading, *self.unexpected):
-            notes.not_read.add(source, word, "not a known flag or value")
+            reason = "not a known flag or value" if partial_values.is_known(word) else _UNKNOWN_WORDS
+            notes.not_read.add(source, word, reason)
         for name in self.repeated:
             if name in _COLLECTING_FLAGS:
                 notes.not_read.add(source, name, "given twice, and the cluster file has only its last value")

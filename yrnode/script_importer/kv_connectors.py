@@ -19,6 +19,8 @@ MAX_DEPTH = 20
 _COMMON_KEYS = {"kv_connector", "kv_role", "kv_connector_extra_config", "engine_id"}
 _STORE = "AscendStoreConnector"
 _MOONCAKE = "MooncakeConnectorV1"
+_MOONCAKE_NAMES = (_MOONCAKE, "MooncakeConnectorV2", "MooncakePullConnector")
+"""Any other connector stays a flag, unchanged."""
 _ROLES = {"kv_both": "both", "kv_producer": "producer", "kv_consumer": "consumer"}
 
 
@@ -102,7 +104,8 @@ def convert_connectors(config: dict[str, Any]) -> ConnectorSettings | None:
         return None
     if not all(isinstance(connector, dict) and _get_kv_role(connector) == role for connector in connectors):
         return None
-    names = [connector.get("kv_connector") for connector in connectors]
+    written = [connector.get("kv_connector") for connector in connectors]
+    names = [_MOONCAKE if name in _MOONCAKE_NAMES else name for name in written]
     if names not in ([_STORE], [_MOONCAKE], [_MOONCAKE, _STORE]) or ("engine_id" in config and names == [_STORE]):
         return None
     settings = ConnectorSettings(role)
@@ -126,7 +129,8 @@ def convert_connectors(config: dict[str, Any]) -> ConnectorSettings | None:
             if parse_number(port) is None or not isinstance(module, str):
                 return None
             key = "mooncake"
-            values = {"kv_port": int(port)}
+            values = {} if written[0] == _MOONCAKE else {"connector": written[0]}
+            values["kv_port"] = int(port)
             if "engine_id" in config:
                 values["engine_id"] = str(config["engine_id"])
             if extra.pop("use_ascend_direct", False) is not True:

@@ -5,6 +5,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from yrnode.config.npu_copy import REMOTE_H2D
+from yrnode.host.environment import ENGINE_PREFIXES
 from yrnode.script_importer.addresses import ALL_ADDRESSES, NIC_VARIABLES
 from yrnode.script_importer.flags import parse_host_port
 from yrnode.script_importer.model import partial_values
@@ -16,7 +17,7 @@ from yrnode.script_importer.vllm import API_SERVERS, ServeCommand, VllmArgs
 WORKER_PORT = 18481
 INHERITED_VARIABLES = ("PATH", "HOME", "LD_LIBRARY_PATH", "PYTHONPATH", "LD_PRELOAD", "TMPDIR", "LANG")
 """Variables that yrnode passes on from its own environment, so that `${NAME}` has a value."""
-_REFERENCE = re.compile(r"\$\{[A-Za-z_][A-Za-z0-9_]*\}")
+_REFERENCE = re.compile(r"\$\{([A-Za-z_][A-Za-z0-9_]*)\}")
 _RESERVED_PREFIXES = ("YRNODE_", "ETCD_", "ETCDCTL_")
 _DEFAULT_ARGS = {"enable-server-load-tracking": True, "enable-mfu-metrics": True, "shutdown-timeout": "10"}
 _CLIENT_LOGS = "DATASYSTEM_CLIENT_LOG_DIR"
@@ -112,11 +113,16 @@ def format_env(process: StartedProcess, env: Mapping[str, str], notes: ImportNot
             continue
         if not partial_values.has_only_variables(value):
             notes.unresolved.add(source, text, "not known; write it into the cluster file")
+        # The scripts of env_from export search paths, but may not export other variables.
+        extended = [name] if name.endswith("PATH") or name.startswith(ENGINE_PREFIXES) else []
         for other in partial_values.list_unknown_variables(value):
-            if other not in (*INHERITED_VARIABLES, name, *found):
+            if other not in (*INHERITED_VARIABLES, *extended, *found):
                 reason = f"{other} is not set by the script, and yrnode does not pass it on; add it to env"
                 notes.unresolved.add(source, text, reason)
         found[name] = partial_values.format_unknown(value)
+        if name == "VLLM_API_KEY":
+            # A reference without a value would be empty, and vLLM would accept every request.
+            found[name] = _REFERENCE.sub(r"$\1", found[name])
     return found
 
 

@@ -56,6 +56,8 @@ def classify_processes(processes: Sequence[StartedProcess], notes: ImportNotes) 
             notes.dropped.add(process.source, process.text, reason)
         elif is_known(process.argv[0]) and services.is_service(process, served_ports):
             contents.services.append(process)
+            if file := services.find_settings_file(process):
+                notes.add_read_file(process.source, services.META_SETTINGS, file)
         else:
             reason = "if it is needed, run it before yrnode starts; if it keeps running, add it to services"
             notes.not_read.add(process.source, process.text, reason)

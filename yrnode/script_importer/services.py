@@ -9,10 +9,12 @@ from yrnode.script_importer.flags import ParsedFlags, parse_host_port, parse_num
 from yrnode.script_importer.model.started_process import StartedProcess
 from yrnode.script_importer.proxy import find_program_name
 from yrnode.script_importer.script_paths import find_local_file
+from yrnode.script_importer.shell.containers import ENGINES
 
 RAY_HEAD = "ray-head"
 RAY_WORKER = "ray-worker"
 META_SERVICE = "meta-service"
+META_SETTINGS = "MMC_META_CONFIG_PATH"
 POOL_SERVICES = {"mooncake-master": 50051, "mooncake-http-metadata-server": 8080, META_SERVICE: None}
 """The parts of a KV pool, with their default ports."""
 _DEFAULT_PORTS = {
@@ -22,7 +24,7 @@ _DEFAULT_PORTS = {
 }
 _PORT_FLAGS = ("port", "rpc_port", "rpc-port", "http-port", "listen-port")
 _LISTEN_FLAGS = ("listen", "listen-address", "web.listen-address", "bind")
-_NO_SERVICES = ("vllm", "docker", "podman", "nerdctl", "systemctl", "service", "ssh", "bash", "sh", "etcd", "dscli")
+_NO_SERVICES = ("vllm", *ENGINES, "systemctl", "service", "ssh", "bash", "sh", "etcd", "dscli")
 """They end, or start a process elsewhere."""
 
 
@@ -55,13 +57,19 @@ def find_port(process: StartedProcess) -> int | None:
     """Return the port that a service listens on, or None if it has none or it is not known."""
     name = name_service(process.argv)
     if name == META_SERVICE:
-        file = find_local_file(process.env.get("MMC_META_CONFIG_PATH", ""), process)
+        file = find_settings_file(process)
         found = re.search(r"(?m)^\s*ock\.mmc\.meta_service_url\s*=\s*(\S+)", read_text(file) if file else "")
         return parse_host_port(found[1])[1] if found else None
     flags = _parse_flags(process.argv)
     ports = [parse_number(flags[flag]) for flag in _PORT_FLAGS if flag in flags]
     ports += filter(None, (parse_host_port(flags.pop_text(flag))[1] for flag in _LISTEN_FLAGS))
     return (ports[0] or None) if ports else _DEFAULT_PORTS.get(name)
+
+
+def find_settings_file(process: StartedProcess) -> str | None:
+    """Find the file that has the port of memcache's MetaService."""
+    is_meta_service = name_service(process.argv) == META_SERVICE
+    return find_local_file(process.env.get(META_SETTINGS, ""), process) if is_meta_service else None
 
 
 def find_listen_host(process: StartedProcess) -> str:

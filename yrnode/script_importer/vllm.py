@@ -152,6 +152,10 @@ def _read_parallel_flags(server: ServeCommand, flags: ParsedFlags, notes: Import
 
 def _move_api_key(server: ServeCommand, flags: ParsedFlags, notes: ImportNotes) -> None:
     """Move the key into the environment, because every user of the host can read a command line."""
+    given = flags.get("api-key", server.env.get("VLLM_API_KEY"))
+    if given is not None and not any(get_flag_words(given)):
+        reason = "is empty, so vLLM accepts every request; write a key, or remove it"
+        notes.unresolved.add(server.source, "--api-key" if "api-key" in flags else "VLLM_API_KEY", reason)
     if "api-key" not in flags:
         return
     keys = get_flag_words(flags["api-key"])

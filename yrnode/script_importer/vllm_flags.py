@@ -10,6 +10,7 @@ from yrnode.config.yaml import parse_yaml
 from yrnode.model.errors import UsageError
 from yrnode.script_importer.flags import FlagValue, ParsedFlags, get_flag_words
 from yrnode.script_importer.model.import_notes import ImportNotes
+from yrnode.script_importer.model.partial_values import is_unknown_part
 from yrnode.script_importer.model.started_process import StartedProcess
 from yrnode.script_importer.script_paths import find_local_file, make_absolute
 
@@ -45,7 +46,18 @@ _ABBREVIATED = {
     "served": "served-model-name",
     "kv-t": "kv-transfer-config",
 }
-"""Flags that yrnode reads itself, by their shortest abbreviation."""
+"""Flags that are often abbreviated, by their shortest abbreviation."""
+_OWN_FLAGS = (
+    *_SHORT_NAMES.values(),
+    *_ABBREVIATED.values(),
+    "model",
+    "host",
+    "port",
+    "headless",
+    "config",
+    "api-key",
+)
+"""yrnode has to recognize these. Whether a beginning of one stands for it depends on vLLM's other flags."""
 _LAYOUT_FLAG = re.compile(
     r"model|host|port|uds|ssl-certfile|root-path|served-model-name|api-server-count|headless|nnodes|node-rank"
     r"|master-addr|master-port|distributed-executor-backend|[a-z-]+-parallel-size|data-parallel-.+|(kv|ec)-transfer-config"
@@ -56,10 +68,14 @@ _LAYOUT_FLAG = re.compile(
 def parse_serve_flags(process: StartedProcess, notes: ImportNotes) -> ParsedFlags:
     """The model is the flag `model`."""
     flags = ParsedFlags([_normalize_flag(word) for word in process.serve_arguments or ()])
+    for name in flags:
+        if name not in _OWN_FLAGS and (full := next((own for own in _OWN_FLAGS if own.startswith(name)), "")):
+            reason = f"passed on as it is; if it stands for --{full}, write that, and import again"
+            notes.unresolved.add(process.source, f"--{name}", reason)
     if config := flags.get("config"):
         path = flags["config"] = make_absolute(" ".join(get_flag_words(config)), process)
         try:
-            flags.update({name: value for name, value in _read_config(path, process) if name not in flags})
+            flags.update({name: value for name, value in _read_config(path, process, notes) if name not in flags})
         except UsageError as error:
             reason = f"{error.lines[0]}; it may set sizes and ports, so put it beside the script and import again"
             notes.unresolved.add(process.source, f"--config {path}", reason)
@@ -87,7 +103,7 @@ def _normalize_flag(word: str) -> str:
 
 def _pop_late_model(flags: ParsedFlags) -> str:
     """Find a model behind the flags, as in `vllm serve --port 8000 /models/a`."""
-    for word in flags.unexpected:
+    for word in sorted(flags.unexpected, key=is_unknown_part):
         if not word.startswith("-"):
             flags.unexpected.remove(word)
             return word
@@ -98,11 +114,12 @@ def _pop_late_model(flags: ParsedFlags) -> str:
     return ""
 
 
-def _read_config(path: str, process: StartedProcess) -> Iterable[tuple[str, FlagValue]]:
+def _read_config(path: str, process: StartedProcess, notes: ImportNotes) -> Iterable[tuple[str, FlagValue]]:
     """Raises UsageError."""
     file = find_local_file(path, process)
     if file is None:
         raise UsageError("the file is neither there nor beside the script")
+    notes.add_read_file(process.source, "--config", file)
     for key, value in parse_yaml(read_content(file), file).data.items():
         name = _normalize_flag(f"--{key}")[2:]
         if _LAYOUT_FLAG.fullmatch(name) and value is not False and value not in (None, []):

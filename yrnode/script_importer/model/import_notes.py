@@ -16,11 +16,14 @@ from yrnode.model.redaction import Redactor, redact_service
 from yrnode.model.secrets import REDACTED, is_secret_name, redact_argv
 from yrnode.script_importer.model.partial_values import format_unknown
 
+MAX_COMPLETE_LENGTH = 10_000
+"""Of any text. A `docker run` with 16 NPUs has about a tenth."""
 MAX_TEXT_LENGTH = 120
 MAX_TEXTS = 10
-"""In one line. The JSON has all of them."""
+"""In one line. The JSON has all of them in full."""
 _PASSWORD_OPTION = re.compile(r"""(sshpass -p ?|(?<!\S)(?:-u ?|--user[ =])["']?[\w.@-]+:)("[^"]*"|'[^']*'|\S+)""")
 """As in `curl -u name:password`. The names of these options do not tell that they hold one."""
+_QUOTED_ASSIGNMENT = re.compile(r"""(?<!\S)(["'])(\w+=[^"'\s]* [^"']*)\1""")
 
 
 class ScriptLine(NamedTuple):
@@ -61,7 +64,7 @@ class NoteList(list[ImportNote]):
         """Add a note, unless it is there already. Secrets are redacted, control characters replaced."""
         if (source, text, reason) not in self._added:
             self._added.add((source, text, reason))
-            shown = _make_printable(_shorten(text))
+            shown = _make_printable(_shorten(_redact(text), MAX_COMPLETE_LENGTH))
             self.append(ImportNote(source.file, source.line or None, shown, _make_printable(format_unknown(reason))))
 
 
@@ -75,28 +78,40 @@ class ImportNotes:
     """Not understood."""
     unresolved: NoteList = field(default_factory=NoteList)
     """For the user to decide."""
+    read: NoteList = field(default_factory=NoteList)
+    """Files that were read although they were not given."""
+
+    def add_read_file(self, source: ScriptLine, setting: str, file: str) -> None:
+        self.read.add(source, setting, f"{file} was not given, and was read for its settings")
 
 
-def format_notes(kind: str, notes: Iterable[ImportNote]) -> list[str]:
-    """Notes with the same reason share a line."""
+def format_notes(kind: str, notes: Iterable[ImportNote], *, is_complete: bool = False) -> list[str]:
+    """Notes with the same reason share a line. Unless `is_complete`, it has only the first texts, shortened."""
     by_reason = defaultdict(list)
     for note in notes:
         by_reason[note.reason].append(note)
-    return [f"{kind}: {_merge_notes(found)}" for found in by_reason.values()]
+    return [f"{kind}: {_merge_notes(found, is_complete)}" for found in by_reason.values()]
 
 
-def _merge_notes(notes: list[ImportNote]) -> str:
+def _merge_notes(notes: list[ImportNote], is_complete: bool) -> str:
     texts = list(dict.fromkeys(note.text for note in notes))
-    first = replace(notes[0], text="; ".join(texts if len(texts) <= MAX_TEXTS else [*texts[:MAX_TEXTS], "…"]))
+    if not is_complete:
+        texts = [_shorten(text, MAX_TEXT_LENGTH) for text in texts]
+        texts = texts if len(texts) <= MAX_TEXTS else [*texts[:MAX_TEXTS], "…"]
+    first = replace(notes[0], text="; ".join(texts))
     more = len({note.source for note in notes}) - 1
     return f"{first} (and {more} more {'line' if more == 1 else 'lines'})" if more else str(first)
 
 
-def _shorten(text: str) -> str:
-    words = Redactor()(format_unknown(text).replace("\\\n", " ")).split()
+def _shorten(text: str, length: int) -> str:
+    return text if len(text) <= length else text[: length - 1] + "…"
+
+
+def _redact(text: str) -> str:
+    text = _QUOTED_ASSIGNMENT.sub(lambda m: f"{m[1]}{_redact_assignment(m[2])}{m[1]}", format_unknown(text))
+    words = Redactor()(text.replace("\\\n", " ")).split()
     line = " ".join(redact_service(redact_argv([_redact_assignment(word) for word in words])))
-    line = _PASSWORD_OPTION.sub(rf"\1{REDACTED}", line)
-    return line if len(line) <= MAX_TEXT_LENGTH else line[: MAX_TEXT_LENGTH - 1] + "…"
+    return _PASSWORD_OPTION.sub(rf"\1{REDACTED}", line)
 
 
 def _redact_assignment(word: str) -> str:

@@ -27,6 +27,9 @@ _PLACEHOLDER_TEXT = re.compile(
     r"|(?:^|[-_. ])(?:your|ips?|addr|address|port|path|name|nic|host|node|dir|model)\d*(?:$|[-_. ])",
     re.IGNORECASE,
 )
+_SERVER_LIST = re.compile(r"--(prefill|decode)r?([-_](host|port))?|--.*[-_](hosts|ports|urls)")
+_SWITCH = re.compile(r"--((enable|disable|no)-[^.]*|headless|enforce-eager|trust-remote-code|async-scheduling|.*-lb)")
+"""Behind another flag, an unknown word is read as its value. Either way it gets a note."""
 
 
 def mark_unknown(kind: str, text: str) -> str:
@@ -41,6 +44,13 @@ def mark_output(text: str) -> str:
 def is_unknown_part(value: str) -> bool:
     """Whether nothing of the value is known."""
     return bool(value) and not _PART.sub("", value)
+
+
+def is_further_argument(word: str, flag: str, has_value: bool) -> bool:
+    """Whether a word behind a flag is unknown and probably none of its values, as in `--port 8001 $EXTRA_ARGS`."""
+    if not is_unknown_part(word) or word.startswith(UNKNOWN_START + PLACEHOLDER):
+        return False
+    return not _SERVER_LIST.fullmatch(flag) if has_value else bool(_SWITCH.fullmatch(flag))
 
 
 def list_unknown_parts(value: str) -> list[str]:

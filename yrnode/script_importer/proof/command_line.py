@@ -11,6 +11,8 @@ import shlex
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, TypeAlias
 
+from yrnode.script_importer.model.partial_values import is_further_argument
+
 Settings: TypeAlias = dict[str, str]
 """By the name of a flag or variable. Parts of a value may be unknown."""
 SWITCHED_ON = "true"
@@ -22,15 +24,17 @@ _PLAIN_TEXT = re.compile(r"(?!(true|false|null)$)[^-\d\[{\"].*", re.DOTALL)
 
 
 def split_flags(words: Sequence[str]) -> tuple[list[str], list[tuple[str, list[str]]]]:
-    """Return the words before the first flag, and each flag with its values."""
+    """Return the words that belong to no flag, and each flag with its values."""
     leading: list[str] = []
     flags: list[tuple[str, list[str]]] = []
     for word in words:
         if _FLAG.fullmatch(word):
             name, equals, value = word.partition("=")
             flags.append((name, [value] if equals else []))
+        elif flags and not is_further_argument(word, flags[-1][0], bool(flags[-1][1])):
+            flags[-1][1].append(word)
         else:
-            (flags[-1][1] if flags else leading).append(word)
+            leading.append(word)
     return leading, flags
 
 

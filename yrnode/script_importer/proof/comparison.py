@@ -24,14 +24,11 @@ from yrnode.script_importer.proof.compared_process import (
 )
 from yrnode.script_importer.proof.differences import SettingDifference, list_differences, pair_processes
 from yrnode.script_importer.proof.intended import ADDED_PROCESSES, ScriptFacts, find_intention
+from yrnode.script_importer.proof.relative_paths import explain_relative_path
 from yrnode.script_importer.proof.rendered_processes import FILE_NAME, list_rendered_processes
 from yrnode.script_importer.proof.vllm_settings import read_config_file
 
 MAX_VALUE_LENGTH = 200
-_RELATIVE_PATH = re.compile(
-    r"(^|[:= ])\.\.?/|(^|:)\.\.?(:|$)|^[\w-][\w./-]*\.(ya?ml|json|jinja2?|py|sh|conf|toml|txt|pem|crt|key)$"
-)
-"""Also as a part of a search path, or of `--lora-modules name=path`."""
 _OWN_INSTALLATION = re.compile(r"(?!/usr/local/Ascend/|(/usr(/local)?)?/bin$).*/bin/?")
 """Such as a virtual environment."""
 
@@ -123,9 +120,10 @@ class _Comparison:
     def _report_other_effects(self, script: ComparedProcess, rendered: ComparedProcess) -> None:
         """Report the settings that are equal as text, but may not have the same effect."""
         for name, value in script.settings.items():
-            is_relative = rendered.settings.get(name) == value and _RELATIVE_PATH.search(value)
-            if is_relative and not self._record_if_intended(SettingDifference(name, value, value, script, rendered)):
-                reason = "is relative, but each component runs in a directory of its own; write an absolute path"
+            reason = (
+                explain_relative_path(name, value, script.started) if rendered.settings.get(name) == value else ""
+            )
+            if reason and not self._record_if_intended(SettingDifference(name, value, value, script, rendered)):
                 self._report_setting(script, name, f"{self._format_value(name, value)} {reason}")
         program = script.settings[PROGRAM]
         first = script.settings.get("PATH", "").partition(":")[0]
@@ -160,8 +158,9 @@ class _Comparison:
         self._proof.unintended += 1
         source = script.started.variable_lines.get(name, script.started.source)
         value = format_unknown(script.settings.get(name, ""))
-        # The importer's note about a model has only its path.
-        if (source, name) not in self._reported and not (name == "--model" and (source, value) in self._reported):
+        # The importer's note about a model or another argument has only its value.
+        has_no_flag = name == "--model" or name.startswith("argument ")
+        if (source, name) not in self._reported and not (has_no_flag and (source, value) in self._reported):
             self._notes.unresolved.add(source, self._redact(name), reason)
 
     def _report_missing(self, script: ComparedProcess) -> None:

@@ -7,7 +7,13 @@ from dataclasses import dataclass
 from itertools import islice
 
 from yrnode.script_importer.model.partial_values import OWN_ADDRESS, VARIABLE, mark_unknown
-from yrnode.script_importer.proof.compared_process import SERVER_LISTS, UNSET, ComparedProcess, describe_process
+from yrnode.script_importer.proof.compared_process import (
+    COMMAND,
+    SERVER_LISTS,
+    UNSET,
+    ComparedProcess,
+    describe_process,
+)
 
 NODE = "the node"
 _IDENTIFYING = ("--data-parallel-rank", "--data-parallel-start-rank", "--node-rank", "--port")
@@ -93,7 +99,7 @@ def pair_processes(
 
 def _build_key(process: ComparedProcess, address: str, names: Sequence[str]) -> tuple[str | None, ...]:
     # Such as `start` or `stop`.
-    subcommand = os.path.basename(process.settings.get("argument 1", ""))
+    subcommand = os.path.basename(process.settings.get("argument 1", "")) if process.kind == COMMAND else ""
     return process.title, subcommand, address, *map(process.settings.get, names)
 
 

@@ -145,8 +145,9 @@ def _keeps_members(difference: SettingDifference, facts: ScriptFacts) -> bool:
 
 
 def _is_moved_key(difference: SettingDifference, _: ScriptFacts) -> bool:
-    key = difference.script.started.env.get("VLLM_API_KEY")
-    return difference.rendered.settings.get("VLLM_API_KEY") == difference.script.settings.get("--api-key", key)
+    old, new = difference.script.settings, difference.rendered.settings
+    # The flag, also in the file of --config, overrides the variable.
+    return new.get("--api-key", new.get("VLLM_API_KEY")) == old.get("--api-key", old.get("VLLM_API_KEY"))
 
 
 def _is_not_its_variable(difference: SettingDifference, facts: ScriptFacts) -> bool:

@@ -1,11 +1,10 @@
 """The settings with which vLLM runs: its command line over the file of `--config`, over its defaults.
 
-This follows vLLM's parser, and shares no code with the importer, whose mistakes it has to find.
+This follows vLLM's parser, and shares no parser with the importer, whose mistakes it has to find.
 """
 
 import contextlib
 import json
-import os
 import re
 from collections.abc import Mapping, Sequence
 
@@ -21,6 +20,7 @@ from yrnode.script_importer.proof.command_line import (
     number_arguments,
     split_flags,
 )
+from yrnode.script_importer.script_paths import find_local_file
 
 DEVICES = "ASCEND_RT_VISIBLE_DEVICES"
 ALL_ADDRESSES = "0.0.0.0"  # noqa: S104  only compared
@@ -60,13 +60,9 @@ _GROUP_FLAGS = ("address", "rpc-port", "rank", "start-rank", "size-local", "exte
 def read_config_file(process: StartedProcess) -> list[str] | None:
     """Read the file of `--config` as a command line: at its path, or else its copy beside the script."""
     path = _read_flags(process.serve_arguments or ()).get("--config")
-    if path is None:
-        return None
-    folders = [os.path.dirname(line.file) for line in (process.origin, process.source)]
-    copies = [os.path.join(folder, os.path.basename(path)) for folder in reversed(folders)]
-    for candidate in (os.path.join(folders[0], process.directory, path), *copies):
+    if file := path and find_local_file(path, process):
         with contextlib.suppress(UsageError, ValueError):
-            return _format_config(parse_yaml(read_content(candidate), candidate).data)
+            return _format_config(parse_yaml(read_content(file), file).data)
     return None
 
 

@@ -3,13 +3,16 @@
 import re
 from collections.abc import Sequence
 
+from yrnode.script_importer.model.partial_values import is_known
 from yrnode.script_importer.shell.arithmetic import NotComputableError
-from yrnode.script_importer.shell.context import RunContext
+from yrnode.script_importer.shell.context import UNKNOWN_OUTPUT, RunContext
 from yrnode.script_importer.shell.expansion import ShellExpander
+from yrnode.script_importer.shell.state import SEARCH_PATHS, Doubt
 from yrnode.script_importer.shell.syntax import ShellAssignment, TextPart, Word
 from yrnode.script_importer.shell.word_parser import NAME
 
 _DECLARED = re.compile(rf"({NAME})(?:(\+?)=(.*))?", re.DOTALL)
+_NOT_FOLLOWED = "this form of declaration is not followed; write NAME=value"
 
 
 def expand_assignment(expander: ShellExpander, assignment: ShellAssignment) -> str:
@@ -42,8 +45,10 @@ def run_assignment(context: RunContext, expander: ShellExpander, assignment: She
         else:
             variables.write_element(name, key, value)
     except NotComputableError:
-        context.add_doubt(context.text, "its index or value is not known; write it as a number")
-        variables.write(name, variables.read(name) or "")
+        reason = "its index or value is not known; write it as a number"
+        context.add_doubt(context.text, reason)
+        old_value = variables.read(name) if assignment.index or assignment.elements else None
+        variables.write(name, old_value or context.mark_unknown(context.text, reason))
 
 
 def _expand_elements(context: RunContext, expander: ShellExpander, array: ShellAssignment) -> dict[int | str, str]:
@@ -72,6 +77,7 @@ def run_declaration(
 ) -> None:
     options = "x" if command == "export" else ""
     declared: list[tuple[str, ShellAssignment | None]] = []
+    is_followed = True
     # Bash expands all words before it assigns the first.
     for word in words:
         if isinstance(word, ShellAssignment):
@@ -82,18 +88,33 @@ def run_declaration(
             if found := _DECLARED.fullmatch(text):
                 assignment = ShellAssignment(found[1], None, bool(found[2]), _quote(found[3] or ""))
                 declared.append((found[1], None if found[3] is None else assignment))
-            elif re.fullmatch(r"-[xrgiaAfp-]+|\+x", text) or (text, command) == ("-n", "export"):
+            elif re.fullmatch(r"-[xrgiaAfFp-]+|\+x", text) or (text, command) == ("-n", "export"):
                 options += "n" if text == "+x" else text
+            elif "f" in options.lower():
+                declared.append((text, None))
             else:
-                context.report_unread(
-                    "bash rejects this; write NAME=value, with no - in the name and without spaces around ="
-                )
-                return
-    for name, given in declared:
+                context.report_unread(_explain_word(text))
+                is_followed &= text[:1] not in ("-", "+")
+    is_query = not declared or (bool(set(options) & set("pfF")) and "x" not in options)
+    if is_query:
+        context.write(UNKNOWN_OUTPUT)
+    for name, given in () if is_query else declared:
         if "f" in options:
             context.state.export(f"{name}()")
-        elif "p" not in options:
-            _declare(context, expander, name, given, options, command in ("local", "declare", "typeset"))
+            continue
+        _declare(context, expander, name, given, options, command in ("local", "declare", "typeset"))
+        is_list = bool(given and set(options) & set("aA")) and str(context.state.get(name).value).startswith("(")
+        if is_list or not is_followed:
+            expander.variables.write(name, context.mark_unknown(context.text, _NOT_FOLLOWED))
+
+
+def _explain_word(text: str) -> str:
+    """Explain why a word of a declaration is left out."""
+    if not is_known(text.partition("=")[0]):
+        return "the variables that it sets are not known; write them as NAME=value"
+    if re.match(rf"[-+]|{NAME}\[", text):
+        return _NOT_FOLLOWED
+    return "bash rejects this; write NAME=value, with no - in the name and without spaces around ="
 
 
 def _declare(
@@ -118,7 +139,11 @@ def _declare(
     elif "a" in options or "A" in options:
         expander.variables.write(name, expander.variables.read_elements(name))
     if "x" in options and "n" not in options:
-        context.state.export(name)
+        # The value may come from a sourced script, of which env_from takes only what it exports itself.
+        if state.get(name).inherited and name not in SEARCH_PATHS:
+            doubt = Doubt(context.source, f"export {name}", "no given script sets its value; write it into env")
+            state.variables[name] = state.get(name)._replace(doubts=state.get(name).doubts | {doubt})
+        state.export(name)
 
 
 def _quote(text: str) -> Word:

@@ -12,12 +12,14 @@ from yrnode.script_importer.shell.arithmetic import NotComputableError
 from yrnode.script_importer.shell.conditions import run_test
 from yrnode.script_importer.shell.context import UNKNOWN_OUTPUT, RunContext, ShellJump
 from yrnode.script_importer.shell.expansion import ShellExpander, split_fields
+from yrnode.script_importer.shell.options import NOT_FOLLOWED, split_options
 from yrnode.script_importer.shell.printing import format_echo, format_printf
 from yrnode.script_importer.shell.state import EXPECTED, FAILURE, SUCCESS, ExitStatus, ShellVariable, StandardInput
 from yrnode.script_importer.shell.utilities import compute_output
 from yrnode.script_importer.shell.word_parser import NAME
 
 _NOT_READ = "its input is not known before the script runs; write the value"
+_NO_LINKS = "symbolic links on the node are not followed; check the path"
 _OWN_DIRECTORY = "each component has its own directory in state_dir"
 _WRITTEN_FILE = "yrnode does not write this file; if it is needed, write it on each node before yrnode starts"
 _READ_OPTION = re.compile(r"-([rst]*)([ap]?)")
@@ -39,6 +41,7 @@ class ShellBuiltins:
             "getopts": self._get_option,
             "let": lambda _, arguments: self.run_arithmetic(",".join(arguments)),
             "set": self._set,
+            "shopt": self._set_named_options,
             "shift": self._shift,
             "unset": self._unset,
         }
@@ -79,17 +82,24 @@ class ShellBuiltins:
             others = context.mark_unknown("$(hostname -I)", "a node can have several addresses; write the right one")
             return (state.address or OWN_ADDRESS) + ("\n" if arguments == ["-i"] else f" {others}\n")
         if program == "pwd":
-            return context.read_directory("pwd") + "\n"
+            directory = context.read_directory("pwd")
+            return (self._assume_no_links(directory) if "-P" in arguments else directory) + "\n"
         if program == "expr" and all(re.fullmatch(r"-?(0|[1-9][0-9]*)|[-+*/%()]", word) for word in arguments):
             with suppress(NotComputableError):
                 return f"{self._variables.compute(' '.join(arguments))}\n"
         if program in ("realpath", "readlink") and arguments[:-1] == (["-f"] if program == "readlink" else []):
             path = "".join(arguments[-1:])
-            return self._resolve(path) + "\n" if path and is_known(path) else None
+            return self._assume_no_links(self._resolve(path)) + "\n" if path and is_known(path) else None
         output = compute_output(program, arguments, state.input.rest, context.budget)
         if program == "dirname" and output and arguments[-1] in context.local_paths:
             context.mark_local(output[:-1], context.text)
         return output
+
+    def _assume_no_links(self, path: str) -> str:
+        # A path that follows from where the script is gets a note of its own.
+        if not self._context.is_local(path):
+            self._context.add_doubt(self._context.text, _NO_LINKS)
+        return path
 
     def _resolve(self, path: str) -> str:
         context = self._context
@@ -110,7 +120,10 @@ class ShellBuiltins:
 
     def _print(self, name: str, arguments: list[str]) -> ExitStatus:
         context = self._context
-        if name == "printf" and arguments[:1] == ["-v"] and len(arguments) > 2:
+        if name == "printf" and "".join(arguments[:1]).startswith("-v"):
+            if not re.fullmatch(f"-v {NAME}", " ".join(arguments[:2])):
+                context.report_unread("this form is not followed; write printf -v NAME")
+                return SUCCESS
             value = format_printf(arguments[2:], context.budget)
             self._variables.write(
                 arguments[1], context.mark_unknown(context.text, _NOT_READ) if value is None else value
@@ -150,22 +163,32 @@ class ShellBuiltins:
                 (*state.directory_stack[-100:], before) if name == "pushd" else state.directory_stack
             )
         state.previous_directory = (before,)
+        if name != "cd" or path == "-":
+            context.write(UNKNOWN_OUTPUT)
         if not state.in_substitution:
             context.drop(_OWN_DIRECTORY)
         return SUCCESS
 
     def _set(self, _: str, arguments: list[str]) -> ExitStatus:
         state = self._context.state
-        rest = list(reversed(arguments))
-        while rest and rest[-1][:1] in ("-", "+") and rest[-1] != "--":
-            option = rest.pop()
-            name = rest.pop() if option.endswith("o") and rest else ""
-            if "a" in option or name == "allexport":
-                state.exports_all = option[0] == "-"
+        options, rest = split_options(arguments)
+        self._context.apply_options(state, options)
+        if not arguments:
+            self._context.write(UNKNOWN_OUTPUT)
         if rest:
-            state.arguments = tuple(reversed(rest[:-1] if rest[-1] == "--" else rest))
+            state.arguments = tuple(rest[1:] if rest[0] == "--" else rest)
             state.assumptions = {**dict.fromkeys(self._context.doubts, "return"), **state.assumptions}
             state.changes += 1
+        self._context.drop(harmless.SHELL_ONLY)
+        return SUCCESS
+
+    def _set_named_options(self, name: str, arguments: list[str]) -> ExitStatus:
+        if arguments[:1] in (["-s"], ["-u"]):
+            self._context.apply_options(self._context.state, dict.fromkeys(arguments[1:], arguments[0] == "-s"))
+        elif any(re.match("-.*[su]", word) for word in arguments):
+            self._context.report_unread(NOT_FOLLOWED)
+        else:
+            return self._query(name, arguments)
         self._context.drop(harmless.SHELL_ONLY)
         return SUCCESS
 

@@ -2,7 +2,7 @@
 
 import os
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import replace
 
 from yrnode.script_importer.model.partial_values import is_known
@@ -10,8 +10,11 @@ from yrnode.script_importer.model.started_process import find_serve_arguments
 from yrnode.script_importer.shell import harmless, syntax
 from yrnode.script_importer.shell.assignments import expand_assignment, run_assignment, run_declaration
 from yrnode.script_importer.shell.builtins import ShellBuiltins
+from yrnode.script_importer.shell.container_shell import enter_container
+from yrnode.script_importer.shell.containers import ContainerCommand, may_start_server, parse_container_command
 from yrnode.script_importer.shell.context import UNKNOWN_OUTPUT, RunContext, ShellJump
 from yrnode.script_importer.shell.expansion import ShellExpander
+from yrnode.script_importer.shell.options import split_options
 from yrnode.script_importer.shell.parser import DECLARATIONS, ScriptParser
 from yrnode.script_importer.shell.process_builder import add_process
 from yrnode.script_importer.shell.script_files import GivenScript, is_host_address
@@ -128,17 +131,37 @@ class CommandRunner:
         if program in SHELLS:
             return self._start_shell(arguments)
         if script := self._find_script(name, needs_path=True):
-            return self._start_script(script, arguments)
+            return self._start_script(script, arguments, script.options)
         if program == "ssh" and (status := self._run_remotely(arguments)):
             return status
         if reason := harmless.find_drop_reason(argv):
             return self.builtins.run_harmless(argv, reason)
-        if find_serve_arguments(argv) is None and (start := find_inner_command(argv)):
+        if (container := parse_container_command(argv)) and (status := self._run_container(container, command)):
+            return status
+        if not container and find_serve_arguments(argv) is None and (start := find_inner_command(argv)):
             return self._run_behind_program(argv, start, command)
         return self._start_program(argv, command)
 
+    def _run_container(self, container: ContainerCommand, command: syntax.SimpleCommand) -> ExitStatus | None:
+        """Follow the command in a container. Return None if it starts no process, or is not followed."""
+        context = self._context
+        first = len(context.findings.processes)
+        doubts = context.doubts
+        if None not in container.variables.values():
+            context.doubts = frozenset(doubt for doubt in doubts if doubt.reason != _SUDO)
+        state = enter_container(context, container)
+        if not may_start_server(container.argv, has_input=bool(context.state.input.rest)):
+            return None
+        state.hidden.append({})
+        context.run_shell(state, lambda: self._run_words(container.argv, command))
+        context.begin_command(command.source, command.text)
+        context.doubts = doubts
+        if container.detaches:
+            context.mark_background(first)
+        return context.guess_status(EXPECTED) if context.findings.processes[first:] else None
+
     def _run_behind_program(self, argv: tuple[str, ...], start: int, command: syntax.SimpleCommand) -> ExitStatus:
-        """Follow the words from `start` on, which an unknown program such as docker seems to run."""
+        """Follow the words from `start` on, which an unknown program such as srun seems to run."""
         context = self._context
         wrappers = context.state.wrappers
         wrapper = Doubt(context.source, " ".join(argv[:start]), _WRAPPER)
@@ -207,13 +230,15 @@ class CommandRunner:
         if script := self._find_script(path):
             context.called.add(script.file)
             return self._call(script.body, tuple(rest) or None, is_function=False)
-        if not is_known(path) or not path.startswith("/") or context.is_local(path):
+        if not is_known(path) or not re.match("/(?!dev/|proc/)", path) or context.is_local(path):
             context.report_unread(_NOT_SOURCED, f"source {path}")
             return SUCCESS
         if rest:
             context.report_unread("env_from passes no arguments to a script; check that it works without them")
         state = context.state
         context.budget.spend(len(state.sourced) / 50)
+        context.write(UNKNOWN_OUTPUT)
+        self.expander.variables.doubt_settings(path)
         state.sourced += () if path in state.sourced else (path,)
         state.assumptions = {**state.assumptions, **dict.fromkeys(context.doubts.union(state.assumptions), "exit")}
         return SUCCESS
@@ -233,29 +258,27 @@ class CommandRunner:
         with context.assume(context.doubts):
             return self._run(body)
 
-    def _start_script(self, script: GivenScript, arguments: list[str]) -> ExitStatus:
+    def _start_script(self, script: GivenScript, arguments: list[str], options: Mapping[str, bool]) -> ExitStatus:
         context = self._context
         with context.assume(context.doubts):
             child = context.start_child(script.file, tuple(arguments))
+            context.apply_options(child, options)
             child.address = child.address or script.address
             context.called |= {script.file} - {context.state.script}
             return context.run_shell(child, lambda: self._run(script.body))
 
     def _start_shell(self, arguments: list[str]) -> ExitStatus:
         context = self._context
-        options = ""
-        at = 0
-        while at < len(arguments) and arguments[at][:1] in ("-", "+"):
-            options += "" if arguments[at].startswith("--") else arguments[at]
-            at += 2 if re.fullmatch("[-+][a-z]*o", arguments[at]) else 1
-        rest = arguments[at:]
+        options, rest = split_options(arguments)
+        rest = rest[1:] if rest[:1] == ["--"] else rest
         if rest and "c" not in options and "s" not in options:
             if script := self._find_script(rest[0]):
-                return self._start_script(script, rest[1:])
+                return self._start_script(script, rest[1:], options)
             context.report_unread(_NOT_GIVEN)
             return context.guess_status(EXPECTED)
         text, parameters = (rest[0], rest[2:]) if rest and "c" in options else (context.state.input.rest, rest)
         child = context.start_child(context.state.script, tuple(parameters))
+        context.apply_options(child, options)
         return context.run_shell(child, lambda: self._run_text(UNKNOWN_OUTPUT if text is None else text))
 
     def _run_remotely(self, arguments: list[str]) -> ExitStatus | None:

@@ -8,6 +8,7 @@ from typing import NamedTuple
 from yrnode.script_importer.model import partial_values
 from yrnode.script_importer.model.import_notes import ScriptLine
 from yrnode.script_importer.model.started_process import StartedProcess
+from yrnode.script_importer.shell import options
 from yrnode.script_importer.shell.limits import StepBudget
 from yrnode.script_importer.shell.script_files import GivenScripts
 from yrnode.script_importer.shell.state import COMPUTED, NO_DOUBTS, Doubt, Doubts, ExitStatus, ShellState
@@ -69,6 +70,8 @@ class RunContext:
     used: set[str] = field(default_factory=set)
     called: set[str] = field(default_factory=set)
     """Given files that were run or sourced."""
+    containers: dict[tuple[str, str], ShellState] = field(default_factory=dict)
+    """The shell with which each container was started, by its node and name."""
 
     def begin_command(self, source: ScriptLine, text: str) -> None:
         self.source = self.budget.source = source
@@ -80,6 +83,8 @@ class RunContext:
 
     def report_unread(self, reason: str, text: str = "") -> None:
         self.findings.unread.append(Doubt(self.source, text or self.text, reason))
+        # A command that is not followed may print anything.
+        self.write(UNKNOWN_OUTPUT)
 
     def add_doubt(self, text: str, reason: str) -> None:
         self.doubts |= {Doubt(self.source, text, reason)}
@@ -131,6 +136,12 @@ class RunContext:
     def copy_state(self) -> ShellState:
         self.budget.spend(1 + (len(self.state.variables) + len(self.state.assumptions)) / 100)
         return self.state.copy()
+
+    def apply_options(self, state: ShellState, given: Mapping[str, bool]) -> None:
+        """`given`: whether each option of the shell is switched on."""
+        state.exports_all = given.get("a", state.exports_all)
+        if any(map(options.has_effect, given.keys() - {"a"})):
+            self.report_unread(options.NOT_FOLLOWED)
 
     def start_child(self, script: str, arguments: tuple[str, ...]) -> ShellState:
         self.budget.spend(5 + (len(self.state.variables) + len(self.state.functions)) / 5)

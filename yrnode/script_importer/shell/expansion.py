@@ -19,8 +19,11 @@ from yrnode.script_importer.shell.word_parser import NAME
 _NO_OUTPUT = "the output of this command is not known; write the value"
 _NOT_COMPUTED = "its value cannot be computed from the scripts; write the value"
 _PATTERN = "bash replaces this pattern by the names of files; write them out, or quote it"
+_MAY_BE_EMPTY = "read as not empty, but the value is not known; check the result"
 _NO_ORDER = "the order of an associative array depends on the version of bash; check the result"
-_SPECIAL = re.compile(r"[{*?]")
+_SPECIAL = re.compile(r"[{*?[]")
+_FILE_PATTERN = re.compile(r"[*?]|/[^/[]*\[|^[^]]*\][^/]*/")
+"""Brackets without a slash are more likely a list, such as [1,2]."""
 _ADDRESS_QUERY = re.compile(r"(\$\(|`)\s*(/\S*/)?(ifconfig|ip( -\w+)* (a|addr|address|r|route))\b.*\|", re.DOTALL)
 _ADDRESS_NAME = re.compile(r"(?i)(^|_)(local|host|node|my|own|self|if|current|cur)_?(ip|addr|address)$|^(ip|host)$")
 
@@ -70,6 +73,9 @@ class ShellExpander:
 
     def read_separators(self) -> str:
         separators = self.variables.read_text("IFS")
+        if separators and not is_known(separators):
+            self._context.add_doubt("IFS", _NOT_COMPUTED)
+            return DEFAULT_SEPARATORS
         return DEFAULT_SEPARATORS if separators is None else separators
 
     def run_substitution(self, part: syntax.CommandPart) -> str:
@@ -106,7 +112,7 @@ class ShellExpander:
         current: list[str] | None = None
         has_pattern = False
         for text, kind in self._list_pieces(word):
-            has_pattern |= kind is not _Kind.QUOTED and ("*" in text or "?" in text) and is_known(text)
+            has_pattern |= kind is not _Kind.QUOTED and is_known(text) and bool(_FILE_PATTERN.search(text))
             is_split = kind is _Kind.VALUE
             tokens = split_fields(text, self.read_separators()) if is_split else [(text, kind is _Kind.BOUNDARY)]
             self._context.budget.spend(len(tokens) / 4)
@@ -174,6 +180,8 @@ class ShellExpander:
                 is_set = part.operator[-1] == "+" or not part.operand
             elif not values:
                 variables.assume_unset(name)
+            elif part.operator == ":+" and _may_be_several(values):
+                self._context.add_doubt(part.text, _MAY_BE_EMPTY)
             if is_set == (part.operator[-1] == "+"):
                 yield from self._expand_alternative(name, part, kind)
                 return
@@ -247,7 +255,11 @@ class ShellExpander:
             value = value[start:] if start >= -len(value) else ""
             return [value if part.second is None else value[: self._compute(part.second)]]
         pattern = self.expand_pattern(part.operand)
-        replacement = self.expand_text(part.second or ())
+        pieces = self._list_pieces(part.second or ())
+        replacement = "".join(text for text, _ in pieces)
+        # Since bash 5.2, it stands for the text that is replaced.
+        if any("&" in text and kind is not _Kind.QUOTED for text, kind in pieces):
+            raise NotComputableError
         # `${ADDRESSES%% *}` is known if the first word is.
         if (operator, pattern) == ("%%", " *"):
             values = [value.partition(" ")[0] for value in values]

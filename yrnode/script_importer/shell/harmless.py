@@ -21,7 +21,7 @@ _REASONS = {
     **dict.fromkeys(("sleep", "wait", "curl", "nc", "ping"), CHECKED),
     **dict.fromkeys(("rm", "rmdir", "mkdir", "mktemp"), _OWN_FILES),
     **dict.fromkeys(("kill", "pkill", "killall", "fuser", "trap"), STOPPED),
-    **dict.fromkeys(("shopt", "disown", "hash", "sync"), SHELL_ONLY),
+    **dict.fromkeys(("disown", "hash", "sync"), SHELL_ONLY),
     "tee": OUTPUT_IN_LOG_DIR,
 }
 _ONLY_WITH = {
@@ -35,10 +35,10 @@ _NOT_WITH = {
     "sed": re.compile(r"(^| )(-[a-zA-Z]*i|--in-place)"),
     "find": re.compile(r"-(exec|ok)"),
     "curl": re.compile(r"(^| )(-[a-zA-Z]*O\b|(-o|--output) (?!/dev/null))|load_lora|/instances/"),
-    "trap": re.compile(r"vllm serve"),
+    "trap": re.compile(r"vllm serve| DEBUG"),
 }
 _NEEDED_FILE = re.compile(r"^/(sys|proc|etc)/|(\.(json|ya?ml|conf|cfg|ini|toml|sh|py|env|jinja)|rc)$")
-_ALWAYS_SUCCEEDS = ("sleep", "wait", "rm", "mkdir", "trap", "shopt", "disown", "tee", "date", "sync")
+_ALWAYS_SUCCEEDS = ("sleep", "wait", "rm", "mkdir", "trap", "disown", "tee", "date", "sync")
 
 
 def find_drop_reason(argv: Sequence[str]) -> str | None:

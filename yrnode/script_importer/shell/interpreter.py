@@ -21,6 +21,7 @@ from yrnode.script_importer.shell.patterns import match_pattern
 from yrnode.script_importer.shell.state import COMPUTED, FAILURE, NO_DOUBTS, SUCCESS, Doubt, ExitStatus, StandardInput
 
 _NO_LEVEL = (syntax.CommandSequence, syntax.RedirectedCommand)
+_OUTPUT_NAMES = ("1", "/dev/stdout", "/dev/fd/1", "/proc/self/fd/1")
 _Step = Callable[[], ExitStatus]
 _UNKNOWN_LIST = "the values of this loop are not known, so it is read once; write them out"
 _ENDLESS = "an endless loop; yrnode restarts and checks the components itself"
@@ -28,8 +29,10 @@ _ENDLESS = "an endless loop; yrnode restarts and checks the components itself"
 
 def follow_script(context: RunContext) -> ShellJump | None:
     """Follow the script of the context's shell. Return the `exit` that ends it, if any."""
+    script = context.scripts[context.state.script]
+    context.apply_options(context.state, script.options)
     try:
-        _Interpreter(context).run(context.scripts[context.state.script].body)
+        _Interpreter(context).run(script.body)
     except ShellJump as jump:
         return jump
     except RecursionError:
@@ -133,13 +136,18 @@ class _Interpreter:
         context.begin_command(command.source, " ".join(redirection.text for redirection in command.redirections))
         given = None
         hides_output = False
+        own_text = command.body.text if isinstance(command.body, syntax.SimpleCommand) else None
+        # Without a command, as in `$(<file)`, the input is the output.
+        adds_output = own_text == ""
         files = []
         for redirection in command.redirections:
             if redirection.operator.startswith("<"):
-                given = self._read_input(redirection)
-            else:
-                files.append(self._expander.expand_text(redirection.target))
-                hides_output |= redirection.descriptor in ("", "1")
+                given = self._read_input(redirection) if redirection.descriptor in ("", "0") else given
+                continue
+            files.append(self._expander.expand_text(redirection.target))
+            # Error messages, which `2>&1` adds, are not known. `cd` is assumed to succeed.
+            adds_output |= not hides_output and files[-1] in _OUTPUT_NAMES and not str(own_text).startswith("cd ")
+            hides_output |= redirection.descriptor in ("", "1")
         self._commands.builtins.report_written_files(tuple(files))
         note = Doubt(command.source, context.text, harmless.OUTPUT_IN_LOG_DIR)
         outer_input = context.state.input
@@ -152,10 +160,11 @@ class _Interpreter:
             context.state.input = outer_input if given else context.state.input
             if hides_output:
                 del context.findings.output[first_output:]
+            if adds_output:
+                context.write(UNKNOWN_OUTPUT)
             started = context.findings.processes[first_process:]
             if started and files:
                 context.dropped[note] = None
-            own_text = command.body.text if isinstance(command.body, syntax.SimpleCommand) else None
             if given and given.text != "" and any(found.process.text == own_text for found in started):
                 context.findings.unread.append(note._replace(reason="components get no input"))
 

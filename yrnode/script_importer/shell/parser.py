@@ -143,6 +143,8 @@ class ScriptParser(WordParser):
             self.skip_blanks()
         if end == start and not redirections:
             self._fail_unexpected()
+        if program == "select":
+            self.fail(start, "select is not supported; write the choice into the script")
         if _MESSAGE_COMMAND.fullmatch(program) and not self._substitutions:
             self.prose.append((start, end))
         if command.words and program not in DECLARATIONS:

@@ -4,7 +4,7 @@ import os
 import re
 import stat
 from collections import defaultdict
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from ipaddress import IPv4Address
 
@@ -14,6 +14,7 @@ from yrnode.model.errors import UsageError
 from yrnode.script_importer.model import partial_values
 from yrnode.script_importer.model.import_notes import ImportNotes, ScriptLine
 from yrnode.script_importer.shell.limits import MAX_FILE_BYTES, MAX_FILES, MAX_TOTAL_BYTES, StepBudget
+from yrnode.script_importer.shell.options import split_options
 from yrnode.script_importer.shell.parser import ScriptParser
 from yrnode.script_importer.shell.state import SEARCH_PATHS
 from yrnode.script_importer.shell.syntax import Statement
@@ -34,6 +35,8 @@ class GivenScript:
     """The name of its folder, if that is an address."""
     internal_variables: frozenset[str]
     """Variables that it assigns somewhere and never exports, so the operator does not provide them."""
+    options: Mapping[str, bool]
+    """Of the shell in its first line."""
 
 
 class GivenScripts(dict[str, GivenScript]):
@@ -114,7 +117,10 @@ def _parse_file(file: str, content: bytes, budget: StepBudget, notes: ImportNote
     code = _remove_spans(text, parser.prose)
     _check_characters(code, file)
     folder = os.path.basename(os.path.dirname(os.path.abspath(file)))
-    return GivenScript(file, code, body, folder if is_host_address(folder) else "", _list_internal_variables(code))
+    address = folder if is_host_address(folder) else ""
+    shell = re.match(r"#![^\n]*?sh ([^\n]*)", text)
+    options, _ = split_options(shell[1].split() if shell else ())
+    return GivenScript(file, code, body, address, _list_internal_variables(code), options)
 
 
 def _check_characters(code: str, file: str) -> None:

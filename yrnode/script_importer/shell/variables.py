@@ -4,16 +4,24 @@ import os
 import re
 from collections.abc import Mapping
 
+from yrnode.model.secrets import is_secret_name
 from yrnode.script_importer.model import partial_values
 from yrnode.script_importer.shell.arithmetic import NotComputableError, evaluate_arithmetic
 from yrnode.script_importer.shell.context import RunContext
-from yrnode.script_importer.shell.state import Elements
+from yrnode.script_importer.shell.state import SEARCH_PATHS, Elements
 
 DEFAULT_SEPARATORS = " \t\n"
-_CHANGING = ("$", "!", "-", "RANDOM", "SECONDS", "BASHPID", "PPID", "LINENO", "EPOCHSECONDS", "PIPESTATUS")
-_FROM_HOST = ("HOME", "PATH", "USER", "HOSTNAME", "UID", "EUID", "OSTYPE", "BASH_VERSION", "FUNCNAME")
-_INSTALLED_SCRIPT = re.compile(r"/Ascend/|/bin/activate$|/conda\.sh$")
+_CHANGING = re.compile(r"[$!_-]|S?RANDOM|(EPOCH)?SECONDS|EPOCHREALTIME|BASHPID|PPID|LINENO|PIPESTATUS|DIRSTACK")
+"""Bash sets them, whatever a script has assigned."""
+_FROM_HOST = re.compile(
+    r"HOME|PATH|USER|LOGNAME|HOSTNAME|E?UID|GROUPS|(OS|HOST|MACH)TYPE|SHELL(OPTS)?|SHLVL|OLDPWD|FUNCNAME"
+    r"|BASH(OPTS|_VERSION|_VERSINFO|_COMMAND|_LINENO|_SUBSHELL|_ARG[CV]0?)?"
+)
+_INSTALLED_SCRIPT = re.compile(r"/Ascend/|/bin/activate$|/conda\.sh$|^/usr/local/[^/]+/set_env\.sh$")
 _NOT_KNOWN = "not known before the script runs; write the value"
+_NOT_EXPORTED = "env_from takes only the variables that a script exports itself, without set -a; import it too"
+_OVERRIDDEN = "the sourced script may change these, but the file has their earlier values; import it too"
+_FROM_OUTSIDE = "read as not set; if it is set where the script runs, write its value into the cluster file"
 _NO_ARGUMENTS = "read without arguments; to pass some, import a script that calls it too"
 
 
@@ -31,6 +39,8 @@ class VariableAccess:
         variable = state.get(name)
         if variable.doubts:
             context.doubts |= variable.doubts
+        if _CHANGING.fullmatch(name):
+            return context.mark_unknown(f"${name}", _NOT_KNOWN)
         if not variable.inherited:
             return variable.value
         if name in ("0", "BASH_SOURCE"):
@@ -47,9 +57,7 @@ class VariableAccess:
         if name == "?":
             context.doubts |= state.status.doubts
             return str(state.status.code)
-        if name in _CHANGING:
-            return context.mark_unknown(f"${name}", _NOT_KNOWN)
-        if name in _FROM_HOST:
+        if _FROM_HOST.fullmatch(name):
             return partial_values.mark_unknown(partial_values.VARIABLE, name)
         return {"IFS": DEFAULT_SEPARATORS}.get(name) if name != "PWD" else context.read_directory("$PWD")
 
@@ -73,9 +81,32 @@ class VariableAccess:
         return partial_values.mark_unknown(partial_values.VARIABLE, name)
 
     def assume_unset(self, name: str) -> None:
-        """Record that a default is used, although a sourced script that is not given may set the variable."""
-        if name.isidentifier() and self._context.state.get(name).inherited and (path := self._find_settings()):
+        """Record that a default is used, although the variable is a secret, or a sourced script may set it."""
+        if not name.isidentifier() or not self._context.state.get(name).inherited:
+            return
+        if path := self._find_settings():
             self._context.add_doubt(name, f"read as not set, but {path} may set it; import that script too")
+        elif is_secret_name(name):
+            self._context.add_doubt(name, _FROM_OUTSIDE)
+
+    def doubt_settings(self, path: str) -> None:
+        """Record the effects of a sourced script that is not given, and which `env_from` would not have."""
+        context = self._context
+        if _INSTALLED_SCRIPT.search(path):
+            return
+        if context.state.exports_all:
+            context.add_doubt(f"source {path}", _NOT_EXPORTED)
+        context.budget.spend(len(context.state.variables) / 10)
+        # A search path is extended, and a variable with the script's own path or folder has been used.
+        earlier = [
+            name
+            for name, variable in context.state.variables.items()
+            if variable.value is not None
+            and name not in SEARCH_PATHS
+            and not f"{path}/".startswith(f"{variable.value}/")
+        ]
+        if earlier:
+            context.add_doubt(f"{', '.join(earlier)} before source {path}", _OVERRIDDEN)
 
     def _find_settings(self) -> str:
         """Find a sourced script that is not given, and may contain the operator's settings."""

@@ -38,9 +38,12 @@ _ANSI_STRING = re.compile(r"\$'((?:[^'\\]|\\.)*)'", re.DOTALL)
 _BACKQUOTED = re.compile(r"`((?:[^`\\]|\\.)*)`", re.DOTALL)
 _BLANKS = re.compile(r"(?:[ \t]+|\\\n|\\\Z)*")
 _BLANK_AT_LINE_END = re.compile(r"\\[ \t]+(?:\n|\Z|#)")
+_EXTENDED_PATTERN = re.compile(r"(?<=[@!?*+])\(")
 _BRACKETS = {"(": re.compile(r"[()]"), "[": re.compile(r"[][]")}
-_HOME = syntax.QuotedPart((syntax.ParameterPart("~", "HOME"),))
-_TILDE = re.compile(r"~(?=[/ \t\n;:]|\Z)")
+_TILDE = re.compile(r"~[\w.+-]*(?![\w.+~'\"$\\-])")
+_TILDE_IN_VALUE = re.compile(rf"(?<=:)({_TILDE.pattern})")
+_TILDE_AFTER_NAME = re.compile(rf"{NAME}=(?=~)")
+"""Bash also expands it in an argument that looks like an assignment."""
 
 
 class ScriptSyntaxError(UsageError):
@@ -71,6 +74,8 @@ class WordParser(ABC):
         return ScriptLine(self._first_line.file, self._first_line.line + bisect.bisect_left(self._line_ends, at))
 
     def fail(self, at: int, problem: str) -> NoReturn:
+        if _EXTENDED_PATTERN.match(self.text, self.at):
+            at, problem = self.at, "patterns such as @(a|b) are not supported; write the alternatives out"
         raise ScriptSyntaxError(f"{self.locate(at)}: {problem}")
 
     def accept(self, text: str) -> bool:
@@ -102,7 +107,10 @@ class WordParser(ABC):
 
     def parse_word(self, ordinary: re.Pattern[str] = _BARE) -> Word:
         """Parse up to the first character that is neither ordinary nor begins a quote or an expansion."""
-        parts: list[WordPart] = [_HOME] if self.match(_TILDE) else []
+        name = self.match(_TILDE_AFTER_NAME) if ordinary is _BARE else None
+        tilde = self.match(_TILDE)
+        parts: list[WordPart] = [TextPart(name[0])] if name else []
+        parts += [_build_home(tilde[0])] if tilde else []
         while True:
             self.budget.spend()
             start = self.at
@@ -258,7 +266,10 @@ def _split_at_tildes(part: WordPart) -> Iterator[WordPart]:
     if not isinstance(part, TextPart) or part.quoted:
         yield part
         return
-    first, *others = re.split(r"(?<=:)~(?=/)", part.text)
-    yield TextPart(first)
-    for text in others:
-        yield from (_HOME, TextPart(text))
+    for at, text in enumerate(_TILDE_IN_VALUE.split(part.text)):
+        yield _build_home(text) if at % 2 else TextPart(text)
+
+
+def _build_home(tilde: str) -> WordPart:
+    """`~` is `$HOME`. The values of `~user`, `~+` and `~-` are not known."""
+    return syntax.QuotedPart((syntax.ParameterPart(tilde, "HOME" if tilde == "~" else ""),))

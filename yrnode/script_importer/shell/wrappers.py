@@ -28,7 +28,7 @@ _OPTIONS_WITH_VALUE = {
 }
 _WITH_OPERAND = ("taskset", "chrt", "timeout")
 _WITHOUT_EFFECT = ("command", "builtin", "exec", "nohup", "setsid", "time", "stdbuf")
-_MAX_WORDS = 200
+MAX_WORDS = 200
 
 
 @dataclass
@@ -48,7 +48,7 @@ class UnwrappedCommand:
 def unwrap_command(argv: tuple[str, ...]) -> UnwrappedCommand:
     command = UnwrappedCommand(argv)
     at = 0
-    while at < min(len(argv), _MAX_WORDS) and (program := os.path.basename(argv[at])) in _OPTIONS_WITH_VALUE:
+    while at < min(len(argv), MAX_WORDS) and (program := os.path.basename(argv[at])) in _OPTIONS_WITH_VALUE:
         end = at + 1
         while end < len(argv) and argv[end].startswith("-"):
             end += 2 if argv[end] in _OPTIONS_WITH_VALUE[program].split() else 1
@@ -72,9 +72,9 @@ def unwrap_command(argv: tuple[str, ...]) -> UnwrappedCommand:
 
 def find_inner_command(argv: tuple[str, ...]) -> int:
     """Return where vLLM or a shell begins behind another program, such as `docker exec c`, or 0."""
-    for at in range(1, min(len(argv), _MAX_WORDS)):
+    for at in range(1, min(len(argv), MAX_WORDS)):
         is_shell = os.path.basename(argv[at]) in SHELLS and at + 1 < len(argv)
-        if is_shell or find_serve_arguments(argv[at : at + _MAX_WORDS]) is not None:
+        if is_shell or find_serve_arguments(argv[at : at + MAX_WORDS]) is not None:
             return at
     return 0
 
@@ -87,7 +87,7 @@ def _apply_options(command: UnwrappedCommand, program: str, options: tuple[str, 
         command.filters_environment = not {"-E", "--preserve-env"} & set(options)
         return set(options) <= {"-E", "--preserve-env", "-n", "-H", "--"}
     if program != "env":
-        return program in _WITHOUT_EFFECT
+        return program in _WITHOUT_EFFECT and not (program == "exec" and set(options) - {"--"})
     rest = " ".join(options)
     removed = re.compile(rf"(?:-u ?|--unset[ =])({NAME})")
     command.variables |= dict.fromkeys(removed.findall(rest))
