@@ -5,6 +5,7 @@ from collections.abc import Sequence
 
 from yrnode.script_importer.model.partial_values import is_known
 from yrnode.script_importer.shell.arithmetic import NotComputableError
+from yrnode.script_importer.shell.braces import expand_braces
 from yrnode.script_importer.shell.context import UNKNOWN_OUTPUT, RunContext
 from yrnode.script_importer.shell.expansion import ShellExpander
 from yrnode.script_importer.shell.state import SEARCH_PATHS, Doubt
@@ -82,6 +83,8 @@ def run_declaration(
     for word in words:
         if isinstance(word, ShellAssignment):
             value = _quote(expand_assignment(expander, word))
+            if len(list(expand_braces(word.value, context.budget))) > 1:
+                context.add_doubt(word.name, "bash expands these braces, and keeps the last word; quote the value")
             declared.append((word.name, ShellAssignment(word.name, word.index, word.appends, value, word.elements)))
             continue
         for text in expander.expand_words([word]):

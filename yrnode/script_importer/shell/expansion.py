@@ -114,6 +114,9 @@ class ShellExpander:
         for text, kind in self._list_pieces(word):
             has_pattern |= kind is not _Kind.QUOTED and is_known(text) and bool(_FILE_PATTERN.search(text))
             is_split = kind is _Kind.VALUE
+            # An unknown output may be any number of words, which moves those behind it.
+            if is_split and len(word) == 1 and text in self._context.unknown_parts:
+                self._context.doubts |= {self._context.unknown_parts[text]}
             tokens = split_fields(text, self.read_separators()) if is_split else [(text, kind is _Kind.BOUNDARY)]
             self._context.budget.spend(len(tokens) / 4)
             for token, is_separator in tokens:

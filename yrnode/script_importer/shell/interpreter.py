@@ -146,7 +146,8 @@ class _Interpreter:
                 continue
             files.append(self._expander.expand_text(redirection.target))
             # Error messages, which `2>&1` adds, are not known. `cd` is assumed to succeed.
-            adds_output |= not hides_output and files[-1] in _OUTPUT_NAMES and not str(own_text).startswith("cd ")
+            is_output = files[-1] in _OUTPUT_NAMES or ">(" in redirection.text
+            adds_output |= is_output and not hides_output and not str(own_text).startswith("cd ")
             hides_output |= redirection.descriptor in ("", "1")
         self._commands.builtins.report_written_files(tuple(files))
         note = Doubt(command.source, context.text, harmless.OUTPUT_IN_LOG_DIR)

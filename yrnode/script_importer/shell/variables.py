@@ -76,7 +76,7 @@ class VariableAccess:
             is_given = context.state.arguments is not None
             return "" if is_given else partial_values.mark_unknown(partial_values.PARAMETER, name)
         is_internal = name in context.scripts[context.source.file].internal_variables and not self._find_settings()
-        if is_internal or not context.state.get(name).inherited:
+        if (is_internal and not is_secret_name(name)) or not context.state.get(name).inherited:
             return ""
         return partial_values.mark_unknown(partial_values.VARIABLE, name)
 
@@ -121,6 +121,8 @@ class VariableAccess:
         elif isinstance(context.state.get(name).value, Mapping):
             self.write_element(name, self.find_key(name, "0"), value)
             return
+        elif "i" in context.state.get(name).attributes and not re.fullmatch("-?[0-9]+", value):
+            context.add_doubt(name, "declared as an integer, but this value is not computed; write a number")
         context.state.assign(name, value, context.source, context.doubts)
 
     def write_element(self, name: str, key: int | str, value: str) -> None:
