@@ -110,7 +110,7 @@ def test_a_value_that_may_be_lost_gets_a_note(run_import, text, words):
 @pytest.mark.parametrize(
     "text",
     [
-        "vllm serve Qwen/Qwen3-8B",
+        "export MODEL_PATH=Qwen/Qwen3-8B\nvllm serve $MODEL_PATH",
         f"cd /w\nTZ=Asia/Shanghai LOG_TO_FILE=1 {SERVE} --served-model-name Qwen/Qwen3-8B",
         f"unset VLLM_API_KEY\n# --api-key k\n{SERVE}",
     ],

@@ -9,7 +9,8 @@ _RELATIVE_PATH = re.compile(
     r"(^|[:= ])\.\.?/|(^|:)\.\.?(:|$)|^[\w-][\w./-]*\.(ya?ml|json|jinja2?|py|sh|conf|toml|txt|pem|crt|key)$"
 )
 """Also as a part of a search path, or of `--lora-modules name=path`."""
-_PATH_SETTING = re.compile(r"(?i)((?<!module_)path|[-_.](dir|folder|home|root)|file|certs|chat-template)$")
+_PATH_SETTING = re.compile(r"(?i)((?<!module_)(?<!model_)path|[-_.](dir|folder|home|root)|file|certs|chat-template)$")
+"""The guides export MODEL_PATH only for their own command, often with a name on a model hub."""
 _MODEL_SETTING = re.compile(r"--(.*\.)?(model|tokenizer)|--lora-modules")
 _BARE_PATH = re.compile(r"(?i)(?!(true|false|on|off|yes|no|none|null|auto|[0-9]+)$)[\w.][\w./+@-]*")
 _ADVICE = "each component runs in a directory of its own; write an absolute path"
