@@ -11,7 +11,7 @@ import pytest_asyncio
 from tests.support.earlier_stack import DATA, PAUSE_REASON
 from tests.support.etcd import start_etcd
 from tests.support.pages import ROOT
-from tests.support.releases import FORMAT_1, FORMAT_2
+from tests.support.releases import FORMAT_1, FORMAT_2, VERSIONS
 from yrnode.migration.etcd import migrate_etcd
 from yrnode.migration.records import convert_group_record
 from yrnode.model.cluster import ClusterState, KnownNames, NodeRegistration
@@ -21,7 +21,8 @@ from yrnode.store.gateway import GatewayStore
 from yrnode.store.keys import ClusterKeys
 from yrnode.store.operations import KeyEvent, Put
 
-OLD, NEW = (json.loads((DATA / commit / "etcd.json").read_text()) for commit in (FORMAT_1, FORMAT_2))
+SAVED = {commit: json.loads((DATA / commit / "etcd.json").read_text()) for commit in (FORMAT_1, *VERSIONS)}
+OLD, NEW = SAVED[FORMAT_1], SAVED[FORMAT_2]
 FENCE = {"fenced/n1": '{"at":5.0,"by":"root","why":"burnt"}'}
 MANY = {**OLD, **FENCE, **{f"intents/rank/serve/{n}": OLD["intents/serve"] for n in range(130)}}
 """More than one transaction can take."""
@@ -58,7 +59,7 @@ async def read_state(store, keys):
     return apply_events(ClusterState(), events, keys, KnownNames(targets=frozenset({"serve", "spare"})))
 
 
-@pytest.mark.parametrize("values", [OLD, NEW], ids=[FORMAT_1, FORMAT_2])
+@pytest.mark.parametrize("values", SAVED.values(), ids=SAVED)
 async def test_every_key_of_a_release_opens(store, values):
     keys = await create_cluster(store, values)
     assert await migrate_etcd(store, keys) == ""

@@ -12,7 +12,7 @@ from tests.support.earlier_stack import DATA, PAUSE_REASON
 from tests.support.killed_migration import create_owner
 from tests.support.node import BIN
 from tests.support.pages import ROOT
-from tests.support.releases import FORMAT_1, FORMAT_2
+from tests.support.releases import FORMAT_1, FORMAT_2, VERSIONS
 from yrnode.migration import event_log, records
 from yrnode.migration.state_dir import migrate_state_dir
 from yrnode.model.cause import Reason
@@ -70,7 +70,7 @@ def run_command(state_dir, *words):
     return subprocess.run(argv, capture_output=True, text=True, timeout=100, check=False, stdin=subprocess.DEVNULL)
 
 
-@pytest.mark.parametrize("commit", [FORMAT_1, FORMAT_2])
+@pytest.mark.parametrize("commit", [FORMAT_1, *VERSIONS])
 def test_everything_of_a_release_opens(tmp_path, commit, caplog):
     state_dir = copy_node(tmp_path, commit)
     rotate_events(state_dir)

@@ -156,9 +156,7 @@ def test_stored_revisions_differ_only_where_they_did(files, release):
         assert new["digests"] == old["digests"], text
 
 
-@pytest.mark.parametrize(
-    ("version", "pending"), [("0.1.0", set()), ("0.2.0", {"p", "router"})]
-)
+@pytest.mark.parametrize(("version", "pending"), [("0.1.0", set()), ("0.2.0", {"p", "router"})])
 def test_an_earlier_default_is_a_change_only_if_a_later_version_applies_it(version, pending):
     def load_revision(number, settings):
         text = format_file(BASE | PAIR | ROUTER | settings)

@@ -1,4 +1,4 @@
-"""An upgrade from 750b868 under load keeps what runs, what is stored, and what programs rely on."""
+"""An upgrade under load keeps what runs, what is stored, and what programs rely on."""
 
 from __future__ import annotations
 
@@ -14,11 +14,13 @@ import pytest
 from tests.support.cluster import cluster_of, free_everywhere
 from tests.support.etcd import encoded, post
 from tests.support.keys import etcd_url
+from tests.support.node import BIN
 from tests.support.rank_client import ask, url
+from tests.support.releases import FORMAT_2, VERSION_0_2_0
 from tests.support.revisions import apply_edit, get_target, read_command_line, run_command
 from tests.support.routed_node import FAKE_PROXY
 from tests.support.steady_client import SteadyClient
-from tests.upgrade.upgraded_node import list_lost_events, start_old_cluster
+from tests.upgrade.upgraded_node import from_each_release, list_lost_events, start_old_cluster
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
 
@@ -37,6 +39,18 @@ PAIR = """
       kv_connector: {{ascend_store: {{}}, mooncake: {{kv_port: {2}}}}}}}
   d: {{ranks: {{n0: 1}}, port: {1}, model: demo, role: consumer, peer: p, devices: {{n0: [1]}},
       kv_connector: {{ascend_store: {{}}, mooncake: {{kv_port: {3}}}}}}}"""
+EDITS = {
+    FORMAT_2: (
+        # Today, this change would also restart the cache.
+        ("block-size: 32", "block-size: 16"),
+        # These are the defaults of 750b868, and no longer those of today.
+        ("kv_port", "module_path: vllm_ascend.distributed.mooncake_connector, kv_port"),
+        ("bin: {", "bin: {python: python3, "),
+    ),
+    # 750b868 reads this otherwise.
+    VERSION_0_2_0: (("block-size: 32", "block-size: 32, enable-chunked-prefill: no"),),
+}
+"""They restart only `p`."""
 PROMPT_WORDS = 2000
 """Far more than the checks of a rank send."""
 PROMPT = " ".join(f"word{number}" for number in range(PROMPT_WORDS))
@@ -49,6 +63,9 @@ def list_lost_keys(old, new, path):
     if path.endswith(".values"):
         # These fill the placeholders of a text, so they depend on which notice or advice is shown at that moment.
         return []
+    if path.endswith(".versions.nodes"):
+        # Its keys are the versions that run.
+        return list_lost_keys([*old.values()], [*new.values()], path + ".*")
     if isinstance(old, dict) and isinstance(new, dict):
         lost = [f"{path}.{key}" for key in old.keys() - new.keys()]
         return lost + [
@@ -112,9 +129,11 @@ def count_external_hits(node, rank):
         )
 
 
-def test_an_upgrade_under_load():
+@from_each_release(in_ci=FORMAT_2)
+def test_an_upgrade_under_load(release):
     first = free_everywhere(1, 7)
-    with start_old_cluster(cluster_of(1, groups=TWO_GROUPS.format(first + 4, first + 6), first=first)) as cluster:
+    text = cluster_of(1, groups=TWO_GROUPS.format(first + 4, first + 6), first=first)
+    with start_old_cluster(text, release=release) as cluster:
         node = cluster["n0"]
         old_event_types = wait_for_restart(node, RANK, *kill_rank(node, RANK))
         node.wait("end of the incident", lambda: not node.status()["incidents"])
@@ -160,23 +179,24 @@ def test_an_upgrade_under_load():
         assert not node.left()
 
 
-def test_a_rollout_of_the_unchanged_file_restarts_nothing_and_keeps_the_cache():
+@from_each_release(in_ci=VERSION_0_2_0)
+def test_a_rollout_of_the_unchanged_file_restarts_nothing_and_keeps_the_cache(release):
     first = free_everywhere(1, 9)
     router = f"router: {{node: n0, script: {FAKE_PROXY}, port: {first + 8}, prefill: p, decode: d}}"
     text = cluster_of(1, groups=PAIR.format(*range(first + 4, first + 8)), more=router, first=first)
-    with start_old_cluster(text) as cluster:
+    with start_old_cluster(text, release=release) as cluster:
         node = cluster["n0"]
-        # Today, this change would also restart the cache.
-        apply_edit(node, "block-size: 32", "block-size: 16")
-        run_command(node, "rollout", "p")
-        # These are the defaults of 750b868, and no longer those of today.
-        apply_edit(node, "kv_port", "module_path: vllm_ascend.distributed.mooncake_connector, kv_port")
-        apply_edit(node, "bin: {", "bin: {python: python3, ", "--rollout")
+        for old, new in EDITS[release]:
+            apply_edit(node, old, new, "--rollout")
         node.wait_ready()
         node.wait_members(p="in", d="in")
         assert [get_target(node, name)["revision"] for name in ("p", "d", "cache", "router")] == [2, 1, 1, 1]
         assert count_external_hits(node, "rank/p/0") < PROMPT_WORDS / 2
         identities = read_identities(node)
+        # The new package is installed before the daemon is replaced.
+        node.program = BIN / "yrnode"
+        for command in ("status", "cache", "incidents", "starts", "apply --dry-run", "rollout --dry-run"):
+            run_command(node, *command.split())
 
         with SteadyClient(node.router) as client:
             node.wait("requests", lambda: client.completed > 5)
@@ -186,13 +206,13 @@ def test_a_rollout_of_the_unchanged_file_restarts_nothing_and_keeps_the_cache():
             run_command(node, "rollout")
         client.assert_nothing_lost()
         assert read_identities(node) == identities
-        assert node.status()["config"]["revision"] == 4
+        assert node.status()["config"]["revision"] == 1 + len(EDITS[release])
 
         # The new process has no block in its own cache.
         wait_for_restart(node, "rank/p/0", *kill_rank(node, "rank/p/0"))
         assert count_external_hits(node, "rank/p/0") > 0.9 * PROMPT_WORDS
         assert read_identities(node)["worker"] == identities["worker"]
 
-        # From this version on, the module is a setting like any other.
+        # A new revision is compared as by this version, for which the module is a setting like any other.
         apply_edit(node, "bin: {", "# edited\nbin: {")
-        assert [get_target(node, name)["pending"] for name in ("p", "cache")] == [True, False]
+        assert [get_target(node, name)["pending"] for name in ("p", "cache")] == [release == FORMAT_2, False]

@@ -1,4 +1,4 @@
-"""Three nodes of one group are upgraded from 750b868 one by one, and one of them goes back before the last."""
+"""Three nodes of one group are upgraded one by one, and one of them goes back before the last."""
 
 from __future__ import annotations
 
@@ -13,16 +13,22 @@ import pytest
 from tests.support.cluster import cluster_of
 from tests.support.etcd import encoded, post
 from tests.support.keys import etcd_url
-from tests.support.revisions import run_command
-from tests.upgrade.upgraded_node import list_lost_events, start_old_cluster
+from tests.support.releases import FORMAT_2, VERSION_0_2_0, VERSIONS
+from tests.support.revisions import apply_edit, edit_file, run_command
+from tests.upgrade.upgraded_node import from_each_release, list_lost_events, start_old_cluster
 from yrnode import __version__
 from yrnode.deprecated.names import COMPONENT_VARIABLES
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
 
 PAUSE_REASON = "paused-by-the-new-version"
-NEW_SETTING = "checks: {rank.canary: {mode: off}}\n"
-ADDED = {"VLLM_HOST_IP", "--enable-mfu-metrics"}
+NEW_SETTINGS = {
+    FORMAT_2: ("0.2.0", "groups:", "checks: {rank.canary: {mode: off}}\ngroups:"),
+    VERSION_0_2_0: ("0.3.0", "ascend_store: {}", "ascend_store: {client: {request_timeout_ms: 9000}}"),
+}
+"""By a release: the version that accepts it first, and an edit that the release rejects."""
+ADDED = {FORMAT_2: {"VLLM_HOST_IP", "--enable-mfu-metrics"}, VERSION_0_2_0: set()}
+"""What ranks get since each release."""
 
 
 def read_history(cluster, name):
@@ -37,6 +43,14 @@ def read_history(cluster, name):
         values.append(json.loads(base64.b64decode(found[0]["value"])))
         request["revision"] = int(found[0]["mod_revision"]) - 1
     raise AssertionError(f"{name} was written too often")
+
+
+def read_versions(cluster):
+    return [value["version"] for value in read_history(cluster, "version")]
+
+
+def list_stored_versions(release):
+    return [] if release == FORMAT_2 else [VERSIONS[release]]
 
 
 def read_command(cluster):
@@ -60,32 +74,34 @@ def kill_rank(cluster, name):
     return read_command(cluster)
 
 
-def check_mixed_state(cluster, upgraded, old_command):
+def check_mixed_state(cluster, release, upgraded, old_command):
     """Kill a rank on a node of each version."""
     waiting = [name for name in cluster.nodes if name not in upgraded]
     observer = cluster[upgraded[-1]]
-    expected = {"0.1.0": waiting, __version__: upgraded}
+    expected = {VERSIONS[release]: waiting, __version__: upgraded}
     cluster.wait("mixed versions", lambda: observer.status()["versions"]["nodes"] == expected)
     versions = observer.status()["versions"]
-    assert (versions["reached"], versions["waits_for"]) == ("0.1.0", waiting)
-    assert any("ranks of serve" in work for work in versions["postponed"])
-    assert f"the upgrade waits for {', '.join(waiting)}" in " ".join(observer.cli("status").stdout.split())
+    assert (versions["reached"], versions["waits_for"]) == (VERSIONS[release], waiting)
+    assert any("ranks of serve" in work for work in versions["postponed"]) == bool(ADDED[release])
+    line = f"waits for {', '.join(waiting)}; when no node runs {VERSIONS[release]} any more"
+    assert line in " ".join(observer.cli("status").stdout.split())
     assert kill_rank(cluster, upgraded[-1]) == old_command
     assert kill_rank(cluster, waiting[0]) == old_command
-    assert read_history(cluster, "version") == []
+    assert read_versions(cluster) == list_stored_versions(release)
 
 
-def test_an_upgrade_with_a_way_back():
+@from_each_release(in_ci=VERSION_0_2_0)
+def test_an_upgrade_with_a_way_back(release):
     text = cluster_of(3, more="restarts: {group_max_delay: 1s, limit: 20}")
-    with start_old_cluster(text, 3) as cluster:
+    with start_old_cluster(text, 3, release) as cluster:
         old_command = read_command(cluster)
         others = cluster.pids("worker") | cluster.pids("etcd")
         returning = cluster["n1"]
 
         cluster["n0"].upgrade()
-        check_mixed_state(cluster, ["n0"], old_command)
+        check_mixed_state(cluster, release, ["n0"], old_command)
         returning.upgrade(signal.SIGKILL)
-        check_mixed_state(cluster, ["n0", "n1"], old_command)
+        check_mixed_state(cluster, release, ["n0", "n1"], old_command)
 
         run_command(returning, "pause", "cache", "--reason", PAUSE_REASON)
         events = returning.events()
@@ -93,22 +109,24 @@ def test_an_upgrade_with_a_way_back():
         assert list_lost_events(events, returning) == []
         assert PAUSE_REASON in returning.cli("status").stdout
         run_command(returning, "resume", "cache")
-        check_mixed_state(cluster, ["n0"], old_command)
+        check_mixed_state(cluster, release, ["n0"], old_command)
 
         cluster["n2"].upgrade()
-        check_mixed_state(cluster, ["n0", "n2"], old_command)
-        cluster["n2"].config.write_text(cluster["n2"].config.read_text() + NEW_SETTING)
-        rejection = run_command(cluster["n2"], "apply", code=2)
-        assert "needs yrnode 0.2.0 on all nodes; it does not run on node n1" in rejection
+        check_mixed_state(cluster, release, ["n0", "n2"], old_command)
+        needed, old, new = NEW_SETTINGS[release]
+        rejection = apply_edit(cluster["n2"], old, new, code=2)
+        assert f"needs yrnode {needed} on all nodes; it does not run on node n1" in rejection
+        edit_file(cluster["n2"], new, old)
         events = returning.events()
         returning.upgrade()
         assert list_lost_events(events, returning) == []
         nodes = cluster.nodes.values()
         cluster.wait("the version", lambda: all(n.status()["versions"]["reached"] == __version__ for n in nodes))
-        assert [value["version"] for value in read_history(cluster, "version")] == [__version__]
-        assert "accepted by 3 of 3 nodes" in run_command(cluster["n2"], "apply", "--rollout")
+        assert read_versions(cluster) == [*list_stored_versions(release), __version__]
+        assert "no change" in run_command(cluster["n2"], "apply", "--rollout")
+        assert "accepted by 3 of 3 nodes" in apply_edit(cluster["n2"], old, new)
         assert read_command(cluster) == old_command
-        assert kill_rank(cluster, "n1") == old_command | ADDED
+        assert kill_rank(cluster, "n1") == old_command | ADDED[release]
 
         assert cluster.pids("worker") | cluster.pids("etcd") == others
         states = [(r["generation"], r["state"] == "running") for r in read_history(cluster, "groups/serve/record")]
