@@ -1,7 +1,6 @@
 """While a node runs 0.2.0, no revision gets a reading that this node lacks."""
 
 import json
-from pathlib import Path
 
 import pytest
 
@@ -19,7 +18,7 @@ KEPT = "services.s.argv[3]: this text keeps the reading of yrnode 0.2.0"
 
 
 def list_words(cluster):
-    logs = (Path(node.home, "log", "service-s.log") for node in cluster.nodes.values())
+    logs = (node.home.with_name("log") / "service-s.log" for node in cluster.nodes.values())
     return [log.read_text().rpartition("word ")[2].partition(",")[0] for log in logs]
 
 
