@@ -146,6 +146,10 @@ def test_a_revision_of_the_second_version_keeps_its_id_and_its_words(flags, tmp_
     assert (local.current.id, render_layouts(loaded, loaded).digests) == (stored, digests)
     known = RevisionFiles(tmp_path / "state").list_ids()
     assert local.renderer.mark_reading(Revision(1, fresh.text), known, "file").id == stored
+    # The other nodes of a stopped cluster may still have 0.2.0.
+    file.write_text(f"{fresh.text}# edited\n")
+    edited = run(BIN / "yrnode", "apply", "--local", "--dry-run", "--config", file)
+    assert edited.stderr.count("keeps the reading of yrnode 0.2.0") == 2
     # 0.2.0 uses a revision only if it computes the same ID.
     assert Revision(1, fresh.text, reading=THIRD_VERSION).id != later
 

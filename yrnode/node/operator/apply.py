@@ -142,9 +142,8 @@ async def _check_storage(sync: RevisionSync, new: LoadedRevision, file: str) -> 
     if not problem:
         return []
     with contextlib.suppress(StoreError):
-        if await sync.store.read_revision(current.revision.id) and await asyncio.to_thread(
-            _is_as_exposed, new, current, problem
-        ):
+        is_stored = await sync.store.read_revision(current.revision.id) is not None
+        if is_stored and await asyncio.to_thread(_is_as_exposed, new, current, problem):
             return [f"warning: {file}: {problem}"]
     raise UsageError(f"{file}: {problem}")
 
