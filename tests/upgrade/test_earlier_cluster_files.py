@@ -76,9 +76,13 @@ def list_leaves(value, path=()):
     return {path: value}
 
 
-def sort_devices(command):
-    """CANN finds no NPU unless the numbers are ascending."""
+def correct_command(name, command):
+    """Apply the corrections that wait for no other node."""
+    if name.startswith("service/keepalived "):
+        # A build without LVS reads it as another flag.
+        return {**command, "argv": [word for word in command["argv"] if word != "--vrrp"]}
     env = dict(command["env"])
+    # CANN finds no NPU unless the numbers are ascending.
     if devices := env.get("ASCEND_RT_VISIBLE_DEVICES"):
         env["ASCEND_RT_VISIBLE_DEVICES"] = ",".join(sorted(devices.split(","), key=int))
     return {**command, "env": env}
@@ -101,7 +105,7 @@ def apply_changes(text, name, old, address):
         env.setdefault("VLLM_HOST_IP", address)
     if ("--api-server-count", "2") in pairwise(argv):
         env["PROMETHEUS_MULTIPROC_DIR"] = env["VLLM_RPC_BASE_PATH"]
-    return sort_devices({"argv": argv, "env": env})
+    return {"argv": argv, "env": env}
 
 
 @each_release
@@ -135,18 +139,19 @@ def test_commands_and_environments_stay_the_same(files, release):
         for name, command in old["commands"].items():
             address = old["values"]["nodes"][name.rpartition(" on ")[2]]["address"]
             found = new["commands"][name]
-            expected = command
+            expected = correct_command(name, command)
             if release == FORMAT_2:
                 assert (ADDED_FLAG in found["argv"]) == name.startswith("rank/")
                 found = {**found, "argv": [word for word in found["argv"] if word != ADDED_FLAG]}
-                expected = apply_changes(text, name, command, address)
+                expected = apply_changes(text, name, expected, address)
             assert found == expected, f"{name} of\n{text}"
 
 
 @each_release
 def test_a_group_with_a_node_of_the_release_starts_as_that_node_does(files, release):
     for text, old, new in files[release]:
-        assert new["earlier_commands"] == {name: sort_devices(found) for name, found in old["commands"].items()}, text
+        expected = {name: correct_command(name, found) for name, found in old["commands"].items()}
+        assert new["earlier_commands"] == expected, text
 
 
 @each_release
