@@ -159,7 +159,8 @@ class CacheRetrievalCheck(PeriodicCompletionCheck):
             self._mark_received(stored)
             activity.lost_retrievals = 0
         elif words > FIRST_WORDS:
-            self._verdict = NOT_TESTED + (self._length.end_reason or f"a prompt of {words} words was not answered")
+            outcome = "rejected" if result.measurements.get("refused") else "not answered"
+            self._verdict = NOT_TESTED + (self._length.end_reason or f"a prompt of {words} words was {outcome}")
         else:
             return self.save_result(self._count_loss(activity, None) if _is_lost(result) else result)
         return self.save_result(ok(self._verdict))
