@@ -134,6 +134,7 @@ def test_check_asks_the_release_about_variables_switches_and_the_driver(lab, tmp
     args = dict.fromkeys(("enable-prefix-caching", "enforce-eager", "swa-bounded-replay"), False)
     groups = {"serve": {"env": env, "args": args, "kv_connector": STORE}}
     groups["decode"] = {"role": "consumer", "kv_connector": STORE}
+    groups["old-key"] = {"kv_connector": {"ascend_store": {"extra": {"consumer_is_to_load": True}}}}
     _, found, _ = run_check(build_file(lab, groups))
     is_new = parse_version(lab.release) >= (0, 35, 0)
     assert found["variables of vLLM"]["message"].endswith(
@@ -144,6 +145,7 @@ def test_check_asks_the_release_about_variables_switches_and_the_driver(lab, tmp
     )
     assert found["vLLM for serve"]["severity"] == "good"
     assert ("requires HDK 26.1.0" in found["vLLM for decode"]["message"]) == is_new
+    assert ("replaced by enable_lookup" in found["vLLM for old-key"]["message"]) == is_new
 
 
 def list_nodes(lab, example):

@@ -8,6 +8,7 @@ import pytest
 
 from tests.revisions.two_revisions import Edits, TwoRevisions
 from yrnode.config.diff import diff_clusters
+from yrnode.config.group import AscendStore, KvConnector
 from yrnode.config.load import load_cluster
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.errors import RequestRejected
@@ -141,6 +142,22 @@ def test_the_opposite_of_a_flag_is_as_harmful_as_the_flag(flag, is_harmful):
     node = TwoRevisions({f"groups.blue.args.{flag}": True})
     old, new = (compute_block_format(loaded.cluster, loaded.cluster.groups["blue"]) for loaded in node.loaded)
     assert (old != new) == is_harmful
+
+
+@pytest.mark.parametrize(
+    ("role", "extra", "has_blocks"),
+    [
+        ("consumer", {}, False),
+        ("consumer", {"enable_lookup": True}, True),
+        ("consumer", {"save_decode_cache": True}, True),
+        ("producer", {"enable_lookup": False}, True),
+    ],
+)
+def test_a_group_has_a_format_if_it_reads_or_writes(role, extra, has_blocks):
+    cluster = TwoRevisions({}).loaded[0].cluster
+    store = KvConnector(ascend_store=AscendStore(extra=extra))
+    group = cluster.groups["blue"].model_copy(update={"role": role, "kv_connector": store})
+    assert bool(compute_block_format(cluster, group)) == has_blocks
 
 
 def test_apply_names_the_setting_that_empties_the_cache():

@@ -30,6 +30,9 @@ NOT_CHECKED = "not-checked"
 SERVE_MODULE = "vllm.entrypoints.cli.serve"
 HOST_PACKAGES = {"torch_npu", "torchair", "acl", "triton", "huggingface_hub", "modelscope", "ray"}
 """They need a device or the network, so their errors say nothing about a real start."""
+STORE = "AscendStoreConnector"
+CHECKED_CONSTRUCTORS = (STORE, "MooncakeConnector")
+"""Other connectors are only imported: their constructors may connect to a server before they need a device."""
 
 
 class Stopped(BaseException):
@@ -197,17 +200,17 @@ def inspect_model(inspect: Any) -> object:
 
 
 def check_connectors(transfer: Any, config: Any) -> None:
-    """Import the connector, the connectors inside it, and a store's backend."""
+    """Check the connector, the connectors inside it, and a store's backend."""
     factory = importlib.import_module("vllm.distributed.kv_transfer.kv_connector.factory").KVConnectorFactory
     connector = factory.get_connector_class(transfer)
     extra = transfer.kv_connector_extra_config
     for inner in extra.get("connectors", ()):
         check_connectors(type(transfer)(**inner), config)
-    if connector.__name__ == "AscendStoreConnector":
+    if connector.__name__ == STORE:
         backend = str(extra.get("backend", "mooncake")).lower()
         check_backend(connector.__module__.rpartition(".")[0], PartialWorker(backend, transfer.kv_role))
-    elif connector.__name__ == "MooncakeConnector" and connector.__module__.startswith("vllm_ascend.") and config:
-        check_mooncake_sizes(connector, transfer, config)
+    if config and connector.__module__.startswith("vllm_ascend.") and connector.__name__ in CHECKED_CONSTRUCTORS:
+        check_constructor(connector, transfer, config)
 
 
 def check_backend(package: str, worker: PartialWorker) -> None:
@@ -241,8 +244,8 @@ def stop(*_: object, **__: object) -> NoReturn:
     raise Stopped
 
 
-def check_mooncake_sizes(connector: Any, transfer: Any, config: Any) -> None:
-    """The worker's side checks the sizes of both groups, and then fails here because it has no process group."""
+def check_constructor(connector: Any, transfer: Any, config: Any) -> None:
+    """The worker's side checks its settings, and then fails here because it has no process group."""
     role = importlib.import_module("vllm.distributed.kv_transfer.kv_connector.v1").KVConnectorRole.WORKER
     config = copy.copy(config)
     config.kv_transfer_config = transfer

@@ -22,6 +22,7 @@ from yrnode.programs.vllm.spec.kv_connectors import build_transfer_config
 from yrnode.programs.vllm.spec.rank_spec import HASH_SEED
 
 _STORE = "ascend_store"
+_CONSUMER_WRITES = ("consumer_is_to_put", "save_decode_cache")
 _FAKE_VLLM_PREFIX = "fake-"
 
 
@@ -88,8 +89,8 @@ def _select_harmful_settings(
 def _list_store_settings(transfer: object) -> Iterator[Mapping[str, Any]]:
     """Yield the `kv_connector_extra_config` of each store that reads or writes. A decode rank's does neither."""
     for connector in list_connectors(transfer):
-        is_active = connector.reads_cache or connector.extra.get("consumer_is_to_put")
-        if connector.kind is ConnectorKind.STORE and is_active:
+        writes = connector.role != "kv_consumer" or any(map(connector.extra.get, _CONSUMER_WRITES))
+        if connector.kind is ConnectorKind.STORE and (writes or connector.reads_cache):
             yield connector.extra
 
 
