@@ -99,7 +99,8 @@ HARMLESS_KEYS = {
     ),
     "ascend_store": _list_names(
         """lookup_rpc_port mooncake_rpc_port load_async consumer_is_to_load consumer_is_to_put save_decode_cache
-        enable_lookup h2d_stagger_us layerwise_max_transfer_blocks layerwise_max_transfer_bytes layerwise_prefetch_layers"""
+        enable_lookup h2d_stagger_us layerwise_max_transfer_blocks layerwise_max_transfer_bytes
+        layerwise_prefetch_layers"""
     ),
 }
 """By flag whose value is JSON. `ascend_store` is the store's `kv_connector_extra_config`."""

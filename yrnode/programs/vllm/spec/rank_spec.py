@@ -354,7 +354,7 @@ def get_api_key(args: Mapping[str, Any], env: Mapping[str, str]) -> str:
 
 def get_memory_share(args: Mapping[str, Any]) -> float:
     try:
-        return float(str(args.get("gpu-memory-utilization")))
+        return float(str(args.get("gpu-memory-utilization") or args.get("device-memory-utilization")))
     except ValueError:
         return DEFAULT_MEMORY_SHARE
 
