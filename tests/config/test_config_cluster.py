@@ -226,6 +226,7 @@ def test_the_list_of_examples() -> None:
         "glm5-w4a8-a2-dual.yaml",
         "glm5-w4a8-a3-single.yaml",
         "glm5-w8a8-a2-pd-8node-rh2d.yaml",
+        "glm5-w8a8-a2-pd-8node-v2.yaml",
         "glm5-w8a8-a2-pd-8node.yaml",
         "local-demo-services.yaml",
         "local-demo.yaml",

@@ -9,15 +9,19 @@ from yrnode.host.host import Host
 from yrnode.model.errors import UsageError
 from yrnode.model.spec import ComponentSpec
 
+_API_KEY = "VLLM_API_KEY"
 _VLLM_PORT = "VLLM_PORT"
 _NIXL_TIMEOUT = "VLLM_NIXL_ABORT_REQUEST_TIMEOUT"
 _MOONCAKE_TIMEOUT = "VLLM_MOONCAKE_ABORT_REQUEST_TIMEOUT"
 
 
 def describe_ignored_variables(_: Host, specs: Collection[ComponentSpec]) -> list[str]:
+    lines = []
     if any(map(_has_only_nixl_timeout, specs)):
-        return [f"{_NIXL_TIMEOUT} has no effect on Mooncake; set {_MOONCAKE_TIMEOUT} to the same value"]
-    return []
+        lines.append(f"{_NIXL_TIMEOUT} has no effect on Mooncake; set {_MOONCAKE_TIMEOUT} to the same value")
+    if any(spec.group and spec.env.get(_API_KEY) == "" and "--api-key" not in spec.argv for spec in specs):
+        lines.append(f"{_API_KEY} is empty, so ranks accept requests without a key; set it in a script of env_from")
+    return lines
 
 
 def _has_only_nixl_timeout(spec: ComponentSpec) -> bool:
