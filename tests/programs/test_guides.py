@@ -335,10 +335,10 @@ def test_every_shipped_cluster_file_can_be_rendered(
     assert [node["node"] for node in rendered] == list(cluster.nodes)
     for node in rendered:
         names = [c["name"] for c in node["components"]]
-        assert "worker" in names
+        assert ("worker" in names) == cluster.datasystem.enabled
         assert sum(name.startswith("rank/") for name in names) == sum(
             1 if g.mode == "headless" else g.ranks.get(node["node"], 0) for g in cluster.groups.values()
         )
     assert main(["render", "--all", "--config", str(file)]) == 0
     text = capsys.readouterr().out
-    assert all(f"# {node}: worker (cache" in text for node in cluster.nodes)
+    assert {f"# {node}: worker (cache" in text for node in cluster.nodes} == {cluster.datasystem.enabled}
