@@ -62,6 +62,16 @@ def test_the_sample_proxy_gets_the_key_of_its_backends(create_host: HostOf) -> N
         router(create_host, other + "script: /p.py")
 
 
+def test_a_key_from_another_variable_is_expanded(create_host, tmp_path):
+    (script := tmp_path / "key.sh").write_text("export MYKEY=sk\n")
+    script.chmod(0o600)
+    text = f'env_from: [{script}]\nenv: {{VLLM_API_KEY: "${{MYKEY}}"}}{SPLIT}kind: vllm-router'
+    spec = router(create_host, text)
+    params = {check.name: check.params for check in spec.checks}
+    assert params["health"]["headers"] == {"Authorization": "Bearer sk"}
+    assert (params["completion"]["key"], spec.env["OPENAI_API_KEY"]) == ("sk", "sk")
+
+
 def test_vllm_router_gets_the_key_of_the_prefill_servers(create_host: HostOf) -> None:
     keyed = SPLIT.replace("PMORE", "args: {api-key: sk}").replace("DMORE", "env: {VLLM_API_KEY: no}")
     assert router(create_host, keyed + "kind: vllm-router").env["OPENAI_API_KEY"] == "sk"

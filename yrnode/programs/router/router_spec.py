@@ -204,7 +204,7 @@ def _find_key(cluster: Cluster, env: Mapping[str, str]) -> str:
         return ""
     group = cluster.groups[list_roles(cluster)[-1][0]]
     head = group, get_head_node(group), 0
-    key = rank_spec.get_api_key(merge_rank_args(*head), merge_rank_env(cluster, *head))
+    key = rank_spec.expand_api_key(merge_rank_args(*head), merge_rank_env(cluster, *head), env)
     if KEY_VARIABLE in cluster.router.env:
         key = environment.expand_variables(cluster.router.env, env)[KEY_VARIABLE]
     return key if key.isprintable() else ""

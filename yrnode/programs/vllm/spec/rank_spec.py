@@ -338,7 +338,8 @@ def get_request_settings(host: Host, group: Group, server: Server | None = None)
     node, rank = (server.node, server.first_rank) if server else (layout.get_head_node(group), 0)
     args = merge_rank_args(group, node, rank)
     args = _select_effective_args(group, args, config_file.find_file_args(args))
-    return get_served_name(group, args), get_api_key(args, merge_rank_env(host.cluster, group, node, rank))
+    env = merge_rank_env(host.cluster, group, node, rank)
+    return get_served_name(group, args), expand_api_key(args, env, host.engine_env)
 
 
 def get_served_name(group: Group, args: Mapping[str, Any]) -> str:
@@ -350,6 +351,12 @@ def get_served_name(group: Group, args: Mapping[str, Any]) -> str:
 def get_api_key(args: Mapping[str, Any], env: Mapping[str, str]) -> str:
     """The key that requests need, or an empty string."""
     return _get_first(args.get("api-key", env.get("VLLM_API_KEY", "")))
+
+
+def expand_api_key(args: Mapping[str, Any], env: Mapping[str, str], engine_env: Mapping[str, str]) -> str:
+    """The key that the cluster file gives a rank. `env`: as written there, with `${NAME}`."""
+    expanded = environment.expand_variables(env, engine_env)
+    return get_api_key(args, {name: expanded[name] for name in env})
 
 
 def get_memory_share(args: Mapping[str, Any]) -> float:
