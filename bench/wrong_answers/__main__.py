@@ -78,6 +78,7 @@ def measure_alarms(node: RunningNode, model: Path, probes: int) -> Iterator[Resu
         "weights": str(model),
         "nodes": 1,
         "is_prefill": False,
+        "uses_external_cache": False,
         "shares_cache": False,
     }
     spec, saved = CheckSpec("answers", period_s=1.0, timeout_s=1.0, params=params), node.dir / ANSWERS_FILE

@@ -28,7 +28,7 @@ def format_counts(counts: CacheCounts) -> str:
 class CachedRanks:
     """`dead_links`: ranks that do not answer prompts from the external cache within `slow_s`. `hung`: ranks that
     answer nothing. `islands`: ranks with a cache of their own, by its name. `block`: shorter prompts have no hit.
-    `max_words`: longer prompts are rejected. `slow_words`, `fatal_words`: they get no answer, or status 500.
+    `max_words`: longer prompts are rejected. `slow_words`, `fatal_words`: they get no answer, or `fatal_status`.
     `clients`: what they add to the counters during each request."""
 
     url: str = ""
@@ -44,6 +44,7 @@ class CachedRanks:
     max_words: int = 100_000
     slow_words: int = 100_000
     fatal_words: int = 100_000
+    fatal_status: int = 500
     status: int = 200
     has_prefix_caching: bool = True
     has_counters: bool = True
@@ -73,7 +74,7 @@ class CachedRanks:
         if words > self.max_words:
             return web.json_response({"error": {"message": "too long"}}, status=400)
         if self.status != 200 or words > self.fatal_words:
-            return web.json_response({}, status=max(500 * (words > self.fatal_words), self.status))
+            return web.json_response({}, status=self.fatal_status if words > self.fatal_words else self.status)
         local_cache = self.local_caches.setdefault(rank, set())
         key = self.islands.get(rank, ""), prompt
         local = words * (prompt in local_cache)

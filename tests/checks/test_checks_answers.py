@@ -36,7 +36,8 @@ PLACE = dict.fromkeys(("do_remote_prefill", "remote_engine_id", "remote_host", "
 
 class Lab:
     """`spoil(name, prompt, is_repeated)`: whether the server of that name answers wrongly. Time is virtual.
-    `block`: a shorter prompt has no cache hit, and does not count as repeated."""
+    `block`: a shorter prompt has no cache hit, and does not count as repeated. `count`: changes what a request adds
+    to the counters."""
 
     def __init__(self, http: aiohttp.ClientSession, file: Path) -> None:
         self.spoil: Callable[[str, str, bool], bool] = lambda *_: False
@@ -46,6 +47,7 @@ class Lab:
         self.now, self.is_on_trial, self.url, self._prompts = 1.0, False, "", set[str]()
         self.block, self.max_words = 16, 10**6
         self.counts = {"own": CacheCounts(), "other": CacheCounts()}
+        self.count = lambda rise: rise
         self._local = set[tuple[str, str]]()
         self.context = create_context(
             http,
@@ -73,7 +75,7 @@ class Lab:
             return web.Response(status=400)
         hits = words * (prompt in self._prompts and words > self.block)
         local = hits * ((name, prompt) in self._local)
-        self.counts[name] += CacheCounts(words, local, words - local, hits - local)
+        self.counts[name] += self.count(CacheCounts(words, local, words - local, hits - local))
         is_wrong = self.spoil(name, prompt, hits > 0)
         self._local.add((name, prompt))
         self._prompts.add(prompt)
@@ -85,12 +87,16 @@ class Lab:
     def create(self, name: str = "answers", **params: Any) -> Check:
         defaults = {"url": f"{self.url}/own", "model": "m", "key": "", "group": "serve", "is_prefill": False}
         defaults |= {"idle_s": 0.001, "answer_s": 60.0, "weights": "/m", "nodes": 1}
-        defaults |= {"shares_cache": False, "command": "c", "replicas": ()}
+        defaults |= {"uses_external_cache": False, "shares_cache": False, "command": "c", "replicas": ()}
         check = create_check(
             "rank", CheckSpec(name, period_s=1.0, timeout_s=1.0, params=defaults | params), self.context
         )
         check.get_time = lambda: self.now
         return check
+
+    @property
+    def longest(self) -> int:
+        return max(len(body.get("prompt", "").split()) for _, body in self.requests)
 
     async def run(self, check: Check, periods: int = 1) -> CheckResult:
         for _ in range(periods):
@@ -164,7 +170,7 @@ async def test_wrong_blocks_are_found_whatever_their_size(lab, kind):
     await lab.create(url=f"{lab.url}/other").probe(replace(SUBJECT, component="rank/serve/1"))
     check = lab.create(shares_cache=kind != "cache")
     assert f"{kind}: not tested, because no prompt has had a hit yet" in (await lab.run(check)).detail
-    assert max(len(body.get("prompt", "").split()) for _, body in lab.requests) < 400, "a rollout waits for these"
+    assert lab.longest < 400, "a rollout waits for these"
     assert (await lab.run(check, 40)).detail.endswith(f", {kind}")
     lab.spoil = lambda _, prompt, is_repeated: is_repeated
     assert f"{kind}, only when the prompt comes from the cache" in (await lab.run(check, 7)).detail
@@ -178,6 +184,36 @@ async def test_a_cache_probe_without_a_hit_is_not_tested_and_does_not_prolong_th
     lab.requests.clear()
     await lab.run(check, len(KINDS))
     assert len(lab.requests) == len(KINDS) + 1
+
+
+@pytest.mark.parametrize("uses_external_cache", [False, True])
+async def test_without_prefix_caching_only_an_external_cache_lengthens_the_probe(lab, uses_external_cache):
+    lab.count = lambda rise: CacheCounts(0, 0, rise.local_queries, 0)
+    result = await lab.run(lab.create(uses_external_cache=uses_external_cache), 2 * len(KINDS))
+    assert (lab.longest > 400) is uses_external_cache
+    assert ("count no lookups" in result.detail) is not uses_external_cache
+
+
+async def test_a_wrong_short_answer_is_confirmed_without_long_prompts(lab):
+    lab.block = 600
+    lab.calibrate()
+    await lab.run(check := lab.create(), 5 * len(KINDS))
+    assert lab.longest > lab.block
+    lab.spoil = lambda _, prompt, __: "capital" in prompt
+    for _ in KINDS:
+        lab.requests.clear()
+        if (result := await lab.run(check)).status is CheckStatus.FAIL:
+            break
+    assert (result.status, lab.longest < lab.block) == (CheckStatus.FAIL, True)
+
+
+async def test_wrong_blocks_of_a_busy_rank_are_found_and_their_end_too(lab):
+    lab.count = lambda rise: rise + CacheCounts(9000, 1000, 0, 0)
+    lab.calibrate()
+    lab.spoil = lambda _, prompt, is_repeated: is_repeated and "Nothing" in prompt
+    assert "of kind cache, only" in (await lab.run(check := lab.create())).detail
+    lab.spoil = lambda *_: False
+    assert (await lab.run(check, len(KINDS))).status is CheckStatus.OK
 
 
 async def test_single_wrong_answers_and_errors_are_no_alarm(lab: Lab) -> None:

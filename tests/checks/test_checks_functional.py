@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 import pytest
@@ -16,6 +16,7 @@ from tests.support.etcd import free_port
 from yrnode.explain.status.cache_stats import CacheCounts
 from yrnode.model.check_result import CheckStatus
 from yrnode.programs.vllm.client import cache_counters, cache_verification, verification
+from yrnode.programs.vllm.client.cache_verification import TIMED_OUT, PromptResult
 from yrnode.programs.vllm.client.completion import ModelServer, evaluate_completion
 from yrnode.programs.vllm.client.verification import (
     NOT_CONFIGURED,
@@ -25,6 +26,8 @@ from yrnode.programs.vllm.client.verification import (
     VerificationReport,
     verify_ranks,
 )
+
+BUSY = CacheCounts(90_000, 20_000, 70_000, 5000)
 
 
 @pytest.fixture(autouse=True)
@@ -87,7 +90,7 @@ async def test_a_model_that_rejects_long_prompts_gets_shorter_ones(ranks: Cached
 
 
 @pytest.mark.parametrize(
-    ("block", "max_words", "longest"), [(2048, 10**5, 2560), (32768, 10**5, 40960), (4096, 5000, 4480)]
+    ("block", "max_words", "longest"), [(2048, 10**5, 2560), (32768, 10**5, 34000), (4096, 5000, 4480)]
 )
 @pytest.mark.parametrize("has_prefix_caching", [True, False])
 async def test_the_prompt_grows_until_every_rank_has_a_hit(ranks, block, max_words, longest, has_prefix_caching):
@@ -98,12 +101,25 @@ async def test_the_prompt_grows_until_every_rank_has_a_hit(ranks, block, max_wor
     assert [len(prompt.split()) for rank, prompt in ranks.requests if rank == "c"][1:] == [PROMPT_WORDS, longest]
 
 
-async def test_a_dead_link_fails_with_large_blocks_too(ranks):
-    ranks.block, ranks.dead_links = 2048, {"b"}
+@pytest.mark.parametrize(("block", "misses"), [(2048, 0), (1000, 70_000)])
+async def test_a_dead_link_fails_with_large_blocks_too(ranks, block, misses):
+    ranks.block, ranks.dead_links, ranks.clients = block, {"b"}, CacheCounts(misses, 0, misses, 0)
     assert find_failed(await verify(ranks, "a", "b")) == {"b"}
 
 
-@pytest.mark.parametrize("values", [{}, {"block": 2048}, {"has_prefix_caching": False}, {"max_words": 1000}])
+@pytest.mark.parametrize(
+    "values",
+    [
+        {},
+        {"block": 2048},
+        {"has_prefix_caching": False},
+        {"has_prefix_caching": False, "max_words": 8192},
+        {"max_words": 1000},
+        {"clients": replace(BUSY, external_hits=0)},
+        {"clients": replace(BUSY, external_hits=0), "max_words": 4096},
+        {"clients": CacheCounts(70_000, 0, 70_000, 0), "slow_words": 2000},
+    ],
+)
 async def test_ranks_that_do_not_find_the_prompts_of_others_fail(ranks, values):
     vars(ranks).update(values, islands={"a": "1", "b": "2", "c": "3"})
     report = await verify(ranks, "a", "b", "c")
@@ -120,8 +136,16 @@ async def test_one_rank_without_hits_fails_although_others_have_some(ranks):
     ("values", "reason"),
     [
         ({"block": 2048, "max_words": 2000}, "no prompt that the model accepts had a hit"),
-        ({"block": 10**6}, "no prompt of up to 40960 tokens had a hit"),
+        ({"block": 10**6}, "no prompt of up to 34000 tokens had a hit"),
         ({"block": 2048, "slow_words": 1000}, "a prompt of 1280 words took too long, and shorter ones had no hit"),
+        (
+            {"block": 2048, "max_words": 2000, "has_prefix_caching": False},
+            "no prompt that the model accepts had a hit",
+        ),
+        (
+            {"block": 2048, "fatal_words": 1000, "fatal_status": 503},
+            "a prompt of 1280 words took too long, and shorter ones had no hit",
+        ),
         ({"has_counters": False}, "the rank's metrics count no lookups in the cache"),
         ({"block": 10**6, "clients": CacheCounts(9, 0, 9, 5)}, "other requests have raised the same counter of hits"),
     ],
@@ -137,6 +161,48 @@ async def test_a_longer_prompt_stands_out_from_the_misses_of_clients(ranks):
     ranks.clients = CacheCounts(3000, 0, 3000, 2000)
     assert list_results(await verify(ranks, "a", "b")) == ["ok", "ok"]
     assert max(ranks.lengths) == 1280
+
+
+async def test_busy_ranks_get_only_a_few_short_prompts(ranks):
+    ranks.clients = BUSY
+    results = list_results(await verify(ranks, "a", "b"))
+    assert results == ["not tested, because other requests have raised the same counter of hits"] * 2
+    assert max(ranks.lengths) == 1280
+
+
+@pytest.mark.parametrize("late", [{2}, {2, 3}])
+async def test_a_late_prompt_is_no_dead_link_because_clients_have_hits(ranks, monkeypatch, late):
+    """`late`: which of the longer prompts of rank b time out. The second one is the load."""
+    send, longer = RankToVerify.send_prompt, []
+
+    async def send_late(rank, seed, words, timeout_s):
+        result = await send(rank, seed, words, timeout_s)
+        if rank.name != "b" or words == PROMPT_WORDS:
+            return result
+        longer.append(seed)
+        return PromptResult(error=TIMED_OUT) if len(longer) in late else result
+
+    monkeypatch.setattr(RankToVerify, "send_prompt", send_late)
+    ranks.clients = BUSY
+    assert (await verify(ranks, "a", "b")).passed
+    assert len(longer) >= max(late)
+
+
+@pytest.mark.parametrize("old", ["a", "b"])
+@pytest.mark.parametrize(
+    ("values", "passed"), [({}, True), ({"block": 2048}, True), ({"islands": {"a": "1"}}, False)]
+)
+async def test_a_node_that_ignores_the_length(ranks, monkeypatch, old, values, passed):
+    send = RankToVerify.send_prompt
+
+    async def send_first_length(rank, seed, words, timeout_s):
+        result = await send(rank, seed, PROMPT_WORDS if rank.name == old else words, timeout_s)
+        return replace(result, tokens=0) if rank.name == old else result
+
+    monkeypatch.setattr(RankToVerify, "send_prompt", send_first_length)
+    vars(ranks).update(values)
+    report = await verify(ranks, "a", "b")
+    assert (report.passed, report.is_cache_tested) == (passed, "block" not in values)
 
 
 async def test_replicas_get_the_prompts_of_each_other(ranks):

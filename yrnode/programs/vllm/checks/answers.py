@@ -42,7 +42,7 @@ class _Senders(dict[str, dict[ProbingCheck, CheckSubject]]):
 
 class AnswersCheck(ProbingCheck):
     """params: those of `ProbingCheck`, `weights` (under which the calibration is saved), `nodes` (how many calibrate
-    the group), `shares_cache`.
+    the group), `uses_external_cache`, `shares_cache`.
 
     measurements: `broken`, `collapsed`.
     """
@@ -135,7 +135,10 @@ class AnswersCheck(ProbingCheck):
         self._is_answering = Outcome.UNANSWERED not in outcomes.values()
         weights = {kind: weight for kind, weight in self._get_weights().items() if weight or kind in self._broken}
         if any(outcomes.get(kind) is (Outcome.RIGHT if kind in self._broken else Outcome.WRONG) for kind in weights):
-            await self._confirm_kinds(subject, weights)
+            # Long prompts would delay the verdict on the other kinds.
+            long = {kind for kind, recall in self._recalls.items() if recall.length.is_long}
+            skipped = {kind for kind in long if outcomes.get(kind) is not Outcome.WRONG and kind not in self._broken}
+            await self._confirm_kinds(subject, {kind: weights[kind] for kind in weights if kind not in skipped})
         if not self._broken:
             self._continue_calibration(outcomes)
 
@@ -185,7 +188,8 @@ class AnswersCheck(ProbingCheck):
         if self.get_activity(subject).lost_retrievals or (kind == SHARED_CACHE and not others):
             return Answer(Outcome.UNANSWERED)
         first = self._random.choice(others) if others else (self, subject)
-        return await self._recalls[kind].send(self._random, first, (self, subject))
+        is_calibrated = kind in self._broken or kind in self._list_calibrated()
+        return await self._recalls[kind].send(self._random, first, (self, subject), is_calibrated)
 
     def _build_result(self) -> CheckResult:
         if self._broken:

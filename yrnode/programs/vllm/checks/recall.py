@@ -46,14 +46,15 @@ class Recall:
         is_due = length.words != self._sent_words or now - self._sent_at >= period_s * length.cost
         return is_due and not self._lock.locked()
 
-    async def send(self, random: Random, first: Sender, second: Sender) -> Answer:
-        """The answer is wrong only if the same prompt was answered rightly before."""
+    async def send(self, random: Random, first: Sender, second: Sender, is_calibrated: bool) -> Answer:
+        """The answer is wrong only if the same prompt was answered rightly before. If the hits may be those of
+        clients, a wrong answer counts, and a right one if the kind `is_calibrated`."""
         if not self.length.is_long:
-            return await self._send_twice(random, first, second)
+            return await self._send_twice(random, first, second, is_calibrated)
         async with self._lock:
-            return await self._send_twice(random, first, second)
+            return await self._send_twice(random, first, second, is_calibrated)
 
-    async def _send_twice(self, random: Random, first: Sender, second: Sender) -> Answer:
+    async def _send_twice(self, random: Random, first: Sender, second: Sender, is_calibrated: bool) -> Answer:
         check, subject = second
         is_shared = first[0] is not check
         words = self._sent_words = self.length.words
@@ -69,10 +70,13 @@ class Recall:
             return _UNTESTED if words > FIRST_WORDS else answer
         tokens = answer.tokens or words
         rise = await read_rise(check.read_counts, before, tokens)
-        # Without prefix caching, a rank finds its own prompt in the external cache.
-        is_local = not is_shared and rise is not None and rise.local_queries > 0
-        self.hit = find_local_hit(rise, tokens) if is_local else find_external_hit(rise, tokens)
-        return answer if self.length.record(words, tokens, self.hit) else _UNTESTED
+        # Without prefix caching, a rank finds its own prompt in the external cache. A connector that only
+        # transfers blocks counts lookups too.
+        is_external = is_shared or (check.params["uses_external_cache"] and not (rise and rise.local_queries))
+        self.hit = find_external_hit(rise, tokens) if is_external else find_local_hit(rise, tokens)
+        counts = self.length.record(words, tokens, self.hit)
+        needs_no_proof = answer.outcome is Outcome.WRONG or (is_calibrated and words >= self.length.worked)
+        return answer if counts or (self.hit is Hit.POSSIBLE and needs_no_proof) else _UNTESTED
 
     async def _store(self, sender: Sender, probe: AnswerProbe, words: int) -> Answer:
         check, subject = sender

@@ -7,6 +7,7 @@ has stored: a rank that has a prompt in its own cache would not query the extern
 from __future__ import annotations
 
 import asyncio
+import math
 import secrets
 import time
 from collections.abc import Sequence
@@ -15,13 +16,18 @@ from typing import Protocol
 
 from yrnode.explain.status.cache_stats import CacheCounts
 from yrnode.programs.vllm.client.cache_counters import find_external_hit, find_local_hit, read_rise
-from yrnode.programs.vllm.client.prompt_length import FIRST_WORDS, MAX_TOKENS, NOT_TESTED, Hit, PromptLength
+from yrnode.programs.vllm.client.prompt_length import FIRST_WORDS, NOT_TESTED, Hit, PromptLength
 
 LONG_PROMPT_TIMEOUT_S = 20.0
 STORE_DELAYS_S = (0.3, 1.0, 3.0)
 """vLLM stores prompts in the external cache asynchronously. Each attempt uses a new prompt and waits longer."""
+BUSY_ROUNDS = 3
+"""A longer prompt stands out from those of clients, but also delays them. The search ends after so many attempts."""
+USUAL_HIT_TOKENS = 5000
+"""Two blocks of a model with Mamba layers."""
 SEED_BITS = 56
 TIMED_OUT = "long prompt timed out"
+UNAVAILABLE = "long prompt: HTTP 503"
 NO_HIT = "no hit for a prompt that "
 
 
@@ -78,7 +84,10 @@ class CacheVerification:
         self._doubt = doubt
         self._length = PromptLength()
         self._is_long_enough = False
-        """A cache that works would have had a hit."""
+        """A cache that works would have had a hit for a prompt of `_missed_words`."""
+        self._missed_words = 0
+        self._longest_must_hit = False
+        self._smallest_local_hit = math.inf
         first, *others = members
         others.sort(key=lambda member: member.rank.group == first.rank.group)
         self._sources = (first, *others[:1])
@@ -87,9 +96,7 @@ class CacheVerification:
         """Fill in the members."""
         before = [await member.rank.read_counts() for member in self._members]
         await self._search_length()
-        for delay_s in STORE_DELAYS_S if self._length.is_proven else ():
-            if pending := [m for m in self._members if m.hit is not Hit.PROVEN and not m.error]:
-                await self._exchange_prompts(pending, self._length.worked, delay_s)
+        await self._repeat_prompts()
         for member, old in zip(self._members, before, strict=True):
             new = await member.rank.read_counts()
             member.counts = (new.subtract(old) if old and new else None) or CacheCounts()
@@ -103,34 +110,47 @@ class CacheVerification:
         length = self._length
         receivers = self._members
         delays_s = iter(STORE_DELAYS_S)
-        while not length.is_proven and not length.end_reason:
+        busy_rounds = 0
+        while not length.is_proven and not length.end_reason and busy_rounds < BUSY_ROUNDS:
             words = length.words
             stored = await self._exchange_prompts(receivers, words, next(delays_s, STORE_DELAYS_S[-1]))
             if length.words != words:
                 continue
             hits = {member.hit for member in receivers}
-            if stored is None or not self._is_testable or not hits & {Hit.PROVEN, Hit.POSSIBLE, Hit.NONE}:
+            if not stored or not self._is_testable or not hits & {Hit.PROVEN, Hit.POSSIBLE, Hit.NONE}:
                 return
-            if Hit.PROVEN not in hits and not self._is_long_enough:
-                self._is_long_enough = await self._fills_block(stored)
-            # A longer prompt also stands out from those of clients.
-            length.record(words, stored.tokens, Hit.PROVEN if Hit.PROVEN in hits else Hit.NONE)
-            if any(member.error for member in self._sources):
+            if Hit.PROVEN not in hits:
+                await self._record_miss(stored[0])
+            busy_rounds += all(member.hit is not Hit.NONE for member in self._sources)
+            length.record(words, stored[0].tokens or words, Hit.PROVEN if Hit.PROVEN in hits else Hit.NONE)
+            # A node before 0.3.0 sends no longer prompts.
+            if any(member.error for member in self._sources) or not all(prompt.tokens for prompt in stored):
                 return
             receivers = self._sources
 
-    async def _exchange_prompts(self, receivers: Sequence[Member], words: int, delay_s: float) -> _Stored | None:
-        """Return one of the stored prompts."""
+    async def _repeat_prompts(self) -> None:
+        """With a length that must have a hit, each rank gets further attempts. The longest prompt is too costly."""
+        length = self._length
+        if not length.is_proven and (length.is_exhausted or not self._is_long_enough):
+            return
+        words = length.worked if length.is_proven else self._missed_words
+        done = (Hit.PROVEN,) if length.is_proven else (Hit.PROVEN, Hit.POSSIBLE)
+        for delay_s in STORE_DELAYS_S:
+            if pending := [member for member in self._members if member.hit not in done and not member.error]:
+                for member in pending:
+                    member.hit = None
+                await self._exchange_prompts(pending, words, delay_s)
+
+    async def _exchange_prompts(self, receivers: Sequence[Member], words: int, delay_s: float) -> list[_Stored]:
         stored = [prompt for member in self._sources if (prompt := await self._store_prompt(member, words))]
-        if not stored:
-            return None
-        await asyncio.sleep(delay_s)
 
         def select_prompt(member: Member) -> _Stored:
             return min(stored, key=lambda p: (p.member is member, p.member.rank.group == member.rank.group))
 
-        await asyncio.gather(*(self._retrieve_prompt(m, select_prompt(m)) for m in receivers if not m.error))
-        return stored[0]
+        if stored:
+            await asyncio.sleep(delay_s)
+            await asyncio.gather(*(self._retrieve_prompt(m, select_prompt(m)) for m in receivers if not m.error))
+        return stored
 
     async def _store_prompt(self, member: Member, words: int) -> _Stored | None:
         if member.error:
@@ -141,7 +161,7 @@ class CacheVerification:
         if result.is_answered:
             is_usable = result.tokens or words == FIRST_WORDS
             return _Stored(member, seed, words, result.tokens, time.monotonic() - started_at) if is_usable else None
-        if result.error == TIMED_OUT and words > FIRST_WORDS:
+        if result.error in (TIMED_OUT, UNAVAILABLE) and words > FIRST_WORDS:
             self._length.record_no_answer(words, is_late=True)
         elif result.error:
             member.error = result.error
@@ -151,21 +171,38 @@ class CacheVerification:
 
     async def _retrieve_prompt(self, member: Member, prompt: _Stored) -> None:
         result, rise = await self._send_again(member, prompt)
-        if result.error == TIMED_OUT and prompt.words > FIRST_WORDS and not (rise and rise.external_hits):
+        hit = find_external_hit(rise, result.tokens or prompt.tokens or prompt.words)
+        is_late = result.error in (TIMED_OUT, UNAVAILABLE) and prompt.words > FIRST_WORDS
+        if is_late and not (result.error == TIMED_OUT and await self._is_load_stuck(member, prompt, hit)):
             self._length.record_no_answer(prompt.words, is_late=True)
-            member.hit = None
-            return
-        member.error = result.error
-        if prompt.member is not member:
-            is_usable = result.is_answered and (result.tokens or prompt.words == FIRST_WORDS)
-            member.hit = find_external_hit(rise, result.tokens or prompt.words) if is_usable else None
-            member.source = prompt.member.rank.name
+        else:
+            member.error = result.error
+        is_usable = result.is_answered and (result.tokens or prompt.words == FIRST_WORDS)
+        member.hit = hit if is_usable and prompt.member is not member else None
+        member.source = prompt.member.rank.name
 
-    async def _fills_block(self, prompt: _Stored) -> bool:
-        """The rank's own cache shows it. Without one, only the longest prompt is certain to."""
+    async def _is_load_stuck(self, member: Member, prompt: _Stored, hit: Hit) -> bool:
+        """If the hits may be those of clients, a new prompt must be answered, and the stored one time out again."""
+        if hit is not Hit.POSSIBLE:
+            return hit is Hit.PROVEN
+        if not await self._store_prompt(member, prompt.words):
+            return False
+        result, _ = await self._send_again(member, prompt)
+        return result.error == TIMED_OUT
+
+    async def _record_miss(self, prompt: _Stored) -> None:
+        """The rank's own cache shows whether the prompt is long enough."""
+        self._missed_words = prompt.words
+        if self._is_long_enough:
+            return
         result, rise = await self._send_again(prompt.member, prompt)
-        hit = find_local_hit(rise, result.tokens or prompt.words) if result.is_answered else None
-        return hit is Hit.PROVEN or (hit is Hit.NOT_COUNTED and result.tokens >= MAX_TOKENS)
+        tokens = result.tokens or prompt.words
+        hit = find_local_hit(rise, tokens) if result.is_answered else None
+        if rise and rise.local_hits:
+            self._smallest_local_hit = min(self._smallest_local_hit, rise.local_hits)
+        # The hit of any request has at least one block, and speculative decoding needs one more.
+        self._is_long_enough = hit is Hit.PROVEN or tokens > 2 * self._smallest_local_hit
+        self._longest_must_hit = hit is Hit.POSSIBLE or (hit is Hit.NOT_COUNTED and tokens >= USUAL_HIT_TOKENS)
 
     async def _send_again(self, member: Member, prompt: _Stored) -> tuple[PromptResult, CacheCounts | None]:
         before = await member.rank.read_counts()
@@ -179,10 +216,14 @@ class CacheVerification:
             return "ok"
         if not self._is_testable or (any(source.error for source in self._sources) and not length.is_proven):
             return f"{NOT_TESTED}it needs two working ranks with the same model and block format"
+        must_hit = length.is_proven or self._is_long_enough or (length.is_exhausted and self._longest_must_hit)
         # A rank that has got only the first prompt has the result of the two that have got all.
-        tested = member if length.is_proven or member in self._sources else self._sources[-1]
-        if tested.hit is Hit.NONE and (length.is_proven or self._is_long_enough):
+        has_own_result = length.is_proven or (must_hit and not length.is_exhausted) or member in self._sources
+        tested = member if has_own_result else self._sources[-1]
+        if tested.hit is Hit.NONE and must_hit:
             return NOT_TESTED + self._doubt if self._doubt else f"{NO_HIT}{member.source} has stored"
         if tested.hit is None or tested.hit is Hit.NONE:
-            return NOT_TESTED + (self._doubt or length.end_reason or "a rank did not take the long prompt")
+            return NOT_TESTED + (
+                self._doubt or length.end_reason or "a rank did not take a prompt that is long enough"
+            )
         return f"{NOT_TESTED}{tested.hit.value}"

@@ -15,6 +15,8 @@ FIRST_WORDS = 320
 MIN_WORDS = 40
 MAX_TOKENS = 33_000
 """A prompt of so many tokens is not lengthened. It fills two of the largest known blocks, those of DeepSeek-V4."""
+LAST_TOKENS = 34_000
+"""The aim of the last step. It has a margin, because the tokens per word vary."""
 MAX_COST = 16
 RETRY_S = 3600.0
 RETRY_AFTER_ERROR_S = 86400.0
@@ -36,12 +38,14 @@ class PromptLength:
 
     `words`: of the next prompt. `worked`: the last length with a hit. `is_proven`: the running engines had that hit.
     `end_reason`: why the search has ended without one; `words` is then a length that costs little or has worked.
+    `is_exhausted`: it has ended at the longest prompt.
     """
 
     words: int = FIRST_WORDS
     worked: int = FIRST_WORDS
     is_proven: bool = False
     end_reason: str = ""
+    is_exhausted: bool = False
     _too_short: int = 0
     _too_long: float = math.inf
     _pause_s: float = 0.0
@@ -73,9 +77,9 @@ class PromptLength:
         elif hit is Hit.NONE and not self.end_reason:
             self._too_short = words
             if tokens >= MAX_TOKENS:
-                self._end_search(f"no prompt of up to {tokens} tokens had a hit")
+                self._end_search(f"no prompt of up to {tokens} tokens had a hit", is_exhausted=True)
             else:
-                self._select_next()
+                self._select_next(LAST_TOKENS * words / tokens)
         return counts
 
     def record_rejection(self, words: int) -> None:
@@ -112,22 +116,24 @@ class PromptLength:
             return self.end_reason or f"no prompt has had a hit yet (the next one has {self.words} words)"
         return hit.value
 
-    def _select_next(self) -> None:
+    def _select_next(self, max_words: float = math.inf) -> None:
         gap = self._too_long - self._too_short
         if gap <= max(MIN_WORDS, self._too_short / 8):
-            self._end_search("no prompt that the model accepts had a hit")
+            self._end_search("no prompt that the model accepts had a hit", is_exhausted=True)
         else:
-            self.words = int(min(2 * self._too_short or math.inf, self._too_short + gap / 2))
+            self.words = int(min(2 * self._too_short or math.inf, self._too_short + gap / 2, max_words))
 
     def _begin_search(self) -> None:
         self.end_reason = ""
+        self.is_exhausted = False
         self._too_short = 0
         self._too_long = math.inf
         self._pause_s = 0.0
         self._ended_at = math.inf
 
-    def _end_search(self, reason: str, pause_s: float = RETRY_S) -> None:
+    def _end_search(self, reason: str, pause_s: float = RETRY_S, *, is_exhausted: bool = False) -> None:
         self.end_reason = reason
+        self.is_exhausted = is_exhausted
         self._pause_s = pause_s
         fits = (words for words in (self.worked, FIRST_WORDS, self._too_short) if 0 < words < self._too_long)
         self.words = next(fits, MIN_WORDS)

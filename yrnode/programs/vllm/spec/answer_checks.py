@@ -31,6 +31,7 @@ def build_answer_checks(cluster: Cluster, spec: ComponentSpec, canary: CheckSpec
     answers = {
         "weights": group.model + role,
         "nodes": len(layout.list_group_nodes(group)) // group.nodes_per_rank if has_own_servers else 1,
+        "uses_external_cache": spec.uses_external_cache,
         "shares_cache": spec.uses_external_cache and (group.ranks[node] if has_own_servers else size) > 1,
     }
     speed = {
