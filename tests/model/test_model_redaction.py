@@ -8,7 +8,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from yrnode.model.redaction import Redactor, find_secret_values, shorten_text
+from yrnode.model.redaction import Redactor, find_secret_values, redact_service, shorten_text
+from yrnode.model.secrets import redact_text
+from yrnode.programs.known_secrets import find_secret_key
 
 SECRET = "Tr0ub4dor-xYz"
 
@@ -156,3 +158,17 @@ def test_redacted_text_is_valid_utf8() -> None:
 
 def test_a_known_secret_is_redacted_in_an_encoded_form() -> None:
     assert Redactor(["two words/9"])("q=two+words%2F9, two%20words%2F9") == "q=***, ***"
+
+
+@pytest.mark.parametrize("redact", [Redactor(), Redactor(["hush@1"]), redact_text, redact_service])
+def test_odd_credentials_are_hidden_and_other_urls_stay(redact):
+    for text in ("redis://a:hush/hush@host", "redis://:hush@1/hush@host:1/0", "Authorization=Basic hush,host=1"):
+        assert "hush" not in redact(text)
+    for text in ("http://host:80/a@b", "http://[::1]:80/a@b", "http://host/a:b@c", "http://host:${PORT}/a@b"):
+        assert redact(text) == text
+    assert redact("http://a:b/c@one:80/d@e,http://a:b@two") == "http://***@one:80/d@e,http://***@two"
+
+
+def test_a_password_with_a_slash_does_not_reject_a_file():
+    url = "redis://a:hush/hush@host"
+    assert not find_secret_key({"env": {"A": url, "B": json.dumps({"url": url})}, "services": {"s": {"argv": [url]}}})

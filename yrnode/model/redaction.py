@@ -13,12 +13,14 @@ from typing import Any
 from urllib.parse import quote, quote_plus, unquote
 
 from yrnode.model.secrets import (
+    AUTHORIZATION,
     FLAG_FORM,
     REDACTED,
     SECRET_NAMES,
     is_secret_name,
     is_value_of_secret,
     pair_with_flags,
+    redact_probable_secrets,
     redact_text,
 )
 from yrnode.model.webhook_secrets import WEBHOOK_URL, find_notify_secrets
@@ -35,6 +37,7 @@ _HARMLESS_NAME = re.compile(r"[-_.](?:file|path|dir)$|key[-_.]prefix$", re.IGNOR
 _SERVICE_SECRET_NAME = re.compile(r"(?i:passw(?:or)?d)$|(?:^|_)(?:AUTH|PASS|PW)$")
 """Further names, such as PGPASSWORD. Only in services and commands: elsewhere, they would reject valid files."""
 _SHELL_NAME = re.compile(r"(?<![\w.${-])(?:([\w.-]+)=|(-[\w.-]+)[ \t]+)")
+_SCHEME = re.compile(rf"[\w.-]*{AUTHORIZATION}")
 _SHELL_PART = re.compile(r""""([^"]*)"|'([^']*)'|\\(.)|([^\s;&|"'\\]+)""")
 _SHELL_VALUE = re.compile(rf"(?:{_SHELL_PART.pattern})+")
 _VALUE = (
@@ -89,7 +92,7 @@ class Redactor:
             text = self._known.sub(REDACTED, text)
         text = WEBHOOK_URL.sub(rf"\1{REDACTED}", text)
         text = _PRIVATE_KEY.sub(rf"\1{REDACTED}", text)
-        text = _URL_CREDENTIALS.sub(rf"\1{REDACTED}@", text)
+        text = _URL_CREDENTIALS.sub(rf"\1{REDACTED}@", redact_probable_secrets(text))
         text = _ASSIGNMENT.sub(_redact_value, _FLAG.sub(_redact_value, text))
         return _KNOWN_FORM.sub(lambda match: (match[1] or "") + REDACTED, text)
 
@@ -163,7 +166,8 @@ def redact_service(data: Any, name: str = "", found: list[str] | None = None) ->
 
 def _redact_shell_text(text: str, found: list[str]) -> str:
     for match in reversed(list(_SHELL_NAME.finditer(text))):
-        value = _SHELL_VALUE.match(text, match.end()) if _holds_service_secret(match[1] or match[2]) else None
+        start = (_SCHEME.match(text, match.start()) or match).end()
+        value = _SHELL_VALUE.match(text, start) if _holds_service_secret(match[1] or match[2]) else None
         # The shell reads such a value from a variable or a command.
         if value is None or re.match(r'"?(?:\$[A-Za-z_{(]|`)', value[0]):
             continue

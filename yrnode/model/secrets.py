@@ -29,6 +29,11 @@ _JSON_SECRET = re.compile(
     rf'("(?:[^"]*[-_.])?{_SECRET_OR_KEY}(?:[-_.][^"]*)?"\s*:\s*)"(?:[^"\\]|\\.)*"', re.IGNORECASE
 )
 _URL_CREDENTIALS = re.compile(r"(://)[^/\s]+@")
+_PORT = r"(?:\d{1,5}|\$\{?\w+\}?)[/?#,;]"
+_PASSWORD_WITH_SLASH = re.compile(rf"(://)[^/\s:@\[\"']*:(?!{_PORT})(?:(?!://|@[\w.-]+:{_PORT})[^\s\"'])*@")
+"""A path may contain @ too, but then a port follows the colon."""
+AUTHORIZATION = r"(?i:authorization[=:] ?(?:basic|bearer) )"
+_HEADER_CREDENTIALS = re.compile(rf"({AUTHORIZATION})[\w.~+/=-]+")
 FLAG_FORM = r"(?:--?|--[a-z][\w.-]*|-[A-Za-z][0-9]?|-[a-z][a-z_.-]*)(?:=(?s:.*))?"
 _NEEDS_VALUE = re.compile(
     rf"-+(?!-|(?:no|ask|prompt|enable|disable|use|skip|require|with|without|hf)[-_])[\w.-]*{_SECRET_OR_KEY}",
@@ -44,7 +49,16 @@ def is_secret_name(name: str) -> bool:
 
 
 def redact_text(text: str) -> str:
-    """Redact credentials in URLs and secret values in JSON."""
+    """Redact credentials in URLs and headers, and secret values in JSON."""
+    return redact_certain_secrets(redact_probable_secrets(text))
+
+
+def redact_probable_secrets(text: str) -> str:
+    """These forms are hidden, but `apply` accepts a file with them."""
+    return _HEADER_CREDENTIALS.sub(rf"\1{REDACTED}", _PASSWORD_WITH_SLASH.sub(rf"\1{REDACTED}@", text))
+
+
+def redact_certain_secrets(text: str) -> str:
     return _JSON_SECRET.sub(rf'\1"{REDACTED}"', _URL_CREDENTIALS.sub(rf"\1{REDACTED}@", text))
 
 

@@ -11,7 +11,7 @@ from typing import Any
 
 from yrnode.config.cluster import Cluster
 from yrnode.model.redaction import Redactor, find_secret_values, find_service_secrets
-from yrnode.model.secrets import redact_text
+from yrnode.model.secrets import redact_certain_secrets
 from yrnode.model.spec import ComponentSpec
 from yrnode.model.webhook_secrets import WEBHOOK_URL, find_notify_secrets
 from yrnode.process import instance_record, json_file, process_table
@@ -72,7 +72,7 @@ def _has_secret(name: str, value: object) -> bool:
 def _has_json_secret(value: object) -> bool:
     if isinstance(value, dict):
         return any(map(_has_json_secret, value.values()))
-    return isinstance(value, str) and value.startswith("{") and redact_text(value) != value
+    return isinstance(value, str) and value.startswith("{") and redact_certain_secrets(value) != value
 
 
 def _is_literal_secret(value: str) -> bool:
