@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from tests.programs.conftest import CALLER, HostOf, by_name
+from yrnode.cli.main import main
 from yrnode.host.environment import expand_variables, filter_environment, source_scripts
 from yrnode.model.errors import UsageError
 from yrnode.programs.etcd import etcd_spec
@@ -193,3 +194,21 @@ def test_a_script_that_hangs_is_an_error(tmp_path: Path, monkeypatch: pytest.Mon
     monkeypatch.setattr("yrnode.host.environment._SCRIPT_TIMEOUT_S", 0.3)
     with pytest.raises(UsageError, match="cannot source"):
         source_scripts([write(tmp_path, "read x < /dev/tty || exec sleep 5\n")], CALLER)
+
+
+@pytest.mark.parametrize(
+    ("text", "names"),
+    [
+        ("VLLM_API_KEY=hush\nHCCL_A='a b' # HCCL_A\nhelper=1\nexport B=1\n", "HCCL_A, VLLM_API_KEY"),
+        ("A=hush\n", "A"),
+        ("set -a\nVLLM_API_KEY=hush\n", ""),
+        ("HF_ROOT=/a\nexport HF_HOME=$HF_ROOT/b\nOMP_A=1 true\n", ""),
+        ("if false; then\n  VLLM_A=1\n  export VLLM_A\nfi\n", ""),
+    ],
+)
+def test_variables_without_export_are_named(tmp_path, capsys, text, names):
+    script = write(tmp_path, text)
+    file = write(tmp_path, CLUSTER.format(env_from=script), "c.yaml")
+    assert main(["render", "--all", "--config", str(file)]) == 0
+    expected = [f"warning: env_from: {script}: no component gets {names}; write export before each"] if names else []
+    assert [line for line in capsys.readouterr().err.splitlines() if "env_from" in line] == expected

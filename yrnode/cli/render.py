@@ -18,6 +18,7 @@ from yrnode.config.cluster import Cluster
 from yrnode.config.layout import get_node_directories
 from yrnode.config.local_node import identify_node
 from yrnode.deprecated.json_keys import add_deprecated_keys
+from yrnode.host.inherited_variables import describe_unexported_variables
 from yrnode.host.proxy_variables import NO_PROXY_VARIABLES
 from yrnode.model.derived import derive_once
 from yrnode.model.layout import ROUTER, SERVICE, name_service
@@ -56,6 +57,7 @@ def run(args: argparse.Namespace) -> int:
         if script not in scripts:
             print(f"env_from: {script} is not on this host: its variables are not shown", file=sys.stderr)
     hosts = components.create_hosts(cluster, nodes, os.environ, scripts)
+    print_warnings(describe_unexported_variables(hosts[0]))
     rendered = [render_node(cluster, host.node, components.build_specs(host)) for host in hosts]
     if args.all:
         _print_nodes(args, rendered)

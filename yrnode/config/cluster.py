@@ -117,7 +117,7 @@ class Cluster(Model):
     bin: Programs = Programs()
     """Programs to run."""
     env_from: Seq[FilePath] = ()
-    """Shell scripts that yrnode sources once. Every rank gets the variables that they change."""
+    """Shell scripts that yrnode sources once. Every rank gets the variables that they export."""
     env: Env = Field(default={})
     """Environment variables of every rank. `"/a:${LD_LIBRARY_PATH}"` uses the previous value."""
     etcd: Etcd = Etcd()

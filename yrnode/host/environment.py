@@ -69,7 +69,7 @@ def source_scripts(scripts: Sequence[Path], env: Mapping[str, str]) -> dict[str,
         return dict(env)
     for script in scripts:
         # Look-alikes are found in the resulting values instead, because a script may print any text.
-        characters.reject_misleading_characters(_read_script(script), f"env_from: {script}", only_invisible=True)
+        characters.reject_misleading_characters(read_script(script), f"env_from: {script}", only_invisible=True)
     # Without arguments, because a script may evaluate "$@".
     lines = [f". {shlex.quote(str(script))} 1>&2 || exit 1" for script in scripts]
     names = ", ".join(map(str, scripts))
@@ -109,14 +109,14 @@ def _reject_misleading_values(env: Mapping[str, str], scripts: Sequence[Path] = 
 def locate_variable(name: str, scripts: Sequence[Path]) -> str:
     """The last line of the scripts that mentions the variable, or else all scripts."""
     for script in reversed(scripts):
-        lines = _read_script(script).split("\n")
+        lines = read_script(script).split("\n")
         for number in range(len(lines), 0, -1):
             if re.search(rf"\b{re.escape(name)}\b", lines[number - 1]):
                 return f"env_from: {script}:{number}"
     return f"env_from: {', '.join(map(str, scripts))}"
 
 
-def _read_script(script: Path) -> str:
+def read_script(script: Path) -> str:
     """The text with its original line ends. Empty if it cannot be read, which bash reports, or is not UTF-8."""
     with contextlib.suppress(OSError, UnicodeDecodeError):
         if script.is_file():

@@ -6,7 +6,7 @@ from collections.abc import Collection, Sequence
 from dataclasses import replace
 
 from yrnode.host.host import Host
-from yrnode.host.inherited_variables import describe_dropped_variables
+from yrnode.host.inherited_variables import describe_dropped_variables, describe_unexported_variables
 from yrnode.model.spec import ComponentSpec
 from yrnode.preflight import (
     accounts,
@@ -61,7 +61,7 @@ def list_executables(host: Host) -> list[Executable]:
 def describe_variables(host: Host, specs: Collection[ComponentSpec]) -> list[str]:
     """One line for each group of variables without effect."""
     ignored = (line for program in PROGRAMS.values() for line in program.describe_ignored_variables(host, specs))
-    return [*describe_dropped_variables(host, specs), *ignored]
+    return [*describe_dropped_variables(host, specs), *describe_unexported_variables(host), *ignored]
 
 
 def run_start_checks(context: PreflightContext) -> list[Finding]:
