@@ -68,6 +68,9 @@ def test_every_text_of_the_schema_is_examined(key):
         *((f"[prog, {words}]", "one word") for words in ("--port hush", '"--port hush"', "-m hush", "a hush")),
         ("[prog, hush --block]", "part of a command line"),
         *((f"[prog, x, {word}]", "no shell reads it") for word in ('">"', "2>&1", '"&"', '"|"', '">/hush"')),
+        ("[bash, -ec, hush, --port, 1]", "does not pass the words"),
+        *((f"[prog, {word}]", "removes its quotes") for word in ('--name="a hush"', "--name='hush'")),
+        ("[prog, --dir, ~/hush]", "replaces its ~"),
         ("[prog, -c, $HUSH]", "its $ is passed as it is"),
     ],
 )
@@ -86,6 +89,9 @@ def test_a_doubtful_command_gets_one_warning(command, written, cause):
         '["/opt/my tools/prog"]',
         '[env, A=1, /bin/bash, -ec, "exec prog --port $PORT ${B:-1} > $(mktemp)"]',
         "[sh, -c, exec prog --port 1]",
+        """[sh, -c, 'exec prog "$@"', sh, --port, 1]""",
+        """[bash, run.sh, -c, file, --port, 1, '--a="b"']""",
+        "[su, -c, prog, -s, /bin/sh, user]",
     ],
 )
 def test_a_clear_command_gets_none(command, written):
@@ -196,3 +202,33 @@ def test_the_advice_for_hccl_names_its_variable():
 @pytest.mark.parametrize("file", sorted(ROOT.glob("config/*.yaml")), ids=lambda file: file.name)
 def test_the_examples_have_no_warnings(file):
     assert read_cluster_file(file).warnings == ()
+
+
+GROUP = "groups: {g: {model: /m, ranks: {n0: 1, n1: 1}, %s}}"
+SECRET = GROUPS + "notify: {receivers: {a: {kind: json, url: 'http://a/b', secret: '%s'}}}"
+PAIR = """groups:
+  p: {model: /m, ranks: {n0: 1}, role: producer, peer: d, kv_connector: {mooncake: {connector: MooncakeConnectorV2}}}
+  d: {model: /m, ranks: {n1: 1}, role: consumer, peer: p, kv_connector: {mooncake: {%s}}}
+"""
+
+
+@pytest.mark.parametrize(
+    ("text", "cause"),
+    [
+        (GROUPS + "env: {ASCEND_RT_VISIBLE_DEVICES: 0}", "write devices"),
+        (GROUP % "per_rank: {1: {env: {ASCEND_RT_VISIBLE_DEVICES: 0}}}", "write devices"),
+        (GROUP % "per_rank: {1: {args: {served-model-name: b}}}", "the group's name"),
+        (GROUP % "args: {served-model-name: a}, nodes: {n1: {args: {served-model-name: b}}}", "the group's name"),
+        (GROUP % "args: {served-model-name: a}, nodes: {n1: {args: {served-model-name: [a, b]}}}", ""),
+        (GROUP % "nodes: {n0: {args: {served-model-name: b}}, n1: {args: {served-model-name: b}}}", ""),
+        (GROUP % "args: {additional-config: '{a:true}'}", "is no JSON"),
+        (GROUP % """args: {additional-config: '{"a":true}', chat-template: '{% if a %}'}""", ""),
+        (PAIR % "", "its connector differs"),
+        (PAIR % "connector: MooncakePullConnector", ""),
+        (SECRET % "/etc/yrnode/key", "write secret_file"),
+        (SECRET % "{{ vault_key }}", "fill in the template"),
+        (SECRET % "/a9+Zb/c==", ""),
+    ],
+)
+def test_a_setting_that_cannot_work_as_meant_gets_one_warning(text, cause):
+    assert [cause in warning for warning in read(text).warnings] == ([True] if cause else [])

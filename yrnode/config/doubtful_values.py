@@ -4,6 +4,7 @@ Each text gets `_check_text`, whatever its key: the types of the models determin
 value, which may be a secret.
 """
 
+import json
 import re
 from collections.abc import Iterator
 from typing import Any
@@ -14,6 +15,7 @@ from yrnode.config.spellings import BOOLEAN_WORDS
 from yrnode.config.value_kinds import list_values
 from yrnode.config.vllm_switches import WITH_SEVERAL_VALUES
 from yrnode.config.yaml import Document, KeyPath, KeyProblem
+from yrnode.model.secrets import is_secret_name
 
 _LOADER_NAMES = r"(?:ORIGIN|LIB|PLATFORM)\b"
 """The dynamic loader replaces them itself."""
@@ -23,6 +25,10 @@ _UNEXPANDED = re.compile(rf"(?<![A-Za-z0-9\\$])\$(?!{_LOADER_NAMES})[A-Z_]|\$\{{
 _REST_OF_COMMAND = re.compile(r" \\$| --[a-z]")
 _SHELL = re.compile(r"(?:.*/)?(?:(?:a|ba|da|k|z)?sh|su|runuser|flock)")
 _SCRIPT_FLAG = re.compile(r"-[a-z]*c")
+_SHELL_START = re.compile(r"(?:^|[ /])(?:a|ba|da|k|z)?sh(?: -\S+| pipefail)+$")
+_SHELL_QUOTES = re.compile(r"""[\w.-]+=(["']).*\1""")
+_TEMPLATE = re.compile(r"\{\{ *[A-Za-z_][^{}]*\}\}")
+_FILE = re.compile(r"(?:\.{0,2}|~)/.*\.\w+|/(?:etc|home|opt|root|run|srv|var)/.*")
 _SHELL_OPERATOR = re.compile(r"[12&]?>>?(?:&[12]|/.*)?|<|&&?|\|\|?|\\")
 _FLAG_ALONE = re.compile(r"--?[A-Za-z][\w.-]*")
 
@@ -58,6 +64,10 @@ def _check_text(document: Document, kind: ValueKind, path: KeyPath, text: Any) -
         in_file = f"write the value into a file, and name that in {path[-1]}_file"
         advice = in_file if kind is ValueKind.SECRET else "write the value itself"
         yield path, f"its $ is passed as it is, because only env replaces variables; {advice}"
+    if (kind is ValueKind.SECRET or is_secret_name(str(path[-1]))) and _TEMPLATE.fullmatch(text):
+        yield path, "its {{ }} is passed as it is; fill in the template first"
+    if kind is ValueKind.SECRET and _FILE.fullmatch(text):
+        yield path, f"this text itself is the secret; for the content of a file, write {path[-1]}_file"
     if path in document.unquoted and _REST_OF_COMMAND.search(text):
         yield path, "it looks like a part of a command line; write each flag by itself, or put it in quotes"
 
@@ -74,12 +84,25 @@ def _check_flag(document: Document, path: KeyPath, value: Any) -> Iterator[KeyPr
             yield from _check_json(document, place, word)
         elif problems := list(_check_text(document, ValueKind.TEXT, place, word)):
             yield from problems
+        elif path[0] == "groups" and isinstance(word, str) and is_broken_json(word):
+            yield place, "it begins with { and is no JSON; write a mapping such as {a: 1}, without quotes around it"
         elif flag in WITH_SEVERAL_VALUES and (place in document.unquoted or place == path) and _has_several(word):
             yield place, 'it is passed as one value; for several, write a list such as [a, b]; for one, ["a b"]'
     # The values of a flag are often written without spaces, as in [1,2,4], but a list may go on with other flags.
     if isinstance(value, list):
         first_flag = next((at for at, word in enumerate(value) if re.match("--[a-z]", str(word))), len(value))
         yield from _check_words(document, path, value, first_flag)
+
+
+def is_broken_json(text: str) -> bool:
+    """A chat template begins with `{{`, `{%` or `{#`."""
+    if not re.match(r"\s*\{(?![{%#])", text):
+        return False
+    try:
+        json.loads(text)
+    except (ValueError, RecursionError):
+        return True
+    return False
 
 
 def _has_several(word: Any) -> bool:
@@ -102,7 +125,18 @@ def _check_command(document: Document, kind: ValueKind, path: KeyPath, value: An
     for at in range(1, len(words)):
         if at != script:
             yield from _check_text(document, kind, (*path, at), words[at])
+    if script and _loses_arguments([str(word) for word in words], script):
+        yield (*path, script), "the shell does not pass the words after it on; write the whole command as this word"
     yield from _check_words(document, path, words, 1)
+
+
+def _loses_arguments(words: list[str], script: int) -> bool:
+    """The first word after the script may be meant as its name, `$0`."""
+    rest = words[script + 1 :]
+    if not rest or words[script].startswith("-") or re.search(r"\$\{?[0-9@*#]|getopts|\bfor ", words[script]):
+        return False
+    has_arguments = len(rest) > 1 or _FLAG_ALONE.match(rest[0]) is not None
+    return has_arguments and _SHELL_START.search(" ".join(words[:script])) is not None
 
 
 def _find_script(words: list[Any]) -> int | None:
@@ -126,6 +160,10 @@ def _check_words(document: Document, path: KeyPath, words: list[Any], start: int
             yield path, "a comma ends a word; put a word with commas in quotes, or write a space after the comma"
         elif at == script or not isinstance(words[at], str) or (is_unquoted and _REST_OF_COMMAND.search(word)):
             continue
+        elif is_unquoted and _SHELL_QUOTES.fullmatch(word):
+            yield place, "no shell removes its quotes, so they are passed; put them around the whole word"
+        elif is_unquoted and word.startswith("~/"):
+            yield place, "no shell replaces its ~; write the whole path, or put it in quotes"
         elif is_unquoted and re.search(r"\s", word):
             yield place, "it is passed as one word; write a comma between words, or put it in quotes"
         elif not is_value and re.match(rf"{_FLAG_ALONE.pattern}\s", word):

@@ -11,6 +11,7 @@ from yrnode.config.peers import find_peer, list_peers
 from yrnode.config.yaml import KeyPath, KeyProblem
 
 KV_TRANSFER_KEY = "kv-transfer-config"
+_SECOND_NAMES = {"MooncakePullConnector": "MooncakeConnectorV2"}
 _DERIVED_KEYS = {
     "kv_connector": "kv_connector",
     "kv_role": "role",
@@ -41,6 +42,20 @@ def find_connector_problems(cluster: Cluster, name: str, group: Group) -> Iterat
             text = _find_config_problem(name, group, args[KV_TRANSFER_KEY])
             if text:
                 yield (*table, KV_TRANSFER_KEY), text
+
+
+def find_connector_differences(cluster: Cluster) -> Iterator[KeyProblem]:
+    """Find the decode groups with another connector of Mooncake than a prefill group. They get a warning."""
+    connectors = {
+        name: _SECOND_NAMES.get(mooncake.connector, mooncake.connector)
+        for name, group in cluster.groups.items()
+        if (mooncake := group.kv_connector.mooncake) and not mooncake.module_path
+    }
+    for name, own in connectors.items():
+        peers = list_peers(cluster, name) if cluster.groups[name].role == "consumer" else ()
+        if other := next((peer for peer in peers if connectors.get(peer, own) != own), None):
+            text = f"its connector differs from that of groups.{other}, which transfers to it; write the same in both"
+            yield ("groups", name, "kv_connector", "mooncake"), text
 
 
 def has_mixed_roles(group: Group) -> bool:

@@ -1,11 +1,11 @@
-"""Find flags in `args` with which vLLM places a rank otherwise than yrnode. They get a warning, because earlier
+"""Find flags and variables with which vLLM places a rank otherwise than yrnode. They get a warning, because earlier
 releases accept them."""
 
 from collections.abc import Iterator, Mapping
 from typing import Any
 
 from yrnode.config import layout
-from yrnode.config.arguments import list_arg_tables
+from yrnode.config.arguments import list_arg_tables, list_env_tables
 from yrnode.config.cluster import Cluster
 from yrnode.config.group import Group
 from yrnode.config.vllm_arguments import parse_flags
@@ -22,6 +22,7 @@ GROUP_KEYS = {
     "port": "port",
 }
 """By flag, the key of a group from which it follows."""
+_DEVICES = "ASCEND_RT_VISIBLE_DEVICES"
 _SHORT_NAMES = {
     "tp": "tensor-parallel-size",
     "dp": "data-parallel-size",
@@ -31,6 +32,12 @@ _SHORT_NAMES = {
 
 
 def find_layout_flags(cluster: Cluster) -> Iterator[KeyProblem]:
+    for table, env in list_env_tables(cluster):
+        if _DEVICES in env:
+            yield (
+                (*table, _DEVICES),
+                "it replaces yrnode's choice, so ranks may share NPUs; write devices of the group",
+            )
     for name, group in cluster.groups.items():
         for table, args in list_arg_tables(("groups", name), group):
             for key in args:

@@ -16,12 +16,13 @@ from yrnode.config.decoding import clean_text, decode_leniently, decode_text
 from yrnode.config.doubtful_values import find_doubtful_values
 from yrnode.config.error_messages import format_validation_errors
 from yrnode.config.file_permissions import find_world_writable_files
+from yrnode.config.kv_connectors import find_connector_differences
 from yrnode.config.layout_flags import find_layout_flags
 from yrnode.config.limit_problems import find_exceeded_limit
 from yrnode.config.limits import MAX_BYTES, MAX_PROBLEMS, AboveLimit
 from yrnode.config.paths import find_file
 from yrnode.config.readings import Reading, list_readings
-from yrnode.config.served_models import find_slash_differences
+from yrnode.config.served_models import find_name_differences, find_slash_differences
 from yrnode.config.spellings import normalize_spellings
 from yrnode.config.validation import find_problems
 from yrnode.config.yaml import Document, KeyPath, KeyProblem, parse_yaml, reject_large_file
@@ -89,6 +90,8 @@ def parse_cluster_file(
         *_describe_readings(readings, used),
         *find_doubtful_values(readings[READINGS[-1]].document),
         *find_slash_differences(cluster),
+        *find_name_differences(cluster),
+        *find_connector_differences(cluster),
         *find_layout_flags(cluster),
     ][:MAX_PROBLEMS]
     lines = [*written.slips.items(), *((written.line(path), written.format_problem(path, p)) for path, p in problems)]

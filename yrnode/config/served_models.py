@@ -3,16 +3,18 @@
 from collections.abc import Iterator
 
 from yrnode.config import layout
-from yrnode.config.arguments import merge_rank_args, merge_rank_env
+from yrnode.config.arguments import list_arg_tables, merge_rank_args, merge_rank_env
 from yrnode.config.cluster import Cluster
 from yrnode.config.group import Group
 from yrnode.config.yaml import KeyProblem
 from yrnode.model.derived import derive_once
 
+_NAME_FLAG = "served-model-name"
+
 
 @derive_once
 def collect_served_names(group: Group) -> frozenset[str]:
-    values = (merge_rank_args(group, *head).get("served-model-name") or group.model for head in _list_heads(group))
+    values = (merge_rank_args(group, *head).get(_NAME_FLAG) or group.model for head in _list_heads(group))
     return frozenset(word for value in values for word in _list_words(value))
 
 
@@ -43,6 +45,16 @@ def find_slash_differences(cluster: Cluster) -> Iterator[KeyProblem]:
         other = cluster.groups[first]
         if group.model != other.model and all(each.model in collect_served_names(each) for each in (group, other)):
             yield ("groups", name, "model"), describe_slash_difference(name, first)
+
+
+def find_name_differences(cluster: Cluster) -> Iterator[KeyProblem]:
+    """Find the ranks and nodes that lack a name under which the rest of their group serves."""
+    for name, group in cluster.groups.items():
+        served = collect_served_names(group)
+        common = served.intersection(_list_words(group.args.get(_NAME_FLAG) or group.model)) or served
+        for table, args in list_arg_tables(("groups", name), group)[1:]:
+            if _NAME_FLAG in args and not common.issubset(_list_words(args[_NAME_FLAG] or group.model)):
+                yield (*table, _NAME_FLAG), "requests with the group's name fail here; write it in the group's args"
 
 
 def describe_slash_difference(name: str, other: str) -> str:
