@@ -146,9 +146,10 @@ def test_other_commands_do_not_load_the_importer() -> None:
 def test_what_needs_the_operator_is_first_and_repeated_notes_are_one_line(tmp_path: Path, run: Run) -> None:
     scripts = [tmp_path / f"n{number}.sh" for number in range(3)]
     for number, script in enumerate(scripts):
-        script.write_text(f"echo {number}\nulimit -l unlimited\nvllm serve /models/m --port {8000 + number}\n")
+        script.write_text(f"sleep {number}\nulimit -l unlimited\nvllm serve /models/m --port {8000 + number}\n")
     err = run("import", *scripts)[2]
     lines = err.splitlines()
     assert list_kinds(err) == ["unresolved", "not read", "next", "dropped", "compared"]
     assert (err.count("ulimit"), err.count("replace the example address")) == (1, 1)
-    assert f"dropped: {scripts[0]}:1: echo 0; echo 1; echo 2: it only prints a message (and 2 more lines)" in lines
+    reason = "yrnode checks that each component works, and repeats the checks"
+    assert f"dropped: {scripts[0]}:1: sleep 0; sleep 1; sleep 2: {reason} (and 2 more lines)" in lines

@@ -1,6 +1,7 @@
 """Containers, keys and words that the scripts leave open: the file has the right value, or a line names the loss."""
 
 import json
+import re
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -119,7 +120,7 @@ def test_a_value_that_only_looks_doubtful_gets_no_note(run_import, text):
     assert run_import(text).code == 0
 
 
-@pytest.mark.parametrize("key", ["$KEY", "$(< /key)"])
+@pytest.mark.parametrize("key", ["$KEY", "sk-$KEY"])
 def test_a_key_that_is_not_known_is_a_text_that_cannot_become_empty(run_import, key):
     found = run_import(f'{SERVE} --api-key "{key}"')
     assert found.group["env"] == {"VLLM_API_KEY": key}
@@ -176,3 +177,43 @@ def test_a_connector_keeps_its_name(run_import, connector, expected):
     found = run_import(format_server(0, "kv_producer") + format_server(1, "kv_consumer"))
     assert (found.code, found.group.get("kv_connector", {}).get("mooncake")) == (0, expected)
     assert expected or found.group["args"]["kv-transfer-config"]["kv_connector"] == connector
+
+
+@pytest.mark.parametrize(
+    "script",
+    [
+        f"export VLLM_API_KEY='pa${{ss}}w0rd'\n{SERVE}",
+        f'read -r KEY < /key\n{SERVE} --api-key "$KEY"',
+        f'{SERVE} --api-key "$(< /key)"',
+    ],
+)
+def test_a_key_that_the_file_cannot_have_becomes_a_random_one(run_import, script):
+    found = run_import(script)
+    assert re.fullmatch(r"\$UNKNOWN_[0-9a-f]{32}", found.group["env"]["VLLM_API_KEY"])
+    assert found.has_note("it has a random one")
+    assert not found.has_note("gets none")
+
+
+@pytest.mark.parametrize(
+    "line",
+    ["docker login -u a -p hush host", "echo hush | docker login --password-stdin", "export A_KEY=$(a)' hush'"],
+)
+def test_no_note_has_a_password(run_import, line):
+    lines = run_import(f"{line}\n{SERVE}").lines
+    assert any("x.sh:1" in line for line in lines)
+    assert "hush" not in str(lines)
+
+
+@pytest.mark.parametrize(
+    ("script", "cause"),
+    [
+        (f"source .env\n{SERVE}", "needs export"),
+        (f'{SERVE} --additional-config "{{"a":true}}"', "is no JSON"),
+        (f"docker run image bash -c {SERVE}", "put the command in quotes"),
+        (f"docker run \\\n # -e A=1 \\\n -e B=1 image {SERVE}", "is a comment"),
+        (f'eval "$(cat .env)"\n{SERVE}', "the commands that it runs are not known"),
+        (f"docker run -u 1000:1000 image {SERVE}", "-u 1000:1000"),
+    ],
+)
+def test_a_note_names_the_cause(run_import, script, cause):
+    assert cause in str(run_import(script).lines)

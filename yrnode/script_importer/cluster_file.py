@@ -75,6 +75,10 @@ def import_scripts(files: Sequence[str], deployment: str | None = None) -> Impor
     if not contents.servers:
         problem = f"{files[0]}: does not start vLLM" if len(files) == 1 else "none of the files starts vLLM"
         for process in processes:
+            if process.argv == ("vllm",):
+                raise UsageError(
+                    f"{process.source}: vllm gets no arguments; after bash -c, put the command in quotes"
+                )
             if (engine := os.path.basename(process.argv[0])) in ENGINES:
                 cause = f"{process.source}: {engine}: the command in the container is not known, or is not vLLM"
                 raise UsageError(f"{cause}; write vllm serve behind the image, or import the script that runs in it")

@@ -1,11 +1,13 @@
 """Convert the flags and variables of a rank, without those that yrnode sets itself to the same value."""
 
 import re
+import secrets
 from collections.abc import Mapping, Sequence
 from typing import Any
 
 from yrnode.config.npu_copy import REMOTE_H2D
 from yrnode.host.environment import ENGINE_PREFIXES
+from yrnode.model.secrets import REDACTED, is_secret_name
 from yrnode.script_importer.addresses import ALL_ADDRESSES, NIC_VARIABLES
 from yrnode.script_importer.flags import parse_host_port
 from yrnode.script_importer.model import partial_values
@@ -21,6 +23,11 @@ _REFERENCE = re.compile(r"\$\{([A-Za-z_][A-Za-z0-9_]*)\}")
 _RESERVED_PREFIXES = ("YRNODE_", "ETCD_", "ETCDCTL_")
 _DEFAULT_ARGS = {"enable-server-load-tracking": True, "enable-mfu-metrics": True, "shutdown-timeout": "10"}
 _CLIENT_LOGS = "DATASYSTEM_CLIENT_LOG_DIR"
+_UNKNOWN_KEY = f"$UNKNOWN_{secrets.token_hex(16)}"
+"""Nobody can guess it, and its $ gets a warning until the user replaces it."""
+_REPLACED_KEY = (
+    "the file cannot have this key, so it has a random one; export the key in a script of env_from instead"
+)
 
 
 def remove_derived_args(
@@ -103,12 +110,16 @@ def format_env(process: StartedProcess, env: Mapping[str, str], notes: ImportNot
     found: dict[str, str] = {}
     for name, value in env.items():
         source = _locate_variable(process, name)
-        text = f"{name}={value}"
+        text = f"{name}={REDACTED if is_secret_name(name) else value}"
         if name.startswith(_RESERVED_PREFIXES):
             notes.dropped.add(source, text, "reserved: yrnode and etcd use variables with this prefix")
             continue
+        if name == "VLLM_API_KEY" and (_REFERENCE.search(value) or not partial_values.has_only_variables(value)):
+            notes.unresolved.add(source, text, _REPLACED_KEY)
+            found[name] = _UNKNOWN_KEY
+            continue
         if _REFERENCE.search(value):
-            reason = "bash keeps ${…} in single quotes, but the cluster file would insert a value; write it without"
+            reason = "left out, because the cluster file would replace its ${…}; export it in a script of env_from"
             notes.not_read.add(source, text, reason)
             continue
         if not partial_values.has_only_variables(value):

@@ -6,8 +6,10 @@ from dataclasses import dataclass, field
 from math import prod
 from typing import Any, Literal, TypeAlias
 
+from yrnode.config.doubtful_values import is_broken_json
 from yrnode.config.kv_connectors import KV_TRANSFER_KEY
 from yrnode.config.layout import PARALLEL_FLAGS
+from yrnode.model.secrets import REDACTED
 from yrnode.script_importer import kv_connectors
 from yrnode.script_importer.flags import FlagValue, ParsedFlags, format_flag, get_flag_words, parse_number
 from yrnode.script_importer.model import partial_values
@@ -95,6 +97,10 @@ def parse_serve_command(process: StartedProcess, notes: ImportNotes) -> ServeCom
     _move_api_key(server, flags, notes)
     server.devices = parse_devices(server.env)
     server.args = {name: _parse_json(value) for name, value in flags.items()}
+    for name, value in flags.items():
+        if isinstance(value, str) and partial_values.is_known(value) and is_broken_json(value):
+            reason = "its value is no JSON after bash has removed the quotes; correct it in the cluster file"
+            notes.unresolved.add(server.source, f"--{name}", reason)
     server.role = kv_connectors.find_role(flags)
     if module := kv_connectors.pop_removed_module(server.transfer_config):
         reason = "vllm-ascend no longer has this module, and finds the connector by its name"
@@ -159,11 +165,14 @@ def _move_api_key(server: ServeCommand, flags: ParsedFlags, notes: ImportNotes) 
     if "api-key" not in flags:
         return
     keys = get_flag_words(flags["api-key"])
-    text = format_flag("api-key", flags["api-key"])
+    text = format_flag("api-key", (REDACTED,) * len(keys))
     if len(keys) == 1:
         server.env["VLLM_API_KEY"] = keys[0]
         del flags["api-key"]
-        notes.dropped.add(server.source, text, "moved to VLLM_API_KEY in env, where other users cannot read it")
+        if partial_values.has_only_variables(keys[0]):
+            notes.dropped.add(server.source, text, "moved to VLLM_API_KEY in env, where other users cannot read it")
+        else:
+            notes.unresolved.add(server.source, text, "not known; it becomes VLLM_API_KEY")
     elif keys:
         reason = "every user of the host can read the keys in the command line; with a single key, use VLLM_API_KEY"
         notes.unresolved.add(server.source, text, reason)

@@ -21,7 +21,10 @@ MAX_COMPLETE_LENGTH = 10_000
 MAX_TEXT_LENGTH = 120
 MAX_TEXTS = 10
 """In one line. The JSON has all of them in full."""
-_PASSWORD_OPTION = re.compile(r"""(sshpass -p ?|(?<!\S)(?:-u ?|--user[ =])["']?[\w.@-]+:)("[^"]*"|'[^']*'|\S+)""")
+_PASSWORD_OPTION = re.compile(
+    r"""((?:sshpass|\blogin(?: \S+){0,8}?) -p ?|(?<!\S)(?:-u ?|--user[ =])["']?(?!\d+:\d+\b)[\w.@-]+:)"""
+    r"""("[^"]*"|'[^']*'|\S+)"""
+)
 """As in `curl -u name:password`. The names of these options do not tell that they hold one."""
 _QUOTED_ASSIGNMENT = re.compile(r"""(?<!\S)(["'])(\w+=[^"'\s]* [^"']*)\1""")
 

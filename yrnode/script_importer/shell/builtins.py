@@ -132,7 +132,8 @@ class ShellBuiltins:
         text = format_echo(arguments) if name == "echo" else format_printf(arguments, context.budget)
         context.write(UNKNOWN_OUTPUT if text is None else text)
         if not context.state.in_substitution:
-            context.drop(harmless.PRINTS)
+            # The text may be a password for a pipe or a file.
+            context.drop(harmless.PRINTS, f"{name} …")
         return SUCCESS
 
     def _jump(self, name: str, arguments: list[str]) -> ExitStatus:

@@ -5,7 +5,7 @@ import re
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 
-from yrnode.script_importer.model.partial_values import is_known
+from yrnode.script_importer.model.partial_values import is_known, is_unknown_part
 from yrnode.script_importer.model.started_process import find_serve_arguments
 from yrnode.script_importer.shell import harmless, syntax
 from yrnode.script_importer.shell.assignments import expand_assignment, run_assignment, run_declaration
@@ -34,7 +34,9 @@ from yrnode.script_importer.shell.wrappers import SHELLS, UnwrappedCommand, find
 _WRAPPER = "the cluster file has no key for words before a command, so they are left out"
 _SUDO = "sudo removes most exported variables, but the cluster file has them all; check them"
 _NOT_GIVEN = "this script is not among the files; import it too"
-_NOT_SOURCED = "not followed; import it too, or add its absolute path to env_from"
+_NOT_SOURCED = (
+    "not followed; import it too, or add its absolute path to env_from, which needs export before each variable"
+)
 _STRAY_FLAG = "bash runs this as a command of its own; the line before it lacks a backslash, or is a comment or empty"
 _SSH_OPTIONS_WITH_VALUE = re.compile(r"-[a-zA-Z]*[bcEeFiJlmOop]")
 
@@ -164,7 +166,7 @@ class CommandRunner:
         """Follow the words from `start` on, which an unknown program such as srun seems to run."""
         context = self._context
         wrappers = context.state.wrappers
-        wrapper = Doubt(context.source, " ".join(argv[:start]), _WRAPPER)
+        wrapper = Doubt(context.source, " ".join(argv[:start]), _STRAY_FLAG if argv[0].startswith("-") else _WRAPPER)
         context.findings.unread.append(wrapper)
         context.state.wrappers += (wrapper,)
         try:
@@ -247,7 +249,7 @@ class CommandRunner:
         """Run the text of `eval` or `bash -c`."""
         context = self._context
         context.budget.spend_chars(len(text))
-        if UNKNOWN_OUTPUT in text:
+        if UNKNOWN_OUTPUT in text or is_unknown_part(text):
             context.report_unread("the commands that it runs are not known; write them out")
             return context.guess_status()
         try:
