@@ -16,7 +16,7 @@ nodes: {a: {address: 192.0.2.1}}
 groups: {g: {ranks: {a: 1}, model: m}}
 state_dir: "./x\\ntouch injected #"
 """
-WARNING = ":4: state_dir: it contains a line break; write the path on one line"
+WARNING = ":4: state_dir: it contains a line break; write it on one line"
 
 
 @pytest.fixture

@@ -17,7 +17,7 @@ BLOCK = 2048
 ARGS = f", fake-block-size: {BLOCK}, speculative-config: {{method: mtp}}, shutdown-timeout: 1"
 PAIR, REPLICA, OTHER = ("rank/serve/0", "rank/serve/1"), "rank/replica/0", "rank/other/0"
 PREFILL, DECODE = "rank/p/0", "rank/d/0"
-UNKNOWN = "not tested, because yrnode does not know the connector MooncakeConnectorV9"
+UNKNOWN = "not tested, because the connector MooncakeConnectorV9 is unknown"
 CHECKS = "checks: {rank.cache: {period: 300ms, timeout: 3s}, rank.answers: {period: 200ms}}"
 
 

@@ -139,7 +139,7 @@ def combine(role, *names):
 )
 def test_an_unknown_connector_is_named(create_host, p, d, is_known, canary):
     spec = by_name(create_host(TEXT.format(p=p, d=d, router=PD), "n1"))["rank/d/0"]
-    assert spec.not_tested == ("" if is_known else "not tested, because yrnode does not know the connector Mine")
+    assert spec.not_tested == ("" if is_known else "not tested, because the connector Mine is unknown")
     assert get_kinds(create_host, p, d)["rank.canary"] == canary
 
 

@@ -19,6 +19,7 @@ def list_encoders(cluster: Cluster) -> tuple[str, ...]:
     return encoders if encoders != list_router_groups(cluster) else ()
 
 
+@derive_once
 def list_roles(cluster: Cluster) -> list[tuple[str, ...]]:
     """List the groups of each role that the router has, in the order of a request. The last ones give the answer."""
     router = cluster.router

@@ -28,6 +28,7 @@ SANDBOX = Path(__file__).with_name("sandbox.py")
 MAIN = Path(__file__).with_name("probe_main.py")
 LIBRARY = Path(__file__).with_name("python_probe.py")
 MAX_ERROR_LENGTH = 200
+TIMEOUT_S = 18.0
 
 
 class NoResult(Exception):
@@ -40,26 +41,21 @@ class Probe:
 
     file: Path
     function: str
-    timeout_s: float = 18.0
+    timeout_s: float = TIMEOUT_S
     imports_vllm: bool = False
 
 
 def run_probe(probe: Probe, python: Sequence[str], spec: ComponentSpec, **arguments: object) -> Any:
     """Return the result of the probe's function. `python`: the command that starts the interpreter."""
     # Passed as text: the component's user may be unable to read yrnode's files.
-    argv = [locate_word(python[0], (), spec.env), *python[1:], "-B", "-c", MAIN.read_text()]
+    argv = [*python, "-B", "-c", MAIN.read_text()]
     request = {
         "library": LIBRARY.read_text(),
         "source": probe.file.read_text(),
         "function": probe.function,
         "arguments": arguments,
     }
-    try:
-        output, errors = _run_in_sandbox(_build_settings(probe, argv, spec), request, probe.timeout_s)
-    except subprocess.TimeoutExpired:
-        raise NoResult(f"no result within {probe.timeout_s:g} s") from None
-    except (OSError, OutputTooLong) as e:
-        raise NoResult(str(e)) from None
+    output, errors = run_as_component(argv, spec, request, probe.timeout_s, probe.imports_vllm)
     # The exit status is not used: the daemon's Reaper may have taken it.
     try:
         return json.loads(output.splitlines()[-1])
@@ -68,12 +64,29 @@ def run_probe(probe: Probe, python: Sequence[str], spec: ComponentSpec, **argume
         raise NoResult(shorten_text(message, MAX_ERROR_LENGTH) or "Python ended without a message") from None
 
 
+def run_as_component(
+    command: Sequence[str],
+    spec: ComponentSpec,
+    request: object = None,
+    timeout_s: float = TIMEOUT_S,
+    imports_vllm: bool = False,
+) -> tuple[bytes, bytes]:
+    """Run the command with the component's environment and user. Return its standard output and standard error."""
+    argv = [locate_word(command[0], (), spec.env), *command[1:]]
+    try:
+        return _run_in_sandbox(_build_settings(argv, spec, timeout_s, imports_vllm), request, timeout_s)
+    except subprocess.TimeoutExpired:
+        raise NoResult(f"no result within {timeout_s:g} s") from None
+    except (OSError, OutputTooLong) as e:
+        raise NoResult(str(e)) from None
+
+
 def list_variables(spec: ComponentSpec) -> dict[str, str]:
     """The component's variables, without those that have no value yet."""
     return {name: value for name, value in spec.env.items() if value != NIC_PLACEHOLDER}
 
 
-def _build_settings(probe: Probe, argv: list[str], spec: ComponentSpec) -> dict[str, object]:
+def _build_settings(argv: list[str], spec: ComponentSpec, timeout_s: float, imports_vllm: bool) -> dict[str, object]:
     account = spec.account
     if account is not None and account.uid < 0:
         raise NoResult(f"this host has no user {account.name}")
@@ -82,9 +95,9 @@ def _build_settings(probe: Probe, argv: list[str], spec: ComponentSpec) -> dict[
         "env": list_variables(spec),
         "uid": account.uid if account else os.geteuid(),
         "groups": [account.gid, *account.groups] if account else [os.getegid(), *os.getgroups()],
-        "npus": [str(path) for path in sorted(DEVICES.glob("davinci*")) if probe.imports_vllm],
-        "low_priority": probe.imports_vllm,
-        "timeout_s": probe.timeout_s + 5.0,
+        "npus": [str(path) for path in sorted(DEVICES.glob("davinci*")) if imports_vllm],
+        "low_priority": imports_vllm,
+        "timeout_s": timeout_s + 5.0,
     }
 
 

@@ -1,9 +1,8 @@
-"""Probes of the packages that the router's script needs, and of its flags (see `preflight/probe.py`)."""
+"""A probe of the packages that the router's script needs (see `preflight/probe.py`)."""
 
 from __future__ import annotations
 
 import ast
-import subprocess
 import sys
 from pathlib import Path
 
@@ -28,10 +27,3 @@ def is_installed_vllm_module(statement: ast.stmt) -> bool:
         return False
     module = package.joinpath(*parts)
     return module.is_dir() or any(module.parent.glob(f"{module.name}.*"))
-
-
-def read_help(program: list[str]) -> str:
-    try:
-        return subprocess.run([*program, "--help"], capture_output=True, text=True, check=False).stdout
-    except OSError:
-        return ""

@@ -3,25 +3,21 @@
 from __future__ import annotations
 
 import re
-import sys
 from collections.abc import Iterator
-from dataclasses import replace
 
 from yrnode.config import layout
 from yrnode.config.cluster import Cluster
 from yrnode.config.router import Router
 from yrnode.host.environment import find_program
 from yrnode.host.host import Host
-from yrnode.host.python_programs import find_python_command
 from yrnode.model.spec import ComponentSpec
 from yrnode.preflight.finding import Finding, PreflightContext
-from yrnode.preflight.probe import NoResult, run_probe
+from yrnode.preflight.probe import NoResult, run_as_component
 from yrnode.process.paths import read_text
-from yrnode.programs.router import preflight_imports, router_spec
+from yrnode.programs.router import router_spec
 from yrnode.programs.router.vllm_router import ENGINES_FLAG, count_engines
 
 NAME = "router's flags"
-PROBE = replace(preflight_imports.PROBE, function="read_help")
 _FLAG = re.compile(r"--[a-z][\w-]*")
 _VALIDATION_VARIABLE = "API_KEY_VALIDATION_URLS"
 
@@ -45,7 +41,8 @@ def _list_known_flags(host: Host, router: Router, spec: ComponentSpec) -> set[st
     if router.script is not None:
         text = read_text(router.script)
     else:
-        text = run_probe(PROBE, find_python_command(program, spec.env) or [sys.executable], spec, program=program)
+        output, _ = run_as_component([*program, "--help"], spec)
+        text = output.decode("utf-8", "replace")
     flags = set(_FLAG.findall(text))
     if "--port" not in flags:
         raise NoResult(f"{router.script or 'its --help'} names none")

@@ -83,4 +83,4 @@ def list_connectors(config: object, role: str = "") -> Iterator[Connector]:
 def describe_unknown(connectors: Iterable[Connector]) -> str:
     """Why they cannot be tested, or an empty string."""
     names = dict.fromkeys(c.name for c in connectors if c.name and c.kind is ConnectorKind.UNKNOWN)
-    return f"yrnode does not know the connector {' and '.join(names)}" if names else ""
+    return f"the connector {' and '.join(names)} is unknown" if names else ""
