@@ -23,7 +23,7 @@ import psutil
 
 from yrnode.cli.client import DaemonClient, locate_daemon
 from yrnode.cli.main import main as run_command
-from yrnode.demo.stack import DemoStack
+from yrnode.extras.demo.stack import DemoStack
 from yrnode.model.errors import CommandFailed, UsageError
 
 PAGE = Path(__file__).with_name("examples.md")

@@ -17,12 +17,14 @@ from typing import Any
 from docs import api_reference
 from docs.markdown_table import format_table
 from yrnode.cli.main import COMMANDS, create_parser
+from yrnode.compat.deprecated import names as deprecated
 from yrnode.config.load import validate_cluster
 from yrnode.config.yaml import parse_yaml
-from yrnode.deprecated import names as deprecated
 from yrnode.explain.incidents.service import ServiceState
 from yrnode.explain.status import restart_timing
 from yrnode.explain.status.cache_stats import CacheUse
+from yrnode.extras.importer.proof import intended
+from yrnode.extras.importer.proof.compared_process import COMMAND
 from yrnode.model.cause import COUNTED_REASONS, Reason
 from yrnode.model.event import EventType
 from yrnode.model.group import GroupState
@@ -35,8 +37,6 @@ from yrnode.model.spec import CheckSpec
 from yrnode.model.units import format_time_span
 from yrnode.policy.components import restart
 from yrnode.programs import health_checks, specs
-from yrnode.script_importer.proof import intended
-from yrnode.script_importer.proof.compared_process import COMMAND
 from yrnode.telemetry.gauges import Gauges
 from yrnode.telemetry.metrics import Metrics
 

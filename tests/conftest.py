@@ -13,7 +13,7 @@ settings.register_profile("random", settings.get_profile("yrnode"), derandomize=
 settings.load_profile("yrnode")
 
 # Otherwise one of these would still run after all other workers have finished.
-LONGEST_FIRST = ("simulation/", "revisions/", "node/", "store/", "fake_vllm/", "systemd/", "demo/", "init/")
+LONGEST_FIRST = ("simulation/", "node/revisions/", "node/", "store/", "extras/fake_vllm/", "systemd/", "extras/demo/")
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ast
+import re
 from collections import defaultdict
 from collections.abc import Iterator, Mapping
 from graphlib import CycleError, TopologicalSorter
@@ -12,29 +13,28 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).resolve().parents[1] / "yrnode"
-# From top to bottom. Packages of one layer must not import each other, except for the pairs in NEIGHBOURS.
+# From top to bottom. Packages of one layer must not import each other. A named folder is a package of its own.
 LEVELS = (
     {"__main__"},
     {"cli"},
-    {"demo", "collect", "init", "script_importer"},
+    {"extras.demo", "extras.collect", "node.container", "extras.importer"},
     {"api"},
     {"node"},
-    {"migration"},
+    {"compat.migration"},
     {"programs"},
-    {"preflight"},
-    {"host", "checks", "process", "cleanup", "telemetry", "store"},
+    {"programs.base.preflight"},
+    {"programs.base.spec", "programs.base.checks", "process.cleanup"},
+    {"process", "telemetry", "store"},
     {"config", "threads", "timing"},
     {"interface"},
     {"explain"},
     {"policy"},
     {"model"},
 )
-NEIGHBOURS = {
-    ("checks", "process"),
-    ("checks", "store"),
-    ("cleanup", "process"),
-    ("host", "process"),
-}
+FAKE_VLLM = "extras.fake_vllm"
+DEPRECATED = "compat.deprecated"
+# Cluster files name these modules. They only start the fake vLLM.
+STUBS = ("fake_vllm", "demo")
 POLICY_FOLDERS = ("spares", "group", "revisions", "routing", "components", "ranks", "cluster")
 """From top to bottom, below the files of policy/ itself."""
 LEVEL = {package: at for at, packages in enumerate(LEVELS) for package in packages}
@@ -48,10 +48,11 @@ FILES = sorted(ROOT.rglob("*.py"))
 
 
 def package_of(module: str) -> str:
-    """The package of a module such as yrnode.policy.plan. The fake vLLM is a separate package."""
-    if module.startswith("yrnode.fake_vllm"):
-        return "fake_vllm"
-    return module.split(".")[1] if module.count(".") else ""
+    """The package of a module such as yrnode.policy.plan. The top level itself has only the version."""
+    packages = (
+        name for name in (*LEVEL, FAKE_VLLM, DEPRECATED, *STUBS) if f"{module}.".startswith(f"yrnode.{name}.")
+    )
+    return max(packages, key=len, default="")
 
 
 def module_of(file: Path) -> str:
@@ -82,10 +83,8 @@ def list_violations(module: str, source: str) -> list[str]:
         if name == "relative import":
             found.append(where)
         elif name.split(".")[0] == "yrnode":
-            other = package_of(name)
-            # The top-level package contains only the version.
-            if other in LEVEL or other in ("fake_vllm", "deprecated"):
-                found += [] if allowed(package, other) else [where]
+            if (other := package_of(name)) and not allowed(package, other):
+                found.append(where)
         elif package in PURE and name != "urllib.parse" and does_io(module, name):
             found.append(where)
     return found
@@ -98,17 +97,21 @@ def does_io(module: str, name: str) -> bool:
 def allowed(package: str, other: str) -> bool:
     if package == other:
         return True
-    if "deprecated" in (package, other):
+    if DEPRECATED in (package, other):
         # It adapts the edges of all layers, but decisions and the fake vLLM know no old names.
-        return package not in (*PURE, "fake_vllm")
-    if "fake_vllm" in (package, other):
-        return package == "demo"
-    return LEVEL[other] > LEVEL[package] or (package, other) in NEIGHBOURS
+        return package not in (*PURE, FAKE_VLLM)
+    if FAKE_VLLM in (package, other):
+        return package in ("extras.demo", *STUBS)
+    return LEVEL[other] > LEVEL[package]
 
 
-def test_every_package_belongs_to_a_layer() -> None:
-    packages = {p.name for p in ROOT.iterdir() if p.is_dir() and any(p.glob("*.py"))}
-    assert packages - LEVEL.keys() == {"fake_vllm", "deprecated"}
+def test_every_module_belongs_to_a_layer() -> None:
+    assert [file for file in FILES if file.name != "__init__.py" and not package_of(module_of(file))] == []
+
+
+def test_the_architecture_names_every_package() -> None:
+    named = re.findall(r"^\| `(\w+)/` \|", (ROOT.parent / "ARCHITECTURE.md").read_text("utf-8"), re.MULTILINE)
+    assert sorted(named) == sorted(file.parent.name for file in ROOT.glob("*/__init__.py"))
 
 
 def test_imports_point_down() -> None:
@@ -121,17 +124,17 @@ def test_imports_point_down() -> None:
     [
         ("yrnode.policy.plan", "from yrnode.node.state import NodeState as World"),
         ("yrnode.policy.plan", "import time"),
-        ("yrnode.policy.plan", "from yrnode.deprecated import names"),
+        ("yrnode.policy.plan", "from yrnode.compat.deprecated import names"),
         ("yrnode.policy.plan", "def f():\n    from os import path"),
         ("yrnode.policy.plan", "from pathlib import Path"),
         ("yrnode.policy.plan", "from urllib.request import urlopen"),
         ("yrnode.model.lifecycle", "from yrnode.policy import plan"),
-        ("yrnode.store.gateway", "from yrnode.checks import etcd"),
-        ("yrnode.process.exit_watcher", "from yrnode.cleanup import stale_files as files"),
-        ("yrnode.preflight.ports", "from yrnode.programs import specs"),
+        ("yrnode.store.gateway", "from yrnode.programs.base.checks import etcd"),
+        ("yrnode.process.exit_watcher", "from yrnode.process.cleanup import stale_files as files"),
+        ("yrnode.programs.base.preflight.ports", "from yrnode.programs import specs"),
         ("yrnode.api.routes", "from yrnode import cli"),
-        ("yrnode.fake_vllm.engine_core", "from yrnode.model import lifecycle as state"),
-        ("yrnode.cli.demo", "from yrnode.fake_vllm import engine_core as core"),
+        ("yrnode.extras.fake_vllm.engine_core", "from yrnode.model import lifecycle as state"),
+        ("yrnode.cli.demo", "from yrnode.extras.fake_vllm import engine_core as core"),
         ("yrnode.cli.run", "from . import main"),
     ],
 )
@@ -182,8 +185,8 @@ def read_sources(*folders: Path) -> dict[str, str]:
 def test_no_files_or_folders_form_a_cycle() -> None:
     sources = read_sources(ROOT, ROOT.parent / "bench")
     # deprecated/ adapts the edges of all layers, so only its own files are compared with each other.
-    assert find_cycles({name: text for name, text in sources.items() if package_of(name) != "deprecated"}) == []
-    assert find_cycles(read_sources(ROOT / "deprecated")) == []
+    assert find_cycles({name: text for name, text in sources.items() if package_of(name) != DEPRECATED}) == []
+    assert find_cycles(read_sources(ROOT / "compat/deprecated")) == []
 
 
 @pytest.mark.parametrize(

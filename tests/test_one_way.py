@@ -12,9 +12,9 @@ from tests.test_layers import FILES, module_of
 NAME_THE_INTERPRETER = {
     "yrnode.process.python_command",
     "yrnode.config.programs",
-    "yrnode.collect.sources",
+    "yrnode.extras.collect.sources",
     "yrnode.process.standby_template",
-    "yrnode.script_importer.proof.intended",
+    "yrnode.extras.importer.proof.intended",
 }
 """Only the first module starts the interpreter. The others use its path to find programs, record it or compare it."""
 
@@ -40,7 +40,7 @@ READ_ANSWERS = {
 }
 """These modules limit their reads, except for the last two, which run systemd's tools and openssl on this host.
 Use `process.output` to read the output of other programs."""
-SERVERS = ("yrnode.api", "yrnode.fake_vllm", "yrnode.store.etcd_member")
+SERVERS = ("yrnode.api", "yrnode.extras.fake_vllm", "yrnode.store.etcd_member")
 """They read requests, whose length aiohttp or their own reader limits."""
 
 

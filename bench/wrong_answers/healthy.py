@@ -10,9 +10,9 @@ from typing import Any, cast
 
 import aiohttp
 
-from yrnode.checks.check_context import CheckContext, CheckSubject
 from yrnode.model.check_result import CheckStatus
 from yrnode.model.spec import CheckSpec
+from yrnode.programs.base.checks.check_context import CheckContext, CheckSubject
 from yrnode.programs.vllm.checks.answer_records import AnswerRecords
 from yrnode.programs.vllm.checks.answer_requests import Answer
 from yrnode.programs.vllm.checks.answers import AnswersCheck

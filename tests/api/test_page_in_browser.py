@@ -14,9 +14,9 @@ from tests.api.browser import CHROMIUM, chromium
 from tests.api.fake_node_service import START, FakeNodeService, rank, snapshot, view
 from tests.api.incident_states import KILLED, PORT_IN_USE, create_restart, emit_incident
 from tests.api.timelines import create_day
+from tests.node.revisions.two_revisions import TwoRevisions
 from tests.policy.incident_snapshots import cluster
 from tests.policy.replica_snapshots import add_replica
-from tests.revisions.two_revisions import TwoRevisions
 from tests.support.node import cluster_text, yrnode
 from tests.support.rank_client import core
 from yrnode.api import event_streams

@@ -12,8 +12,8 @@ from tests.support.ascend import EXAMPLES, WITHOUT_BACKEND, create_lab, list_nam
 from tests.support.ascend_cluster import RANK_PORT, build_cluster_file, build_group, running
 from yrnode.config.load import load_cluster
 from yrnode.model.versions import parse_version
-from yrnode.preflight.finding import PreflightContext
 from yrnode.programs import specs
+from yrnode.programs.base.preflight.finding import PreflightContext
 from yrnode.programs.vllm.preflight.vllm_flags import check_ranks
 
 pytestmark = [pytest.mark.ascend, pytest.mark.timeout(1800)]

@@ -21,7 +21,7 @@ from tests.support.ascend_cluster import running
 from tests.support.node import BIN
 
 pytestmark = [pytest.mark.ascend, pytest.mark.timeout(2400)]
-SCRIPTS = ROOT / "tests" / "script_importer" / "scripts"
+SCRIPTS = ROOT / "tests/extras/importer/scripts"
 
 # Each pattern with its replacement.
 SMALL_MACHINES = {

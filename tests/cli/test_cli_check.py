@@ -13,8 +13,8 @@ from tests.support.etcd import encoded, post
 from tests.support.keys import etcd_url
 from tests.support.node import RunningNode, cluster_text, yrnode
 from yrnode.cli.check import format_findings
-from yrnode.preflight.finding import Finding
 from yrnode.process.lock import is_node_locked
+from yrnode.programs.base.preflight.finding import Finding
 
 
 @pytest.fixture

@@ -11,7 +11,7 @@ import pytest
 from yrnode.cli.main import main
 
 Run = Callable[..., tuple[int, str, str]]
-SCRIPTS = Path(__file__).parents[1] / "script_importer/scripts"
+SCRIPTS = Path(__file__).parents[1] / "extras/importer/scripts"
 ONE_NODE = sorted(map(str, (SCRIPTS / "a3").glob("*.sh")))
 
 
@@ -138,7 +138,7 @@ def test_no_note_has_a_secret(run: Run, tmp_path: Path, line: str) -> None:
 
 def test_other_commands_do_not_load_the_importer() -> None:
     code = "import sys; from yrnode.cli.main import main; main(['check', '--schema'])"
-    code += "; print('yrnode.script_importer' in sys.modules)"
+    code += "; print('yrnode.extras.importer' in sys.modules)"
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=60, check=True)
     assert done.stdout.splitlines()[-1] == "False"
 

@@ -17,8 +17,8 @@ from aiohttp import web
 from aiohttp.test_utils import TestServer
 
 from tests.api.fake_node_service import FakeNodeService, snapshot, view
-from tests.checks.cached_ranks import CachedRanks
 from tests.cli.command_line import follow_process, read_line, run_command, run_process
+from tests.programs.checks.cached_ranks import CachedRanks
 from tests.support.ports import allocate_ports
 from yrnode.api import command_stream, peer_listener, peer_routes
 from yrnode.api.peer_listener import PeerListener

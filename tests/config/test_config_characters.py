@@ -8,9 +8,9 @@ import pytest
 
 from yrnode.config.load import load_cluster
 from yrnode.config.local_node import identify_node
-from yrnode.host.environment import source_scripts
+from yrnode.extras.importer.cluster_file import ImportResult, import_scripts
 from yrnode.model.errors import UsageError
-from yrnode.script_importer.cluster_file import ImportResult, import_scripts
+from yrnode.programs.base.spec.environment import source_scripts
 
 CLUSTER = "nodes: {n0: {address: 127.0.0.1}}\ngroups: {g: {ranks: {n0: 1}, model: m}}\ncluster: c\n"
 

@@ -12,12 +12,12 @@ from pathlib import Path
 import pytest
 
 from tests.support.node import BIN, cluster_text
-from yrnode.cleanup import orphans
 from yrnode.cli import daemon
 from yrnode.config import file_permissions
 from yrnode.config.load import load_cluster
 from yrnode.model.errors import UsageError
 from yrnode.node.revisions.startup import find_local_config
+from yrnode.process.cleanup import orphans
 from yrnode.process.launch import InstanceOwner
 from yrnode.programs import secret_files
 

@@ -12,11 +12,11 @@ import pytest
 from yrnode.config import hccl, limits
 from yrnode.config.load import ClusterFile, parse_cluster_file
 from yrnode.config.newer_settings import find_newer_settings
-from yrnode.host.environment import expand_variables, expand_words
 from yrnode.model.errors import UsageError
 from yrnode.model.revision import Revision
 from yrnode.model.versions import FIRST_VERSION
 from yrnode.node.revisions.rendering import Renderer
+from yrnode.programs.base.spec.environment import expand_variables, expand_words
 from yrnode.store import codec
 
 ETCD_REQUEST_BYTES = 1536 * 1024

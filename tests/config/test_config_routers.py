@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.revisions.two_revisions import RENDERER, Edits, load
+from tests.node.revisions.two_revisions import RENDERER, Edits, load
 from yrnode.config.newer_settings import find_newer_settings
 from yrnode.model.errors import UsageError
 from yrnode.model.layout import KEEPALIVED, ROUTER

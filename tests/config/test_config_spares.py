@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from tests.revisions.two_revisions import Edits, load
+from tests.node.revisions.two_revisions import Edits, load
 from yrnode.config.cluster import Cluster
 from yrnode.config.diff import diff_clusters
 from yrnode.config.layout import list_etcd_nodes

@@ -11,9 +11,9 @@ import pytest
 from yrnode.config.load import ClusterFile, parse_cluster_file
 from yrnode.config.newer_settings import find_newer_settings
 from yrnode.config.vllm_switches import ON_BY_DEFAULT
-from yrnode.host.host import Host
 from yrnode.model.errors import UsageError
 from yrnode.model.versions import FIRST_VERSION, READINGS, SECOND_VERSION
+from yrnode.programs.base.spec.host import Host
 from yrnode.programs.specs import build_specs
 
 FILE = """\

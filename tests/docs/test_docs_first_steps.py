@@ -19,7 +19,7 @@ from tests.support.checkout import copy_checkout
 from tests.support.node import BIN
 from tests.support.pages import ROOT
 from yrnode.cli.main import create_parser
-from yrnode.host.environment import filter_environment
+from yrnode.programs.base.spec.environment import filter_environment
 
 HOST_PAGES = ("docs/quickstart.md", "docs/quickstart.zh.md", "README.md", "README.zh-CN.md")
 CONTAINERS = "docs/containers.md"

@@ -7,7 +7,7 @@ from types import ModuleType
 import pytest
 
 from yrnode.config import limits
-from yrnode.script_importer.shell import limits as script_limits
+from yrnode.extras.importer.shell import limits as script_limits
 
 PAGE = Path(__file__).parents[2] / "docs" / "limits.md"
 

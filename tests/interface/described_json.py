@@ -5,8 +5,8 @@ from functools import cache
 import jsonschema_rs
 
 from yrnode.api.openapi import CONTROL_ROUTES, READ_ROUTES
-from yrnode.deprecated import reload
-from yrnode.deprecated.json_keys import add_deprecated_keys
+from yrnode.compat.deprecated import reload
+from yrnode.compat.deprecated.json_keys import add_deprecated_keys
 from yrnode.interface.outputs import COMMAND_OUTPUTS
 from yrnode.interface.schemas import REFERENCE, build_schemas
 

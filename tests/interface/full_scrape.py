@@ -7,7 +7,7 @@ from pathlib import Path
 
 from tests.api.fake_node_service import BAD, R0, rank, snapshot, view
 from tests.api.incident_states import PORT_IN_USE, create_restart
-from tests.revisions.two_revisions import TwoRevisions
+from tests.node.revisions.two_revisions import TwoRevisions
 from tests.support.certs import make_certs
 from yrnode.explain.status.cache_stats import CacheCounts
 from yrnode.explain.status.restart_timing import RestartStep

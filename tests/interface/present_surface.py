@@ -17,10 +17,10 @@ from tests.interface.surface_lines import SURFACES, describe_file_schema, descri
 from yrnode import __version__
 from yrnode.api.control import REQUESTS, create_control_app
 from yrnode.cli.main import COMMANDS, create_parser
+from yrnode.compat.deprecated import names, reload
+from yrnode.compat.deprecated.commands import HIDDEN_COMMANDS, parse_arguments
+from yrnode.compat.deprecated.json_keys import add_deprecated_keys, translate_request
 from yrnode.config.cluster import Cluster
-from yrnode.deprecated import names, reload
-from yrnode.deprecated.commands import HIDDEN_COMMANDS, parse_arguments
-from yrnode.deprecated.json_keys import add_deprecated_keys, translate_request
 from yrnode.model.event import EventType
 from yrnode.programs.health_checks import list_checks
 

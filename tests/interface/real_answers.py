@@ -18,7 +18,7 @@ from tests.support.cluster import RunningCluster, address, cluster_of, free_ever
 from tests.support.node import RunningNode
 from tests.support.routed_node import FAKE_PROXY
 
-SCRIPTS = Path(__file__).parents[1] / "script_importer/scripts/a3"
+SCRIPTS = Path(__file__).parents[1] / "extras/importer/scripts/a3"
 TIMEOUT_S = 300
 RANK = "rank/p/0"
 POLLED = ("/status", "/readyz", "/incidents", "/starts", "/metrics")

@@ -93,7 +93,7 @@ CHANGES = {
     "gone: flag render --all": ("cli/render.py", 'parser.add_argument("--all"', "pass  # "),
     "gone: json GET /cache .ranks.*.age_s number": ("interface/cache.py", "age_s: ", "pass  # "),
     "gone: label yrnode_failed_tasks node": ("telemetry/gauges.py", 'self.set("failed_tasks"', "pass  # "),
-    "new: label yrnode_peer_up host": ("deprecated/metrics.py", 'names.LABELS[""]', '{"host": "peer"}'),
+    "new: label yrnode_peer_up host": ("compat/deprecated/metrics.py", 'names.LABELS[""]', '{"host": "peer"}'),
     "gone: event type=ready reason=ready": ("policy/components/component.py", "Reason.READY", "Reason.START"),
     "gone: event type=version-reached reason=ready": ("policy/cluster/versions.py", "Reason.READY", "Reason.START"),
     "gone: event type=node-reachable reason=recovered": (

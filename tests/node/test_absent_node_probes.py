@@ -8,7 +8,7 @@ import socket
 
 import pytest
 
-from tests.revisions.two_revisions import load
+from tests.node.revisions.two_revisions import load
 from yrnode.model.snapshot import Connection, NodeAbsence
 from yrnode.node.coordination.absent_nodes import probe_absent_nodes
 from yrnode.node.state import NodeState

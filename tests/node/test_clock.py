@@ -16,7 +16,6 @@ import pytest
 
 from tests.policy.snapshots import FAILING, RANKS, record, serve, snapshot, view
 from tests.support.node import RunningNode, cluster_text, yrnode
-from yrnode.checks.loop_monitor import LATE_S
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.event import EventType
 from yrnode.model.group import GroupState
@@ -25,6 +24,7 @@ from yrnode.model.snapshot import ComponentView, Failure, Snapshot
 from yrnode.node.clock_monitor import RECHECK_PERIOD_S, ClockMonitor, ClockReading
 from yrnode.node.decisions import decide_actions
 from yrnode.node.state import NodeState
+from yrnode.programs.base.checks.loop_monitor import LATE_S
 from yrnode.telemetry.event_file import read_events
 from yrnode.telemetry.events import EventLog
 

@@ -25,7 +25,7 @@ from tests.support.node import BIN
 from tests.support.pages import ROOT
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
-SCRIPTS = ROOT / "tests/script_importer/scripts"
+SCRIPTS = ROOT / "tests/extras/importer/scripts"
 ADDRESSES = {"n0": "10.0.0.1", "n1": "10.0.0.2", "n2": "10.0.0.3"}
 PEER_PORT = 8471
 SECRET = "hush-of-the-script"

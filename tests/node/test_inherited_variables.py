@@ -12,8 +12,8 @@ import pytest
 
 from tests.support.etcd import ETCD_34, ETCD_35
 from tests.support.node import BIN, RunningNode, cluster_text, yrnode
-from yrnode.host.inherited_variables import REPORTED_PREFIXES
 from yrnode.process import process_table
+from yrnode.programs.base.spec.inherited_variables import REPORTED_PREFIXES
 
 LINK = "tcp://10.0.0.2:8000"
 UNWANTED = {

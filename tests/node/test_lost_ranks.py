@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from tests.revisions.two_revisions import Edits, TwoRevisions
+from tests.node.revisions.two_revisions import Edits, TwoRevisions
 from yrnode.api.status import list_unready_reasons
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.cluster import RestartRequest

@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.preflight.test_ascend_versions import tool
+from tests.programs.preflight.test_ascend_versions import tool
 from tests.support.guarded_daemon import build_prefix
 from tests.support.node import cluster_text, yrnode
 

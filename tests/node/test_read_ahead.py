@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.preflight.contexts import create_context
+from tests.programs.preflight.contexts import create_context
 from tests.support.accounts import system_users
 from tests.support.freezable_mount import FreezableMount
 from tests.support.node import cluster_text, yrnode
@@ -24,13 +24,13 @@ from tests.support.python_builds import create_memory_file
 from tests.support.tmpfs import tmpfs
 from tests.support.vllm_package import install_fake_vllm
 from yrnode.cli.status_tables import format_weights
-from yrnode.host.account import find_account
 from yrnode.model.rendered import RenderedRevision, RevisionView
 from yrnode.model.units import MB
 from yrnode.model.weights import WeightSource, WeightStatus
 from yrnode.node.ranks import read_ahead, read_ahead_helper
 from yrnode.node.state import NodeState
 from yrnode.process.user_rights import use_rights_of
+from yrnode.programs.base.spec.account import find_account
 from yrnode.programs.datasystem.worker_memory import read_touched_bytes
 
 

@@ -11,13 +11,13 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from yrnode.checks.check_context import CheckSubject
 from yrnode.model.check_result import CheckHistory, CheckResult, ok
 from yrnode.model.lifecycle import Tier
 from yrnode.model.spec import CheckSpec, ComponentSpec
 from yrnode.node.runner.prober import Prober
 from yrnode.node.scheduling import compute_delay, spread_offsets, wait_turn
 from yrnode.programs import health_checks
+from yrnode.programs.base.checks.check_context import CheckSubject
 
 PERIODS = st.sampled_from((0.1, 0.5, 1.0, 2.0, 5.0, 7.3, 30.0))
 OFFSETS = st.floats(0.0, 1.0)

@@ -11,8 +11,8 @@ from types import SimpleNamespace
 import pytest
 
 from tests.policy.snapshots import view
-from tests.preflight.test_ascend_versions import A2, tool
 from tests.process.test_process_control_group import V2, create_group
+from tests.programs.preflight.test_ascend_versions import A2, tool
 from tests.support.agent import until
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.check_result import CheckHistory

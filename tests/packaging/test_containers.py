@@ -222,7 +222,7 @@ def test_the_probes_use_existing_endpoints_and_cannot_restart_an_engine(file: Pa
     assert pod(file)["hostNetwork"] is True, "the kubelet probes the host's loopback address"
     assert "livenessProbe" not in found
     # The init process kills a daemon that hangs at its start before the startup probe times out.
-    from yrnode.init.init_process import ABORT_TIMEOUT_S, START_TIMEOUT_S
+    from yrnode.node.container.init_process import ABORT_TIMEOUT_S, START_TIMEOUT_S
 
     start = found["startupProbe"]
     assert start["periodSeconds"] * start["failureThreshold"] > START_TIMEOUT_S + ABORT_TIMEOUT_S

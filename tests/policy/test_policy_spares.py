@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from tests.revisions.two_revisions import Edits, TwoRevisions
+from tests.node.revisions.two_revisions import Edits, TwoRevisions
 from yrnode.api.config_status import build_config_status
 from yrnode.model.cluster import OperatorRequest
 from yrnode.model.engine_recovery import EngineRecovery

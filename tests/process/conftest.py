@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest_asyncio
 
 from tests.process.process_lab import ProcessLab, until
-from yrnode.cleanup import orphans
+from yrnode.process.cleanup import orphans
 
 
 @pytest_asyncio.fixture

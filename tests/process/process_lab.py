@@ -12,11 +12,11 @@ from collections.abc import Callable, Collection
 from pathlib import Path
 from typing import Any
 
-from yrnode.cleanup.component_cleanup import clean_up_component
 from yrnode.model.cause import Cause
 from yrnode.model.lifecycle import Tier
 from yrnode.model.spec import ComponentSpec
 from yrnode.process import instance_token, process_table
+from yrnode.process.cleanup.component_cleanup import clean_up_component
 from yrnode.process.exit import ProcessExit
 from yrnode.process.instance import Instance
 from yrnode.process.launch import InstanceOwner, launch_instance

@@ -12,10 +12,10 @@ from pathlib import Path
 import pytest_asyncio
 
 from tests.process.process_lab import NAME, ProcessLab, clean_up, gone, until
-from yrnode.cleanup import orphans
 from yrnode.model.cause import Reason
 from yrnode.process import instance_record, process_table
 from yrnode.process.adoption import adopt_instance, find_marked_record
+from yrnode.process.cleanup import orphans
 from yrnode.process.ownership import list_instance_processes
 
 # An operator's login has no marks, but starts processes that have, as with `env $(cat /proc/PID/environ) …`.

@@ -16,8 +16,8 @@ from pathlib import Path
 import pytest
 
 from tests.process.process_lab import PATH, ProcessLab, gone, read_pid, state_of, until
-from yrnode.cleanup.shared_memory import remove_instance_memory
 from yrnode.process import instance_record, ownership, process_table
+from yrnode.process.cleanup.shared_memory import remove_instance_memory
 from yrnode.process.exit import ProcessExit
 from yrnode.process.shared_memory import SharedMemorySegment, list_mapped_memory
 from yrnode.process.termination import signal_processes

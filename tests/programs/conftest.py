@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 
 from yrnode.config.load import load_cluster
-from yrnode.host.host import Host
 from yrnode.model.spec import ComponentSpec
 from yrnode.programs import specs
+from yrnode.programs.base.spec.host import Host
 
 ROOT = Path(__file__).resolve().parents[2]
 CALLER = {"PATH": "/usr/bin:/bin", "HOME": "/root"}

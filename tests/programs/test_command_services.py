@@ -14,7 +14,6 @@ import pytest
 
 from tests.programs.conftest import ROOT, by_name
 from tests.support.node import cluster_text, yrnode
-from yrnode.checks.check_context import CheckSubject
 from yrnode.cli import daemon
 from yrnode.cli.render import render_node
 from yrnode.config.diff import diff_clusters
@@ -27,10 +26,11 @@ from yrnode.node.revisions.files import SavedRevisions
 from yrnode.node.revisions.rendering import Renderer
 from yrnode.node.revisions.startup import find_local_config
 from yrnode.node.revisions.validation import list_proven_services
-from yrnode.preflight.accounts import get_user_key, list_required_paths
-from yrnode.preflight.finding import PreflightContext
 from yrnode.process.launch import InstanceOwner
 from yrnode.programs import host_checks
+from yrnode.programs.base.checks.check_context import CheckSubject
+from yrnode.programs.base.preflight.accounts import get_user_key, list_required_paths
+from yrnode.programs.base.preflight.finding import PreflightContext
 from yrnode.programs.command import service_checks
 from yrnode.programs.known_secrets import create_redactor, find_secret_key
 from yrnode.programs.rollout_targets import select_revision_settings

@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from tests.programs.conftest import HostOf, by_name
-from yrnode.host import account
 from yrnode.model.spec import Account
+from yrnode.programs.base.spec import account
 
 FILE = """
 cluster: c

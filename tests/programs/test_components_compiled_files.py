@@ -13,13 +13,13 @@ from pathlib import Path
 
 import pytest
 
-from tests.preflight.contexts import CLUSTER, create_context
+from tests.programs.preflight.contexts import CLUSTER, create_context
 from tests.support.accounts import system_users
 from tests.support.freezable_mount import FreezableMount
 from tests.support.tmpfs import tmpfs
 from tests.support.vllm_package import install_fake_vllm
-from yrnode.host.account import find_account
 from yrnode.model.spec import ComponentSpec
+from yrnode.programs.base.spec.account import find_account
 from yrnode.programs.vllm.preflight.compiled_files import check_compiled_files
 from yrnode.programs.vllm.spec import compiled_files
 from yrnode.programs.vllm.spec.compiled_files import prepare_compile_dir

@@ -9,8 +9,8 @@ import pytest
 
 from tests.programs.conftest import CALLER, HostOf, by_name
 from yrnode.cli.main import main
-from yrnode.host.environment import expand_variables, filter_environment, source_scripts
 from yrnode.model.errors import UsageError
+from yrnode.programs.base.spec.environment import expand_variables, filter_environment, source_scripts
 from yrnode.programs.etcd import etcd_spec
 
 CLUSTER = """
@@ -191,7 +191,7 @@ def test_a_missing_script_is_an_error(tmp_path: Path) -> None:
 
 
 def test_a_script_that_hangs_is_an_error(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("yrnode.host.environment._SCRIPT_TIMEOUT_S", 0.3)
+    monkeypatch.setattr("yrnode.programs.base.spec.environment._SCRIPT_TIMEOUT_S", 0.3)
     with pytest.raises(UsageError, match="cannot source"):
         source_scripts([write(tmp_path, "read x < /dev/tty || exec sleep 5\n")], CALLER)
 

@@ -13,12 +13,12 @@ import pytest
 from tests.programs.conftest import by_name
 from tests.support.etcd import ETCD_34, ETCD_35, free_port
 from tests.support.exits import explain_exit
-from yrnode.host.host import Host
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.limits import MAX_TEXT_LENGTH
 from yrnode.process.exit import ProcessExit
 from yrnode.programs import specs as node
 from yrnode.programs.base.program import UnexpectedExit
+from yrnode.programs.base.spec.host import Host
 
 R = Reason
 

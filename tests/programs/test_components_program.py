@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from tests.preflight.contexts import CLUSTER, create_context
+from tests.programs.preflight.contexts import CLUSTER, create_context
 from yrnode.programs.vllm.spec.lockstep import works_in_lockstep
 
 

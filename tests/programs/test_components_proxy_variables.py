@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from tests.programs.conftest import CALLER, HostOf, by_name
-from yrnode.host.proxy_variables import describe_proxy_variables
+from yrnode.programs.base.spec.proxy_variables import describe_proxy_variables
 
 HOSTS = ["127.0.0.1", "localhost", "::1", "10.0.0.1", "10.0.0.2"]
 SECRET = "http://user:secret@proxy.corp:3128"

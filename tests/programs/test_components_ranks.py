@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 
 from tests.programs.conftest import BASE, PAIR, HostOf, by_name, flags
-from yrnode.host.host import Host
 from yrnode.model.spec import RequiredPort
+from yrnode.programs.base.spec.host import Host
 from yrnode.programs.vllm.spec import rank_spec
 
 BIN = Path(sys.executable).parent

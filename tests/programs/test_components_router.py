@@ -12,9 +12,9 @@ from tests.programs.conftest import HostOf, by_name
 from tests.support.routed_node import FAKE_PROXY
 from yrnode.model.errors import UsageError
 from yrnode.model.spec import ComponentSpec, RequiredPort
-from yrnode.preflight import programs
-from yrnode.preflight.finding import PreflightContext
 from yrnode.programs import specs
+from yrnode.programs.base.preflight import programs
+from yrnode.programs.base.preflight.finding import PreflightContext
 from yrnode.programs.host_checks import list_executables
 from yrnode.programs.router.host_checks import check_script
 from yrnode.programs.router.preflight_flags import check_router_flags

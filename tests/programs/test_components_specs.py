@@ -9,14 +9,14 @@ from pathlib import Path
 import pytest
 
 from tests.programs.conftest import BASE, CALLER, PAIR, THREE, HostOf, by_name, flags
-from yrnode.host import environment
-from yrnode.host.host import Host
-from yrnode.host.python_programs import find_script_python
 from yrnode.model.errors import UsageError
 from yrnode.model.lifecycle import Tier
 from yrnode.model.spec import RequiredPort
 from yrnode.programs import health_checks
 from yrnode.programs import specs as node
+from yrnode.programs.base.spec import environment
+from yrnode.programs.base.spec.host import Host
+from yrnode.programs.base.spec.python_programs import find_script_python
 from yrnode.programs.datasystem.worker_spec import has_secondary_cache
 from yrnode.programs.etcd import etcd_spec
 from yrnode.programs.registry import PROGRAMS

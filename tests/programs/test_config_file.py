@@ -8,7 +8,7 @@ import pytest
 from tests.programs.conftest import by_name, flags
 from yrnode.config.cluster import Cluster
 from yrnode.model.versions import FIRST_VERSION
-from yrnode.preflight.finding import PreflightContext, Severity
+from yrnode.programs.base.preflight.finding import PreflightContext, Severity
 from yrnode.programs.base.spec_secrets import list_spec_secrets
 from yrnode.programs.vllm.preflight.config_files import check_config_files
 from yrnode.programs.vllm.spec.rank_spec import get_request_settings

@@ -9,7 +9,7 @@ import pytest
 
 from tests.support import netns
 from tests.support.several_routers import ADDRESS, find_programs
-from yrnode.preflight.finding import PreflightContext
+from yrnode.programs.base.preflight.finding import PreflightContext
 from yrnode.programs.router import address_files, keepalived_spec
 from yrnode.programs.router.preflight_keepalived import check_keepalived
 

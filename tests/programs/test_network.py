@@ -9,11 +9,11 @@ import pytest
 from tests.programs.conftest import BASE, CALLER, HostOf, by_name
 from yrnode.cli.main import main
 from yrnode.config import hccl
-from yrnode.host.host import Host
 from yrnode.model.spec import NIC_PLACEHOLDER
 from yrnode.process.instance_record import InstanceRecord
 from yrnode.process.launch import build_environment
 from yrnode.programs import specs
+from yrnode.programs.base.spec.host import Host
 from yrnode.programs.vllm.spec import network
 
 NAMES = ("HCCL_IF_IP", *network.INTERFACES, hccl.BASE_PORT)

@@ -11,11 +11,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from tests.checks.conftest import create_context
 from tests.policy.snapshots import view
+from tests.programs.checks.conftest import create_context
 from tests.programs.conftest import BASE, HostOf, by_name
-from yrnode.checks.check_context import Check, CheckSubject
-from yrnode.host.host import Host
 from yrnode.model.cause import Reason
 from yrnode.model.check_result import CheckHistory, CheckResult, fail, ok
 from yrnode.model.errors import UsageError
@@ -26,10 +24,12 @@ from yrnode.policy.components import health
 from yrnode.policy.components.hang import find_hang
 from yrnode.process.exit import ProcessExit
 from yrnode.programs import specs
+from yrnode.programs.base.checks.check_context import Check, CheckSubject
 from yrnode.programs.base.exit_causes import explain_by_last_message
 from yrnode.programs.base.process_check import PROCESS, build_process_check
 from yrnode.programs.base.program import CheckDescription, Program, UnexpectedExit
 from yrnode.programs.base.rollout import RolloutRules
+from yrnode.programs.base.spec.host import Host
 from yrnode.programs.health_checks import create_check, list_checks
 from yrnode.programs.registry import PROGRAMS
 

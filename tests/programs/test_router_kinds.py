@@ -5,7 +5,7 @@ import json
 import pytest
 
 from tests.programs.conftest import by_name
-from yrnode.preflight.finding import PreflightContext
+from yrnode.programs.base.preflight.finding import PreflightContext
 from yrnode.programs.router.host_checks import check_script
 from yrnode.programs.vllm.spec.decode_ranks import list_prefill_backends
 

@@ -16,13 +16,13 @@ import pytest
 from aiohttp import web
 from aiohttp.test_utils import TestServer
 
-from tests.checks.conftest import SUBJECT, create_context
-from yrnode.checks.http import HttpCheck
+from tests.programs.checks.conftest import SUBJECT, create_context
 from yrnode.cli.client import DaemonClient, DaemonLocation, DaemonUnreachable
 from yrnode.model.check_result import CheckStatus
 from yrnode.model.spec import CheckSpec
-from yrnode.preflight import command
 from yrnode.process.command_output import read_command_output
+from yrnode.programs.base.checks.http import HttpCheck
+from yrnode.programs.base.preflight import command
 from yrnode.programs.router.router_api import RouterError, request_router
 from yrnode.programs.vllm.checks.engine_progress import EngineProgressCheck
 from yrnode.programs.vllm.client.completion import Prompt, create_server, probe_server

@@ -1,6 +1,6 @@
 """A stack of an earlier release with something of everything that it stores.
 
-`python -m tests.support.earlier_stack COMMIT` saves that as test data, in tests/migration/data/COMMIT.
+`python -m tests.support.earlier_stack COMMIT` saves that as test data, in tests/compat/migration/data/COMMIT.
 """
 
 import base64
@@ -15,7 +15,7 @@ from tests.support.pages import ROOT
 from tests.support.ports import allocate_ports
 from tests.support.releases import FORMAT_1, build_release
 
-DATA = ROOT / "tests" / "migration" / "data"
+DATA = ROOT / "tests/compat/migration/data"
 CLUSTER = "saved"
 PAUSE_REASON = "maintenance of the switch"
 

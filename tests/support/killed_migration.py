@@ -12,8 +12,8 @@ import signal
 import sys
 from pathlib import Path
 
-from yrnode.migration.etcd import migrate_etcd
-from yrnode.migration.state_dir import migrate_state_dir
+from yrnode.compat.migration.etcd import migrate_etcd
+from yrnode.compat.migration.state_dir import migrate_state_dir
 from yrnode.process.launch import InstanceOwner
 from yrnode.store.gateway import GatewayStore
 from yrnode.store.keys import ClusterKeys

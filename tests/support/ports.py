@@ -12,7 +12,7 @@ import random
 import socket
 from collections.abc import Sequence
 
-from yrnode.cleanup.ports import CHOSEN_PORTS
+from yrnode.process.cleanup.ports import CHOSEN_PORTS
 
 TEST_PORTS = range(10000, CHOSEN_PORTS.start)
 _WORKERS = int(os.environ.get("PYTEST_XDIST_WORKER_COUNT", "1"))

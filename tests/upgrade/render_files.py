@@ -14,7 +14,7 @@ from yrnode.model.revision import Revision
 from yrnode.node.revisions.rendering import LoadedRevision, render_layouts
 
 try:
-    from yrnode.host.host import Host
+    from yrnode.programs.base.spec.host import Host
     from yrnode.programs.specs import build_specs
 except ModuleNotFoundError:  # 750b868
     from yrnode.components.host import Host

@@ -17,7 +17,7 @@ from tests.support.releases import FORMAT_2, VERSION_0_2_0, VERSIONS
 from tests.support.revisions import apply_edit, edit_file, run_command
 from tests.upgrade.upgraded_node import from_each_release, list_lost_events, start_old_cluster
 from yrnode import __version__
-from yrnode.deprecated.names import COMPONENT_VARIABLES
+from yrnode.compat.deprecated.names import COMPONENT_VARIABLES
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
 

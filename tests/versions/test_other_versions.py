@@ -17,7 +17,7 @@ from tests.support.etcd import ETCD_35, start_etcds
 from tests.support.node import cluster_text, yrnode
 from tests.support.pages import ROOT
 from tests.support.users import enable_auth
-from yrnode.preflight.versions import is_at_least
+from yrnode.programs.base.preflight.versions import is_at_least
 from yrnode.store.etcd_member import EtcdMemberClient
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]

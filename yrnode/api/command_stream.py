@@ -17,8 +17,8 @@ from collections.abc import Sequence
 from aiohttp import web
 
 from yrnode.api.request_limits import create_overload_response
-from yrnode.preflight.command import close_pipes
 from yrnode.process.spawn import spawn_process
+from yrnode.programs.base.preflight.command import close_pipes
 
 HEARTBEAT_S = 5.0
 """After this time without output, an empty line shows the client that this node is alive."""

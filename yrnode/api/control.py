@@ -15,9 +15,9 @@ from yrnode.api.request_limits import Handler, create_error_response
 from yrnode.api.request_types import CONTROL_VERBS, DRILLS, TIMED_REQUESTS, ControlRequest, NotifyRequest
 from yrnode.api.routes import NODE, READ_METHODS, REJECTION_LOG, create_app, get_full_name
 from yrnode.api.socket_peer import get_socket_peer
+from yrnode.compat.deprecated import reload
+from yrnode.compat.deprecated.json_keys import add_deprecated_keys, translate_body, translate_request
 from yrnode.config.limits import MAX_BYTES
-from yrnode.deprecated import reload
-from yrnode.deprecated.json_keys import add_deprecated_keys, translate_body, translate_request
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.event import EventType
 from yrnode.node.daemon.etcd_recovery import RecoveryRequest

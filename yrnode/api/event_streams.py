@@ -17,7 +17,7 @@ from typing import Any
 
 from aiohttp import web
 
-from yrnode.deprecated.json_keys import add_deprecated_keys
+from yrnode.compat.deprecated.json_keys import add_deprecated_keys
 from yrnode.model.event import Event
 from yrnode.telemetry.events import EventLog
 

@@ -20,7 +20,7 @@ from yrnode.api.request_types import MAX_DIGITS, MAX_EVENT_WAIT_S
 from yrnode.api.starts import build_rank_starts
 from yrnode.api.status import build_status, list_unready_reasons
 from yrnode.api.timestamps import WallClock
-from yrnode.deprecated.json_keys import add_deprecated_keys
+from yrnode.compat.deprecated.json_keys import add_deprecated_keys
 from yrnode.explain.incidents.history import build_timeline
 from yrnode.explain.incidents.overview import build_overview, list_unserved_reasons
 from yrnode.explain.status.cache_stats import DEFAULT_WINDOW_S, MAX_WINDOW_S, MIN_WINDOW_S

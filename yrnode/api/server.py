@@ -22,13 +22,13 @@ from yrnode.api.peer_listener import PeerListener
 from yrnode.api.rejected_requests import RateLimitFilter
 from yrnode.api.request_limits import create_connection
 from yrnode.api.routes import LIMITS, create_read_app
-from yrnode.cleanup.ports import find_holder
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.errors import UsageError
 from yrnode.model.event import EventType
 from yrnode.node import background
 from yrnode.node.daemon.node_service import LocalNodeService
 from yrnode.node.scheduling import compute_delay
+from yrnode.process.cleanup.ports import find_holder
 
 if TYPE_CHECKING:
     from yrnode.interface.control import DirectoriesJson

@@ -27,8 +27,8 @@ from yrnode.node.persisted_state import PersistedState
 from yrnode.node.revisions.files import RevisionFiles
 from yrnode.node.revisions.rendering import LoadedRevision
 from yrnode.node.revisions.startup import LocalConfig, find_local_config
-from yrnode.preflight.directories import is_node_running
 from yrnode.process.lock import NodeLock, is_node_locked
+from yrnode.programs.base.preflight.directories import is_node_running
 from yrnode.programs.etcd import etcd_data_dir
 from yrnode.programs.etcd.membership import MEMBERSHIP_FILE
 from yrnode.programs.specs import create_host

@@ -9,26 +9,26 @@ import sys
 from functools import partial
 from typing import TYPE_CHECKING
 
-from yrnode.checks.address import check_address
 from yrnode.cli.client import CONTROL_SOCKET, DaemonClient, locate_daemon
 from yrnode.cli.running_config import describe_file_difference, read_file_as_applied
 from yrnode.cli.table import print_result, sanitize_text
+from yrnode.compat.migration.format_mark import reject_later_format
+from yrnode.compat.migration.processes import describe_old_processes
 from yrnode.config.cluster import Cluster
 from yrnode.config.local_node import find_interface, identify_node, list_local_nodes, list_saved_nodes
 from yrnode.config.paths import find_file
 from yrnode.config.roles import build_roles
 from yrnode.explain.availability.single_points import find_single_points
-from yrnode.host.host import Host
-from yrnode.host.proxy_variables import describe_proxy_variables
-from yrnode.migration.format_mark import reject_later_format
-from yrnode.migration.processes import describe_old_processes
 from yrnode.model.errors import CommandFailed, UsageError
-from yrnode.preflight.directories import is_node_running
-from yrnode.preflight.finding import Finding, PreflightContext
 from yrnode.process.lock import is_node_locked
 from yrnode.programs import host_checks as preflight
 from yrnode.programs import node_differences, secret_files
 from yrnode.programs import specs as components
+from yrnode.programs.base.checks.address import check_address
+from yrnode.programs.base.preflight.directories import is_node_running
+from yrnode.programs.base.preflight.finding import Finding, PreflightContext
+from yrnode.programs.base.spec.host import Host
+from yrnode.programs.base.spec.proxy_variables import describe_proxy_variables
 from yrnode.programs.etcd import preflight_access
 from yrnode.programs.vllm.preflight import rank_devices, vllm_config
 from yrnode.store.connect import check_client_settings

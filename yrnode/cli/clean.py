@@ -11,19 +11,19 @@ from collections.abc import Iterable
 from typing import TYPE_CHECKING
 
 from yrnode.api.socket_peer import SocketPeer
-from yrnode.cleanup.inventory import InventoryScope
-from yrnode.cleanup.leftover import Leftover, LeftoverStatus
 from yrnode.cli.client import DaemonClient, locate_daemon
 from yrnode.cli.control import require_confirmation
 from yrnode.cli.running_config import find_running_config
 from yrnode.cli.table import format_bytes, format_table, print_result
-from yrnode.migration.processes import describe_old_processes
-from yrnode.migration.state_dir import needs_migration
+from yrnode.compat.migration.processes import describe_old_processes
+from yrnode.compat.migration.state_dir import needs_migration
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.errors import CommandFailed, UsageError
 from yrnode.model.event import EventType
 from yrnode.model.redaction import Redactor, shorten_text
 from yrnode.model.units import format_time_span
+from yrnode.process.cleanup.inventory import InventoryScope
+from yrnode.process.cleanup.leftover import Leftover, LeftoverStatus
 from yrnode.process.launch import InstanceOwner
 from yrnode.process.lock import NodeLock, is_node_locked
 from yrnode.programs.etcd.leftovers import ETCD_DATA

@@ -22,28 +22,26 @@ from yrnode.api.peer_listener import PeerListener
 from yrnode.api.peer_routes import PeerRoutes
 from yrnode.api.server import ApiServer
 from yrnode.api.status import list_unready_reasons
-from yrnode.checks.mount import find_mount_point, ping_mount
 from yrnode.cli.client import CONTROL_SOCKET
 from yrnode.cli.notification_text import write_notification_text
+from yrnode.compat.deprecated.reload import handle_sighup
+from yrnode.compat.migration.processes import describe_old_processes
+from yrnode.compat.migration.state_dir import migrate_state_dir
 from yrnode.config.cluster import Cluster
 from yrnode.config.file_permissions import find_world_writable_files
 from yrnode.config.layout import get_api_settings, get_node_directories
-from yrnode.deprecated.reload import handle_sighup
-from yrnode.init.contract import BLOCKED_SIGNALS, EXIT_DETACHED, unblock_signals
-from yrnode.migration.processes import describe_old_processes
-from yrnode.migration.state_dir import migrate_state_dir
 from yrnode.model.errors import UsageError
 from yrnode.model.lifecycle import WITH_PROCESS, Tier
 from yrnode.model.revision import name_revision
 from yrnode.model.snapshot import Snapshot
 from yrnode.node import background
+from yrnode.node.container.contract import BLOCKED_SIGNALS, EXIT_DETACHED, unblock_signals
 from yrnode.node.daemon.composition import build_node
 from yrnode.node.daemon.node_service import LocalNodeService
 from yrnode.node.daemon.supervisor import Supervisor
 from yrnode.node.revisions.library import RevisionLibrary
 from yrnode.node.revisions.rendering import LoadedRevision
 from yrnode.node.revisions.startup import LocalConfig, create_library, find_local_config, load_revisions
-from yrnode.preflight.directories import is_node_running
 from yrnode.process.launch import InstanceOwner
 from yrnode.process.lock import NodeLock
 from yrnode.process.paths import make_passable
@@ -52,6 +50,8 @@ from yrnode.process.termination import KILL_TIMEOUT_S
 from yrnode.programs import host_checks as preflight
 from yrnode.programs import secret_files
 from yrnode.programs import specs as components
+from yrnode.programs.base.checks.mount import find_mount_point, ping_mount
+from yrnode.programs.base.preflight.directories import is_node_running
 from yrnode.programs.known_secrets import KnownSecrets
 from yrnode.store.connect import check_client_settings
 from yrnode.store.credentials import Credentials

@@ -17,7 +17,7 @@ from yrnode.cli.client import DaemonClient, DaemonLocation, locate_daemon
 from yrnode.cli.status import format_text
 from yrnode.cli.table import format_table, print_result
 from yrnode.cli.verify import run_verification
-from yrnode.demo.stack import MAX_NODES, DemoStack
+from yrnode.extras.demo.stack import MAX_NODES, DemoStack
 from yrnode.model.errors import EXIT_INTERRUPTED, EXIT_USAGE, CommandFailed, UsageError
 from yrnode.process.python_command import build_yrnode_command
 from yrnode.programs.vllm.client.verification import VerificationReport

@@ -5,10 +5,10 @@ import sys
 from dataclasses import asdict
 
 from yrnode.cli.table import print_result, sanitize_text
-from yrnode.script_importer.cluster_file import import_scripts
-from yrnode.script_importer.model.import_notes import format_notes
-from yrnode.script_importer.next_steps import list_copy_steps
-from yrnode.script_importer.proof.comparison import prove_import
+from yrnode.extras.importer.cluster_file import import_scripts
+from yrnode.extras.importer.model.import_notes import format_notes
+from yrnode.extras.importer.next_steps import list_copy_steps
+from yrnode.extras.importer.proof.comparison import prove_import
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:

@@ -18,11 +18,11 @@ from yrnode.config.error_messages import suggest_word
 from yrnode.config.fixed_keys import merge_current_keys
 from yrnode.config.layout import get_worker_address
 from yrnode.config.load import load_cluster_to_run
-from yrnode.host import environment, proxy_variables
-from yrnode.host.python_programs import find_script_python
 from yrnode.model.errors import EXIT_INTERRUPTED, CommandFailed, UsageError
 from yrnode.model.layout import CACHE_GROUP
 from yrnode.model.units import format_size, parse_size
+from yrnode.programs.base.spec import environment, proxy_variables
+from yrnode.programs.base.spec.python_programs import find_script_python
 from yrnode.programs.datasystem.kv_benchmark import (
     MAX_CONCURRENCY,
     BenchmarkError,

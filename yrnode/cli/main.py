@@ -11,7 +11,7 @@ from importlib import import_module
 from typing import NoReturn
 
 from yrnode import __version__
-from yrnode.deprecated.commands import HIDDEN_COMMANDS, parse_arguments
+from yrnode.compat.deprecated.commands import HIDDEN_COMMANDS, parse_arguments
 from yrnode.model.errors import EXIT_INTERRUPTED, EXIT_USAGE, CommandFailed, UsageError
 
 COMMANDS = {

@@ -14,12 +14,10 @@ from typing import TYPE_CHECKING
 
 from yrnode.cli.running_config import describe_file_difference, read_file_as_applied
 from yrnode.cli.table import print_result, print_warnings
+from yrnode.compat.deprecated.json_keys import add_deprecated_keys
 from yrnode.config.cluster import Cluster
 from yrnode.config.layout import get_node_directories
 from yrnode.config.local_node import identify_node
-from yrnode.deprecated.json_keys import add_deprecated_keys
-from yrnode.host.inherited_variables import describe_unexported_variables
-from yrnode.host.proxy_variables import NO_PROXY_VARIABLES
 from yrnode.model.derived import derive_once
 from yrnode.model.layout import ROUTER, SERVICE, name_service
 from yrnode.model.redaction import Redactor, redact_service
@@ -27,6 +25,8 @@ from yrnode.model.secrets import redact_argv, redact_env, redact_text
 from yrnode.model.spec import NIC_PLACEHOLDER, RPC_PORT_PLACEHOLDER, ComponentSpec
 from yrnode.process.process_table import InstanceMarks
 from yrnode.programs import specs as components
+from yrnode.programs.base.spec.inherited_variables import describe_unexported_variables
+from yrnode.programs.base.spec.proxy_variables import NO_PROXY_VARIABLES
 from yrnode.programs.base.spec_secrets import list_spec_secrets
 from yrnode.programs.vllm.spec.compiled_files import choose_compile_variables
 from yrnode.programs.vllm.spec.vllm_watchdog import choose_watchdog_arguments

@@ -28,7 +28,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 def run(args: argparse.Namespace) -> int:
     """Return 0 after an orderly stop. UsageError before anything has started."""
-    from yrnode.init.contract import is_child_of_init
+    from yrnode.node.container.contract import is_child_of_init
 
     below_init = is_child_of_init()
     if args.init and not below_init:
@@ -39,7 +39,7 @@ def run(args: argparse.Namespace) -> int:
 
 
 def _run_daemon(args: argparse.Namespace, below_init: bool) -> int:
-    from yrnode.init.contract import unblock_signals
+    from yrnode.node.container.contract import unblock_signals
     from yrnode.process.systemd_job import find_own_unit
 
     unit = find_own_unit()
@@ -60,7 +60,7 @@ def _run_daemon(args: argparse.Namespace, below_init: bool) -> int:
 
 
 def _run_init(args: argparse.Namespace) -> int:
-    from yrnode.init.init_process import WATCHDOG_S, InitProcess
+    from yrnode.node.container.init_process import WATCHDOG_S, InitProcess
     from yrnode.process.python_command import build_yrnode_command
     from yrnode.telemetry.log import configure_logging
 

@@ -12,6 +12,7 @@ from pathlib import Path
 
 from yrnode import threads
 from yrnode.cli.client import DaemonClient, DaemonLocation, locate_daemon
+from yrnode.compat.migration.format_mark import reject_later_format
 from yrnode.config.cluster import Cluster
 from yrnode.config.file_permissions import find_world_writable_files
 from yrnode.config.fixed_keys import merge_current_keys
@@ -20,7 +21,6 @@ from yrnode.config.load import ClusterFile, load_cluster, parse_leniently, read_
 from yrnode.config.paths import find_file
 from yrnode.config.running_cluster import combine_revisions
 from yrnode.config.yaml import parse_yaml
-from yrnode.migration.format_mark import reject_later_format
 from yrnode.model.errors import CommandFailed, UsageError
 from yrnode.model.revision import Revision, get_number, list_hashes, name_revision
 from yrnode.model.spec import ComponentSpec

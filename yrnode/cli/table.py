@@ -7,7 +7,7 @@ import sys
 from collections.abc import Iterable, Sequence
 from datetime import datetime
 
-from yrnode.deprecated.json_keys import add_deprecated_keys
+from yrnode.compat.deprecated.json_keys import add_deprecated_keys
 from yrnode.model.units import format_time_span
 
 MAX_NAMES = 8

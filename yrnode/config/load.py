@@ -10,6 +10,7 @@ from typing import Any
 
 from pydantic import ValidationError
 
+from yrnode.compat.deprecated.cluster_file import translate_file_keys
 from yrnode.config import characters
 from yrnode.config.cluster import Cluster
 from yrnode.config.decoding import clean_text, decode_leniently, decode_text
@@ -26,7 +27,6 @@ from yrnode.config.served_models import find_name_differences, find_slash_differ
 from yrnode.config.spellings import normalize_spellings
 from yrnode.config.validation import find_problems
 from yrnode.config.yaml import Document, KeyPath, KeyProblem, parse_yaml, reject_large_file
-from yrnode.deprecated.cluster_file import translate_file_keys
 from yrnode.model.errors import UsageError
 from yrnode.model.versions import FIRST_VERSION, READINGS, is_before
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from collections.abc import Callable, Iterator, Mapping
 
+from yrnode.compat.deprecated.cluster_file import translate_file_keys
 from yrnode.config import hccl
 from yrnode.config.characters import has_look_alikes
 from yrnode.config.cluster import Cluster
@@ -16,7 +17,6 @@ from yrnode.config.served_models import divide_by_model
 from yrnode.config.spellings import normalize_spellings
 from yrnode.config.value_kinds import list_values
 from yrnode.config.yaml import Document, format_key_path, parse_yaml, repair_spaces
-from yrnode.deprecated.cluster_file import translate_file_keys
 from yrnode.model.versions import SECOND_VERSION, THIRD_VERSION, is_before
 
 _FIRST_MAX_BYTES = 255 * 1024

@@ -2,7 +2,7 @@
 
 import sys
 
-from yrnode.deprecated.fake_engine import run_fake_vllm
+from yrnode.compat.deprecated.fake_engine import run_fake_vllm
 
 if __name__ == "__main__":
     sys.exit(run_fake_vllm(sys.argv[1:]))

@@ -1,0 +1,1 @@
+"""Incidents, advice, headline and status."""

@@ -15,7 +15,7 @@ from collections.abc import Collection, Iterable, Iterator
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from yrnode.deprecated.variables import add_component_variables
+from yrnode.compat.deprecated.variables import add_component_variables
 from yrnode.model.redaction import redact_service, shorten_text
 from yrnode.model.secrets import redact_argv
 

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from yrnode.checks.check_context import Check, CheckContext
-from yrnode.checks.switched_off import SwitchedOffCheck
 from yrnode.config.cluster import CheckSettings, Cluster
 from yrnode.model.errors import UsageError
 from yrnode.model.spec import CheckSpec, ComponentSpec
+from yrnode.programs.base.checks.check_context import Check, CheckContext
+from yrnode.programs.base.checks.switched_off import SwitchedOffCheck
 from yrnode.programs.base.program import CheckDescription
 from yrnode.programs.registry import PROGRAMS
 

@@ -5,10 +5,8 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 from dataclasses import replace
 
-from yrnode.host.host import Host
-from yrnode.host.inherited_variables import describe_dropped_variables, describe_unexported_variables
 from yrnode.model.spec import ComponentSpec
-from yrnode.preflight import (
+from yrnode.programs.base.preflight import (
     accounts,
     clock_sync,
     directories,
@@ -19,8 +17,23 @@ from yrnode.preflight import (
     ports,
     programs,
 )
-from yrnode.preflight.finding import Checks, Executable, Finding, HostCheck, PreflightContext, Severity, Stage
-from yrnode.preflight.parallel import QUICK_TIMEOUT_S, NamedChecks, drop_wrong_summaries, run_concurrently
+from yrnode.programs.base.preflight.finding import (
+    Checks,
+    Executable,
+    Finding,
+    HostCheck,
+    PreflightContext,
+    Severity,
+    Stage,
+)
+from yrnode.programs.base.preflight.parallel import (
+    QUICK_TIMEOUT_S,
+    NamedChecks,
+    drop_wrong_summaries,
+    run_concurrently,
+)
+from yrnode.programs.base.spec.host import Host
+from yrnode.programs.base.spec.inherited_variables import describe_dropped_variables, describe_unexported_variables
 from yrnode.programs.registry import PROGRAMS
 
 FULL_TIMEOUT_S = 8.0

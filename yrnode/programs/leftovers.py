@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from yrnode.cleanup import inventory
-from yrnode.cleanup.leftover import Leftover
+from yrnode.process.cleanup import inventory
+from yrnode.process.cleanup.leftover import Leftover
 from yrnode.programs.registry import PROGRAMS
 
 

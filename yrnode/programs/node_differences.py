@@ -14,8 +14,8 @@ from yrnode import __version__
 from yrnode.config.cluster import Cluster
 from yrnode.explain.status.node_differences import compare_nodes
 from yrnode.model.cluster import NodeRegistration
-from yrnode.preflight.finding import Finding, PreflightContext
 from yrnode.programs import node_facts
+from yrnode.programs.base.preflight.finding import Finding, PreflightContext
 from yrnode.store import codec
 from yrnode.store.connect import connect
 from yrnode.store.errors import StoreError

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import os
 
-from yrnode.preflight.finding import PreflightContext
+from yrnode.programs.base.preflight.finding import PreflightContext
 from yrnode.programs.registry import PROGRAMS
 
 

@@ -10,9 +10,9 @@ from pathlib import Path
 
 from yrnode.config.cluster import Cluster
 from yrnode.config.file_permissions import find_writers
-from yrnode.host.environment import find_program
 from yrnode.model.redaction import Redactor
-from yrnode.preflight.finding import Finding
+from yrnode.programs.base.preflight.finding import Finding
+from yrnode.programs.base.spec.environment import find_program
 from yrnode.programs.known_secrets import find_secret_key
 
 NAME = "secrets"

@@ -7,13 +7,13 @@ from pathlib import Path
 
 from yrnode.config.cluster import Cluster
 from yrnode.config.local_node import find_interface
-from yrnode.host import environment
-from yrnode.host.host import Host
 from yrnode.model.cause import Cause
 from yrnode.model.spec import ComponentSpec
 from yrnode.process.log_rotation import list_rotated_files
 from yrnode.programs import health_checks
 from yrnode.programs.base.program import Program, UnexpectedExit
+from yrnode.programs.base.spec import environment
+from yrnode.programs.base.spec.host import Host
 from yrnode.programs.registry import PROGRAMS
 
 

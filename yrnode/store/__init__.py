@@ -1,1 +1,1 @@
-"""The client of etcd. `interface.py` is what the other packages use; `connect.py` creates it."""
+"""The client of etcd. `etcd.py` is what the other packages use; `connect.py` creates it."""

@@ -11,7 +11,7 @@ from contextlib import suppress
 from itertools import takewhile
 from pathlib import Path
 
-from yrnode.deprecated.variables import add_journal_fields
+from yrnode.compat.deprecated.variables import add_journal_fields
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.event import Event, EventType
 from yrnode.model.incident import IncidentSummary

@@ -11,8 +11,8 @@ from prometheus_client import CollectorRegistry, Counter, Histogram, disable_cre
 from prometheus_client.core import Metric
 from prometheus_client.registry import Collector
 
+from yrnode.compat.deprecated.metrics import add_deprecated_metrics
 from yrnode.config.certificates import read_expiry
-from yrnode.deprecated.metrics import add_deprecated_metrics
 from yrnode.explain.status import restart_timing
 from yrnode.explain.status.cache_stats import CacheHistory
 from yrnode.model.cause import Reason

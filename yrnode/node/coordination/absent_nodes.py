@@ -7,12 +7,12 @@ import contextlib
 import time
 from collections.abc import Mapping
 
-from yrnode.checks.http import classify_request_error
 from yrnode.config.cluster import Cluster
 from yrnode.config.layout import Server, get_server_address, get_server_socket, list_group_servers, list_node_groups
 from yrnode.model.check_result import CheckStatus
 from yrnode.model.snapshot import Connection
 from yrnode.node.state import NodeState
+from yrnode.programs.base.checks.http import classify_request_error
 from yrnode.timing import run_with_timeout
 
 PERIOD_S = 2.0

@@ -8,11 +8,11 @@ from __future__ import annotations
 
 import asyncio
 
-from yrnode.checks.address import check_address
 from yrnode.config.cluster import Cluster
 from yrnode.model.check_result import CheckStatus
 from yrnode.node.node_checks import record_node_check
 from yrnode.node.state import NodeState
+from yrnode.programs.base.checks.address import check_address
 from yrnode.store.etcd import Store
 from yrnode.telemetry.events import EventLog
 

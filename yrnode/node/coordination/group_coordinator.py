@@ -8,7 +8,6 @@ from concurrent.futures import Future
 from dataclasses import dataclass, field, replace
 
 from yrnode import threads
-from yrnode.cleanup.ports import find_free_port
 from yrnode.config.cluster import Cluster
 from yrnode.config.layout import get_head_node
 from yrnode.config.ports import list_node_ports
@@ -26,6 +25,7 @@ from yrnode.node.persisted_state import PersistedState, describe_save_error
 from yrnode.node.state import NodeState
 from yrnode.node.warning_events import WarningEvents
 from yrnode.policy.ranks.engine_recovery import describe_step
+from yrnode.process.cleanup.ports import find_free_port
 from yrnode.telemetry.events import EventLog
 
 SAVE_RETRY_S = 5.0

@@ -12,13 +12,11 @@ from functools import partial
 from pathlib import Path
 
 from yrnode import threads
-from yrnode.checks.address import needs_address_check
-from yrnode.checks.check_context import CheckContext
+from yrnode.compat.migration.etcd import migrate_etcd
 from yrnode.config import layout
 from yrnode.config.certificates import list_certificate_files
 from yrnode.config.cluster import Cluster
 from yrnode.explain.status.cache_stats import CacheHistory
-from yrnode.migration.etcd import migrate_etcd
 from yrnode.model.cluster import NodeRegistration
 from yrnode.model.identity import DaemonIdentity
 from yrnode.node import background
@@ -69,6 +67,8 @@ from yrnode.process import subreaper
 from yrnode.process.control_group import ControlGroup
 from yrnode.process.launch import InstanceOwner
 from yrnode.process.reaper import Reaper
+from yrnode.programs.base.checks.address import needs_address_check
+from yrnode.programs.base.checks.check_context import CheckContext
 from yrnode.programs.base.hooks import HookContext
 from yrnode.programs.etcd.member_list import EtcdContext
 from yrnode.programs.node_facts import collect_node_facts

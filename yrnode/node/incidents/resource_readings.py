@@ -13,13 +13,13 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from yrnode.host.memory import read_memory_limits
 from yrnode.model.resources import Resource, ResourceUse
 from yrnode.model.units import MB
 from yrnode.process import process_table
 from yrnode.process.control_group import ControlGroup, read_numbers
 from yrnode.process.paths import read_text
 from yrnode.process.process_table import ProcessInfo
+from yrnode.programs.base.spec.memory import read_memory_limits
 from yrnode.programs.datasystem.worker_memory import read_touched_bytes
 
 MAX_EXAMINED_FILES = 100

@@ -9,7 +9,7 @@ import re
 import time
 from collections.abc import Collection, Mapping
 
-from yrnode.preflight.command import run_command, run_commands
+from yrnode.programs.base.preflight.command import run_command, run_commands
 from yrnode.programs.vllm.preflight import npus
 from yrnode.programs.vllm.preflight.npu_smi import parse_npu_info
 

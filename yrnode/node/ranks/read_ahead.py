@@ -19,8 +19,8 @@ from yrnode.model.weights import WeightSource, WeightStatus
 from yrnode.node import background
 from yrnode.node.state import NodeState
 from yrnode.policy.ranks.read_ahead import DueStart, WeightUse, list_weight_uses
-from yrnode.preflight.command import run_command
 from yrnode.process.python_command import build_script_command
+from yrnode.programs.base.preflight.command import run_command
 from yrnode.programs.datasystem.worker_memory import read_budget
 from yrnode.programs.datasystem.worker_spec import WORKER_COMPONENT
 

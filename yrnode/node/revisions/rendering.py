@@ -16,14 +16,14 @@ from yrnode.config.load import ClusterFile, parse_cluster_file
 from yrnode.config.local_node import find_interface
 from yrnode.config.replacements import apply_replacements, build_spare_settings, count_included, list_effective
 from yrnode.config.routed_groups import build_router_layout
-from yrnode.host import environment
-from yrnode.host.host import Host
 from yrnode.model.errors import UsageError
 from yrnode.model.rendered import RenderedRevision, RestartSettings
 from yrnode.model.replacement import Replacement, Replacements
 from yrnode.model.revision import Revision, find_reading, name_revision
 from yrnode.model.spec import ComponentSpec
 from yrnode.model.versions import READINGS, SECOND_VERSION, is_before, parse_version
+from yrnode.programs.base.spec import environment
+from yrnode.programs.base.spec.host import Host
 from yrnode.programs.health_checks import reject_unknown_checks
 from yrnode.programs.registry import PROGRAMS
 from yrnode.programs.rollout_targets import RevisionSettings, build_group_layouts, select_revision_settings

@@ -7,7 +7,7 @@ from dataclasses import replace
 from yrnode.config.replacements import exchange_roles, list_distinct_nodes
 from yrnode.model.errors import UsageError
 from yrnode.node.revisions.rendering import LoadedRevision, Renderer
-from yrnode.preflight.finding import PreflightContext
+from yrnode.programs.base.preflight.finding import PreflightContext
 from yrnode.programs.host_checks import find_revision_problem
 from yrnode.programs.specs import build_specs
 

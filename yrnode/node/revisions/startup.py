@@ -12,6 +12,8 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from yrnode import __version__
+from yrnode.compat.migration.format_mark import reject_later_format
+from yrnode.compat.migration.state_dir import BACKUP_DIR, needs_migration
 from yrnode.config.cluster import Cluster
 from yrnode.config.decoding import clean_text
 from yrnode.config.fixed_keys import merge_current_keys
@@ -19,8 +21,6 @@ from yrnode.config.layout import get_node_directories
 from yrnode.config.load import ClusterFile, parse_cluster_file, read_cluster_file, read_text
 from yrnode.config.local_node import identify_node
 from yrnode.config.paths import find_file
-from yrnode.migration.format_mark import reject_later_format
-from yrnode.migration.state_dir import BACKUP_DIR, needs_migration
 from yrnode.model.errors import UsageError
 from yrnode.model.rendered import RevisionView
 from yrnode.model.revision import Revision, RevisionCheck, find_reading

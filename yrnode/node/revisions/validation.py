@@ -23,7 +23,7 @@ from yrnode.node.revisions.library import RevisionLibrary
 from yrnode.node.revisions.spare_check import find_spare_problem
 from yrnode.node.revisions.weights_time import read_change_times
 from yrnode.policy.revisions.current import choose_current
-from yrnode.preflight.finding import PreflightContext
+from yrnode.programs.base.preflight.finding import PreflightContext
 from yrnode.programs.host_checks import find_revision_problem
 from yrnode.programs.registry import PROGRAMS
 from yrnode.telemetry.events import EventLog

@@ -26,9 +26,6 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 
 from yrnode import threads
-from yrnode.checks.check_context import CheckContext
-from yrnode.cleanup import component_cleanup
-from yrnode.cleanup.component_cleanup import LeftoverKind, remove_instance_leftovers
 from yrnode.explain.incidents.fault_reports import add_logged_error, answers_with_errors
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.check_result import CheckResult
@@ -43,11 +40,14 @@ from yrnode.node.state import NodeState
 from yrnode.policy.components import mounts, routers
 from yrnode.process import process_table, termination
 from yrnode.process.adoption import adopt_instance
+from yrnode.process.cleanup import component_cleanup
+from yrnode.process.cleanup.component_cleanup import LeftoverKind, remove_instance_leftovers
 from yrnode.process.exit import ProcessExit
 from yrnode.process.instance import SAVE_TIMEOUT_S, Instance
 from yrnode.process.instance_record import InstanceRecord
 from yrnode.process.launch import HandOver, InstanceOwner, LaunchError, create_instance_id, launch_instance
 from yrnode.process.process_table import ProcessInfo
+from yrnode.programs.base.checks.check_context import CheckContext
 from yrnode.programs.base.exit_causes import create_exit_cause
 from yrnode.programs.base.hooks import LifecycleHooks
 from yrnode.programs.base.program import UnexpectedExit

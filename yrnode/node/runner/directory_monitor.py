@@ -8,8 +8,6 @@ from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 
-from yrnode.checks import disk
-from yrnode.checks.mount import DirectoryWatcher, find_mount_point
 from yrnode.config import layout
 from yrnode.config.cluster import Cluster
 from yrnode.model.check_result import CheckResult, fail, ok
@@ -19,6 +17,8 @@ from yrnode.node.node_checks import record_node_check
 from yrnode.node.state import NodeState
 from yrnode.policy.components import mounts
 from yrnode.process.paths import make_passable
+from yrnode.programs.base.checks import disk
+from yrnode.programs.base.checks.mount import DirectoryWatcher, find_mount_point
 from yrnode.telemetry.events import EventLog
 
 PERIOD_S = 1.0

@@ -9,7 +9,6 @@ import time
 from collections.abc import Iterable
 from pathlib import Path
 
-from yrnode.checks import disk
 from yrnode.model.check_result import CheckResult, fail, ok
 from yrnode.model.spec import ComponentSpec
 from yrnode.node.node_checks import record_node_check
@@ -19,6 +18,7 @@ from yrnode.process import log_rotation
 from yrnode.process.directories import renew_key_access
 from yrnode.process.instance import Instance
 from yrnode.process.user_rights import use_rights_of
+from yrnode.programs.base.checks import disk
 from yrnode.programs.specs import list_client_logs, list_own_log_dirs
 from yrnode.telemetry.events import EventLog
 

@@ -10,14 +10,14 @@ from collections.abc import Callable, Mapping
 from dataclasses import replace
 from functools import partial
 
-from yrnode.checks.check_context import Check, CheckContext, CheckSubject
-from yrnode.checks.cpu_starvation import CpuStarvationGuard
 from yrnode.model.check_result import CheckHistory, CheckResult, fail, unknown
 from yrnode.model.spec import CheckSpec
 from yrnode.node import background
 from yrnode.node.scheduling import compute_delay, wait_turn
 from yrnode.process.instance import Instance
 from yrnode.programs import health_checks
+from yrnode.programs.base.checks.check_context import Check, CheckContext, CheckSubject
+from yrnode.programs.base.checks.cpu_starvation import CpuStarvationGuard
 
 if sys.version_info >= (3, 11):
     from asyncio import timeout

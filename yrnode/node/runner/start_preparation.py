@@ -4,9 +4,6 @@ from __future__ import annotations
 
 import asyncio
 
-from yrnode.checks import disk
-from yrnode.cleanup import component_cleanup
-from yrnode.cleanup.component_cleanup import CountRemoved
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.lifecycle import ComponentState
 from yrnode.model.snapshot import ComponentView
@@ -14,7 +11,10 @@ from yrnode.model.standby import list_marked_names
 from yrnode.node import background
 from yrnode.node.state import NodeState
 from yrnode.process import directories
+from yrnode.process.cleanup import component_cleanup
+from yrnode.process.cleanup.component_cleanup import CountRemoved
 from yrnode.process.launch import InstanceOwner
+from yrnode.programs.base.checks import disk
 from yrnode.programs.base.hooks import LifecycleHooks, StartCondition
 from yrnode.timing import Backoff
 

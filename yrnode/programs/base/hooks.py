@@ -7,7 +7,6 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Protocol
 
-from yrnode.checks.check_context import CheckContext
 from yrnode.config.cluster import Cluster
 from yrnode.model.cause import Cause
 from yrnode.model.cluster import ClusterState
@@ -17,6 +16,7 @@ from yrnode.model.spec import ComponentSpec
 from yrnode.process.instance import Instance
 from yrnode.process.instance_output import read_instance_output
 from yrnode.process.launch import InstanceOwner
+from yrnode.programs.base.checks.check_context import CheckContext
 from yrnode.telemetry.events import EventLog
 
 

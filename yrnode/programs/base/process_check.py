@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from yrnode.checks.process import ProcessCheck
 from yrnode.model.spec import CheckSpec
+from yrnode.programs.base.checks.process import ProcessCheck
 from yrnode.programs.base.program import CheckDescription
 
 PROCESS = CheckDescription(

@@ -6,18 +6,18 @@ from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass
 from pathlib import Path
 
-from yrnode.checks.check_context import Check, CheckContext
-from yrnode.cleanup.inventory import InventoryScope
-from yrnode.cleanup.leftover import Leftover
 from yrnode.config.cluster import CheckSettings
-from yrnode.host.host import Host
 from yrnode.model.cause import Cause
 from yrnode.model.spec import CheckSpec, ComponentSpec
 from yrnode.model.versions import FIRST_VERSION
-from yrnode.preflight.finding import Checks, Executable, PreflightContext, Stage
+from yrnode.process.cleanup.inventory import InventoryScope
+from yrnode.process.cleanup.leftover import Leftover
 from yrnode.process.exit import ProcessExit
+from yrnode.programs.base.checks.check_context import Check, CheckContext
 from yrnode.programs.base.hooks import HookContext, LifecycleHooks
+from yrnode.programs.base.preflight.finding import Checks, Executable, PreflightContext, Stage
 from yrnode.programs.base.rollout import RolloutRules
+from yrnode.programs.base.spec.host import Host
 
 
 @dataclass(frozen=True)

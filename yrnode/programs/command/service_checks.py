@@ -6,10 +6,10 @@ import asyncio
 from dataclasses import replace
 from urllib.parse import urlsplit
 
-from yrnode.checks.check_context import Check, CheckContext, CheckSubject
-from yrnode.checks.http import HttpCheck, classify_request_error, describe_request_error
 from yrnode.model.check_result import CheckResult, ok, unknown
 from yrnode.model.spec import CheckSpec
+from yrnode.programs.base.checks.check_context import Check, CheckContext, CheckSubject
+from yrnode.programs.base.checks.http import HttpCheck, classify_request_error, describe_request_error
 from yrnode.programs.base.process_check import build_process_check
 
 MIN_UPTIME_S = 1.0

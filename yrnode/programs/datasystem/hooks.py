@@ -8,7 +8,6 @@ import time
 from collections.abc import Sequence
 from dataclasses import replace
 
-from yrnode.host.memory import read_available_memory
 from yrnode.model.cause import Cause
 from yrnode.model.layout import CACHE_GROUP
 from yrnode.policy.components.cache import is_stopping_for_new_ring
@@ -16,6 +15,7 @@ from yrnode.policy.components.memory import find_shortage
 from yrnode.process.instance import Instance
 from yrnode.process.stalled_connections import end_stalled_connections, limit_silence
 from yrnode.programs.base.hooks import LifecycleHooks, StartCondition
+from yrnode.programs.base.spec.memory import read_available_memory
 from yrnode.programs.datasystem.worker_memory import find_retained_memory
 from yrnode.programs.datasystem.worker_spec import has_secondary_cache, list_etcd_ports
 

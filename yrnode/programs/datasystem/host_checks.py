@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import re
 
-from yrnode.host.host import Host
-from yrnode.preflight import accounts, directories, network
-from yrnode.preflight.command import CommandResult
-from yrnode.preflight.finding import Checks, Executable, Finding, PreflightContext, Stage
-from yrnode.preflight.program_versions import check_version, create_unknown
+from yrnode.programs.base.preflight import accounts, directories, network
+from yrnode.programs.base.preflight.command import CommandResult
+from yrnode.programs.base.preflight.finding import Checks, Executable, Finding, PreflightContext, Stage
+from yrnode.programs.base.preflight.program_versions import check_version, create_unknown
+from yrnode.programs.base.spec.host import Host
 from yrnode.programs.datasystem import preflight_memory, preflight_worker
 
 VERSION = "dscli version"

@@ -13,7 +13,7 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from yrnode.checks.http import describe_request_error
+from yrnode.programs.base.checks.http import describe_request_error
 from yrnode.programs.datasystem.worker_kv import SDK_LOAD_TIMEOUT_S, KvHelper
 from yrnode.timing import run_with_timeout
 

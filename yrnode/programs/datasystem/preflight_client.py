@@ -5,8 +5,8 @@ from __future__ import annotations
 from dataclasses import replace
 from pathlib import Path
 
-from yrnode.preflight.finding import Finding, PreflightContext
-from yrnode.preflight.probe import NoResult, Probe, run_probe
+from yrnode.programs.base.preflight.finding import Finding, PreflightContext
+from yrnode.programs.base.preflight.probe import NoResult, Probe, run_probe
 from yrnode.programs.datasystem.worker_kv import HELPER
 
 PROBE = Probe(Path(__file__).with_name("client_probe.py"), "try_kv_helper")

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import os
 
-from yrnode.host import memory
 from yrnode.model.memory import MemoryRequirement, MemoryStatus
-from yrnode.preflight.finding import Finding, PreflightContext
+from yrnode.programs.base.preflight.finding import Finding, PreflightContext
+from yrnode.programs.base.spec import memory
 
 HUGE = "huge pages"
 PLAIN = "memory"

@@ -7,12 +7,12 @@ import os
 from pathlib import Path
 
 from yrnode.config.routed_groups import build_router_layout
-from yrnode.host.account import list_missing_capabilities
-from yrnode.preflight import accounts, network
-from yrnode.preflight.directories import check_socket_path
-from yrnode.preflight.finding import Finding, PreflightContext
 from yrnode.process.paths import find_existing_parent
 from yrnode.process.stalled_connections import can_end_connections
+from yrnode.programs.base.preflight import accounts, network
+from yrnode.programs.base.preflight.directories import check_socket_path
+from yrnode.programs.base.preflight.finding import Finding, PreflightContext
+from yrnode.programs.base.spec.account import list_missing_capabilities
 
 MAX_SOCKET_DIR_BYTES = 80
 """The longest --unix_domain_socket_dir that the worker accepts."""

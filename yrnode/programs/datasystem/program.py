@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from yrnode.cleanup.inventory import find_shared_logs
-from yrnode.host.host import Host
 from yrnode.model.spec import ComponentSpec
+from yrnode.process.cleanup.inventory import find_shared_logs
 from yrnode.programs.base.process_check import PROCESS
 from yrnode.programs.base.program import CheckDescription, Program
+from yrnode.programs.base.spec.host import Host
 from yrnode.programs.datasystem import host_checks, worker_logs, worker_spec
 from yrnode.programs.datasystem.hooks import WorkerHooks
 from yrnode.programs.datasystem.rollout import ROLLOUT

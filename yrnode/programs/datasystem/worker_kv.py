@@ -17,10 +17,10 @@ from concurrent.futures import Future
 from pathlib import Path
 from typing import IO, Any, cast
 
-from yrnode.checks.check_context import Check, CheckSubject
 from yrnode.model.check_result import CheckResult, CheckStatus, fail, ok, unknown
 from yrnode.process.python_command import build_isolated_command
 from yrnode.process.spawn import spawn_process
+from yrnode.programs.base.checks.check_context import Check, CheckSubject
 from yrnode.threads import wait_until_done
 
 HELPER = Path(__file__).with_name("kv_helper.py")

@@ -11,9 +11,9 @@ import time
 from dataclasses import replace
 from pathlib import Path
 
-from yrnode.checks.check_context import Check, CheckContext, CheckSubject
 from yrnode.model.check_result import CheckResult, fail, ok, unknown
 from yrnode.model.spec import CheckSpec
+from yrnode.programs.base.checks.check_context import Check, CheckContext, CheckSubject
 
 WRITE_PERIOD_S = 0.1
 READS = 4

@@ -12,15 +12,15 @@ from collections import defaultdict
 from collections.abc import Iterator
 from pathlib import Path
 
-from yrnode.cleanup import inventory
-from yrnode.host.memory import read_available_memory
 from yrnode.model.memory import MemoryRequirement, RetainedMemory
 from yrnode.model.snapshot import ComponentView
 from yrnode.policy.ranks.read_ahead import compute_budget
 from yrnode.process import process_table
+from yrnode.process.cleanup import inventory
 from yrnode.process.launch import InstanceOwner
 from yrnode.process.paths import list_directory
 from yrnode.process.process_table import ProcessInfo
+from yrnode.programs.base.spec.memory import read_available_memory
 
 WORKER_MEMORY_NAME = b"/memfd:datasystem"
 """The beginning of its name in /proc/PID/maps."""

@@ -8,9 +8,9 @@ from __future__ import annotations
 
 import random
 
-from yrnode.checks.check_context import CheckContext
 from yrnode.model.check_result import CheckResult, CheckStatus, fail, ok, unknown
 from yrnode.model.spec import CheckSpec
+from yrnode.programs.base.checks.check_context import CheckContext
 from yrnode.programs.datasystem.worker_kv import KvHelper, SdkCheck, create_key
 from yrnode.programs.datasystem.worker_ring import RingReader
 from yrnode.store.datasystem import DatasystemKeys

@@ -10,8 +10,8 @@ import asyncio
 from abc import abstractmethod
 from dataclasses import replace
 
-from yrnode.checks.check_context import Check, CheckContext, CheckSubject
 from yrnode.model.check_result import CheckResult, CheckStatus, fail, ok, unknown
+from yrnode.programs.base.checks.check_context import Check, CheckContext, CheckSubject
 from yrnode.store.datasystem import DatasystemKeys, RingMember, parse_ring, parse_topology, parse_worker_state
 from yrnode.store.errors import StoreError
 from yrnode.store.operations import KeyValue

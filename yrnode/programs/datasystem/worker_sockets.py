@@ -12,8 +12,8 @@ from collections import Counter
 from collections.abc import Sequence
 from pathlib import Path
 
-from yrnode.checks.check_context import Check, CheckSubject
 from yrnode.model.check_result import CheckResult, fail, ok, unknown
+from yrnode.programs.base.checks.check_context import Check, CheckSubject
 
 _LISTENING = b"00010000"
 

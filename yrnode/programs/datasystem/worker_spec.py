@@ -16,10 +16,6 @@ from yrnode.config.arguments import format_arguments
 from yrnode.config.cluster import Cluster
 from yrnode.config.etcd import CERTIFICATE_DNS_NAME, Tls
 from yrnode.config.layout import get_worker_address, list_etcd_endpoints, list_node_groups
-from yrnode.host import environment, proxy_variables
-from yrnode.host.account import find_account
-from yrnode.host.host import Host
-from yrnode.host.python_programs import find_script_python
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.derived import derive_once
 from yrnode.model.layout import CACHE_GROUP
@@ -29,6 +25,10 @@ from yrnode.model.spec import CheckSpec, ComponentSpec, RequiredPort
 from yrnode.programs.base.exit_causes import create_exit_cause, list_messages
 from yrnode.programs.base.process_check import build_process_check
 from yrnode.programs.base.program import UnexpectedExit
+from yrnode.programs.base.spec import environment, proxy_variables
+from yrnode.programs.base.spec.account import find_account
+from yrnode.programs.base.spec.host import Host
+from yrnode.programs.base.spec.python_programs import find_script_python
 from yrnode.programs.datasystem.worker_logs import find_log_line
 
 WORKER_COMPONENT = "worker"

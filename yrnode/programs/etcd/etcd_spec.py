@@ -10,9 +10,6 @@ from collections.abc import Iterator
 from dataclasses import replace
 
 from yrnode.config.layout import get_etcd_client_urls, get_etcd_listen_address, get_etcd_peer_urls
-from yrnode.host import environment, proxy_variables
-from yrnode.host.account import build_login_variables, find_account_or_default
-from yrnode.host.host import Host
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.layout import ETCD_COMPONENT
 from yrnode.model.lifecycle import Tier
@@ -20,6 +17,9 @@ from yrnode.model.spec import CheckSpec, ComponentSpec, RequiredPort
 from yrnode.programs.base.exit_causes import create_exit_cause
 from yrnode.programs.base.process_check import build_process_check
 from yrnode.programs.base.program import UnexpectedExit
+from yrnode.programs.base.spec import environment, proxy_variables
+from yrnode.programs.base.spec.account import build_login_variables, find_account_or_default
+from yrnode.programs.base.spec.host import Host
 from yrnode.store.keys import ClusterKeys
 
 DEFAULT_USER = "yrnode-etcd"

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Collection
 
-from yrnode.host.host import Host
 from yrnode.model.spec import ComponentSpec
-from yrnode.preflight.finding import Checks, Stage
+from yrnode.programs.base.preflight.finding import Checks, Stage
+from yrnode.programs.base.spec.host import Host
 from yrnode.programs.etcd import preflight_access, preflight_certificates, preflight_data_dir, preflight_version
 
 

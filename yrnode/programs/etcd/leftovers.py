@@ -6,8 +6,8 @@ from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
 
-from yrnode.cleanup import inventory
-from yrnode.cleanup.leftover import Leftover, LeftoverStatus
+from yrnode.process.cleanup import inventory
+from yrnode.process.cleanup.leftover import Leftover, LeftoverStatus
 from yrnode.process.paths import rename_aside
 from yrnode.programs.etcd import etcd_data_dir
 

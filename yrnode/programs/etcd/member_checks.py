@@ -10,10 +10,10 @@ import time
 from collections import defaultdict
 from collections.abc import Sequence
 
-from yrnode.checks.check_context import Check, CheckSubject
-from yrnode.checks.http import classify_request_error
 from yrnode.model.check_result import CheckResult, fail, ok, unknown
 from yrnode.policy.components.etcd_member import get_quorum_size
+from yrnode.programs.base.checks.check_context import Check, CheckSubject
+from yrnode.programs.base.checks.http import classify_request_error
 from yrnode.store.errors import StoreError, StoreRejected
 from yrnode.store.etcd import Store
 from yrnode.store.operations import Alarm, Status

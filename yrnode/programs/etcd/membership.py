@@ -19,7 +19,6 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any
 
-from yrnode.checks.check_context import CheckContext
 from yrnode.config.layout import get_etcd_client_url, get_node_directories
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.etcd_member import (
@@ -38,6 +37,7 @@ from yrnode.policy.components import etcd_member as policy
 from yrnode.policy.components import etcd_nodes
 from yrnode.process import json_file
 from yrnode.process.instance import Instance
+from yrnode.programs.base.checks.check_context import CheckContext
 from yrnode.programs.base.hooks import HookContext, LifecycleHooks, StartCondition
 from yrnode.programs.etcd import etcd_data_dir, etcd_wal
 from yrnode.programs.etcd.member_list import EtcdContext, MemberList

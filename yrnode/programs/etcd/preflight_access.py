@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from yrnode.config.cluster import Cluster
 from yrnode.config.etcd_access import ACCEPTANCE, DANGER, list_open_endpoints
-from yrnode.preflight.finding import Finding, PreflightContext
+from yrnode.programs.base.preflight.finding import Finding, PreflightContext
 
 NAME = "etcd access"
 NEEDED = "client certificates, which also keep out a web page that is open in a browser in this network"

@@ -10,7 +10,7 @@ from pathlib import Path
 from yrnode.config.certificates import list_certificate_files, read_expiry, read_verified_addresses
 from yrnode.config.cluster import Cluster
 from yrnode.config.layout import LOOPBACK, list_etcd_nodes
-from yrnode.preflight.finding import Finding, PreflightContext
+from yrnode.programs.base.preflight.finding import Finding, PreflightContext
 
 NAME = "certificates"
 DAY_S = 86400.0

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from yrnode.cleanup import orphans
-from yrnode.preflight.finding import Finding, PreflightContext
+from yrnode.process.cleanup import orphans
+from yrnode.programs.base.preflight.finding import Finding, PreflightContext
 from yrnode.programs.etcd import etcd_data_dir
 
 NAME = "etcd data"

@@ -6,12 +6,12 @@ import http.client
 import json
 from urllib.parse import urlsplit
 
-from yrnode.cleanup import orphans
 from yrnode.model.errors import UsageError
 from yrnode.model.layout import ETCD_COMPONENT
-from yrnode.preflight.command import run_command
-from yrnode.preflight.finding import Finding, PreflightContext
-from yrnode.preflight.versions import parse_version
+from yrnode.process.cleanup import orphans
+from yrnode.programs.base.preflight.command import run_command
+from yrnode.programs.base.preflight.finding import Finding, PreflightContext
+from yrnode.programs.base.preflight.versions import parse_version
 from yrnode.programs.etcd.preflight_version import VERSION_LINE
 from yrnode.store.connect import load_credentials
 

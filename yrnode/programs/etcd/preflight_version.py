@@ -5,11 +5,11 @@ from __future__ import annotations
 import re
 
 from yrnode.config.layout import list_etcd_nodes
-from yrnode.host.host import Host
-from yrnode.preflight.command import CommandResult
-from yrnode.preflight.finding import Executable, Finding, PreflightContext
-from yrnode.preflight.program_versions import check_version, create_unknown
-from yrnode.preflight.versions import is_at_least, parse_version
+from yrnode.programs.base.preflight.command import CommandResult
+from yrnode.programs.base.preflight.finding import Executable, Finding, PreflightContext
+from yrnode.programs.base.preflight.program_versions import check_version, create_unknown
+from yrnode.programs.base.preflight.versions import is_at_least, parse_version
+from yrnode.programs.base.spec.host import Host
 
 NAME = "etcd version"
 # If they are killed under load, some members can lose committed transactions (etcd-io/etcd #13766).

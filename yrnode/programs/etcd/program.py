@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from yrnode.config.layout import list_etcd_nodes
-from yrnode.host.host import Host
 from yrnode.model.spec import ComponentSpec
 from yrnode.programs.base.process_check import PROCESS
 from yrnode.programs.base.program import CheckDescription, Program
+from yrnode.programs.base.spec.host import Host
 from yrnode.programs.etcd import etcd_spec, host_checks, leftovers, preflight_version
 from yrnode.programs.etcd.member_checks import EtcdAlarmCheck, EtcdQuorumCheck, EtcdReadCheck, EtcdWriteCheck
 from yrnode.programs.etcd.membership import EtcdMembership

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from yrnode.host.host import Host
-from yrnode.preflight import programs
-from yrnode.preflight.finding import Checks, Executable, Finding, PreflightContext, Stage
 from yrnode.process.paths import read_text
+from yrnode.programs.base.preflight import programs
+from yrnode.programs.base.preflight.finding import Checks, Executable, Finding, PreflightContext, Stage
+from yrnode.programs.base.spec.host import Host
 from yrnode.programs.router import keepalived_spec
 from yrnode.programs.router.router_spec import find_program
 

@@ -6,12 +6,12 @@ import shlex
 from dataclasses import replace
 
 from yrnode.config.router import Router
-from yrnode.host import environment
-from yrnode.host.host import Host
 from yrnode.model.layout import KEEPALIVED, SERVICE
 from yrnode.model.lifecycle import Tier
 from yrnode.model.spec import NIC_PLACEHOLDER, ComponentSpec
-from yrnode.preflight.finding import Executable
+from yrnode.programs.base.preflight.finding import Executable
+from yrnode.programs.base.spec import environment
+from yrnode.programs.base.spec.host import Host
 from yrnode.programs.command.service_checks import build_checks
 from yrnode.programs.router.address_files import (
     AddressSettings,

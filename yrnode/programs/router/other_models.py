@@ -6,9 +6,9 @@ import asyncio
 from dataclasses import replace
 from itertools import zip_longest
 
-from yrnode.checks.check_context import Check, CheckContext, CheckSubject
 from yrnode.model.check_result import CheckResult, CheckStatus, ok
 from yrnode.model.spec import CheckSpec
+from yrnode.programs.base.checks.check_context import Check, CheckContext, CheckSubject
 from yrnode.programs.router.router_completion import RouterCompletionCheck, RouterContext
 
 _WORST_FIRST = (CheckStatus.FAIL, CheckStatus.UNKNOWN, CheckStatus.OK)

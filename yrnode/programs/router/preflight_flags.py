@@ -8,12 +8,12 @@ from collections.abc import Iterator
 from yrnode.config import layout
 from yrnode.config.cluster import Cluster
 from yrnode.config.router import Router
-from yrnode.host.environment import find_program
-from yrnode.host.host import Host
 from yrnode.model.spec import ComponentSpec
-from yrnode.preflight.finding import Finding, PreflightContext
-from yrnode.preflight.probe import NoResult, run_as_component
 from yrnode.process.paths import read_text
+from yrnode.programs.base.preflight.finding import Finding, PreflightContext
+from yrnode.programs.base.preflight.probe import NoResult, run_as_component
+from yrnode.programs.base.spec.environment import find_program
+from yrnode.programs.base.spec.host import Host
 from yrnode.programs.router import router_spec
 from yrnode.programs.router.vllm_router import ENGINES_FLAG, count_engines
 

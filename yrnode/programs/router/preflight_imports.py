@@ -6,10 +6,10 @@ import os
 import shlex
 from pathlib import Path
 
-from yrnode.host.environment import find_program
-from yrnode.host.python_programs import find_python_command, locate_word
-from yrnode.preflight.finding import Finding, PreflightContext
-from yrnode.preflight.probe import NoResult, Probe, run_probe
+from yrnode.programs.base.preflight.finding import Finding, PreflightContext
+from yrnode.programs.base.preflight.probe import NoResult, Probe, run_probe
+from yrnode.programs.base.spec.environment import find_program
+from yrnode.programs.base.spec.python_programs import find_python_command, locate_word
 from yrnode.programs.router import router_spec as router_component
 
 PROBE = Probe(Path(__file__).with_name("imports_probe.py"), "import_for_script")

@@ -6,11 +6,11 @@ import re
 import tempfile
 from pathlib import Path
 
-from yrnode.host.environment import find_program
 from yrnode.model.layout import KEEPALIVED
-from yrnode.preflight.command import run_command
-from yrnode.preflight.finding import Finding, PreflightContext
 from yrnode.process.paths import read_text
+from yrnode.programs.base.preflight.command import run_command
+from yrnode.programs.base.preflight.finding import Finding, PreflightContext
+from yrnode.programs.base.spec.environment import find_program
 from yrnode.programs.router import keepalived_spec
 from yrnode.programs.router.address_files import find_unquotable, format_config_flag, format_keepalived_config
 

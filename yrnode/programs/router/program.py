@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from yrnode.host.host import Host
 from yrnode.model.spec import ComponentSpec
 from yrnode.model.versions import SECOND_VERSION
 from yrnode.programs.base.exit_causes import explain_by_last_message
 from yrnode.programs.base.hooks import LifecycleHooks
 from yrnode.programs.base.process_check import PROCESS
 from yrnode.programs.base.program import CheckDescription, Program
+from yrnode.programs.base.spec.host import Host
 from yrnode.programs.router import host_checks, keepalived_spec, router_spec
 from yrnode.programs.router.other_models import OtherModelsCheck
 from yrnode.programs.router.rollout import ROLLOUT

@@ -7,9 +7,9 @@ from typing import Any, Protocol
 
 import aiohttp
 
-from yrnode.checks.http import decode_body, describe_request_error, send_request
 from yrnode.model.redaction import shorten_text
 from yrnode.model.routing import Backend
+from yrnode.programs.base.checks.http import decode_body, describe_request_error, send_request
 
 
 class RouterError(Exception):

@@ -12,12 +12,12 @@ from dataclasses import dataclass, replace
 
 import aiohttp
 
-from yrnode.checks.check_context import Check, CheckContext, CheckSubject
-from yrnode.checks.http import classify_request_error, describe_request_error
 from yrnode.model.check_result import CheckResult, CheckStatus, fail, ok, unknown
 from yrnode.model.remedy import ServiceRoute
 from yrnode.model.spec import CheckSpec
 from yrnode.policy.routing.ladder import CLIENT_WINDOW_S
+from yrnode.programs.base.checks.check_context import Check, CheckContext, CheckSubject
+from yrnode.programs.base.checks.http import classify_request_error, describe_request_error
 from yrnode.programs.vllm.checks.rank_check import RankContext
 from yrnode.programs.vllm.client import completion, handshake
 from yrnode.programs.vllm.client.completion import MIN_ONE_TOKEN, ModelServer

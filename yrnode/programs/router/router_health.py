@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from http import HTTPStatus
 
-from yrnode.checks.check_context import CheckSubject
-from yrnode.checks.http import HttpCheck
 from yrnode.model.check_result import CheckResult, fail, ok
+from yrnode.programs.base.checks.check_context import CheckSubject
+from yrnode.programs.base.checks.http import HttpCheck
 from yrnode.programs.router.router_completion import RouterContext
 
 

@@ -20,10 +20,6 @@ from yrnode.config.layout import get_head_node, get_router_health, get_router_ur
 from yrnode.config.routed_groups import build_router_layout, list_roles
 from yrnode.config.router import Router
 from yrnode.config.vllm_arguments import is_encoder_group
-from yrnode.host import environment, proxy_variables
-from yrnode.host.account import build_login_variables, find_account_or_default
-from yrnode.host.host import Host
-from yrnode.host.python_programs import find_interpreter
 from yrnode.model.errors import UsageError
 from yrnode.model.layout import ROUTER, RouterLayout
 from yrnode.model.lifecycle import Tier
@@ -31,6 +27,10 @@ from yrnode.model.routing import Role
 from yrnode.model.spec import CheckSpec, ComponentSpec, RequiredPort
 from yrnode.process.paths import read_text
 from yrnode.programs.base.process_check import build_process_check
+from yrnode.programs.base.spec import environment, proxy_variables
+from yrnode.programs.base.spec.account import build_login_variables, find_account_or_default
+from yrnode.programs.base.spec.host import Host
+from yrnode.programs.base.spec.python_programs import find_interpreter
 from yrnode.programs.router.ascend_proxy import AscendProxy, ReplicaAscendProxy
 from yrnode.programs.router.router_api import RouterClient, build_headers
 from yrnode.programs.router.vllm_router import VllmRouter, count_engines

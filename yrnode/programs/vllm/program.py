@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from yrnode.cleanup.inventory import find_shared_logs
+from yrnode.process.cleanup.inventory import find_shared_logs
 from yrnode.programs.base.program import Program
 from yrnode.programs.datasystem.worker_logs import list_client_logs
 from yrnode.programs.vllm.checks.descriptions import CHECKS

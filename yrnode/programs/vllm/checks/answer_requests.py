@@ -11,8 +11,8 @@ from typing import Any
 
 import aiohttp
 
-from yrnode.checks.check_context import CheckSubject
 from yrnode.policy.ranks.calibration import Outcome
+from yrnode.programs.base.checks.check_context import CheckSubject
 from yrnode.programs.vllm.checks.answer_probes import AnswerProbe, is_paraphrase_closer
 from yrnode.programs.vllm.checks.rank_check import PromptCheck
 from yrnode.programs.vllm.client import handshake

@@ -11,11 +11,11 @@ import contextlib
 from collections.abc import Mapping, Sequence
 from random import Random
 
-from yrnode.checks.check_context import CheckContext, CheckSubject
 from yrnode.model.check_result import CheckResult, fail, ok, unknown
 from yrnode.model.spec import CheckSpec
 from yrnode.policy.ranks import calibration
 from yrnode.policy.ranks.calibration import Calibration, Outcome
+from yrnode.programs.base.checks.check_context import CheckContext, CheckSubject
 from yrnode.programs.vllm.checks.answer_probes import CHAT, PROBES, select_sentences
 from yrnode.programs.vllm.checks.answer_requests import STEP_TIMEOUT_FACTOR, Answer, ProbingCheck
 from yrnode.programs.vllm.checks.recall import Recalls

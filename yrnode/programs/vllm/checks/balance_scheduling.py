@@ -7,8 +7,8 @@ import asyncio
 from collections.abc import Mapping
 from typing import Any
 
-from yrnode.checks.check_context import CheckContext
 from yrnode.policy.ranks.stall_limit import FULL_CACHE
+from yrnode.programs.base.checks.check_context import CheckContext
 from yrnode.programs.vllm.checks.engine_activity import EngineActivity
 from yrnode.programs.vllm.checks.rank_check import RankContext
 from yrnode.programs.vllm.client.engine_metrics import READ_ERRORS, EngineReading, may_be_before, read_engines

@@ -15,10 +15,10 @@ from collections import defaultdict
 from collections.abc import Collection
 from dataclasses import dataclass, field, replace
 
-from yrnode.checks.check_context import CheckContext, CheckSubject
 from yrnode.explain.status.cache_stats import CacheCounts
 from yrnode.model.check_result import CheckResult, CheckStatus, fail, ok, unknown
 from yrnode.model.spec import CheckSpec
+from yrnode.programs.base.checks.check_context import CheckContext, CheckSubject
 from yrnode.programs.vllm.checks.engine_activity import EngineActivity
 from yrnode.programs.vllm.checks.periodic_completion import PeriodicCompletionCheck
 from yrnode.programs.vllm.client.cache_counters import find_external_hit, read_rise

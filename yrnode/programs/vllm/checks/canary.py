@@ -13,9 +13,9 @@ from collections import deque
 from dataclasses import replace
 from pathlib import Path
 
-from yrnode.checks.check_context import CheckContext, CheckSubject
 from yrnode.model.check_result import CheckResult, CheckStatus, Measurements, fail, ok, unknown
 from yrnode.model.spec import CheckSpec
+from yrnode.programs.base.checks.check_context import CheckContext, CheckSubject
 from yrnode.programs.vllm.checks.engine_activity import EngineActivity
 from yrnode.programs.vllm.checks.periodic_completion import PeriodicCompletionCheck
 from yrnode.programs.vllm.client.completion import Prompt, create_short_prompt

@@ -10,9 +10,9 @@ import hashlib
 
 import aiohttp
 
-from yrnode.checks.check_context import CheckSubject
-from yrnode.checks.http import send_request
 from yrnode.model.check_result import CheckResult, fail, ok, unknown
+from yrnode.programs.base.checks.check_context import CheckSubject
+from yrnode.programs.base.checks.http import send_request
 from yrnode.programs.vllm.checks.rank_check import PromptCheck
 from yrnode.store.http_responses import parse_json
 from yrnode.timing import run_with_timeout

@@ -5,9 +5,9 @@ from __future__ import annotations
 import secrets
 from functools import partial
 
-from yrnode.checks.check_context import CheckContext, CheckSubject
 from yrnode.model.check_result import CheckResult, CheckStatus, fail
 from yrnode.model.spec import CheckSpec
+from yrnode.programs.base.checks.check_context import CheckContext, CheckSubject
 from yrnode.programs.vllm.checks.canary import CanaryCheck
 from yrnode.programs.vllm.checks.engine_activity import EngineActivity
 from yrnode.programs.vllm.client.handshake import NotTested, PrefillTimeout, send_through_prefill

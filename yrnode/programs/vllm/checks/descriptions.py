@@ -5,11 +5,11 @@ from __future__ import annotations
 from dataclasses import replace
 from functools import partial
 
-from yrnode.checks.check_context import Check, CheckContext
-from yrnode.checks.http import HttpCheck
 from yrnode.config.cluster import CheckSettings
 from yrnode.model.spec import CheckSpec
 from yrnode.model.versions import SECOND_VERSION
+from yrnode.programs.base.checks.check_context import Check, CheckContext
+from yrnode.programs.base.checks.http import HttpCheck
 from yrnode.programs.base.process_check import PROCESS
 from yrnode.programs.base.program import CheckDescription
 from yrnode.programs.vllm.checks.answer_requests import STEP_TIMEOUT_FACTOR

@@ -6,11 +6,11 @@ import math
 from collections import deque
 from dataclasses import replace
 
-from yrnode.checks.check_context import CheckContext, CheckSubject
-from yrnode.checks.process import ProcessStateCheck
 from yrnode.model.check_result import CheckResult, Measurements, fail, ok, unknown
 from yrnode.model.spec import CheckSpec
 from yrnode.process import process_table
+from yrnode.programs.base.checks.check_context import CheckContext, CheckSubject
+from yrnode.programs.base.checks.process import ProcessStateCheck
 from yrnode.programs.vllm.checks.rank_check import RankCheck
 
 STOPPED_PERIOD_LIMIT = 3

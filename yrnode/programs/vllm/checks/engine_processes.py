@@ -11,13 +11,13 @@ import os
 from collections.abc import Iterable
 from pathlib import Path
 
-from yrnode.checks.check_context import CheckContext, CheckSubject
 from yrnode.model.cause import MAX_DETAIL_LENGTH
 from yrnode.model.check_result import CheckResult, fail, ok, unknown
 from yrnode.model.redaction import shorten_text
 from yrnode.model.spec import CheckSpec
 from yrnode.process import process_table
 from yrnode.process.process_table import ProcessInfo
+from yrnode.programs.base.checks.check_context import CheckContext, CheckSubject
 from yrnode.programs.vllm.checks.rank_check import RankCheck
 from yrnode.programs.vllm.logs.engine_errors import find_fatal_exception, read_failure_output
 

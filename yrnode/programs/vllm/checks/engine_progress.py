@@ -7,11 +7,11 @@ import contextlib
 import math
 from dataclasses import replace
 
-from yrnode.checks.check_context import CheckContext, CheckSubject
-from yrnode.checks.http import describe_request_error
 from yrnode.model.check_result import CheckResult, Measurements, fail, ok, unknown
 from yrnode.model.spec import CheckSpec
 from yrnode.policy.ranks import stall_limit
+from yrnode.programs.base.checks.check_context import CheckContext, CheckSubject
+from yrnode.programs.base.checks.http import describe_request_error
 from yrnode.programs.vllm.checks.balance_scheduling import FullRanks, may_wait_for_full_rank
 from yrnode.programs.vllm.checks.engine_activity import EngineActivity
 from yrnode.programs.vllm.checks.per_engine import select_worst_result

@@ -7,10 +7,10 @@ from __future__ import annotations
 
 import aiohttp
 
-from yrnode.checks.check_context import Check, CheckSubject
-from yrnode.checks.http import classify_request_error, describe_request_error, send_request
 from yrnode.model.check_result import CheckResult, fail, ok, unknown
 from yrnode.model.redaction import shorten_text
+from yrnode.programs.base.checks.check_context import Check, CheckSubject
+from yrnode.programs.base.checks.http import classify_request_error, describe_request_error, send_request
 from yrnode.store.http_responses import parse_json
 
 PATH = "/health_generate"

@@ -10,9 +10,9 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import cast
 
-from yrnode.checks.check_context import Check, CheckContext, CheckSubject
 from yrnode.model.check_result import CheckResult, CheckStatus
 from yrnode.model.spec import CheckSpec
+from yrnode.programs.base.checks.check_context import Check, CheckContext, CheckSubject
 from yrnode.programs.vllm.checks.rank_check import RankCheck
 
 _SEVERITY = {CheckStatus.OK: 0, CheckStatus.UNKNOWN: 2, CheckStatus.FAIL: 3}

@@ -7,8 +7,8 @@ import math
 from abc import abstractmethod
 from dataclasses import replace
 
-from yrnode.checks.check_context import CheckSubject
 from yrnode.model.check_result import CheckResult, CheckStatus, unknown
+from yrnode.programs.base.checks.check_context import CheckSubject
 from yrnode.programs.vllm.checks.engine_activity import EngineActivity
 from yrnode.programs.vllm.checks.rank_check import PromptCheck
 from yrnode.programs.vllm.client.completion import Prompt, probe_server

@@ -7,9 +7,9 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
 
-from yrnode.checks.check_context import Check, CheckSubject
 from yrnode.explain.status.cache_stats import CacheCounts, CacheHistory
 from yrnode.model.check_result import CheckResult, unknown
+from yrnode.programs.base.checks.check_context import Check, CheckSubject
 from yrnode.programs.vllm.checks.answer_records import AnswerRecords
 from yrnode.programs.vllm.checks.engine_activity import EngineActivities, EngineActivity
 from yrnode.programs.vllm.client.cache_counters import read_cache_counts

@@ -8,8 +8,8 @@ from collections import defaultdict
 from dataclasses import dataclass, field
 from random import Random
 
-from yrnode.checks.check_context import CheckSubject
 from yrnode.policy.ranks.calibration import Outcome
+from yrnode.programs.base.checks.check_context import CheckSubject
 from yrnode.programs.vllm.checks.answer_probes import AnswerProbe, create_recall_probe
 from yrnode.programs.vllm.checks.answer_requests import Answer, ProbingCheck
 from yrnode.programs.vllm.checks.cache_retrieval import STORE_DELAY_S

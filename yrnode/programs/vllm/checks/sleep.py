@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from yrnode.checks.check_context import CheckSubject
-from yrnode.checks.http import describe_request_error
 from yrnode.model.check_result import CheckResult, ok, unknown
+from yrnode.programs.base.checks.check_context import CheckSubject
+from yrnode.programs.base.checks.http import describe_request_error
 from yrnode.programs.vllm.checks.rank_check import RankCheck
 from yrnode.programs.vllm.client.engine_metrics import READ_ERRORS, read_page
 from yrnode.store.http_responses import parse_json

@@ -6,11 +6,11 @@ import asyncio
 import contextlib
 import secrets
 
-from yrnode.checks.check_context import CheckSubject
 from yrnode.model.check_result import CheckResult, fail, ok
 from yrnode.policy.ranks import speed
 from yrnode.policy.ranks.calibration import Outcome
 from yrnode.policy.ranks.speed import SpeedHistory, Timing
+from yrnode.programs.base.checks.check_context import CheckSubject
 from yrnode.programs.vllm.checks.answer_probes import AnswerProbe
 from yrnode.programs.vllm.checks.answer_requests import STEP_TIMEOUT_FACTOR, ProbingCheck
 from yrnode.programs.vllm.client.completion import ModelServer, create_short_prompt

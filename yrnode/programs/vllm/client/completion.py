@@ -13,9 +13,9 @@ from typing import Any
 
 import aiohttp
 
-from yrnode.checks.http import classify_request_error, decode_body, describe_request_error, send_request
 from yrnode.model.check_result import CheckResult, CheckStatus, fail, ok, unknown
 from yrnode.model.redaction import shorten_text
+from yrnode.programs.base.checks.http import classify_request_error, decode_body, describe_request_error, send_request
 from yrnode.programs.vllm.client.server_kinds import (
     CHAT,
     COMPLETION,

@@ -12,8 +12,8 @@ from functools import partial
 
 import aiohttp
 
-from yrnode.checks.http import send_request
 from yrnode.model.versions import is_before
+from yrnode.programs.base.checks.http import send_request
 from yrnode.store.http_responses import MAX_PAGE_BYTES, parse_json
 from yrnode.timing import run_with_timeout
 

@@ -8,9 +8,9 @@ from dataclasses import dataclass
 
 import aiohttp
 
-from yrnode.checks.http import describe_request_error, send_request
 from yrnode.model.check_result import CheckResult, unknown
 from yrnode.model.engine_recovery import EngineRecovery, EngineState, EngineStatus
+from yrnode.programs.base.checks.http import describe_request_error, send_request
 from yrnode.programs.vllm.client.completion import ModelServer
 from yrnode.programs.vllm.client.handshake import send_test_request
 from yrnode.store.http_responses import parse_json

@@ -18,9 +18,9 @@ from typing import Any
 
 import aiohttp
 
-from yrnode.checks.http import describe_request_error
 from yrnode.model.check_result import CheckResult, CheckStatus, unknown
 from yrnode.policy.routing.ladder import TRANSFER_DETAIL
+from yrnode.programs.base.checks.http import describe_request_error
 from yrnode.programs.vllm.client import completion
 from yrnode.programs.vllm.client.completion import MIN_ONE_TOKEN, TRANSFER, ModelServer, Prompt
 from yrnode.timing import run_with_timeout

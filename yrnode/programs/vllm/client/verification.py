@@ -16,9 +16,9 @@ from typing import TYPE_CHECKING, Protocol
 
 import aiohttp
 
-from yrnode.checks.http import describe_request_error, send_request
 from yrnode.explain.status.cache_stats import CacheCounts, sum_counts
 from yrnode.model.check_result import CheckResult, CheckStatus
+from yrnode.programs.base.checks.http import describe_request_error, send_request
 from yrnode.programs.vllm.client import completion
 from yrnode.programs.vllm.client.cache_counters import read_cache_counts
 from yrnode.programs.vllm.client.cache_verification import (

@@ -8,7 +8,7 @@ from collections.abc import Mapping
 
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.snapshot import ComponentView
-from yrnode.preflight.command import run_command
+from yrnode.programs.base.preflight.command import run_command
 from yrnode.programs.vllm.preflight import npus
 from yrnode.programs.vllm.preflight.npu_smi import NpuDevice, parse_npu_info
 

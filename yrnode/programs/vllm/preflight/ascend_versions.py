@@ -9,9 +9,9 @@ import os
 from collections.abc import Mapping
 from pathlib import Path
 
-from yrnode.preflight.finding import UNVERIFIED_ON_HARDWARE, Finding, PreflightContext
-from yrnode.preflight.versions import is_at_least
 from yrnode.process.paths import read_text
+from yrnode.programs.base.preflight.finding import UNVERIFIED_ON_HARDWARE, Finding, PreflightContext
+from yrnode.programs.base.preflight.versions import is_at_least
 from yrnode.programs.vllm.preflight import npus
 
 CANN = "CANN"

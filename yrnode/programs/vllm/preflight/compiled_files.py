@@ -6,9 +6,9 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 
 from yrnode.model.spec import ComponentSpec
-from yrnode.preflight.file_systems import get_file_system
-from yrnode.preflight.finding import Finding, PreflightContext
 from yrnode.process.paths import parse_mounts
+from yrnode.programs.base.preflight.file_systems import get_file_system
+from yrnode.programs.base.preflight.finding import Finding, PreflightContext
 from yrnode.programs.vllm.spec.compiled_files import KEY, VARIABLES, find_unusable
 
 NAME = "compiled files"

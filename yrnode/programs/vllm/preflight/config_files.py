@@ -15,7 +15,7 @@ from yrnode.config.kv_connectors import KV_TRANSFER_KEY
 from yrnode.config.layout_flags import GROUP_KEYS
 from yrnode.config.vllm_arguments import parse_flags
 from yrnode.model.errors import UsageError
-from yrnode.preflight.finding import Finding, PreflightContext
+from yrnode.programs.base.preflight.finding import Finding, PreflightContext
 from yrnode.programs.vllm.spec.config_file import OPTIONAL_FLAGS, list_written_flags, read_file_args
 from yrnode.programs.vllm.spec.rank_spec import derive_arguments
 

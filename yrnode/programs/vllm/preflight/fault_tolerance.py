@@ -8,7 +8,7 @@ from typing import Any
 
 from yrnode.config.arguments import merge_node_args
 from yrnode.config.layout import has_fault_tolerance, list_node_groups
-from yrnode.preflight.finding import Finding, PreflightContext
+from yrnode.programs.base.preflight.finding import Finding, PreflightContext
 
 NAME = "fault tolerance"
 PEER_TIMEOUT = "cpu-distributed-timeout-seconds"

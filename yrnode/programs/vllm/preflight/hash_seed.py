@@ -8,7 +8,7 @@ from yrnode.config.arguments import merge_rank_env
 from yrnode.config.cluster import Cluster
 from yrnode.config.layout import list_distinct_servers
 from yrnode.policy.group.coupling import resolve_coupled_groups
-from yrnode.preflight.finding import Finding, PreflightContext
+from yrnode.programs.base.preflight.finding import Finding, PreflightContext
 from yrnode.programs.vllm.spec import rank_spec
 
 NAME = "hash seed"

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from yrnode.config.layout import list_node_servers
-from yrnode.host.host import Host
-from yrnode.preflight import directories, network
-from yrnode.preflight.finding import Checks, Executable, Finding, PreflightContext, Stage
-from yrnode.preflight.parallel import QUICK_TIMEOUT_S, run_concurrently
+from yrnode.programs.base.preflight import directories, network
+from yrnode.programs.base.preflight.finding import Checks, Executable, Finding, PreflightContext, Stage
+from yrnode.programs.base.preflight.parallel import QUICK_TIMEOUT_S, run_concurrently
+from yrnode.programs.base.spec.host import Host
 from yrnode.programs.vllm.preflight import (
     ascend_versions,
     compiled_files,

@@ -13,7 +13,7 @@ from typing import Any
 from yrnode.config.arguments import merge_node_args
 from yrnode.config.group import Group
 from yrnode.config.layout import list_node_groups
-from yrnode.preflight.finding import Finding, PreflightContext
+from yrnode.programs.base.preflight.finding import Finding, PreflightContext
 
 GLM5 = "glm_moe_dsa"
 """`model_type` of GLM-5."""

@@ -10,8 +10,8 @@ import re
 import shutil
 from collections.abc import Iterable, Mapping
 
-from yrnode.preflight.command import CommandResult, run_command, run_commands
-from yrnode.preflight.finding import UNVERIFIED_ON_HARDWARE, Finding, PreflightContext
+from yrnode.programs.base.preflight.command import CommandResult, run_command, run_commands
+from yrnode.programs.base.preflight.finding import UNVERIFIED_ON_HARDWARE, Finding, PreflightContext
 from yrnode.programs.vllm.preflight.npu_smi import NpuDevice, parse_npu_info
 
 NAME = "NPUs"

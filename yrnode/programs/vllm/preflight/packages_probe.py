@@ -10,7 +10,7 @@ import re
 import sys
 from typing import Any
 
-from yrnode.preflight.python_probe import find_package, list_required_imports, run_imports
+from yrnode.programs.base.preflight.python_probe import find_package, list_required_imports, run_imports
 
 DISTRIBUTIONS = ("vllm", "vllm-ascend", "transformers", "openyuanrong-datasystem")
 BACKEND = "yuanrong_backend.py"

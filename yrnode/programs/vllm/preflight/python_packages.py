@@ -9,10 +9,10 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from yrnode.config.arguments import merge_rank_env
-from yrnode.host.python_programs import find_python_command
 from yrnode.model.spec import ComponentSpec
-from yrnode.preflight.finding import Finding, PreflightContext
-from yrnode.preflight.probe import NoResult, Probe, run_probe
+from yrnode.programs.base.preflight.finding import Finding, PreflightContext
+from yrnode.programs.base.preflight.probe import NoResult, Probe, run_probe
+from yrnode.programs.base.spec.python_programs import find_python_command
 from yrnode.programs.vllm.preflight import model_files
 from yrnode.programs.vllm.spec.vllm_python import group_by_installation
 

@@ -8,7 +8,7 @@ from yrnode.config import layout
 from yrnode.config.arguments import get_rank_settings, merge_rank_args
 from yrnode.config.cluster import Cluster
 from yrnode.config.group import Group
-from yrnode.preflight.finding import Finding, PreflightContext
+from yrnode.programs.base.preflight.finding import Finding, PreflightContext
 
 NAME = "devices of a rank"
 

@@ -7,8 +7,8 @@ from collections.abc import Mapping
 
 from yrnode.config.local_node import Interfaces, list_interfaces
 from yrnode.model.spec import NIC_PLACEHOLDER
-from yrnode.preflight.finding import Finding, PreflightContext
-from yrnode.preflight.network import NAME, compare_timeout
+from yrnode.programs.base.preflight.finding import Finding, PreflightContext
+from yrnode.programs.base.preflight.network import NAME, compare_timeout
 from yrnode.programs.vllm.spec.network import INTERFACES
 
 ADDRESS_VARIABLES = ("HCCL_IF_IP", "VLLM_HOST_IP")

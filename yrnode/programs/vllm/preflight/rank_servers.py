@@ -14,8 +14,8 @@ from yrnode.config.layout import Server
 from yrnode.config.peers import list_peers
 from yrnode.config.vllm_arguments import parse_flags
 from yrnode.model.derived import derive_once
-from yrnode.preflight.directories import MAX_SOCKET_PATH_BYTES, check_socket_path
-from yrnode.preflight.finding import Finding, PreflightContext
+from yrnode.programs.base.preflight.directories import MAX_SOCKET_PATH_BYTES, check_socket_path
+from yrnode.programs.base.preflight.finding import Finding, PreflightContext
 from yrnode.programs.vllm.spec.decode_ranks import list_prefill_groups
 
 _ENGINE_SOCKET = "00000000-0000-0000-0000-000000000000"

@@ -9,7 +9,7 @@ from yrnode.config.cluster import Cluster
 from yrnode.config.hccl import BASE_PORT
 from yrnode.config.ports import PortUsage, find_possible_overlaps, get_random_mooncake_ports, list_node_ports
 from yrnode.config.yaml import format_key_path
-from yrnode.preflight.finding import UNVERIFIED_ON_HARDWARE, Finding, PreflightContext
+from yrnode.programs.base.preflight.finding import UNVERIFIED_ON_HARDWARE, Finding, PreflightContext
 from yrnode.programs.vllm.spec.cache_use import KV_TRANSFER_FLAG
 
 HCCL = "HCCL's ports"

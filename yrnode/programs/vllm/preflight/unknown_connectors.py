@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from yrnode.preflight.finding import Finding, PreflightContext
+from yrnode.programs.base.preflight.finding import Finding, PreflightContext
 
 NAME = "connectors"
 

@@ -10,7 +10,7 @@ from yrnode.config.group import Group
 from yrnode.model.flag_check import FlagResult
 from yrnode.model.redaction import shorten_text
 from yrnode.model.spec import ComponentSpec
-from yrnode.preflight.finding import Finding, PreflightContext
+from yrnode.programs.base.preflight.finding import Finding, PreflightContext
 from yrnode.programs.vllm.preflight.vllm_flags import PROBE, CheckedRank, FlagStage, check_ranks
 from yrnode.programs.vllm.spec.vllm_python import VLLM_MODULE, find_module
 

@@ -12,7 +12,7 @@ from pathlib import Path
 from yrnode.model.flag_check import FlagCheck, FlagResult
 from yrnode.model.redaction import Redactor, shorten_text
 from yrnode.model.spec import RPC_PORT_PLACEHOLDER, ComponentSpec
-from yrnode.preflight.probe import NoResult, Probe, list_variables, run_probe
+from yrnode.programs.base.preflight.probe import NoResult, Probe, list_variables, run_probe
 from yrnode.programs.base.spec_secrets import list_spec_secrets
 from yrnode.programs.vllm.spec.vllm_python import UnknownProgram, find_python, group_by_installation
 

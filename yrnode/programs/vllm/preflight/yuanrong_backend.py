@@ -13,10 +13,10 @@ from itertools import pairwise
 from pathlib import Path
 
 from yrnode.config.npu_copy import REMOTE_H2D
-from yrnode.host.python_programs import find_python_command
 from yrnode.model.spec import ComponentSpec
-from yrnode.preflight.finding import Finding, PreflightContext
-from yrnode.preflight.probe import NoResult, Probe, run_probe
+from yrnode.programs.base.preflight.finding import Finding, PreflightContext
+from yrnode.programs.base.preflight.probe import NoResult, Probe, run_probe
+from yrnode.programs.base.spec.python_programs import find_python_command
 from yrnode.programs.vllm.preflight import backend_source, npus
 from yrnode.programs.vllm.spec.cache_use import KV_TRANSFER_FLAG
 from yrnode.programs.vllm.spec.vllm_python import FAKE_MODULE, find_module, group_by_installation

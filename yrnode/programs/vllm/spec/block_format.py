@@ -13,9 +13,9 @@ from yrnode.config.cluster import Cluster
 from yrnode.config.group import Group
 from yrnode.config.kv_connectors import KV_TRANSFER_KEY
 from yrnode.config.vllm_arguments import parse_flags
-from yrnode.host.environment import expand_variables
 from yrnode.model.layout import BlockFormat
 from yrnode.model.limits import MAX_NAME_LENGTH
+from yrnode.programs.base.spec.environment import expand_variables
 from yrnode.programs.vllm.spec import block_settings
 from yrnode.programs.vllm.spec.connector_kinds import ConnectorKind, list_connectors
 from yrnode.programs.vllm.spec.kv_connectors import build_transfer_config

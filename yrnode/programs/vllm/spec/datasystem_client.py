@@ -10,7 +10,7 @@ from typing import Any
 from yrnode.config.group import AscendStore
 from yrnode.config.layout import get_worker_address
 from yrnode.config.npu_copy import REMOTE_H2D
-from yrnode.host.host import Host
+from yrnode.programs.base.spec.host import Host
 
 _LAYERWISE = "use_layerwise"
 """The scheduler's client connects only if the file has the connector's value."""

@@ -6,8 +6,8 @@ from dataclasses import replace
 
 from yrnode.config import layout
 from yrnode.config.arguments import merge_rank_args
-from yrnode.host.host import Host
 from yrnode.model.spec import ComponentSpec
+from yrnode.programs.base.spec.host import Host
 from yrnode.programs.vllm.spec import datasystem_client, rank_spec
 
 

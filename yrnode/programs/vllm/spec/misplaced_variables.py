@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping
 
-from yrnode.host.environment import locate_variable
-from yrnode.host.host import Host
 from yrnode.model.errors import UsageError
 from yrnode.model.spec import ComponentSpec
+from yrnode.programs.base.spec.environment import locate_variable
+from yrnode.programs.base.spec.host import Host
 
 _API_KEY = "VLLM_API_KEY"
 _VLLM_PORT = "VLLM_PORT"

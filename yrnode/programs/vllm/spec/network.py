@@ -5,9 +5,9 @@ from __future__ import annotations
 from ipaddress import IPv4Address
 
 from yrnode.config import hccl
-from yrnode.host.host import Host
 from yrnode.model.spec import NIC_PLACEHOLDER
 from yrnode.model.versions import SECOND_VERSION
+from yrnode.programs.base.spec.host import Host
 
 LOOPBACK = "lo"
 GLOO = "GLOO_SOCKET_IFNAME"

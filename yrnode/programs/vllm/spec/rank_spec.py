@@ -19,9 +19,6 @@ from yrnode.config.layout import Server
 from yrnode.config.peers import find_peer
 from yrnode.config.vllm_arguments import is_encoder_group, parse_flags
 from yrnode.config.yaml import format_key_path
-from yrnode.host import environment, proxy_variables
-from yrnode.host.account import build_login_variables, find_account
-from yrnode.host.host import Host
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.lifecycle import Tier
 from yrnode.model.routing import Backend
@@ -32,6 +29,9 @@ from yrnode.policy.ranks.error_causes import classify_rank_error
 from yrnode.programs.base.exit_causes import create_exit_cause
 from yrnode.programs.base.process_check import build_process_check
 from yrnode.programs.base.program import UnexpectedExit
+from yrnode.programs.base.spec import environment, proxy_variables
+from yrnode.programs.base.spec.account import build_login_variables, find_account
+from yrnode.programs.base.spec.host import Host
 from yrnode.programs.vllm.client.completion import ModelServer, create_server
 from yrnode.programs.vllm.client.handshake import NO_HANDSHAKE
 from yrnode.programs.vllm.client.prompt_length import NOT_TESTED

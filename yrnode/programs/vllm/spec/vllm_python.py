@@ -8,10 +8,10 @@ from collections.abc import Iterable
 from pathlib import Path
 from urllib.parse import unquote, urlsplit
 
-from yrnode.host.python_programs import find_python_command, locate_word
 from yrnode.model.spec import ComponentSpec
 from yrnode.process.paths import read_text
 from yrnode.process.user_rights import use_rights_of
+from yrnode.programs.base.spec.python_programs import find_python_command, locate_word
 
 VLLM_MODULE = "vllm.entrypoints.cli.main"
 FAKE_MODULE = "yrnode.fake_vllm"

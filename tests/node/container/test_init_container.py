@@ -1,0 +1,196 @@
+"""A whole node in a container, with `yrnode run --init` as PID 1."""
+
+from __future__ import annotations
+
+import json
+import os
+import signal
+import time
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from tests.support.container import Container
+from tests.support.node import cluster_text
+from yrnode.node.container.contract import BLOCKED_SIGNALS
+from yrnode.process.process_table import ProcessInfo
+
+pytestmark = [pytest.mark.long, pytest.mark.timeout(180)]
+_WATCHDOG_S = 5
+
+
+@pytest.fixture(scope="module")
+def started() -> Iterator[Container]:
+    node = Container(cluster_text(ranks=1))
+    node.more = ("--watchdog", f"{_WATCHDOG_S}s")
+    try:
+        node.start()
+        yield node
+    finally:
+        node.close()
+
+
+@pytest.fixture
+def node(started: Container) -> Container:
+    """The container with a ready node, whatever the previous test did."""
+    started.wait_ready()
+    return started
+
+
+def kept(node: Container) -> dict[str, Any]:
+    """Must not change when only the daemon restarts."""
+    status = node.status()
+    runs = {name: (c["pid"], c["instance"]) for name, c in status["components"].items()}
+    return {**runs, "generation": status["groups"]["serve"]["generation"]}
+
+
+def test_pid_1_is_small(node: Container) -> None:
+    assert inside_comm(node) == "yrnode"
+    status = Path(f"/proc/{node.init}/status").read_text()
+    threads = int(status.partition("Threads:")[2].split()[0])
+    assert threads == 1
+    libraries = Path(f"/proc/{node.init}/maps").read_text()
+    assert [name for name in ("aiohttp", "pydantic", "psutil", "_asyncio") if name in libraries] == []
+
+
+def inside_comm(node: Container) -> str:
+    return node.enter("cat", "/proc/1/comm").strip()
+
+
+def test_components_have_no_blocked_signals(node: Container) -> None:
+    """The init process blocks the signals that it waits for. If a component inherited this, it would ignore SIGTERM.
+    Go programs block some signals themselves."""
+    pids = node.pids()
+    assert {"etcd", "worker", "rank/serve/0"} <= set(pids)
+    for name, pid in pids.items():
+        status = node.enter("cat", f"/proc/{pid}/status")
+        blocked = int(status.partition("SigBlk:")[2].split()[0], 16)
+        ours = BLOCKED_SIGNALS if name == "rank/serve/0" else (signal.SIGTERM,)
+        assert blocked & sum(1 << (number - 1) for number in ours) == 0, name
+
+
+def test_a_killed_daemon_restarts_alone(node: Container) -> None:
+    before, old = kept(node), node.daemon()
+    node.send_daemon(signal.SIGKILL)
+    took = node.wait_new_daemon(old, 60)
+    node.wait("ready", lambda: node.status()["ready"], 60)
+    print(f"killed: the new daemon responded after {took:.2f} s")
+    assert kept(node) == before
+    assert "was killed by SIGKILL; restarting it in 0.2 s" in node.text()
+
+
+def test_a_hanging_daemon_restarts_alone(node: Container) -> None:
+    before, old = kept(node), node.daemon()
+    node.send_daemon(signal.SIGSTOP)
+    took = node.wait_new_daemon(old, 60)
+    node.wait("ready", lambda: node.status()["ready"], 60)
+    print(f"hung: the new daemon responded after {took:.2f} s")
+    assert kept(node) == before
+    assert took > _WATCHDOG_S - 2
+    assert "hangs for" in node.text()
+
+
+def test_sigusr1_restarts_the_daemon_alone(node: Container) -> None:
+    before, old = kept(node), node.daemon()
+    # From inside, as an operator does it.
+    node.enter("kill", "-USR1", "1")
+    took = node.wait_new_daemon(old, 60)
+    node.wait("ready", lambda: node.status()["ready"], 60)
+    print(f"SIGUSR1: the new daemon responded after {took:.2f} s")
+    assert kept(node) == before
+
+
+def test_orphans_in_the_container_are_reaped(node: Container) -> None:
+    node.enter("sh", "-c", "(sleep 61 & sleep 62 & setsid sleep 63 &) >/dev/null 2>&1")
+    orphans = node.wait("orphans", lambda: len(found := sleepers(node)) == 3 and found, 30)
+    for proc in orphans:
+        os.kill(proc.pid, signal.SIGKILL)
+    node.wait("no orphan", lambda: not sleepers(node), 30)
+    assert [p for p in node.children().values() if p.state == "Z"] == []
+
+
+def sleepers(node: Container) -> list[ProcessInfo]:
+    return [p for p in node.children().values() if p.comm == "sleep"]
+
+
+def test_engines_keep_running_while_the_daemon_refuses_to_start(node: Container) -> None:
+    before, good = kept(node), node.config.read_text()
+    pids = {pid for pid, _ in (v for v in before.values() if isinstance(v, tuple))}
+    node.config.write_text(good.replace("cluster: ", "cluster: other-"))
+    try:
+        node.send_daemon(signal.SIGKILL)
+        node.wait("two refusals", lambda: node.text().count("belongs to cluster") >= 2, 60)
+        assert pids <= node.children().keys()
+    finally:
+        node.config.write_text(good)
+    node.wait("ready", lambda: node.status()["ready"], 60)
+    assert kept(node) == before
+
+
+def test_sigterm_stops_components_in_order_and_a_second_one_changes_nothing(node: Container) -> None:
+    """The last test with this node."""
+    init = node.init
+    began = time.monotonic()
+    os.kill(init, signal.SIGTERM)
+    node.wait("stop", lambda: '"shutting-down"' in events_text(node), 30)
+    os.kill(init, signal.SIGTERM)
+    assert node.wait_end() == 0, node.tail()
+    print(f"the ordered stop took {time.monotonic() - began:.1f} s")
+    assert order_of_stops(node) == ["rank/serve/0", "worker", "etcd"]
+    assert node.left() == []
+
+
+def events_text(node: Container) -> str:
+    return (node.home / "events.jsonl").read_text()
+
+
+def order_of_stops(node: Container) -> list[str]:
+    events = [json.loads(line) for line in events_text(node).splitlines()]
+    closing = max(i for i, e in enumerate(events) if e["type"] == "shutting-down")
+    assert sum(e["type"] == "shutting-down" for e in events) == 1
+    return [e["target"] for e in events[closing:] if e["type"] == "stopped"]
+
+
+def test_an_error_in_the_cluster_file_ends_a_new_container() -> None:
+    text = cluster_text(ranks=1)
+    node = Container(text + "\nno_such_key: 1\n")
+    try:
+        node.start()
+        assert node.wait_end(20) == 2
+        (line,) = node.tail().splitlines()
+        assert "no_such_key" in line
+    finally:
+        node.close()
+
+
+def test_a_stop_during_the_start_leaves_no_process() -> None:
+    node = Container(cluster_text(ranks=1))
+    try:
+        node.start()
+        node.wait("daemon", node.children, 30)
+        os.kill(node.init, signal.SIGTERM)
+        assert node.wait_end(30) == 0, node.tail()
+        assert node.left() == []
+    finally:
+        node.close()
+
+
+@pytest.mark.slow
+def test_a_daemon_that_is_killed_during_a_stop_is_followed_by_one_that_completes_it() -> None:
+    """The worker takes longer to stop while etcd is stopped, so that the daemon can be killed meanwhile."""
+    node = Container(cluster_text(ranks=1))
+    try:
+        node.start()
+        node.wait_ready()
+        etcd = node.host_pid(node.pids()["etcd"])
+        os.kill(etcd, signal.SIGSTOP)
+        os.kill(node.init, signal.SIGTERM)
+        node.wait("the worker's turn", lambda: node.component("worker").get("state") == "stopping", 30)
+        node.send_daemon(signal.SIGKILL)
+        assert node.wait_end(60) == 0, node.tail()
+        assert "was killed by SIGKILL" in node.text()
+        assert node.left() == []
+    finally:
+        node.close()

@@ -1,0 +1,173 @@
+"""Rollouts of two groups behind a router, and of the router itself."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import signal
+from collections.abc import Iterator
+from contextlib import ExitStack, closing
+
+import pytest
+
+from tests.node.revisions.blue_green import GROUPS, BlueGreen
+from tests.support import vllm
+from tests.support.rank_client import ask
+from tests.support.revisions import apply_edit, edit_file, get_target, read_command_line, run_command, wait_for_target
+from tests.support.routed_node import list_proxy_servers
+
+ROUTER = os.environ.get("YRNODE_VLLM_ROUTER", "")
+needs_router = pytest.mark.skipif(not ROUTER, reason="YRNODE_VLLM_ROUTER is not set; use make test-slow")
+pytestmark = pytest.mark.timeout(600)
+
+
+@pytest.fixture
+def nodes() -> Iterator[BlueGreen]:
+    with closing(BlueGreen()) as found:
+        found.start_serving()
+        yield found
+        assert not any("Traceback" in node.output.read_text() for node in found.nodes.values())
+
+
+def check_whole_rollout(nodes: BlueGreen) -> None:
+    """Blue also gets another port."""
+    router = nodes.pids("router")
+    edit_file(nodes["n1"], f"port: {nodes.blue_port}", f"port: {nodes.spare_port}")
+    apply_edit(nodes["n1"], "max-num-seqs: 64", "max-num-seqs: 65")
+    assert "OUTAGE" not in run_command(nodes["n1"], "rollout", timeout=2 * vllm.READY_S)
+    assert nodes.read_flag("blue") == nodes.read_flag("green") == {65}
+    nodes.wait_routed(*GROUPS)
+    assert nodes.list_backends()["rank/blue/0"].endswith(f":{nodes.spare_port}")
+    assert nodes.pids("router") == router
+
+
+def check_interrupted_rollout(nodes: BlueGreen) -> None:
+    apply_edit(nodes["n0"], "max-num-seqs: 65", "max-num-seqs: 66")
+    with ExitStack() as stack:
+        with nodes.keep_blue_busy():
+            with nodes.begin_rollout("n0"):
+                nodes.wait_routed("green")
+            second = stack.enter_context(nodes.begin_rollout("n1"))
+            assert any("waiting until blue has restarted" in line for line in second.stdout or ())
+        output = second.communicate(timeout=180)[0]
+        assert second.returncode == 0, output
+    assert nodes.read_flag("blue") == nodes.read_flag("green") == {66}
+    assert [nodes.get_running_generation(group) for group in GROUPS] == [3, 3]
+
+
+def check_failed_rollout(nodes: BlueGreen) -> None:
+    green = nodes.pids("rank/green")
+    apply_edit(nodes["n0"], "max-num-seqs", "max-num-seqz")
+    assert "blue returns to revision 3" in run_command(nodes["n0"], "rollout", "--force", code=1)
+    wait_for_target(nodes["n0"], "blue", revision=3, progress="ready")
+    nodes.wait_routed(*GROUPS)
+    assert nodes.list_backends()["rank/blue/0"].endswith(f":{nodes.spare_port}")
+    assert "skipping green too" in run_command(nodes["n0"], "rollout", "--force")
+    assert nodes.pids("rank/green") == green
+
+
+@pytest.mark.long
+def test_no_request_is_lost_in_a_whole_an_interrupted_and_a_failed_rollout(nodes: BlueGreen) -> None:
+    for check in (check_whole_rollout, check_interrupted_rollout, check_failed_rollout):
+        with nodes.expect_no_outage():
+            check(nodes)
+
+
+@pytest.mark.long
+def test_a_rollout_is_withdrawn_if_the_other_group_dies_during_the_drain(nodes: BlueGreen) -> None:
+    blue = nodes.pids("rank/blue")
+    apply_edit(nodes["n0"], "max-num-seqs: 64", "max-num-seqs: 65")
+    with nodes.keep_blue_busy(), nodes.begin_rollout("n1") as command:
+        nodes.wait_routed("green")
+        os.kill(nodes["n1"].pids()["rank/green/1"], signal.SIGKILL)
+        output = command.communicate(timeout=120)[0]
+        assert command.returncode == 1, output
+        assert "withdrawn" in output
+        nodes.wait_routed(*GROUPS)
+    assert nodes.pids("rank/blue") == blue
+
+    os.kill(blue["n0 rank/blue/0"], signal.SIGKILL)
+    nodes.wait("restart", lambda: nodes.get_generations("blue") == {(2, "running")})
+    wait_for_target(nodes["n0"], "blue", progress="ready")
+    assert nodes.read_flag("blue") == nodes.read_flag("green") == {64}
+    assert get_target(nodes["n0"], "blue")["pending"]
+
+
+@pytest.mark.long
+def test_the_router_returns_rolls_out_moves_and_is_removed_and_added(nodes: BlueGreen) -> None:
+    n0, n1, ranks = nodes["n0"], nodes["n1"], nodes.pids("rank")
+
+    def wait_for_router(node: int, *groups: str) -> int:
+        nodes.wait("a single router", lambda: list(nodes.pids("router")) == [f"n{node} router"])
+        nodes.wait_routed(*groups, node=f"n{node}")
+        servers = {url.removeprefix("http://") for url in nodes.list_backends(f"n{node}").values()}
+        nodes.wait(f"only {servers}", lambda: list_proxy_servers(nodes.get_router_url(node)) == servers)
+        assert ask(nodes.get_router_url(node), 30)["usage"]["completion_tokens"]
+        return nodes[f"n{node}"].pids()["router"]
+
+    apply_edit(n1, "fake-v018: true", "fake-v018: true, wrong-flag: 5")
+    assert "returns to revision 1" in run_command(n1, "rollout", "router", code=1)
+    wait_for_target(n1, "router", revision=1, progress="ready")
+    wait_for_router(0, *GROUPS)
+
+    assert "OUTAGE" in apply_edit(n1, "wrong-flag", "max-waiting-retries", "--rollout")
+    pid = wait_for_router(0, *GROUPS)
+    assert "--max-waiting-retries 5" in read_command_line(pid)
+
+    red = f"red: {{ranks: {{n1: 1}}, devices: {{n1: [2]}}, port: {nodes.spare_port}, model: demo"
+    apply_edit(n1, "\ngroups:", f"\ngroups:\n  {red}, args: {{served-model-name: demo}}}}")
+    wait_for_target(n1, "red", progress="ready")
+    with nodes.expect_no_outage():
+        assert "OUTAGE" not in apply_edit(n1, "[blue, green]", "[green, red]", "--rollout")
+        nodes.wait_routed("green", "red")
+    # The proxy lists a removed server until it is idle.
+    assert wait_for_router(0, "green", "red") == pid
+
+    apply_edit(n0, "router: {node: n0", "router: {node: n1", "--rollout")
+    pid = wait_for_router(1, "green", "red")
+
+    apply_edit(n0, "router: {node: n1", "# router: {node: n0")
+    assert nodes.pids("router") == {"n1 router": pid}
+    run_command(n0, "rollout", "router")
+    nodes.wait("end of the router", lambda: not nodes.pids("router") and not os.path.exists(f"/proc/{pid}"))
+
+    apply_edit(n1, "# router:", "router:", "--rollout")
+    wait_for_router(0, "green", "red")
+    assert nodes.pids("rank").items() > ranks.items()
+
+
+@pytest.mark.slow
+@needs_router
+def test_no_request_is_lost_behind_vllm_router() -> None:
+    with closing(BlueGreen(ROUTER)) as nodes:
+        nodes.start_serving()
+        with nodes.expect_no_outage():
+            check_whole_rollout(nodes)
+
+
+@pytest.mark.vllm
+@pytest.mark.timeout(4 * vllm.READY_S)
+@needs_router
+def test_no_request_is_lost_with_real_vllm_and_its_parser_rejects_a_wrong_flag() -> None:
+    lab = vllm.lab_env()
+    with closing(BlueGreen(ROUTER)) as nodes:
+        node = nodes["n0"]
+        text = node.config.read_text()
+        for name in nodes.nodes:
+            text = re.sub(r"ranks: \{n0: 1, n1: 1\}, devices: \{.*?\}", f"ranks: {{{name}: 1}}", text, count=1)
+        node.config.write_text(f"{text}env: {json.dumps(vllm.select_rank_env(lab))}\n")
+        edit_file(node, "[python, -m, yrnode.fake_vllm]", f"{vllm.LAB}/venv/bin/vllm")
+        edit_file(node, "model: demo", f"model: {lab['MODELS']}/tiny-dense")
+        flags = "max-model-len: 512, max-num-batched-tokens: 512, enforce-eager: true, dtype: float32"
+        edit_file(node, "fake-token-time: 0.02", flags)
+        nodes.start_serving(vllm.READY_S)
+        with nodes.expect_no_outage():
+            check_whole_rollout(nodes)
+
+        pids = nodes.pids()
+        apply_edit(node, "max-num-seqs", "max-num-seqz")
+        rejection = run_command(node, "rollout", code=1).splitlines()[-1]
+        assert "vLLM on n0 rejects the flags of blue" in rejection
+        assert "--max-num-seqz" in rejection
+        assert nodes.pids() == pids

@@ -1,0 +1,110 @@
+"""Before a start: leftovers are removed, and what may belong to something else delays the start."""
+
+from __future__ import annotations
+
+import os
+import socket
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.process.process_lab import PATH, clean_up, gone, marks_of, until
+from tests.support.etcd import free_port
+from yrnode.model.cause import Reason
+from yrnode.model.lifecycle import Tier
+from yrnode.model.spec import ComponentSpec, RequiredPort
+from yrnode.process import instance_token
+from yrnode.process.cleanup import component_cleanup, orphans
+from yrnode.process.cleanup.component_cleanup import clean_up_component
+from yrnode.process.launch import InstanceOwner
+from yrnode.process.process_table import ProcessInfo
+from yrnode.process.termination import FindProcesses
+
+
+def owner(home: Path) -> InstanceOwner:
+    return InstanceOwner("c/n0", home, home / "run")
+
+
+def spec(home: Path, port: int, *stale: Path) -> ComponentSpec:
+    return ComponentSpec(
+        "worker",
+        "worker",
+        Tier.CACHE,
+        ("true",),
+        {},
+        home / "worker",
+        home / "worker.log",
+        stop_grace_s=0.3,
+        required_ports=(RequiredPort("127.0.0.1", port, "datasystem.port"),),
+        stale_paths=stale,
+    )
+
+
+async def test_a_start_without_leftovers_changes_nothing(tmp_path: Path) -> None:
+    assert await clean_up(spec(tmp_path, free_port()), owner(tmp_path)) is None
+    assert list(tmp_path.iterdir()) == []
+
+
+HOLD = """
+import socket, sys, time
+s = socket.create_server(("127.0.0.1", int(sys.argv[1])))
+print("up", flush=True)
+time.sleep(60)
+"""
+
+
+async def test_an_orphan_is_ended_and_its_files_are_removed(tmp_path: Path) -> None:
+    port, liveness = free_port(), tmp_path / "worker/liveness"
+    liveness.parent.mkdir()
+    liveness.write_text("liveness check success")
+    env = {**PATH, **marks_of(tmp_path, "c/n0/worker/1")}
+    argv = [sys.executable, "-S", "-c", HOLD, str(port)]
+    with subprocess.Popen(argv, env=env, cwd=liveness.parent, stdout=subprocess.PIPE) as child:
+        assert child.stdout is not None
+        assert child.stdout.readline() == b"up\n"
+        noted: list[tuple[str, int]] = []
+        note = lambda kind, count: noted.append((kind.value, count))  # noqa: E731
+        assert await clean_up_component(spec(tmp_path, port, liveness), owner(tmp_path), (), note) is None
+        await until(lambda: gone(child.pid))
+    assert not liveness.exists()
+    assert noted == [("process", 1), ("file", 1), ("memory", 0)]
+
+
+async def test_a_port_in_use_delays_the_start_and_names_the_process(tmp_path: Path) -> None:
+    stale = tmp_path / "liveness"
+    stale.write_text("x")
+    with socket.create_server(("127.0.0.1", free_port())) as s:
+        port = s.getsockname()[1]
+        found = await clean_up(spec(tmp_path, port, stale), owner(tmp_path))
+    assert found is not None
+    assert found.reason is Reason.PORT_IN_USE
+    for text in (f"127.0.0.1:{port} (datasystem.port)", f"pid {os.getpid()} ("):
+        assert text in found.message
+    assert stale.exists(), "a process that may still run uses it"
+
+
+async def test_an_orphan_that_cannot_be_ended_delays_the_start(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    process = ProcessInfo(7, "worker", "D", 1, 7, 1)
+
+    async def end_none(processes: list[ProcessInfo], find: FindProcesses, grace_s: float) -> list[ProcessInfo]:
+        return processes
+
+    monkeypatch.setattr(instance_token, "scan_marked_processes", lambda prefix, _: {f"{prefix}worker/1": [process]})
+    monkeypatch.setattr(orphans, "find_own_processes", lambda *_: [process])
+    monkeypatch.setattr(component_cleanup, "end_processes", end_none)
+    found = await clean_up(spec(tmp_path, free_port()), owner(tmp_path))
+    assert found is not None
+    assert found.reason is Reason.LEFTOVERS
+    assert str(process) in found.message
+
+
+async def test_a_file_that_cannot_be_removed_delays_the_start(tmp_path: Path) -> None:
+    (tmp_path / "file").write_text("")
+    found = await clean_up(spec(tmp_path, free_port(), tmp_path / "file/x"), owner(tmp_path))
+    assert found is not None
+    assert found.reason is Reason.LEFTOVERS
+    assert str(tmp_path / "file") in found.message

@@ -1,0 +1,145 @@
+"""The datasystem must know the worker: by its key in etcd, and by its address in the ring."""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import replace
+
+import pytest
+
+from tests.programs.checks.conftest import SUBJECT, Clock, create_context
+from tests.programs.checks.fake_store import FakeStore, KeyStore
+from tests.support.ring import ACTIVE, FAILED, encode_ring, encode_topology
+from yrnode.model.check_result import CheckResult
+from yrnode.model.spec import CheckSpec
+from yrnode.programs.datasystem.worker_ring import WorkerRegistrationCheck, WorkerRingCheck
+from yrnode.store.errors import StoreRejected, StoreUnavailable
+from yrnode.store.operations import KeyValue
+
+ADDRESS = "10.0.0.1:1848"
+PARAMS = {"address": ADDRESS, "cluster_name": ""}
+SPEC = CheckSpec("x", period_s=1.0, timeout_s=1.0, failure_threshold=3, params=PARAMS)
+THRESHOLD_S = 3.0
+"""etcd must have been available for this time before failures count: period times failure threshold."""
+
+
+async def check_registration(store: FakeStore, available_s: float = THRESHOLD_S) -> CheckResult:
+    context = create_context(store=store, etcd_available_s=available_s)
+    return await WorkerRegistrationCheck(SPEC, context).probe(SUBJECT)
+
+
+async def check_ring(store: FakeStore, available_s: float = THRESHOLD_S) -> CheckResult:
+    return await WorkerRingCheck(SPEC, create_context(store=store, etcd_available_s=available_s)).probe(SUBJECT)
+
+
+@pytest.mark.parametrize(
+    ("value", "expected"),
+    [
+        (b"1700000000000;ready", "ok"),
+        (b"1700000000000;ready;host", "ok"),
+        (b"1700000000000;ready;;1.0.0", "ok"),
+        (b"1700000000000;recover", "fail"),
+        (b"1700000000000;restart", "fail"),
+        (b"1700000000000;start", "fail"),
+        (b"1700000000000;exiting", "fail"),
+        (b"1700000000000;readyish", "fail"),
+        (b"ready", "fail"),
+        (b"", "fail"),
+        (b"\xff\xfe;\xff", "fail"),
+        (None, "fail"),
+    ],
+)
+async def test_the_workers_key_must_be_ready(value: bytes | None, expected: str) -> None:
+    result = await check_registration(FakeStore(value))
+    assert result.status.value == expected
+    early = await check_registration(FakeStore(value), THRESHOLD_S - 0.1)
+    assert early.status.value == ("ok" if expected == "ok" else "unknown")
+    assert result.detail in early.detail
+
+
+@pytest.mark.parametrize(
+    ("value", "expected"),
+    [
+        (encode_ring(ADDRESS), "ok"),
+        (encode_ring("10.0.0.2:1848", ADDRESS, "10.0.0.3:1848"), "ok"),
+        (encode_ring("10.0.0.1:18481"), "fail"),
+        (encode_ring("110.0.0.1:1848"), "fail"),
+        (encode_ring(ADDRESS)[:-6], "fail"),
+        (b"", "fail"),
+        (None, "fail"),
+    ],
+)
+async def test_the_ring_must_contain_the_worker(value: bytes | None, expected: str) -> None:
+    assert (await check_ring(FakeStore(value))).status.value == expected
+    early = await check_ring(FakeStore(value), 0.0)
+    assert early.status.value == ("ok" if expected == "ok" else "unknown")
+
+
+@pytest.mark.parametrize("check", [check_registration, check_ring])
+@pytest.mark.parametrize("error", [StoreUnavailable("no answer in time"), StoreRejected("permission denied")])
+async def test_an_error_of_etcd_is_unknown(check: type, error: Exception) -> None:
+    result = await check(FakeStore(error=error))
+    assert (result.status.value, str(error) in result.detail) == ("unknown", True)
+
+
+async def test_the_ring_is_read_only_after_a_change_and_once_a_minute() -> None:
+    store, clock = FakeStore(encode_ring(ADDRESS)), Clock()
+    context = replace(create_context(store=store, etcd_available_s=THRESHOLD_S), loop_monitor=clock)
+    check = WorkerRingCheck(SPEC, context)
+
+    async def probe(count: int) -> list[str]:
+        return [(await check.probe(SUBJECT)).status.value for _ in range(count)]
+
+    assert (await probe(3), store.value_reads) == (["ok"] * 3, 1)
+    store.value, store.revision = encode_ring("10.0.0.2:1848"), 2
+    assert (await probe(3), store.value_reads) == (["fail"] * 3, 2)
+    store.value = None
+    assert (await probe(1), store.value_reads) == (["fail"], 2)
+    store.value, store.revision = encode_ring(ADDRESS), 3
+    assert (await probe(2), store.value_reads) == (["ok"] * 2, 3)
+    # Another etcd, whose key has the same revision.
+    store.value = encode_ring("10.0.0.2:1848")
+    clock.now += 60
+    assert (await probe(2), store.value_reads) == (["fail"] * 2, 4)
+
+
+class SilentStore(FakeStore):
+    async def get(self, key: str, *, keys_only: bool = False) -> KeyValue | None:
+        await asyncio.sleep(30)
+        return None
+
+
+@pytest.mark.parametrize("create_check", [WorkerRegistrationCheck, WorkerRingCheck])
+async def test_a_request_to_etcd_ends_before_the_probe_times_out(create_check: type) -> None:
+    """A timeout of the probe would count as a failure of the worker."""
+    check = create_check(
+        CheckSpec("x", period_s=0.1, timeout_s=0.2, params=PARAMS), create_context(store=SilentStore())
+    )
+    assert (await asyncio.wait_for(check.probe(SUBJECT), 0.2)).status.value == "unknown"
+
+
+@pytest.mark.parametrize(("cluster_name", "prefix"), [("", ""), ("ds2", "/ds2")])
+async def test_the_keys_begin_with_the_name_of_the_datasystem(cluster_name: str, prefix: str) -> None:
+    store = FakeStore(b"")
+    spec = replace(SPEC, params={"address": ADDRESS, "cluster_name": cluster_name})
+    await WorkerRegistrationCheck(spec, create_context(store=store)).probe(SUBJECT)
+    assert store.last_key == f"{prefix}/datasystem/cluster/10.0.0.1:1848"
+    rings = {
+        f"{prefix}/datasystem/ring/": encode_ring(ADDRESS),
+        f"/datasystem{prefix}/topology/": encode_topology({ADDRESS: ACTIVE}),
+    }
+    for ring in rings.items():
+        assert (await WorkerRingCheck(spec, create_context(store=KeyStore(ring))).probe(SUBJECT)).status == "ok"
+
+
+@pytest.mark.parametrize(("state", "expected"), list(enumerate(["fail", "fail", "ok", "ok", "ok", "fail", "fail"])))
+async def test_only_a_member_that_owns_keys_is_in_the_topology(state: int, expected: str) -> None:
+    store = KeyStore(("/datasystem/topology/", encode_topology({"10.0.0.2:1848": ACTIVE, ADDRESS: state})))
+    assert (await check_ring(store)).status == expected
+
+
+async def test_the_newer_of_ring_and_topology_counts() -> None:
+    ring = "/datasystem/ring/", encode_ring(ADDRESS)
+    topology = "/datasystem/topology/", encode_topology({ADDRESS: FAILED})
+    assert (await check_ring(KeyStore(ring, topology))).status == "fail"
+    assert (await check_ring(KeyStore(topology, ring))).status == "ok"

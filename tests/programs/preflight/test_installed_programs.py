@@ -1,0 +1,197 @@
+"""Checks that ask the installed packages: the yuanrong backend, the datasystem's client and the router's imports."""
+
+import json
+import os
+import subprocess
+import sys
+
+import pytest
+
+from tests.programs.preflight.contexts import CLUSTER, create_context, install_distribution, write_files
+from yrnode.programs import host_checks
+from yrnode.programs.datasystem.preflight_client import check_datasystem_client
+from yrnode.programs.router.preflight_imports import check_router_imports
+from yrnode.programs.vllm.preflight import backend_source
+from yrnode.programs.vllm.preflight.yuanrong_backend import check_yuanrong_backend
+
+STORE = "vllm_ascend/distributed/store"
+CALLER = """
+def create(self, backend, config):
+    options = {}
+    options["lazy_init"] = False
+    self.m_store = backend(config, **options)
+"""
+BACKEND = """
+class YuanrongBackend:
+    def __init__(self, parallel_config: ParallelConfig):
+        from yr.datasystem import HeteroClient
+        self.client = HeteroClient("host", 1, enable_remote_h2d=False)
+
+    def get(self, keys):
+        return self.client.mget_h2d(keys, [], 0)
+
+    def register_buffer(self):
+        self.client.register_later()
+"""
+
+
+def install_ascend(directory, backend=BACKEND, caller=CALLER, datasystem=""):
+    """A node whose ranks find this vllm-ascend, in a directory with a name that needs quotes."""
+    site = directory / "it's a $site"
+    # An import would take long and need an NPU.
+    files = {"vllm_ascend/__init__.py": "raise SystemExit(3)", f"{STORE}/pool_worker.py": caller}
+    write_files(site, files | ({f"{STORE}/backend/yuanrong_backend.py": backend} if backend else {}))
+    install_distribution(site, "vllm-ascend", "1.2")
+    text = CLUSTER.replace("[python,", f"[{sys.executable},").replace("64MB", f"64MB{datasystem}")
+    return create_context(directory, f"{text}env: {json.dumps({'PYTHONPATH': str(site)})}\n")
+
+
+def list_problems(context):
+    return [finding for finding in check_yuanrong_backend(context) if finding.severity != "good"]
+
+
+def test_the_printed_cure_works_and_can_be_repeated(tmp_path):
+    context = install_ascend(tmp_path)
+    (problem,) = list_problems(context)
+    assert (problem.name, problem.severity) == ("vllm-ascend", "blocker")
+    assert "got an unexpected keyword argument 'lazy_init'" in problem.message
+    assert problem.line.endswith(f"; run: {problem.command}")
+    for _ in range(2):
+        subprocess.run(["sh", "-c", problem.command], check=True)
+        assert list_problems(context) == []
+    assert next(tmp_path.rglob("yuanrong_backend.py")).read_text().count("lazy_init") == 1
+
+
+@pytest.mark.parametrize(
+    ("changes", "name", "severity", "words"),
+    [
+        ({"backend": ""}, "vllm-ascend", "blocker", "1.2: no yuanrong backend"),
+        ({"caller": CALLER.replace("lazy_init", "other")}, "vllm-ascend", "blocker", "argument 'other'"),
+        ({"backend": BACKEND.replace(": ParallelConfig", "")}, "vllm-ascend", "blocker", "argument 'lazy_init'"),
+        ({"caller": "def ("}, "vllm-ascend", "warning", "could not be checked"),
+    ],
+)
+def test_faults_without_a_known_command(tmp_path, changes, name, severity, words):
+    (problem,) = list_problems(install_ascend(tmp_path, **changes))
+    assert (problem.name, problem.severity, problem.command) == (name, severity, "")
+    assert words in problem.message
+    assert problem.advice
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "words"),
+    [
+        ("enable_remote_h2d", "gone", "uses gone, which datasystem 0.8.1 does not have: every engine fails"),
+        ("mget_h2d", "mget_new", "uses mget_new, which datasystem 0.8.1 does not have: every read"),
+        ("import HeteroClient", "import HeteroClient, Gone", "cannot import name 'Gone'"),
+    ],
+)
+def test_the_real_sdk_lacks_what_the_backend_uses(tmp_path, old, new, words):
+    (problem,) = list_problems(install_ascend(tmp_path, BACKEND.replace(old, new), caller=""))
+    assert problem.severity == "blocker"
+    assert words in problem.message
+
+
+def test_a_method_for_remote_h2d_matters_only_with_it(tmp_path):
+    (problem,) = list_problems(
+        install_ascend(tmp_path, caller="", datasystem=", remote_h2d: [0, 1, 2, 3], huge_pages: true")
+    )
+    assert (problem.name, problem.severity) == ("vllm-ascend with datasystem", "warning")
+    assert "register_later" in problem.message
+
+
+@pytest.mark.parametrize(
+    ("body", "rejected"),
+    [
+        ("self.m_store = backend(config, a=1, parallel_config=2)", ["a"]),
+        ("options = {'a': 1}; self.m_store = backend(**options)", ["a"]),
+        ("other = {'a': 1}; self.m_store = backend(config)", []),
+        ("if x: options['a'] = 1\n self.m_store = backend(**options)", []),
+        ("if x: self.m_store = backend(a=1)\n else: self.m_store = backend()", []),
+    ],
+)
+def test_only_certain_arguments_count(body, rejected):
+    caller = f"def create():\n {body}"
+    assert backend_source.list_rejected_keywords(caller, BACKEND) == rejected
+    assert backend_source.list_rejected_keywords(caller, BACKEND.replace("Config)", "Config, **more)")) == []
+
+
+def test_another_backend_needs_no_datasystem(tmp_path):
+    text = CLUSTER.replace("ascend_store: {}", "ascend_store: {backend: mooncake}")
+    assert check_yuanrong_backend(create_context(tmp_path, text)) == []
+
+
+def test_a_start_warns_of_the_backend_and_a_revision_that_adds_it_is_rejected(tmp_path, monkeypatch):
+    monkeypatch.setattr(host_checks, "run_start_checks", lambda _: [])
+    monkeypatch.setattr(host_checks, "FULL_TIMEOUT_S", 60.0)
+    context = install_ascend(tmp_path)
+    reasons, warnings = host_checks.evaluate_start(context.host, context.specs)
+    assert reasons == []
+    assert any("run: sed -i" in warning for warning in warnings)
+    without = create_context(tmp_path, CLUSTER.replace("ascend_store: {}", ""))
+    assert "run: sed -i" in host_checks.find_revision_problem(context, without, ())
+    assert host_checks.find_revision_problem(context, context, ()) == ""
+
+
+@pytest.mark.parametrize(
+    ("sdk", "words"),
+    [
+        (None, ""),
+        ("raise ImportError('no library')", "no library"),
+        ("class KVClient:\n def __init__(self, host, port, timeout_ms): pass", "req_timeout_ms"),
+        ("class KVClient:\n def __init__(self, *a, **k): pass", "generate_key"),
+    ],
+)
+def test_the_client_is_called_as_by_the_health_checks(tmp_path, sdk, words):
+    text = CLUSTER
+    if sdk is not None:
+        subprocess.run([sys.executable, "-m", "venv", "--without-pip", tmp_path / "venv"], check=True)
+        write_files(next(tmp_path.glob("venv/lib/*/site-packages")), {"yr/datasystem.py": sdk})
+        text = CLUSTER.replace("bin: {", f"bin: {{dscli: [{tmp_path}/venv/bin/python, -m, dscli], ")
+    (found,) = check_datasystem_client(create_context(tmp_path, text))
+    assert found.severity == ("blocker" if words else "good")
+    assert words in found.message
+
+
+@pytest.mark.parametrize("kind", ["ascend-proxy", "vllm-router"])
+@pytest.mark.parametrize(
+    ("script", "words"),
+    [
+        ("import json, beside\ntry:\n import optional\nexcept ImportError:\n pass\nraise SystemExit(1)", ""),
+        ("import json\nfrom absent import client", "No module named 'absent'"),
+        ("import (", "SyntaxError"),
+        ("from vllm_ascend.slow import helper", ""),
+        ("from vllm_ascend.newer import helper", "No module named 'vllm_ascend.newer'"),
+    ],
+)
+def test_the_imports_of_the_router(tmp_path, kind, script, words):
+    write_files(tmp_path, {"router": f"#!{sys.executable}\n{script}", "beside.py": ""})
+    write_files(tmp_path, {"vllm_ascend/__init__.py": "", "vllm_ascend/slow.py": "raise ValueError"})
+    (tmp_path / "router").chmod(0o755)
+    keys = f"script: {tmp_path}/router" if kind == "ascend-proxy" else "kind: vllm-router"
+    text = f"""
+cluster: c
+nodes: {{n0: {{address: 127.0.0.1}}}}
+bin: {{vllm_router: {tmp_path}/router}}
+groups: {{a: {{ranks: {{n0: 1}}, model: m}}, b: {{ranks: {{n0: 1}}, model: m, port: 6700, devices: {{n0: [1]}}}}}}
+router: {{node: n0, groups: [a, b], user: root, {keys}}}
+"""
+    (found,) = check_router_imports(create_context(tmp_path, text))
+    assert found.severity == ("blocker" if words else "good")
+    assert words in found.message
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
+def test_packages_in_the_directory_of_another_user_are_no_blocker(tmp_path):
+    write_files(tmp_path, {"proxy.py": "import hidden", "home/hidden.py": ""})
+    os.chown(tmp_path / "home", 65534, 65534)
+    (tmp_path / "home").chmod(0o700)
+    text = f"""
+cluster: c
+nodes: {{n0: {{address: 127.0.0.1}}}}
+groups: {{a: {{ranks: {{n0: 1}}, model: m}}, b: {{ranks: {{n0: 1}}, model: m, port: 6700, devices: {{n0: [1]}}}}}}
+router: {{node: n0, groups: [a, b], user: root, script: {tmp_path}/proxy.py, env: {{PYTHONPATH: {tmp_path}/home}}}}
+"""
+    (found,) = check_router_imports(create_context(tmp_path, text))
+    assert found.severity == "warning"
+    assert f"cannot enter {tmp_path}/home" in found.message

@@ -1,0 +1,201 @@
+"""The demo: real daemons in a temporary directory, with the cluster file config/local-demo.yaml."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import os
+import shutil
+import subprocess
+import tempfile
+import time
+from collections.abc import Mapping, Sequence
+from functools import partial
+from importlib import resources
+from pathlib import Path
+from typing import Any
+
+from ruamel.yaml import YAML
+
+from yrnode.model.errors import CommandFailed, UsageError
+from yrnode.model.secrets import is_secret_name
+from yrnode.process import termination
+from yrnode.process.cleanup import orphans
+from yrnode.process.cleanup.ports import find_free_port, find_port_conflict
+from yrnode.process.python_command import build_yrnode_command
+
+DEMO_FILE = "local-demo.yaml"
+MAX_NODES = 16
+"""Each node has its own datasystem worker, which needs 220 MB and its shared memory."""
+STOP_S = 60.0
+ORPHAN_GRACE_S = 10.0
+_SERVICE_PORTS = 4
+"""Two of etcd, one of the worker, and one of the API."""
+_ALL_ADDRESSES = "0.0.0.0"  # noqa: S104  only to test ports
+_MODEL_PREFIXES = (
+    "VLLM_", "HF_", "TRANSFORMERS_", "TORCH", "OMP_", "GLOO_", "TP_", "HCCL_", "ASCEND_", "DO_NOT_TRACK",
+)  # fmt: skip
+
+
+def _find_demo_file() -> Path:
+    """Find the cluster file: in the installed package, or in the source tree."""
+    installed = resources.files("yrnode") / "cluster_files" / DEMO_FILE
+    if installed.is_file():
+        return Path(str(installed))
+    return Path(__file__).resolve().parents[3] / "config" / DEMO_FILE
+
+
+class DemoDaemon:
+    """Starts one `yrnode run` of the demo."""
+
+    def __init__(self, config: Path, node: str) -> None:
+        self.node = node
+        self.output = config.with_name(f"{node}.log")
+        argv = build_yrnode_command("run", "--config", str(config), "--node", node)
+        with open(self.output, "ab") as out:
+            # In its own session, so that Ctrl-C reaches only the demo, which then stops the daemons in order
+            self.process = subprocess.Popen(
+                argv, stdin=subprocess.DEVNULL, stdout=out, stderr=out, start_new_session=True
+            )
+
+    def get_last_line(self) -> str:
+        """Return the last line of its output, for an error message."""
+        lines = self.output.read_text(errors="replace").strip().splitlines()
+        return lines[-1] if lines else "yrnode printed nothing"
+
+    def wait(self, seconds: float) -> None:
+        """Wait until it has ended, and kill it after `seconds`."""
+        try:
+            self.process.wait(seconds)
+        except subprocess.TimeoutExpired:
+            self.process.kill()
+            self.process.wait()
+
+
+class DemoStack:
+    """The daemons of `nodes` nodes, and their directory. Call `start`, `stop`, `list_leftovers`, `remove`."""
+
+    def __init__(self, model: Path | None = None, extra: Sequence[str] = (), nodes: int = 1) -> None:
+        vllm = shutil.which("vllm")
+        flags = _parse_flags(extra)
+        if model is not None and vllm is None:
+            raise UsageError("vllm is not in PATH; activate its environment first, or leave --model out")
+        data = YAML().load(_find_demo_file())
+        _use_free_ports(data)
+        self.dir = Path(tempfile.mkdtemp(prefix="yrnode-demo-"))
+        self.config = self.dir / "cluster.yaml"
+        if model is not None and vllm is not None:
+            _use_model(data, vllm, model, flags, os.environ)
+        elif nodes > 1:
+            _use_nodes(data, nodes)
+        YAML().dump(data, self.config)
+        self._nodes = [f"n{i}" for i in range(nodes)]
+        self.daemons: list[DemoDaemon] = []
+        self._states = [self.dir / "state"] if nodes == 1 else [self.dir / name / "state" for name in self._nodes]
+
+    def start(self) -> float:
+        """Start the daemons. Return the monotonic time."""
+        for node in self._nodes:
+            self.daemons.append(DemoDaemon(self.config, node))
+        return time.monotonic()
+
+    def find_exited_daemon(self) -> DemoDaemon | None:
+        """Find a daemon that has exited unexpectedly."""
+        return next((d for d in self.daemons if d.process.poll() is not None), None)
+
+    def stop(self) -> bool:
+        """Stop all daemons and their components. Return False if a daemon did not stop in order.
+
+        The first node runs etcd, so it stops last.
+        """
+        for part in (self.daemons[1:], self.daemons[:1]):
+            for daemon in part:
+                daemon.process.terminate()
+            for daemon in part:
+                daemon.wait(STOP_S)
+        # A crashed daemon leaves its components running, and no other one adopts them.
+        for state in self._states:
+            find = partial(orphans.find_own_processes, "", state)
+            asyncio.run(termination.end_processes(find(), find, ORPHAN_GRACE_S))
+        return all(d.process.returncode == 0 for d in self.daemons)
+
+    def list_leftovers(self) -> list[str]:
+        """List processes and sockets of the demo that exist after the stop."""
+        found = [f"process {p}" for state in self._states for p in orphans.find_own_processes("", state)]
+        found += [f"socket {p}" for p in self.dir.rglob("*") if p.is_socket()]
+        return found
+
+    def remove(self) -> list[str]:
+        """Remove the directory. Return what could not be removed."""
+        shutil.rmtree(self.dir, ignore_errors=True)
+        return [f"directory {self.dir}"] if self.dir.exists() else []
+
+
+def _use_free_ports(data: Any) -> None:
+    """Replace the ports of the cluster file, so that the demo runs beside another one."""
+    group = data["groups"]["serve"]
+    ports = itertools.count(_find_free_ports(_SERVICE_PORTS + group["ranks"]["n0"]))
+    data["etcd"]["client_port"] = next(ports)
+    data["etcd"]["peer_port"] = next(ports)
+    data["datasystem"]["port"] = next(ports)
+    data["api"]["listen"] = f"127.0.0.1:{next(ports)}"
+    group["port"] = next(ports)
+
+
+def _find_free_ports(count: int) -> int:
+    """Return the first of consecutive ports that are free on all addresses."""
+    for _ in range(100):
+        first = find_free_port(_ALL_ADDRESSES)
+        if not any(find_port_conflict(_ALL_ADDRESSES, port) for port in range(first, first + count)):
+            return first
+    raise CommandFailed(f"demo: this host has no {count} consecutive free ports; stop some of its servers")
+
+
+def _use_nodes(data: Any, nodes: int) -> None:
+    """Change the cluster file to several nodes on this host, each with a loopback address and one rank."""
+    api_port = data["api"]["listen"].rpartition(":")[2]
+    for key in ("api", "state_dir", "run_dir", "log_dir"):
+        del data[key]
+    names = {f"n{i}": f"127.0.0.{i + 1}" for i in range(nodes)}
+    data["nodes"] = {
+        name: {
+            "address": address,
+            "api": {"listen": f"{address}:{api_port}"},
+            **{f"{what}_dir": f"./{name}/{what}" for what in ("state", "run", "log")},
+        }
+        for name, address in names.items()
+    }
+    data["datasystem"]["shared_memory"] = "256MB"
+    data["groups"]["serve"]["ranks"] = dict.fromkeys(names, 1)
+
+
+def _use_model(data: Any, vllm: str, model: Path, flags: Mapping[str, Any], caller: Mapping[str, str]) -> None:
+    """Change the cluster file to one rank of a real vLLM, which gets the caller's variables for vLLM.
+
+    A rank's environment comes from the cluster file alone, so these variables are written into it.
+    """
+    data["bin"]["vllm"] = vllm
+    data["env"] = {k: v for k, v in sorted(caller.items()) if k.startswith(_MODEL_PREFIXES) and not is_secret_name(k)}
+    group = data["groups"]["serve"]
+    group["ranks"] = {"n0": 1}
+    group["model"] = str(model.resolve())
+    group["args"] = {"served-model-name": "demo", **flags}
+    # The connector to the datasystem is part of vllm-ascend.
+    del group["kv_connector"]
+
+
+def _parse_flags(words: Sequence[str]) -> dict[str, Any]:
+    """Parse `--a 1 --b` to {"a": "1", "b": True}. UsageError for a value without a flag."""
+    flags: dict[str, Any] = {}
+    name = ""
+    for word in words:
+        if word.startswith("--"):
+            name, equals, value = word[2:].partition("=")
+            flags[name] = value if equals else True
+        elif name and flags[name] is True:
+            flags[name] = word
+        else:
+            raise UsageError(
+                f"{word!r} belongs to no flag; after -- write flags of vllm serve, such as --max-model-len 512"
+            )
+    return flags

@@ -1,0 +1,232 @@
+"""The API server: vLLM's HTTP endpoints in front of one or more engines."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import os
+import signal
+import socket
+import ssl
+from collections.abc import Awaitable, Callable
+
+from aiohttp import web
+from prometheus_client import Counter
+
+from yrnode.extras.fake_vllm.completions import BadRequest, Completions, build_error_body
+from yrnode.extras.fake_vllm.fault_tolerance_api import BASE_PATH, FaultToleranceApi
+from yrnode.extras.fake_vllm.faults import Faults
+from yrnode.extras.fake_vllm.frontend import EngineDeadError, Frontend
+from yrnode.extras.fake_vllm.link import Link
+from yrnode.extras.fake_vllm.metrics_page import MetricsPage
+from yrnode.extras.fake_vllm.options import RELEASE, VERSION, VllmOptions
+from yrnode.extras.fake_vllm.other_tasks import OtherTasks
+from yrnode.extras.fake_vllm.process_titles import write_access_line, write_log_record
+from yrnode.extras.fake_vllm.transfers import Transfers
+
+Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
+UNCOUNTED_ROUTES = ("/metrics", "/health", "/load", "/ping", "/version")
+
+
+class VllmApiServer:
+    def __init__(self, options: VllmOptions, stop_engines: Callable[[], None]) -> None:
+        self._options = options
+        self._stop_engines = stop_engines
+        self._frontend = Frontend(self._options, self._handle_engine_death)
+        self._transfers = Transfers(self._options, self._frontend)
+        completions = Completions(self._options, self._frontend, self._transfers)
+        self._faults = Faults(self._options.fake_faults, min(self._options.local_ranks, default=0))
+        labels = ("handler", "method", "status")
+        self._http_requests = Counter("http_requests", "Number of requests.", labels, registry=None)
+        self._active_requests = 0
+        self._idle = asyncio.Event()
+        self._ended = asyncio.Event()
+        self._idle.set()
+        api_keys = self._options.api_key or filter(None, [os.environ.get("VLLM_API_KEY")])
+        self._credentials = {f"Bearer {key}" for key in api_keys}
+        self._app = web.Application(middlewares=[self._count_response, self._guard_request], client_max_size=1 << 28)
+        add_get = self._app.router.add_get
+        add_post = self._app.router.add_post
+        routes = OtherTasks(self._options, self._frontend).list_routes()
+        if self._options.task == "generate":
+            routes["/v1/completions"] = completions.complete_text
+        if self._options.task in ("generate", "chat"):
+            routes["/v1/chat/completions"] = completions.complete_chat
+        for prefix in {"", self._options.root_path}:
+            add_get(f"{prefix}/health", self._get_health)
+            if RELEASE >= (0, 35):
+                add_get(f"{prefix}/health_generate", self._probe_engines)
+            add_get(f"{prefix}/ping", self._get_health)
+            add_post(f"{prefix}/ping", self._get_health)
+            add_get(f"{prefix}/version", self._get_version)
+            add_get(f"{prefix}/load", self._get_load)
+            add_get(f"{prefix}/metrics", self._get_metrics)
+            add_get(f"{prefix}/v1/models", self._get_models)
+            for path, handler in routes.items():
+                add_post(f"{prefix}{path}", self._count_requests(handler))
+            if os.environ.get("VLLM_SERVER_DEV_MODE") == "1":
+                add_post(f"{prefix}/sleep", self._sleep)
+                add_post(f"{prefix}/wake_up", self._wake_up)
+                add_get(f"{prefix}/is_sleeping", self._get_sleep_state)
+            if self._options.enable_fault_tolerance:
+                fault_tolerance = FaultToleranceApi(self._frontend)
+                add_get(f"{prefix}{BASE_PATH}/status", fault_tolerance.get_status)
+                add_post(f"{prefix}{BASE_PATH}/apply", fault_tolerance.apply_instruction)
+
+    @web.middleware
+    async def _count_response(self, request: web.Request, handler: Handler) -> web.StreamResponse:
+        # As in vLLM, a request whose client leaves counts as 2xx.
+        status = 200
+        try:
+            response = await handler(request)
+            status = response.status
+            return response
+        finally:
+            route = "none" if status == 404 and request.match_info.http_exception else request.path
+            route = route.removeprefix(self._options.root_path)
+            if not route.startswith(UNCOUNTED_ROUTES):
+                self._http_requests.labels(route, request.method, f"{status // 100}xx").inc()
+
+    @web.middleware
+    async def _guard_request(self, request: web.Request, handler: Handler) -> web.StreamResponse:
+        """Check the API key below /v1, return errors in vLLM's format, and write the access log."""
+        is_protected = request.path.removeprefix(self._options.root_path).startswith("/v1") and self._credentials
+        if self._frontend.is_dead and self._frontend.has_faulted:
+            await self._ended.wait()
+        response: web.StreamResponse
+        try:
+            if is_protected and request.headers.get("Authorization") not in self._credentials:
+                response = web.json_response({"error": "Unauthorized"}, status=401)
+            else:
+                response = await handler(request)
+        except BadRequest as error:
+            response = web.json_response(error.body, status=error.status)
+        except web.HTTPException as error:
+            response = web.json_response({"detail": error.reason}, status=error.status)
+        except Exception as error:
+            write_log_record("ERROR", f"{type(error).__name__}: {error}")
+            response = web.json_response(build_error_body(str(error), "InternalServerError", 500), status=500)
+        if not self._options.disable_uvicorn_access_log:
+            host, port = ((request.transport and request.transport.get_extra_info("peername")) or ("-", 0))[:2]
+            line = f'{host}:{port} - "{request.method} {request.path_qs} HTTP/1.1"'
+            write_access_line(f"{line} {response.status} {response.reason or ''}".rstrip())
+        return response
+
+    def _count_requests(self, handler: Handler) -> Handler:
+        async def count(request: web.Request) -> web.StreamResponse:
+            # As in vLLM, a request counts once its body has arrived.
+            await request.read()
+            self._active_requests += 1
+            self._idle.clear()
+            try:
+                effect = self._faults.reach("api")
+                if effect == "silence":
+                    await asyncio.Event().wait()
+                return web.Response() if effect == "empty" else await handler(request)
+            finally:
+                self._active_requests -= 1
+                if not self._active_requests:
+                    self._idle.set()
+
+        return count
+
+    async def _get_health(self, _: web.Request) -> web.Response:
+        return web.Response(status=503 if self._frontend.is_dead else 200)
+
+    async def _probe_engines(self, request: web.Request) -> web.Response:
+        if self._frontend.is_dead:
+            return web.json_response({"status": "not_ready", "reason": "engine_dead"}, status=503)
+        late = await self._frontend.probe_engines(float(request.query.get("timeout_s", 20)))
+        problem = {"status": "not_ready", "reason": "probe_timeout", "engine_ranks": late}
+        return web.json_response(problem, status=503) if late else web.Response()
+
+    async def _sleep(self, request: web.Request) -> web.Response:
+        return await self._set_sleep_level(int(request.query.get("level", 1)))
+
+    async def _wake_up(self, _: web.Request) -> web.Response:
+        return await self._set_sleep_level(None)
+
+    async def _set_sleep_level(self, level: int | None) -> web.Response:
+        await self._frontend.call_sleep(level is not None)
+        for engine in self._frontend.engines:
+            engine.metrics.sleep_level = level
+        return web.Response()
+
+    async def _get_sleep_state(self, _: web.Request) -> web.Response:
+        return web.json_response({"is_sleeping": await self._frontend.call_sleep(None)})
+
+    async def _get_version(self, _: web.Request) -> web.Response:
+        return web.json_response({"version": f"{VERSION}+fake"})
+
+    async def _get_load(self, _: web.Request) -> web.Response:
+        load = self._active_requests if self._options.enable_server_load_tracking else 0
+        return web.json_response({"server_load": load})
+
+    async def _get_metrics(self, _: web.Request) -> web.Response:
+        engines = [engine.metrics for engine in self._frontend.engines]
+        page = MetricsPage(self._options.served_model_name[0], engines)
+        text = page.render(not self._options.disable_log_stats, self._http_requests)
+        return web.Response(text=text, content_type="text/plain", charset="utf-8")
+
+    async def _get_models(self, _: web.Request) -> web.Response:
+        options = self._options
+        created = int(self._frontend.engines[0].metrics.created)
+        model = {"object": "model", "created": created, "owned_by": "vllm", "root": options.model, "parent": None}
+        model["max_model_len"] = options.max_model_len
+        models = [{"id": name, **model} for name in options.served_model_name]
+        return web.json_response({"object": "list", "data": models})
+
+    async def run(self, links: dict[int, Link], http_socket: socket.socket) -> None:
+        """Serve with engines that are ready, until SIGTERM or the death of one."""
+        options = self._options
+        for number in (signal.SIGTERM, signal.SIGINT):
+            asyncio.get_running_loop().add_signal_handler(number, self._terminate)
+        await self._frontend.connect(links)
+        await self._transfers.listen()
+        runner = web.AppRunner(self._app, access_log=None, handler_cancellation=True, shutdown_timeout=0.2)
+        await runner.setup()
+        context = None
+        if options.ssl_certfile:
+            context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
+            context.load_cert_chain(options.ssl_certfile, options.ssl_keyfile)
+        site = web.SockSite(runner, http_socket, ssl_context=context)
+        await site.start()
+        scheme = "https" if context else "http"
+        address = f"unix:{options.uds}" if options.uds else f"{scheme}://{options.host}:{options.port}"
+        write_log_record("INFO", f"Starting vLLM server on {address}")
+        write_access_line("Application startup complete.")
+        await self._ended.wait()
+        write_access_line("Shutting down")
+        await site.stop()
+        if options.fake_hang_on_term and self._frontend.is_stopping:
+            self._stop_engines()
+            write_access_line("Waiting for connections to close. (CTRL+C to force quit)")
+            await self._idle.wait()
+        self._frontend.end_requests()
+        await runner.cleanup()
+        write_access_line("Application shutdown complete.")
+
+    def _terminate(self) -> None:
+        """End the server after `--shutdown-timeout`, or as soon as no request is left. The port stays open."""
+        if not self._frontend.is_stopping:
+            self._frontend.is_stopping = True
+            self._drain_task = asyncio.create_task(self._drain())
+
+    async def _drain(self) -> None:
+        with contextlib.suppress(asyncio.TimeoutError):
+            await asyncio.wait_for(self._idle.wait(), self._options.shutdown_timeout)
+        self._ended.set()
+
+    def _handle_engine_death(self) -> None:
+        """Answer with status 503 for a moment, then exit with code 0. After a fault without recovery, hang."""
+        write_log_record("ERROR", f"EngineDeadError: {EngineDeadError()}")
+        if not os.environ.get("VLLM_KEEP_ALIVE_ON_ENGINE_DEATH") and not self._frontend.has_faulted:
+            asyncio.get_running_loop().call_later(self._options.fake_death_linger, self._ended.set)
+
+
+async def serve_requests(
+    options: VllmOptions, links: dict[int, Link], http_socket: socket.socket, stop_engines: Callable[[], None]
+) -> None:
+    logging.getLogger("asyncio").setLevel(logging.CRITICAL)
+    await VllmApiServer(options, stop_engines).run(links, http_socket)

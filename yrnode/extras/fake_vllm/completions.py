@@ -1,0 +1,225 @@
+"""The endpoints for text and chat completions, with and without streaming, in OpenAI's format."""
+
+from __future__ import annotations
+
+import json
+import time
+import uuid
+import zlib
+from dataclasses import dataclass, field
+from typing import Any
+
+from aiohttp import web
+
+from yrnode.extras.fake_vllm.frontend import Frontend, PendingRequest
+from yrnode.extras.fake_vllm.options import HAS_SCALE_DOWN, VllmOptions
+from yrnode.extras.fake_vllm.text_model import continue_text, split_tokens
+from yrnode.extras.fake_vllm.transfers import Transfers, has_mooncake, is_fatal
+
+DEFAULT_MAX_TOKENS = 16
+CRASH_MARK = "[fake:crash]"
+STUCK_MARK = "[fake:stuck]"
+"""A request with this text in its prompt makes no progress."""
+FAULTED = "The engine has faulted and cannot accept new requests. Please try again later or on a different instance."
+
+
+def build_error_body(message: str, kind: str, code: int, param: str | None = None) -> dict[str, Any]:
+    return {"error": {"message": message, "type": kind, "param": param, "code": code}}
+
+
+class BadRequest(Exception):
+    def __init__(
+        self, message: str, kind: str = "BadRequestError", status: int = 400, param: str | None = None
+    ) -> None:
+        super().__init__(message)
+        self.status = status
+        self.body = build_error_body(message, kind, status, param)
+
+
+def tokenize(text: str) -> list[int]:
+    """Return about one token per word, the same in every process."""
+    return [zlib.crc32(piece.encode()) for piece in split_tokens(text)] or [0]
+
+
+class Completions:
+    def __init__(self, options: VllmOptions, frontend: Frontend, transfers: Transfers) -> None:
+        self._options = options
+        self._frontend = frontend
+        self._transfers = transfers
+
+    async def complete_text(self, request: web.Request) -> web.StreamResponse:
+        body = await read_body(self._options, request)
+        prompt = body.get("prompt")
+        max_tokens = DEFAULT_MAX_TOKENS if body.get("max_tokens") is None else body["max_tokens"]
+        if isinstance(prompt, list) and len(prompt) == 1 and isinstance(prompt[0], str | list):
+            prompt = prompt[0]
+        if isinstance(prompt, str):
+            prompt = tokenize(prompt)
+        if not isinstance(prompt, list) or not prompt or not all(isinstance(token, int) for token in prompt):
+            raise BadRequest("prompt must be a string or a list of token ids")
+        return await self._respond(request, body, prompt, max_tokens, is_chat=False)
+
+    async def complete_chat(self, request: web.Request) -> web.StreamResponse:
+        body = await read_body(self._options, request)
+        messages = body.get("messages")
+        if not isinstance(messages, list) or not all(isinstance(message, dict) for message in messages):
+            raise BadRequest("messages must be a list of messages")
+        tokens = tokenize("\n".join(f"<|{m.get('role')}|>{_get_text(m.get('content'))}" for m in messages))
+        max_tokens = body.get("max_completion_tokens") or body.get("max_tokens")
+        if max_tokens is None:
+            max_tokens = max(1, self._options.max_model_len - len(tokens))
+        return await self._respond(request, body, tokens, max_tokens, is_chat=True)
+
+    async def _respond(
+        self, request: web.Request, body: dict[str, Any], tokens: list[int], max_tokens: Any, is_chat: bool
+    ) -> web.StreamResponse:
+        if not isinstance(max_tokens, int) or max_tokens < 1:
+            raise BadRequest(f"max_tokens must be at least 1, got {max_tokens}.", param="max_tokens")
+        limit = self._options.max_model_len
+        if len(tokens) + max_tokens > limit:
+            raise BadRequest(
+                f"This model's maximum context length is {limit} tokens. However, you requested {max_tokens} "
+                f"output tokens and your prompt contains {len(tokens)} input tokens."
+            )
+        if HAS_SCALE_DOWN and self._frontend.has_faulted:
+            raise BadRequest(FAULTED, "Service Unavailable", 503)
+        request_id = ("chatcmpl-" if is_chat else "cmpl-") + uuid.uuid4().hex
+        rank = request.headers.get("X-data-parallel-rank", "")
+        transfer = (body.get("kv_transfer_params") if has_mooncake(self._options) else None) or {}
+        prompt = json.dumps(body.get("messages" if is_chat else "prompt"))
+        message = {
+            "id": request_id,
+            "tokens": tokens,
+            "max_tokens": max_tokens if self._options.samples_tokens else 1,
+            "answer": continue_text(_get_last_text(body, is_chat))[:max_tokens],
+            "ignore_eos": bool(body.get("ignore_eos")),
+            "stuck": STUCK_MARK in prompt,
+            "crash": CRASH_MARK in prompt or is_fatal(self._options, transfer),
+            "keeps_blocks": bool(transfer.get("do_remote_decode")),
+            "awaits_transfer": bool(transfer.get("do_remote_prefill")),
+        }
+        try:
+            pending = self._frontend.submit_request(message, int(rank) if rank.isdecimal() else None)
+        except LookupError as error:
+            raise BadRequest(str(error)) from None
+        if message["awaits_transfer"] and not message["crash"]:
+            self._transfers.start_fetch(pending.engine, request_id, transfer)
+        # A reasoning model begins with its reasoning, and short answers contain nothing else.
+        has_reasoning = self._options.reasoning_parser is not None
+        reply = _ReplyFormat(request_id, body["model"], len(tokens), is_chat, has_reasoning)
+        try:
+            if body.get("stream"):
+                with_usage = bool((body.get("stream_options") or {}).get("include_usage"))
+                return await self._stream(request, pending, reply, with_usage)
+            texts = []
+            reason = None
+            while reason is None:
+                text, reason = await read_output(pending)
+                texts.append(text)
+            if reason == "error":
+                raise BadRequest("Internal server error", "InternalServerError", 500)
+            response = reply.build_response("".join(texts), reason, sum(map(bool, texts)))
+            place = None
+            if reason == "length" and message["keeps_blocks"]:
+                place = self._transfers.describe_blocks(request_id, len(tokens))
+            return web.json_response({**response, "kv_transfer_params": place})
+        finally:
+            self._frontend.abort_request(request_id, pending)
+
+    async def _stream(
+        self, request: web.Request, pending: PendingRequest, reply: _ReplyFormat, with_usage: bool
+    ) -> web.StreamResponse:
+        # If the engine dies before the first token, the client still gets status 500.
+        text, reason = await read_output(pending)
+        response = web.StreamResponse(headers={"Content-Type": "text/event-stream; charset=utf-8"})
+        await response.prepare(request)
+
+        async def send_event(data: str) -> None:
+            await response.write(f"data: {data}\n\n".encode())
+
+        try:
+            count = int(bool(text))
+            if reason != "error":
+                await send_event(json.dumps(reply.build_chunk(text, reason)))
+            while not reason:
+                text, reason = await read_output(pending)
+                count += bool(text)
+                await send_event(json.dumps(reply.build_chunk(text, reason)))
+            if with_usage:
+                await send_event(json.dumps(reply.build_usage_chunk(count)))
+        except RuntimeError as error:
+            await send_event(json.dumps(build_error_body(str(error), "InternalServerError", 500)))
+        await send_event("[DONE]")
+        await response.write_eof()
+        return response
+
+
+@dataclass
+class _ReplyFormat:
+    """Builds the JSON objects of one reply."""
+
+    request_id: str
+    model: str
+    prompt_tokens: int
+    is_chat: bool
+    has_reasoning: bool
+    created: int = field(default_factory=lambda: int(time.time()))
+
+    def build_response(self, text: str, reason: str, count: int) -> dict[str, Any]:
+        content = {"content": None, "reasoning_content": text} if self.has_reasoning else {"content": text}
+        choice = {"message": {"role": "assistant", **content}} if self.is_chat else {"text": text}
+        choices = [{"index": 0, **choice, "logprobs": None, "finish_reason": reason, "stop_reason": None}]
+        return self._build("chat.completion", choices, count)
+
+    def build_chunk(self, text: str, reason: str | None) -> dict[str, Any]:
+        delta = {"reasoning_content" if self.has_reasoning else "content": text}
+        choice = {"delta": delta} if self.is_chat else {"text": text}
+        choices = [{"index": 0, **choice, "logprobs": None, "finish_reason": reason}]
+        return self._build("chat.completion.chunk", choices)
+
+    def build_usage_chunk(self, count: int) -> dict[str, Any]:
+        return self._build("chat.completion.chunk", [], count)
+
+    def _build(self, chat_kind: str, choices: list[Any], count: int | None = None) -> dict[str, Any]:
+        reply = {"id": self.request_id, "created": self.created, "model": self.model, "choices": choices}
+        reply["object"] = chat_kind if self.is_chat else "text_completion"
+        if count is not None:
+            total = self.prompt_tokens + count
+            reply["usage"] = {"prompt_tokens": self.prompt_tokens, "completion_tokens": count, "total_tokens": total}
+        return reply
+
+
+async def read_body(options: VllmOptions, request: web.Request) -> dict[str, Any]:
+    try:
+        body = json.loads(await request.read())
+    except ValueError as error:
+        raise BadRequest(f"JSON decode error: {error}") from None
+    if not isinstance(body, dict):
+        raise BadRequest("the body must be a JSON object")
+    if not body.get("model"):
+        body["model"] = options.served_model_name[0]
+    if body["model"] not in options.served_model_name:
+        raise BadRequest(f"The model `{body['model']}` does not exist.", "NotFoundError", 404, "model")
+    return body
+
+
+async def read_output(pending: PendingRequest) -> tuple[str, str | None]:
+    output = await pending.outputs.get()
+    if isinstance(output, Exception):
+        raise output
+    return output
+
+
+def _get_last_text(body: dict[str, Any], is_chat: bool) -> str:
+    """Return the text that the answer continues, which is empty for a prompt of token IDs."""
+    if is_chat:
+        return _get_text(body["messages"][-1].get("content")) if body["messages"] else ""
+    prompt = body["prompt"][0] if isinstance(body["prompt"], list) else body["prompt"]
+    return prompt if isinstance(prompt, str) else ""
+
+
+def _get_text(content: Any) -> str:
+    """Return the text of a message, whose content may be a list of parts."""
+    if isinstance(content, list):
+        return "".join(part.get("text", "") for part in content if isinstance(part, dict))
+    return "" if content is None else str(content)

@@ -1,0 +1,125 @@
+"""The page /metrics, with vLLM's names and labels."""
+
+from __future__ import annotations
+
+import itertools
+import time
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, field
+
+from prometheus_client import CollectorRegistry, ProcessCollector, generate_latest
+from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily, Metric
+from prometheus_client.registry import Collector
+
+from yrnode.extras.fake_vllm.options import RELEASE
+
+LABELS = ("engine", "model_name")
+BUCKETS = (1, 8, 16, 32, 64, 128, 256, 512, 1024, 2048, 4096, 8192, 16384, float("inf"))
+BUCKET_LABELS = [*(f"{limit:.1f}" for limit in BUCKETS[:-1]), "+Inf"]
+FINISH_REASONS = ("stop", "length", "abort", "error", "repetition")
+WAITING_REASONS = ("capacity", "deferred")
+SLEEP_STATES = {"awake": None, "weights_offloaded": 1, "discard_all": 2}
+"""With the level of sleep in which each is 1."""
+GAUGES = {
+    "num_requests_running": ("running", "Number of requests in model execution batches."),
+    "num_requests_waiting": ("waiting", "Number of requests waiting to be processed."),
+    "kv_cache_usage_perc": ("usage", "KV-cache usage. 1 means 100 percent usage."),
+}
+ENGINE_COUNTERS = {
+    "estimated_flops_per_gpu": ("flops", "Estimated operations. It stays 0 without --enable-mfu-metrics."),
+    "prefix_cache_queries": ("local_queries", "Prefix cache queries, in tokens."),
+    "prefix_cache_hits": ("local_hits", "Prefix cache hits, in tokens."),
+    "external_prefix_cache_queries": ("external_queries", "External prefix cache queries, in tokens."),
+    "external_prefix_cache_hits": ("external_hits", "External prefix cache hits, in tokens."),
+}
+
+
+@dataclass
+class EngineMetrics:
+    """The metrics of one engine. The API server counts the tokens, the engine publishes `stats`."""
+
+    rank: int
+    created: float = field(default_factory=time.time)
+    stats: dict[str, float] = field(default_factory=dict)
+    prompt_tokens: int = 0
+    generation_tokens: int = 0
+    finished: Counter[str] = field(default_factory=Counter)
+    steps: Counter[float] = field(default_factory=Counter)
+    """Steps that produced tokens, by the bucket for their size."""
+    step_tokens: int = 0
+    first_tokens: int = 0
+    first_token_wait_s: float = 0.0
+    sleep_level: int | None = None
+
+    def count_step(self, prompt_tokens: int, generated_tokens: int) -> None:
+        self.prompt_tokens += prompt_tokens
+        self.generation_tokens += generated_tokens
+        tokens = prompt_tokens + generated_tokens
+        self.step_tokens += tokens
+        self.steps[next(limit for limit in BUCKETS if tokens <= limit)] += 1
+
+
+class MetricsPage(Collector):
+    """The metrics of all engines of one API server."""
+
+    def __init__(self, model_name: str, engines: list[EngineMetrics]) -> None:
+        self._model_name = model_name
+        self._engines = engines
+
+    def render(self, with_engines: bool, http_requests: Collector) -> str:
+        registry = CollectorRegistry()
+        ProcessCollector(registry=registry)
+        registry.register(http_requests)
+        if with_engines:
+            registry.register(self)
+        return generate_latest(registry).decode()
+
+    def collect(self) -> Iterator[Metric]:
+        for name, (stat, text) in GAUGES.items():
+            gauge = GaugeMetricFamily(f"vllm:{name}", text, labels=LABELS)
+            for engine in self._engines:
+                gauge.add_metric(self._get_labels(engine), engine.stats.get(stat, 0))
+            yield gauge
+        yield from self._collect_states()
+        for name, (stat, text) in ENGINE_COUNTERS.items():
+            yield self._build_counter(name, text, [engine.stats.get(stat, 0) for engine in self._engines])
+        yield self._build_counter("num_preemptions", "Cumulative number of preemptions.", [0] * len(self._engines))
+        tokens = [engine.prompt_tokens for engine in self._engines]
+        yield self._build_counter("prompt_tokens", "Number of prefill tokens processed.", tokens)
+        tokens = [engine.generation_tokens for engine in self._engines]
+        yield self._build_counter("generation_tokens", "Number of generation tokens processed.", tokens)
+        text = "Count of successfully processed requests."
+        finished = CounterMetricFamily("vllm:request_success", text, labels=[*LABELS, "finished_reason"])
+        text = "Histogram of number of tokens per engine_step."
+        steps = HistogramMetricFamily("vllm:iteration_tokens_total", text, labels=LABELS)
+        waits = HistogramMetricFamily("vllm:time_to_first_token_seconds", "Times to the first token.", labels=LABELS)
+        for engine in self._engines:
+            labels = self._get_labels(engine)
+            for reason in FINISH_REASONS:
+                finished.add_metric([*labels, reason], engine.finished[reason])
+            counts = itertools.accumulate(engine.steps[limit] for limit in BUCKETS)
+            buckets = list(zip(BUCKET_LABELS, counts, strict=True))
+            steps.add_metric(labels, buckets, engine.step_tokens)
+            waits.add_metric(labels, [("+Inf", engine.first_tokens)], engine.first_token_wait_s)
+        yield from (finished, steps, waits)
+
+    def _collect_states(self) -> Iterator[Metric]:
+        text = "Number of waiting requests by reason."
+        waiting = GaugeMetricFamily("vllm:num_requests_waiting_by_reason", text, labels=[*LABELS, "reason"])
+        sleep = GaugeMetricFamily("vllm:engine_sleep_state", "Engine sleep state.", labels=[*LABELS, "sleep_state"])
+        for engine in self._engines:
+            for reason in WAITING_REASONS:
+                waiting.add_metric([*self._get_labels(engine), reason], engine.stats.get(reason, 0))
+            for state, level in SLEEP_STATES.items():
+                sleep.add_metric([*self._get_labels(engine), state], engine.sleep_level == level)
+        yield from (waiting, sleep) if RELEASE >= (0, 23) else (sleep,)
+
+    def _build_counter(self, name: str, text: str, values: Sequence[float]) -> CounterMetricFamily:
+        counter = CounterMetricFamily(f"vllm:{name}", text, labels=LABELS)
+        for engine, value in zip(self._engines, values, strict=True):
+            counter.add_metric(self._get_labels(engine), value, created=engine.created)
+        return counter
+
+    def _get_labels(self, engine: EngineMetrics) -> list[str]:
+        return [str(engine.rank), self._model_name]

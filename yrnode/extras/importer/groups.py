@@ -1,0 +1,175 @@
+"""Build an entry of `groups` from the `vllm serve` commands that belong together.
+
+Two commands with `--data-parallel-size 2`, the same `--data-parallel-address` and the ranks 0 and 1 become
+
+    serve:
+      ranks: {n0: 1, n1: 1}
+      model: /models/a
+"""
+
+from collections import Counter, defaultdict
+from collections.abc import Mapping, Sequence
+from typing import Any, TypeAlias
+
+from yrnode.config.kv_connectors import KV_TRANSFER_KEY
+from yrnode.extras.importer.addresses import ALL_ADDRESSES
+from yrnode.extras.importer.flags import format_flag_value, get_flag_words, parse_number
+from yrnode.extras.importer.model import partial_values
+from yrnode.extras.importer.model.import_notes import ImportNotes
+from yrnode.extras.importer.nodes import NodeDrafts
+from yrnode.extras.importer.rank_settings import (
+    format_env,
+    list_unset_variables,
+    remove_derived_args,
+    remove_derived_env,
+)
+from yrnode.extras.importer.vllm import API_SERVERS, DEVICES, ServeCommand, VllmArgs
+
+YamlTable: TypeAlias = dict[str, Any]
+
+DEFAULT_START_TIMEOUT_S = 1800
+
+
+class GroupEntry:
+    """One entry of `groups`, without `peer`."""
+
+    def __init__(self, servers: Sequence[ServeCommand], nodes: NodeDrafts, notes: ImportNotes) -> None:
+        self._servers = servers
+        self._nodes = nodes
+        self._notes = notes
+        self._by_node: dict[str, list[ServeCommand]] = {}
+        for server in servers:
+            self._by_node.setdefault(nodes.assign(server.process).name, []).append(server)
+
+    def build(self, datasystem: Mapping[str, Any], connectors: YamlTable) -> YamlTable:
+        """`datasystem`: that section of the file. `connectors`: `kv_connector`, which replaces vLLM's flag."""
+        head = self._servers[0]
+        self._check_consistency()
+        args = {server: self._list_args(server, bool(connectors)) for server in self._servers}
+        store = datasystem if "ascend_store" in connectors else None
+        env = {server: self._list_env(server, store) for server in self._servers}
+        entry: YamlTable = {
+            "ranks": {name: sum(s.rank_count for s in servers) for name, servers in self._by_node.items()},
+            "nodes_per_rank": head.nodes_per_rank if head.nodes_per_rank > 1 else None,
+            "tensor_parallel": head.tensor_parallel,
+            "devices": self._list_devices(),
+            "mode": self._choose_mode(),
+            "role": head.role if head.role != "both" else None,
+            "port": head.port,
+            "rpc_port": head.rpc_port if head.group_size > 1 else None,
+            "model": self._format_model(),
+            "unset": list_unset_variables(self._servers, list(env.values()), self._notes),
+            "kv_connector": connectors,
+            "nodes": defaultdict(dict),
+            "per_rank": defaultdict(dict),
+        }
+        self._distribute(entry, "args", args)
+        self._distribute(entry, "env", env)
+        for servers in self._by_node.values():
+            for number, server in enumerate(server for server in servers if server.port and head.port):
+                if server.port != entry["port"] + number:
+                    entry["per_rank"][server.first_rank]["port"] = server.port
+        entry["per_rank"] = dict(sorted(entry["per_rank"].items()))
+        entry["nodes"] = {name: entry["nodes"][name] for name in self._by_node if name in entry["nodes"]}
+        ready_timeout_s = parse_number(head.env.get("VLLM_ENGINE_READY_TIMEOUT_S")) or 0
+        if ready_timeout_s > DEFAULT_START_TIMEOUT_S:
+            entry["start_timeout"] = f"{ready_timeout_s}s"
+        return {key: value for key, value in entry.items() if value}
+
+    def _check_consistency(self) -> None:
+        """Add notes for settings that must be the same for the whole group."""
+        head = self._servers[0]
+        for server in self._servers:
+            for text, differs in (
+                (f"--tensor-parallel-size {server.tensor_parallel}", server.tensor_parallel != head.tensor_parallel),
+                ("the model", server.model != head.model),
+                ("--data-parallel-rank", (server.mode == "external") != (head.mode == "external")),
+            ):
+                if differs:
+                    reason = f"differs from {head.source}, whose value is used for the whole group"
+                    self._notes.not_read.add(server.source, text, reason)
+
+    def _choose_mode(self) -> str | None:
+        if self._servers[0].mode == "external":
+            return None
+        return "hybrid" if any(server.mode == "hybrid" for server in self._servers) else "headless"
+
+    def _format_model(self) -> str:
+        head = self._servers[0]
+        if head.model.startswith("."):
+            reason = "was relative to where the script was run, and is now relative to the cluster file; check it"
+            self._notes.unresolved.add(head.source, head.model, reason)
+        elif not head.model or not partial_values.is_known(head.model):
+            self._notes.unresolved.add(
+                head.source, f"--model {head.model}", "not known; write it into the cluster file"
+            )
+        return partial_values.format_unknown(head.model) or "unknown"
+
+    def _list_devices(self) -> dict[str, list[int]]:
+        """List the devices of each node that does not use 0, 1 and so on. A server takes the first that it sees."""
+        found = {}
+        for name, servers in self._by_node.items():
+            devices = [device for server in servers for device in server.devices[: server.device_count]]
+            count = sum(server.device_count for server in servers)
+            if len(set(devices)) == count and devices != list(range(count)):
+                found[name] = devices
+        return found
+
+    def _list_args(self, server: ServeCommand, has_connector_key: bool) -> YamlTable:
+        nodes = self._nodes
+        head = self._servers[0]
+        node = nodes.assign(server.process)
+        args: VllmArgs = dict(server.args)
+        if server.port is None and API_SERVERS in head.args:
+            # So it becomes a flag of the group. yrnode leaves it out for a headless server.
+            args[API_SERVERS] = head.args[API_SERVERS]
+        elif server.port is not None and len(nodes) == 1 and node.has_loopback_address:
+            # yrnode would let it listen only on that address.
+            args.setdefault("host", ALL_ADDRESSES)
+        if has_connector_key:
+            del args[KV_TRANSFER_KEY]
+        args = remove_derived_args(server, args, node, nodes.assign(head.process).address, self._notes)
+        return {name: self._format_arg(server, name, value) for name, value in args.items()}
+
+    def _list_env(self, server: ServeCommand, datasystem: Mapping[str, Any] | None) -> dict[str, str]:
+        node = self._nodes.assign(server.process)
+        env = remove_derived_env(server.process, server.env, node, datasystem, self._notes)
+        devices = [device for other in self._by_node[node.name] for device in other.devices]
+        fits = all(len(other.devices) == other.device_count for other in self._by_node[node.name])
+        if fits and len(set(devices)) == len(devices):
+            env.pop(DEVICES, None)
+        return format_env(server.process, env, self._notes)
+
+    def _distribute(self, entry: YamlTable, key: str, tables: Mapping[ServeCommand, YamlTable]) -> None:
+        """Write each value once: for the group, else for a node, else for a rank."""
+        entry[key] = _find_usual_values(list(tables.values()))
+        for name, servers in self._by_node.items():
+            of_node = _find_usual_values([tables[server] for server in servers])
+            if own := _subtract(of_node, entry[key]):
+                entry["nodes"][name][key] = own
+            for server in servers:
+                if own := _subtract(tables[server], entry[key] | of_node):
+                    entry["per_rank"][server.first_rank][key] = own
+
+    def _format_arg(self, server: ServeCommand, name: str, value: Any) -> Any:
+        if isinstance(value, dict):
+            return value
+        for word in get_flag_words(value):
+            if not partial_values.is_known(word):
+                reason = "not known; write it into the cluster file"
+                self._notes.unresolved.add(server.source, f"--{name} {word}", reason)
+        return format_flag_value(value)
+
+
+def _find_usual_values(tables: Sequence[YamlTable]) -> YamlTable:
+    """Return the keys that all tables have, with the value that most of them have."""
+    found = {}
+    for key in (key for key in tables[0] if all(key in table for table in tables)):
+        ((usual, count),) = Counter(repr(table[key]) for table in tables).most_common(1)
+        if 2 * count > len(tables):
+            found[key] = next(table[key] for table in tables if repr(table[key]) == usual)
+    return found
+
+
+def _subtract(table: YamlTable, inherited: YamlTable) -> YamlTable:
+    return {key: value for key, value in table.items() if key not in inherited or repr(inherited[key]) != repr(value)}

@@ -1,0 +1,31 @@
+"""What an operator has to do with the imported file before the first start."""
+
+from collections.abc import Iterable
+
+from yrnode.config.etcd import CERTS_DIR
+from yrnode.config.etcd_access import DANGER
+from yrnode.extras.importer.groups import YamlTable
+
+CLUSTER_FILE = CERTS_DIR.with_name("cluster.yaml")
+SEVERAL_MEMBERS = "several members need another etcd than 3.5.0 to 3.5.2, which can lose data"
+
+
+def list_copy_steps(relative_scripts: Iterable[str]) -> list[str]:
+    return [f"copy {script} to {CLUSTER_FILE.parent / script} on the router's node" for script in relative_scripts]
+
+
+def list_next_steps(etcd: YamlTable) -> list[str]:
+    """`etcd`: that section of the file. Each step ends with its command, if it has one."""
+    steps = []
+    if len(members := etcd.get("nodes", ())) > 1:
+        steps.append(f"install etcd on {', '.join(members)}; {SEVERAL_MEMBERS}")
+    if "external" in etcd:
+        steps.append(f"let etcd require client certificates, and name them in etcd.tls; until then {DANGER}")
+    save = f"save the file as {CLUSTER_FILE}"
+    if "tls" not in etcd:
+        return [*steps, f"{save} on each node, and run there: yrnode check"]
+    return [
+        *steps,
+        f"{save} on one node, and create etcd's certificates, without which {DANGER}: yrnode certs --shared",
+        "copy the file and the certificates to all nodes, and run on each: yrnode check",
+    ]

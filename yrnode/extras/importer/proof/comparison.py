@@ -1,0 +1,196 @@
+"""Prove an import: render the cluster file, and compare each process with the one that the scripts would start.
+
+A difference is either in the table of intended.py, or it becomes an `unresolved` note.
+"""
+
+import re
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, field
+
+from yrnode.config.limits import AboveLimit
+from yrnode.extras.importer.model.import_notes import ALL_SCRIPTS, ImportNote, ImportNotes, ScriptLine
+from yrnode.extras.importer.model.partial_values import format_unknown, has_only_variables, is_known
+from yrnode.extras.importer.model.started_process import StartedProcess
+from yrnode.extras.importer.proof.compared_process import (
+    COMMAND,
+    ETCD,
+    PROGRAM,
+    VLLM,
+    WORKER,
+    ComparedProcess,
+    describe_process,
+)
+from yrnode.extras.importer.proof.differences import SettingDifference, list_differences, pair_processes
+from yrnode.extras.importer.proof.intended import ADDED_PROCESSES, ScriptFacts, find_intention
+from yrnode.extras.importer.proof.relative_paths import explain_relative_path
+from yrnode.extras.importer.proof.rendered_processes import FILE_NAME, list_rendered_processes
+from yrnode.extras.importer.proof.vllm_settings import read_config_file
+from yrnode.model.errors import UsageError
+from yrnode.model.redaction import Redactor, find_secret_values, find_service_secrets, redact_service
+
+MAX_VALUE_LENGTH = 200
+_OWN_INSTALLATION = re.compile(r"(?!/usr/local/Ascend/|(/usr(/local)?)?/bin$).*/bin/?")
+"""Such as a virtual environment."""
+
+
+@dataclass
+class ImportProof:
+    compared: int = 0
+    """How many processes of the scripts have a partner in the cluster file."""
+    intended: dict[str, str] = field(default_factory=dict)
+    """The reason for each intended difference, by the kind of process and the setting."""
+    relative_scripts: dict[str, None] = field(default_factory=dict)
+    """Scripts of proxies that must be beside the cluster file."""
+    unintended: int = 0
+    """How many other differences there are, also those that had a note already."""
+
+    def describe(self) -> str:
+        if not self.compared:
+            return "no process"
+        count = f"{self.compared} process{'es' * (self.compared != 1)} of the scripts with the rendered file"
+        if self.unintended:
+            return f"{count}; the notes above name what differs"
+        return f"{count}; all differences are intended, and -o json lists them"
+
+
+def prove_import(text: str, started: Sequence[StartedProcess], notes: ImportNotes) -> ImportProof:
+    """`text`: the cluster file. Adds a note for each difference that is not intended, and has no note yet.
+
+    Raises UsageError if the file exceeds a limit.
+    """
+    try:
+        rendered = list_rendered_processes(text, started)
+    except AboveLimit as error:
+        # The file is not written, so its name and line would lead nowhere.
+        problem = re.sub(rf"^{re.escape(FILE_NAME)}(:\d+)?: ", "", str(error))
+        raise UsageError(f"the cluster file for these scripts would exceed a limit: {problem}") from None
+    except UsageError as error:
+        for line in error.lines:
+            notes.unresolved.add(ALL_SCRIPTS, "", f"yrnode check will reject the file: {line}")
+        return ImportProof()
+    return _Comparison(started, rendered, notes).run()
+
+
+class _Comparison:
+    def __init__(
+        self, started: Sequence[StartedProcess], rendered: Sequence[StartedProcess], notes: ImportNotes
+    ) -> None:
+        self._scripts = [describe_process(process, read_config_file(process)) for process in started]
+        self._rendered = [describe_process(process) for process in rendered]
+        self._facts = ScriptFacts.collect(self._scripts)
+        self._notes = notes
+        self._proof = ImportProof()
+        self._redact = Redactor(_list_secrets([*started, *rendered]))
+        self._dropped = _index_notes(notes.dropped)
+        self._reported = _index_notes([*notes.unresolved, *notes.not_read])
+
+    def run(self) -> ImportProof:
+        partners = pair_processes(self._scripts, self._rendered, self._count_differences)
+        for script in self._scripts:
+            if script in partners:
+                self._compare(script, partners[script])
+            else:
+                self._report_missing(script)
+        paired = set(partners.values())
+        for rendered in self._rendered:
+            if rendered not in paired:
+                self._report_added(rendered)
+        self._proof.compared = len(partners)
+        return self._proof
+
+    def _count_differences(self, script: ComparedProcess, rendered: ComparedProcess) -> int:
+        return sum(not find_intention(difference, self._facts) for difference in list_differences(script, rendered))
+
+    def _compare(self, script: ComparedProcess, rendered: ComparedProcess) -> None:
+        for difference in list_differences(script, rendered):
+            if not self._record_if_intended(difference):
+                self._report_setting(script, difference.name, self._describe(difference))
+        self._report_other_effects(script, rendered)
+        self._proof.unintended += len(script.started.unread_parts)
+
+    def _record_if_intended(self, difference: SettingDifference) -> bool:
+        row = find_intention(difference, self._facts)
+        if row is None:
+            return False
+        self._proof.intended[self._redact(f"{difference.script.title}: {difference.name}")] = row.reason
+        if difference.name == "argument 1":
+            self._proof.relative_scripts[difference.old or ""] = None
+        return True
+
+    def _report_other_effects(self, script: ComparedProcess, rendered: ComparedProcess) -> None:
+        """Report the settings that are equal as text, but may not have the same effect."""
+        for name, value in script.settings.items():
+            reason = (
+                explain_relative_path(name, value, script.started) if rendered.settings.get(name) == value else ""
+            )
+            if reason and not self._record_if_intended(SettingDifference(name, value, value, script, rendered)):
+                self._report_setting(script, name, f"{self._format_value(name, value)} {reason}")
+        program = script.settings[PROGRAM]
+        first = script.settings.get("PATH", "").partition(":")[0]
+        is_searched = "/" not in program and not rendered.settings[PROGRAM].startswith(f"{first}/")
+        if is_searched and _OWN_INSTALLATION.fullmatch(first):
+            reason = f"yrnode does not look for {program} in {first}; if it is there, write its path into the file"
+            self._report_setting(script, "PATH", reason)
+        config = script.settings.get("--config") if script.kind == VLLM else None
+        if config and script.config is None:
+            reason = (
+                "cannot be read, and yrnode's flags may override it; put a copy beside the script, and import again"
+            )
+            self._report_setting(script, "--config", f"{self._format_value('--config', config)} {reason}")
+
+    def _describe(self, difference: SettingDifference) -> str:
+        target = difference.rendered.started.text
+        old = self._format_value(difference.name, difference.old)
+        if difference.old and difference.new == format_unknown(difference.old):
+            return f"{old} is not known; write its value into the cluster file"
+        if difference.old and not is_known(difference.old) and has_only_variables(difference.old):
+            return f"{old} has a variable that {target} does not get; write its value into the cluster file"
+        new = self._format_value(difference.name, difference.new)
+        return f"the script has {old}, but {target} gets {new}; correct the cluster file, or accept the change"
+
+    def _format_value(self, name: str, value: str | None) -> str:
+        if value is None:
+            return "none"
+        text = self._redact(redact_service(format_unknown(value), name)) or '""'
+        return text if len(text) <= MAX_VALUE_LENGTH else text[: MAX_VALUE_LENGTH - 1] + "…"
+
+    def _report_setting(self, script: ComparedProcess, name: str, reason: str) -> None:
+        self._proof.unintended += 1
+        source = script.started.variable_lines.get(name, script.started.source)
+        value = format_unknown(script.settings.get(name, ""))
+        # The importer's note about a model or another argument has only its value.
+        has_no_flag = name == "--model" or name.startswith("argument ")
+        if (source, name) not in self._reported and not (has_no_flag and (source, value) in self._reported):
+            self._notes.unresolved.add(source, self._redact(name), reason)
+
+    def _report_missing(self, script: ComparedProcess) -> None:
+        source = script.started.source
+        mentions = {(source, word) for word in (script.started.argv[0], *script.started.text.split()[:1])}
+        if script.kind == COMMAND and mentions & self._dropped:
+            return
+        self._proof.unintended += 1
+        if script.kind == COMMAND and mentions & self._reported:
+            return
+        place = "".join(f" on {address}" for address in script.list_addresses()[:1])
+        reason = f"the cluster file does not start this process{place}; add it, or accept that"
+        self._notes.unresolved.add(source, self._redact(" ".join(script.started.argv)), reason)
+
+    def _report_added(self, rendered: ComparedProcess) -> None:
+        if rendered.kind == ETCD or (rendered.kind == WORKER and self._facts.uses_datasystem):
+            self._proof.intended[f"{rendered.kind}: added"] = ADDED_PROCESSES[rendered.kind]
+        else:
+            self._proof.unintended += 1
+            text = f"{rendered.started.text} on {rendered.started.address}"
+            self._notes.unresolved.add(ALL_SCRIPTS, text, "no script starts this process; remove it, or accept it")
+
+
+def _index_notes(notes: Iterable[ImportNote]) -> set[tuple[ScriptLine, str]]:
+    """Return the line of each note, with its text and with each word of it."""
+    return {(note.source, word) for note in notes for word in (note.text, *re.split("[ =]", note.text)) if word}
+
+
+def _list_secrets(processes: Sequence[StartedProcess]) -> set[str]:
+    """A secret may also be inside the value of a setting with a harmless name."""
+    parts = [part for process in processes for part in (process.argv, process.env)]
+    found = {secret for part in parts for secret in (*find_secret_values(part), *find_service_secrets(part))}
+    return set(filter(is_known, found))

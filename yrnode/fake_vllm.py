@@ -1,0 +1,7 @@
+"""`python -m yrnode.fake_vllm serve MODEL ...`, which cluster files name. The code is in `extras/fake_vllm/`."""
+
+import sys
+
+from yrnode.extras.fake_vllm.leader import main
+
+sys.exit(main(sys.argv[1:]))

@@ -1,0 +1,1 @@
+"""The first process of a container, which restarts the daemon."""

@@ -1,0 +1,142 @@
+"""End and remove what instances of a component have left. Before a start, check that nothing else is in the way."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+from collections.abc import Callable, Collection
+from enum import Enum
+from functools import partial
+
+from yrnode.model.cause import Cause, Reason
+from yrnode.model.spec import ComponentSpec
+from yrnode.process import instance_token, process_table
+from yrnode.process.cleanup import directory_users, orphans, ports, shared_memory, stale_files
+from yrnode.process.instance import Instance
+from yrnode.process.launch import InstanceOwner
+from yrnode.process.process_table import ProcessInfo
+from yrnode.process.termination import FindProcesses, end_processes
+
+log = logging.getLogger("yrnode.node")
+
+UNLISTED_GRACE_S = 20.0
+"""The time between SIGTERM and SIGKILL for components that are no longer in the cluster file."""
+_ADVICE = "the start then continues by itself"
+
+
+class LeftoverKind(str, Enum):
+    """The kinds of removed leftovers, as labels of a metric."""
+
+    PROCESS = "process"
+    FILE = "file"
+    MEMORY = "memory"
+
+
+CountRemoved = Callable[[LeftoverKind, int], None]
+
+
+async def clean_up_component(
+    spec: ComponentSpec, owner: InstanceOwner, components: Collection[str], count_removed: CountRemoved
+) -> Cause | None:
+    """Remove what certainly belongs to earlier instances and is not in use.
+
+    Returns a cause if something prevents the start that must not be removed. It may disappear by itself, so the
+    caller tries again. `components`: those of this node. Others were started from an earlier cluster file, and are
+    ended.
+    """
+    if problem := await _end_earlier_instances(spec, owner, components, count_removed):
+        return Cause(Reason.LEFTOVERS, problem)
+    if problem := await _find_port_conflict(spec):
+        return Cause(Reason.PORT_IN_USE, problem)
+    if problem := await _remove_stale_files(spec, count_removed):
+        return Cause(Reason.LEFTOVERS, problem)
+    # Shared memory does not prevent the start.
+    with contextlib.suppress(OSError):
+        removed = await asyncio.to_thread(shared_memory.remove_instance_memory, owner.run_dir)
+        count_removed(LeftoverKind.MEMORY, len(removed))
+    return None
+
+
+async def end_marked_processes(
+    spec: ComponentSpec, owner: InstanceOwner, count_removed: CountRemoved
+) -> list[ProcessInfo]:
+    """End the processes of all instances of the component, without a record. Returns those that remain."""
+    prefix = orphans.build_mark_prefix(owner.name, spec.name)
+    find = partial(orphans.find_own_processes, prefix, owner.state_dir, spec.log_file)
+    return await _end_processes(find, spec.stop_grace_s, count_removed)
+
+
+def remove_instance_leftovers(instance: Instance, owner: InstanceOwner, count_removed: CountRemoved) -> None:
+    """After its processes have ended. OSError is only logged: the clean-up before the next start tries again."""
+
+    def remove_memory() -> None:
+        started_ticks = instance.record.started_ticks
+        removed = shared_memory.remove_instance_memory(owner.run_dir, instance.shared_memory, started_ticks)
+        count_removed(LeftoverKind.MEMORY, len(removed))
+
+    def remove_files() -> None:
+        count_removed(LeftoverKind.FILE, stale_files.remove_stale_files(instance.spec.stale_paths))
+
+    for remove in (instance.remove_record, remove_memory, remove_files):
+        try:
+            remove()
+        except OSError as e:
+            log.warning("%s: cannot remove a leftover: %s", instance.spec.name, e)
+
+
+async def _end_earlier_instances(
+    spec: ComponentSpec, owner: InstanceOwner, components: Collection[str], count_removed: CountRemoved
+) -> str:
+    """Returns an empty string, or why the component cannot start. So do the functions below."""
+    prefix = orphans.build_mark_prefix(owner.name, spec.name)
+    state_dir = owner.state_dir
+    listed_ticks = process_table.read_ticks()
+    marks = await asyncio.to_thread(instance_token.scan_marked_processes, f"{owner.name}/", state_dir)
+    running = set(map(orphans.get_marked_component, marks))
+    if spec.name not in running and (not components or running <= set(components)):
+        # The usual case, for which all processes are read only once: on a large host that takes long.
+        return ""
+    remaining = await end_marked_processes(spec, owner, count_removed)
+    if components:
+        find_unlisted = partial(orphans.find_unlisted_processes, owner.name, state_dir, components, listed_ticks)
+        remaining += await _end_processes(find_unlisted, UNLISTED_GRACE_S, count_removed)
+    if remaining:
+        return f"{_join(remaining)} of an earlier instance still runs after SIGKILL; the start waits for its end"
+    uncertain = await asyncio.to_thread(orphans.find_uncertain_processes, prefix, state_dir, spec.log_file)
+    if uncertain:
+        return f"{_join(uncertain)} may belong to an earlier instance, which cannot be proven; end it, {_ADVICE}"
+    return ""
+
+
+async def _end_processes(find: FindProcesses, grace_s: float, count_removed: CountRemoved) -> list[ProcessInfo]:
+    found = await asyncio.to_thread(find)
+    remaining = await end_processes(found, find, grace_s)
+    count_removed(LeftoverKind.PROCESS, len({p.pid for p in found} - {p.pid for p in remaining}))
+    return remaining
+
+
+def _join(processes: list[ProcessInfo]) -> str:
+    return ", ".join(map(str, processes))
+
+
+async def _find_port_conflict(spec: ComponentSpec) -> str:
+    for need in spec.required_ports:
+        if conflict := await ports.wait_for_port(need.host, need.port):
+            advice = f"the start continues when it is free; {conflict.format_advice(need.purpose)}"
+            return f"port {need.host}:{need.port} ({need.purpose}) {conflict}; {advice}"
+    return ""
+
+
+async def _remove_stale_files(spec: ComponentSpec, count_removed: CountRemoved) -> str:
+    paths = spec.stale_paths
+    try:
+        # vLLM leaves its socket behind, and does not start while the file exists.
+        if spec.api_socket is not None and await asyncio.to_thread(spec.api_socket.is_socket):
+            paths += (spec.api_socket,)
+        if user := await asyncio.to_thread(directory_users.find_directory_user, *paths):
+            return f"{user}; end it, {_ADVICE}"
+        count_removed(LeftoverKind.FILE, await asyncio.to_thread(stale_files.remove_stale_files, paths))
+    except OSError as e:
+        return f"cannot remove {e.filename} of an earlier instance: {e.strerror}; remove it, {_ADVICE}"
+    return ""

@@ -1,0 +1,1 @@
+"""Checks of a running component or node that belong to no program."""

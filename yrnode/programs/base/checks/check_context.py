@@ -1,0 +1,89 @@
+"""What a check receives, and the base class of all checks."""
+
+from __future__ import annotations
+
+import time
+from abc import ABC, abstractmethod
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from typing import Any, TypeVar, cast
+
+import aiohttp
+
+from yrnode.model.check_result import CheckResult, CheckStatus, unknown
+from yrnode.model.redaction import Redactor
+from yrnode.model.spec import CheckSpec
+from yrnode.programs.base.checks.loop_monitor import LoopMonitor
+from yrnode.store.etcd import Store
+from yrnode.store.etcd_member import EtcdMemberClient
+from yrnode.threads import Lane
+
+T = TypeVar("T")
+
+
+@dataclass(frozen=True)
+class CheckSubject:
+    """The instance that is probed."""
+
+    component: str
+    instance: str
+    pid: int | None
+    """None until its main process is known."""
+    is_ready: bool = True
+    """Its startup checks have passed."""
+
+
+@dataclass(frozen=True)
+class CheckContext:
+    """What all checks of a node share."""
+
+    http: aiohttp.ClientSession
+    store: Store
+    get_etcd_available_s: Callable[[], float]
+    """For how many seconds etcd has been available without interruption."""
+    loop_monitor: LoopMonitor = field(default_factory=LoopMonitor)
+    local_store: Store | None = None
+    """This and `member_client` reach this node's own etcd member, if it has one."""
+    member_client: EtcdMemberClient | None = None
+    redact: Callable[[str], str] = field(default_factory=Redactor)
+    shared: dict[type, Any] = field(default_factory=dict)
+    """What only the checks of one program share, by its class."""
+
+    def get_shared(self, shared_class: type[T]) -> T:
+        """This node's one object of the class. It is created without arguments unless the daemon has provided it."""
+        if shared_class not in self.shared:
+            self.shared[shared_class] = shared_class()
+        return cast("T", self.shared[shared_class])
+
+
+class Check(ABC):
+    """The caller limits the time of `run`. A check that raises counts as unknown, one that times out as failed."""
+
+    helper_pid: int | None = None
+    """The helper process that sends the requests, if the check has one."""
+
+    def __init__(self, spec: CheckSpec, context: CheckContext) -> None:
+        self.spec = spec
+        self.params = spec.params
+        self.context = context
+        self.lane = Lane()
+        """For every use of a file: probes that time out then block one thread, not one each."""
+
+    async def run(self, subject: CheckSubject) -> CheckResult:
+        """Probe the subject. A failure is unknown while the daemon's event loop is stalled."""
+        self.context.loop_monitor.start()
+        started_at = time.monotonic()
+        result = await self.probe(subject)
+        stalled_s = self.context.loop_monitor.get_stalled_s(started_at)
+        if result.status is CheckStatus.FAIL and stalled_s:
+            return unknown(f"event loop stalled for {stalled_s:.1f} s; result discarded: {result.detail}")
+        return result
+
+    @abstractmethod
+    async def probe(self, subject: CheckSubject) -> CheckResult: ...
+
+    async def close(self) -> None:  # noqa: B027
+        """Release what the check holds, by default nothing."""
+
+    def get_time(self) -> float:
+        return self.context.loop_monitor.get_time()

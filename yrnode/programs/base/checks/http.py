@@ -1,0 +1,79 @@
+"""Requests to components, the check that a URL returns 200, and the classification of failed requests."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import os
+import ssl
+from typing import Any
+from urllib.parse import unquote
+
+import aiohttp
+
+from yrnode.model.check_result import CheckResult, fail, ok, unknown
+from yrnode.model.redaction import shorten_text
+from yrnode.programs.base.checks.check_context import Check, CheckSubject
+from yrnode.store.http_responses import MAX_ANSWER_BYTES, parse_json, read_at_most
+
+_LOCAL_ERRORS = frozenset(
+    {errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM, errno.EADDRNOTAVAIL, errno.EPERM, errno.EACCES}
+)
+
+
+class HttpCheck(Check):
+    """params: `url`, and optionally `headers`."""
+
+    async def probe(self, subject: CheckSubject) -> CheckResult:
+        url = self.params["url"]
+        shown = unquote(url)
+        headers = self.params.get("headers")
+        try:
+            status, _ = await send_request(self.context.http, "GET", url, headers=headers, allow_redirects=False)
+        except aiohttp.ClientError as e:
+            return classify_request_error(e, f"{shown}: {describe_request_error(e)}")
+        return self.evaluate_status(shown, status, subject)
+
+    def evaluate_status(self, url: str, status: int, subject: CheckSubject) -> CheckResult:
+        return ok(f"{url}: HTTP 200") if status == 200 else fail(f"{url}: HTTP {status}")
+
+
+async def send_request(
+    http: aiohttp.ClientSession, method: str, url: str, limit: int = MAX_ANSWER_BYTES, **options: Any
+) -> tuple[int, bytes]:
+    """Return the status and the body, which may have `limit` bytes. Raises aiohttp.ClientError."""
+    # The servers are this cluster's own processes, with certificates for other host names.
+    async with http.request(method, url, ssl=False, **options) as response:
+        return response.status, await read_at_most(response, limit)
+
+
+def decode_body(body: bytes) -> Any:
+    """Its JSON, or else its text."""
+    try:
+        return parse_json(body)
+    except ValueError:
+        return body.decode("utf-8", "replace")
+
+
+def classify_request_error(error: BaseException, detail: str) -> CheckResult:
+    """A failure of the server, or unknown if the request failed because of this process."""
+    cause: BaseException | None = error
+    while cause is not None:
+        if isinstance(cause, ssl.SSLCertVerificationError):
+            return unknown(f"{detail}; to find the certificate: yrnode check")
+        if getattr(getattr(cause, "os_error", cause), "errno", None) in _LOCAL_ERRORS:
+            return unknown(f"{detail}; yrnode could not send the request")
+        cause = cause.__cause__ or cause.__context__
+    return fail(detail)
+
+
+def describe_request_error(error: Exception) -> str:
+    """The short reason of a failed request, such as "Connection refused"."""
+    cause = getattr(error, "os_error", None) or error
+    if isinstance(cause, asyncio.TimeoutError) and not str(cause):
+        return "no answer in time"
+    text = getattr(cause, "strerror", None) or str(cause) or type(error).__name__
+    # asyncio reports the address instead of the reason.
+    if isinstance(cause, OSError) and cause.errno and text.startswith("Connect call failed"):
+        text = os.strerror(cause.errno)
+    return shorten_text(text, 200)

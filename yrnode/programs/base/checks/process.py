@@ -1,0 +1,45 @@
+"""Check whether the main process runs: not stopped, not a zombie and not blocked in the kernel."""
+
+from __future__ import annotations
+
+from yrnode.model.check_result import CheckResult, fail, ok, unknown
+from yrnode.model.spec import CheckSpec
+from yrnode.process import process_table
+from yrnode.programs.base.checks.check_context import Check, CheckContext, CheckSubject
+
+BLOCKED_LIMIT_S = 3.0
+"""A process in state D without CPU time for this long has failed. Short waits for a disk are normal."""
+
+
+class ProcessStateCheck(Check):
+    """Measures for how long processes are stopped (state T) or blocked in the kernel (state D without CPU time)."""
+
+    def __init__(self, spec: CheckSpec, context: CheckContext) -> None:
+        super().__init__(spec, context)
+        self._blocked: dict[int, tuple[tuple[object, ...], float]] = {}
+
+    def get_blocked_s(self, process: process_table.ProcessInfo) -> float:
+        """0 for a running process, and for one that a debugger has stopped (state t)."""
+        now = self.get_time()
+        if process.state not in "TD":
+            self._blocked.pop(process.pid, None)
+            return 0.0
+        observed = (process.start_ticks, process.state, process.cpu_ticks)
+        if self._blocked.get(process.pid, (None, 0.0))[0] != observed:
+            self._blocked[process.pid] = (observed, now)
+        return now - self._blocked[process.pid][1]
+
+
+class ProcessCheck(ProcessStateCheck):
+    async def probe(self, subject: CheckSubject) -> CheckResult:
+        if subject.pid is None:
+            return unknown("main process not known yet")
+        process = process_table.read_process(subject.pid)
+        if process is None:
+            return fail(f"pid {subject.pid} has exited")
+        blocked_s = self.get_blocked_s(process)
+        if process.state == "D" and blocked_s >= BLOCKED_LIMIT_S:
+            return fail(f"{process} blocked in the kernel for {blocked_s:.0f} s")
+        if process.state == "t":
+            return unknown(f"{process} stopped by a debugger")
+        return fail(str(process)) if process.state in "TZX" else ok(str(process))

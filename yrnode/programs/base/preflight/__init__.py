@@ -1,0 +1,1 @@
+"""Checks of the host before a start that belong to no program."""

@@ -1,0 +1,131 @@
+"""The result of one check of the host, and what the checks have to work with."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from enum import Enum, auto
+from pathlib import Path
+
+from yrnode.model.spec import ComponentSpec
+from yrnode.process.paths import read_text
+from yrnode.programs.base.spec.host import Host
+
+UNVERIFIED_ON_HARDWARE = "unverified on hardware"
+"""Marks what was written from public documents and has not been tested on a real NPU."""
+
+
+class Severity(str, Enum):
+    """With a blocker, `yrnode check` exits with code 1. Not applicable: there is nothing to check on this host."""
+
+    BLOCKER = "blocker"
+    WARNING = "warning"
+    OK = "good"
+    NOT_APPLICABLE = "not here"
+
+
+@dataclass(frozen=True)
+class Finding:
+    """One line of `yrnode check`."""
+
+    name: str
+    severity: Severity
+    message: str
+    needed: str = ""
+    """What is needed instead, and why."""
+    advice: str = ""
+    """The command or value that helps, unless the message already ends with it."""
+    blocks_start: bool = False
+    """`yrnode run` refuses to start, because the start would certainly fail. Other blockers may be wrong, or only
+    reduce cache hits, so only `yrnode check` fails."""
+    command: str = ""
+    """For a shell: the command with which the advice ends, if it is complete and safe to repeat."""
+    is_summary: bool = False
+    """It states that all is well, so it is left out if a program reports a problem under the same name."""
+    component: str = ""
+    """The component that cannot start, if the others may run without it."""
+
+    @classmethod
+    def summary(cls, name: str, message: str) -> Finding:
+        return cls(name, Severity.OK, message, is_summary=True)
+
+    @classmethod
+    def ok(cls, name: str, message: str, needed: str = "") -> Finding:
+        return cls(name, Severity.OK, message, needed)
+
+    @classmethod
+    def not_applicable(cls, name: str, reason: str) -> Finding:
+        return cls(name, Severity.NOT_APPLICABLE, reason)
+
+    @classmethod
+    def warning(cls, name: str, message: str, needed: str = "", advice: str = "") -> Finding:
+        return cls(name, Severity.WARNING, message, needed, advice)
+
+    @classmethod
+    def blocker(cls, name: str, message: str, needed: str = "", advice: str = "") -> Finding:
+        return cls(name, Severity.BLOCKER, message, needed, advice)
+
+    @classmethod
+    def start_blocker(cls, name: str, message: str, needed: str = "", advice: str = "") -> Finding:
+        return cls(name, Severity.BLOCKER, message, needed, advice, blocks_start=True)
+
+    @property
+    def line(self) -> str:
+        message = f"{self.name}: {self.message} (needed: {self.needed})" if self.needed else self.message
+        return f"{message}; {self.advice}" if self.advice else message
+
+
+@dataclass(frozen=True)
+class PreflightContext:
+    """The node that is checked."""
+
+    host: Host
+    specs: Sequence[ComponentSpec]
+    node_running: bool = False
+    """Some of its components run, and may use its ports and memory."""
+    root: Path = Path("/")
+    """Where /proc and /usr are found."""
+
+    def select_specs(self, kind: str) -> list[ComponentSpec]:
+        return [spec for spec in self.specs if spec.kind == kind]
+
+    def read_host_file(self, path: str) -> str:
+        """The text of a small file, or an empty string if it cannot be read."""
+        return read_text(self.root / path.lstrip("/"))
+
+
+HostCheck = Callable[[PreflightContext], list[Finding]]
+Checks = Mapping[str, HostCheck]
+"""By the name under which a check is reported if it fails or takes too long."""
+
+
+class Stage(Enum):
+    """When a check of the host runs."""
+
+    START = auto()
+    """What every start needs. Also for a new revision, and in `yrnode check` unless a daemon runs."""
+    QUICK = auto()
+    """Only reads files and asks the kernel. At every start, for a new revision, and in `yrnode check`."""
+    LAUNCH = auto()
+    """Runs a program. At a start that adopts no components, and for a new revision."""
+    REVISION = auto()
+    """Runs a program. For a new revision, and in `yrnode check`."""
+    FULL = auto()
+    """Only in `yrnode check`."""
+    PROBE = auto()
+    """Only in `yrnode check`. Starts the Python of a component, which takes long on a busy host."""
+
+
+@dataclass(frozen=True)
+class Executable:
+    """A program that must exist before the start."""
+
+    key: str
+    """Where the cluster file names it."""
+    argv: tuple[str, ...]
+    env: Mapping[str, str]
+    """Its PATH is searched."""
+    must_be_protected: bool = True
+    """If root runs it and every user can change it, yrnode does not start."""
+    component: str = ""
+    """See `Finding.component`."""
