@@ -8,8 +8,11 @@ import time
 import uuid
 from collections.abc import Callable
 from contextlib import AsyncExitStack
+from dataclasses import dataclass
 from functools import partial
-from pathlib import Path
+from typing import Protocol, TypeVar
+
+import aiohttp
 
 from yrnode import threads
 from yrnode.compat.migration.etcd import migrate_etcd
@@ -70,6 +73,7 @@ from yrnode.process.reaper import Reaper
 from yrnode.programs.base.checks.address import needs_address_check
 from yrnode.programs.base.checks.check_context import CheckContext
 from yrnode.programs.base.hooks import HookContext
+from yrnode.programs.base.preflight.finding import PreflightContext
 from yrnode.programs.etcd.member_list import EtcdContext
 from yrnode.programs.node_facts import collect_node_facts
 from yrnode.programs.router.router_completion import RouterContext
@@ -78,7 +82,9 @@ from yrnode.programs.vllm.checks.rank_check import RankContext
 from yrnode.programs.vllm.client.connector import ServerConnector
 from yrnode.store.availability import HistoryStore
 from yrnode.store.connect import connect, load_credentials
+from yrnode.store.credentials import Credentials
 from yrnode.store.datasystem import DatasystemKeys
+from yrnode.store.etcd import Store
 from yrnode.store.http_responses import open_session
 from yrnode.store.keys import ClusterKeys
 from yrnode.store.revisions import RevisionStore
@@ -89,6 +95,41 @@ ETCD_TIMEOUT_S = 2.0
 FILES_PERIOD_S = 5.0
 FILES_OFFSET_S = DAEMON_OFFSET_S + 0.25
 """Between the turns of the checks, when the event loop is idle."""
+
+
+class _Closable(Protocol):
+    async def close(self) -> None: ...
+
+
+Part = TypeVar("Part", bound=_Closable)
+
+
+@dataclass(frozen=True)
+class _Node:
+    """What most parts of the node use. `cluster`: for the keys that no rollout changes."""
+
+    cluster: Cluster
+    library: RevisionLibrary
+    state: NodeState
+    directories: layout.NodeDirectories
+    persisted_state: PersistedState
+    events: EventLog
+    keys: ClusterKeys
+    credentials: Credentials
+    store: Store
+    stack: AsyncExitStack
+
+    def get_running_cluster(self) -> Cluster:
+        return self.library.get_running_cluster()
+
+    def add_part(self, part: Part) -> Part:
+        """It is closed with the node."""
+        self.stack.push_async_callback(part.close)
+        return part
+
+    def add_tasks(self, *tasks: asyncio.Task[None]) -> None:
+        """They are cancelled with the node."""
+        self.stack.push_async_callback(background.cancel_tasks, *tasks)
 
 
 def build_node(
@@ -108,183 +149,164 @@ def build_node(
     """
     subreaper.become_subreaper()
     asyncio.get_running_loop().set_default_executor(threads.POOL)
-    node_state = library.node_state
-    get_cluster = library.get_running_cluster
-    node = node_state.node_name
-    redact = node_state.redact
-    directories = layout.get_node_directories(cluster, node)
-    keys = ClusterKeys(cluster.cluster)
-    persisted_state = PersistedState(directories.state_dir)
-    events = EventLog(directories.state_dir / "events.jsonl", redact=redact)
-    background.install_tasks(background.BackgroundTasks(events, node_state, restart_daemon))
-    step_errors = StepErrors(node_state)
-    node_state.catch = step_errors.catch
+    node = _open_node(cluster, library, stack)
+    state = node.state
+    events = node.events
+    background.install_tasks(background.BackgroundTasks(events, state, restart_daemon))
+    step_errors = StepErrors(state)
+    state.catch = step_errors.catch
+    http = node.add_part(open_session(ServerConnector()))
 
-    # Connections
-    credentials = load_credentials(cluster)
-    store = connect(cluster, timeout_s=ETCD_TIMEOUT_S, credentials=credentials)
-    stack.push_async_callback(store.close)
-    http = open_session(ServerConnector())
-    stack.push_async_callback(http.close)
+    finder = node.add_part(
+        etcd_finder.EtcdFinder(node.store, node.credentials, state, events, node.get_running_cluster)
+    )
+    etcd_monitor = _start_cluster_monitors(node, finder)
+    groups = _build_coordinator(node, version)
+    revisions = _build_revision_sync(node, groups)
 
-    # Coordination with the other nodes
-    datasystem_keys = DatasystemKeys(cluster.datasystem.cluster_name)
-    prefixes = [keys.root, keys.revisions, keys.acceptances]
-    prefixes += datasystem_keys.roots if cluster.datasystem.enabled else ()
-    finder = etcd_finder.EtcdFinder(store, credentials, node_state, events, get_cluster)
-    stack.push_async_callback(finder.close)
-    migrate = partial(migrate_etcd, store, keys)
-    etcd_monitor = EtcdMonitor(
-        store,
-        keys.etcd_data_id,
-        lambda: layout.build_etcdctl_command(get_cluster()),
-        node_state,
-        events,
-        prefixes,
-        migrate,
-    )
-    revoke_leases = silent_workers.SilentWorkers(store, node_state, get_cluster).revoke_leases
-    stack.push_async_callback(
-        background.cancel_tasks,
-        background.start_task("etcd availability", etcd_monitor.run),
-        background.start_periodic_task("silent workers", revoke_leases, silent_workers.PERIOD_S),
-        background.start_periodic_task("etcd endpoints", finder.follow_cluster, etcd_finder.PERIOD_S),
-        background.start_periodic_task("etcd alarms", etcd_monitor.check_alarms, ALARM_PERIOD_S),
-        background.start_periodic_task(
-            "absent nodes", lambda: absent_nodes.probe_absent_nodes(node_state, get_cluster()), absent_nodes.PERIOD_S
-        ),
-    )
-    # Other nodes show it, and cannot use the address that stands for all interfaces.
-    listen = layout.get_api_settings(cluster, node).listen
-    host, _, port = listen.rpartition(":")
-    api_address = f"{cluster.nodes[node].address}:{port}" if host in ("0.0.0.0", "[::]") else listen  # noqa: S104
-    owner_id = compute_owner_id(directories.state_dir)
-    registration = NodeRegistration(
-        uuid.uuid4().hex[:12],
-        owner_id,
-        version,
-        api_address=api_address,
-        hostname=socket.gethostname(),
-    )
-    registrar = NodeRegistrar(store, node_state, events, keys.node(node), registration, keys.shutdown(node))
-    stack.push_async_callback(registrar.close)
-    workers = partial(_list_worker_addresses, library)
-    cluster_sync = ClusterSync(store, node_state, persisted_state, events, registrar, keys, datasystem_keys, workers)
-    stack.push_async_callback(cluster_sync.close)
-    warnings = WarningEvents(events)
-    groups = GroupCoordinator(
-        node_state,
-        persisted_state,
-        events,
-        warnings,
-        cluster_sync,
-        registrar,
-        lambda name: choose_rpc_port(get_cluster(), node, name),
-    )
-    publish_facts = partial(collect_facts, publish=registrar.publish_facts)
-    validator = RevisionValidator(
-        library, events, lambda context: publish_facts(partial(collect_node_facts, context))
-    )
-    revisions = RevisionSync(library, RevisionStore(store, keys), events, validator, lambda: cluster_sync.connection)
-    stack.push_async_callback(revisions.close)
-
-    # Components
-    metrics = Metrics(
-        node, version, lambda: node_state.create_snapshot(time.monotonic()), list_certificate_files(cluster, node)
-    )
-    routing = Routing(RouterAccess(library, http), groups)
-    stack.push_async_callback(routing.close)
-
-    shared = {
-        RankContext: _create_rank_context(node_state, get_cluster, directories.state_dir, metrics.cache_history),
-        RouterContext: _create_router_context(node_state),
-    }
-    context = CheckContext(http, store, etcd_monitor.get_available_s, redact=redact, shared=shared)
-    owner = InstanceOwner(f"{cluster.cluster}/{node}", directories.state_dir, directories.run_dir)
-    standbys = Standbys(node_state, owner)
-    stack.push_async_callback(standbys.close)
-    runner_context = RunnerContext(
-        node_state,
-        owner,
-        checks=context,
-        report_removed=metrics.count_leftovers,
-        stop_traffic=routing.stop_traffic,
-        prepare_hand_over=standbys.prepare_hand_over,
-    )
-    etcd = EtcdContext(
-        credentials,
-        get_cluster,
-        lambda: etcd_nodes.has_current_nodes(node_state.create_snapshot(0.0)),
-        finder.find_successor,
-    )
-    runners = RunnerSet(runner_context, HookContext(node_state, cluster, node, owner, events, {EtcdContext: etcd}))
-    stack.push_async_callback(runners.close)
-    reaper = Reaper(
-        lambda: {pid for runner in runners.values() for pid in runner.watched_pids},
-        lambda: any(runner.is_launching for runner in runners.values()),
-    )
-    stack.callback(reaper.close)
-    directory_monitor = DirectoryMonitor(get_cluster, node_state, events)
-    stack.push_async_callback(directory_monitor.close)
-    stack.push_async_callback(ReadAhead(node_state).close)
-    log_monitor = LogMonitor(node_state, runners, events, directory_monitor.disk_growth)
-    start_times = StartTimeHistory(directories.state_dir / START_TIMES_FILE)
-    start_file_task = partial(background.start_periodic_task, period_s=FILES_PERIOD_S, offset_s=FILES_OFFSET_S)
-    # Separate tasks, so that instances are still recorded while the mount of the logs does not answer.
-    stack.push_async_callback(
-        background.cancel_tasks,
-        start_file_task("logs", log_monitor.limit_logs),
-        start_file_task("start times", partial(start_times.publish_times, node_state)),
-        start_file_task("instance records", runners.save_records),
-        start_file_task("instances", runners.maintain_instances),
-        background.start_task("connections", partial(runners.resume_after_outages, etcd_monitor.outage_ended)),
-    )
-    fault_injector = FaultInjector(node_state, events, lambda name: runners[name].instance)
+    certificates = list_certificate_files(cluster, state.node_name)
+    metrics = Metrics(state.node_name, version, lambda: state.create_snapshot(time.monotonic()), certificates)
+    routing = node.add_part(Routing(RouterAccess(library, http), groups))
+    checks = _create_check_context(node, http, etcd_monitor, metrics.cache_history)
+    runners = _build_runners(node, checks, metrics, routing, finder)
+    _start_component_monitors(node, runners, etcd_monitor)
+    fault_injector = FaultInjector(state, events, lambda name: runners[name].instance)
     stack.callback(fault_injector.cancel)
-    _start_system_details(node_state, events, stack)
+    _start_system_details(node)
 
-    clock = ClockMonitor(node_state, events)
-    restore_node(node_state, persisted_state, runners, events)
-    follow_revisions(node_state, time.monotonic())
+    clock = ClockMonitor(state, events)
+    restore_node(state, node.persisted_state, runners, events)
+    follow_revisions(state, time.monotonic())
     runners.follow_components()
-    if needs_address_check(cluster, node):
-        monitor = AddressMonitor(cluster, store, node_state, events)
-        stack.push_async_callback(background.cancel_tasks, background.start_task("address", monitor.run))
-    if node_state.revisions.check.revision and (checked := validator.create_context(node_state.revisions.current)):
-        publish_facts(partial(collect_node_facts, checked))
-    starts = StartTracker(node_state, directories.state_dir)
-    stack.push_async_callback(starts.close)
-    incidents = IncidentTracker(node_state, events)
-    history = HistoryStore(store, keys.availability)
-    recorder = AvailabilityRecorder(node_state, history, directories.state_dir / AVAILABILITY_FILE)
-    observer = ServiceObserver(node_state, events, recorder, get_cluster)
-    stack.push_async_callback(observer.close)
-    engines = EngineMonitors(node_state, get_cluster, http)
-    stack.push_async_callback(engines.close)
+    _start_host_checks(node, revisions.validator, groups.registrar)
+
     supervisor = Supervisor(
-        node_state,
+        state,
         events,
         metrics,
-        warnings,
+        groups.warnings,
         clock,
-        cluster_sync,
+        groups.cluster_sync,
         groups,
         revisions,
         runners,
         routing,
-        incidents,
-        observer,
-        starts,
-        engines,
-        step_errors,
+        starts=node.add_part(StartTracker(state, node.directories.state_dir)),
+        incidents=IncidentTracker(state, events),
+        service=_build_observer(node),
+        engines=node.add_part(EngineMonitors(state, node.get_running_cluster, http)),
+        errors=step_errors,
     )
-    notifier = Notifier(
-        node_state, events, lambda: library.current.cluster, directories.state_dir, write_notification
+    notifier = node.add_part(
+        Notifier(state, events, lambda: library.current.cluster, node.directories.state_dir, write_notification)
     )
-    stack.push_async_callback(notifier.close)
-    identity = DaemonIdentity(node, cluster.cluster, version, time.time())
-    etcd_recovery = EtcdRecovery(revisions, cluster_sync, finder)
+    identity = DaemonIdentity(state.node_name, cluster.cluster, version, time.time())
+    etcd_recovery = EtcdRecovery(revisions, groups.cluster_sync, finder)
     return LocalNodeService(identity, events, metrics, supervisor, fault_injector, notifier, etcd_recovery)
+
+
+def _open_node(cluster: Cluster, library: RevisionLibrary, stack: AsyncExitStack) -> _Node:
+    state = library.node_state
+    directories = layout.get_node_directories(cluster, state.node_name)
+    persisted_state = PersistedState(directories.state_dir)
+    events = EventLog(directories.state_dir / "events.jsonl", redact=state.redact)
+    keys = ClusterKeys(cluster.cluster)
+    credentials = load_credentials(cluster)
+    store = connect(cluster, timeout_s=ETCD_TIMEOUT_S, credentials=credentials)
+    stack.push_async_callback(store.close)
+    return _Node(cluster, library, state, directories, persisted_state, events, keys, credentials, store, stack)
+
+
+def _start_cluster_monitors(node: _Node, finder: etcd_finder.EtcdFinder) -> EtcdMonitor:
+    """Watch etcd, and the nodes and workers that no longer report to it."""
+    keys = node.keys
+    datasystem = node.cluster.datasystem
+    prefixes = [keys.root, keys.revisions, keys.acceptances]
+    prefixes += DatasystemKeys(datasystem.cluster_name).roots if datasystem.enabled else ()
+    monitor = EtcdMonitor(
+        node.store,
+        keys.etcd_data_id,
+        lambda: layout.build_etcdctl_command(node.get_running_cluster()),
+        node.state,
+        node.events,
+        prefixes,
+        partial(migrate_etcd, node.store, keys),
+    )
+    workers = silent_workers.SilentWorkers(node.store, node.state, node.get_running_cluster)
+    node.add_tasks(
+        background.start_task("etcd availability", monitor.run),
+        background.start_periodic_task("silent workers", workers.revoke_leases, silent_workers.PERIOD_S),
+        background.start_periodic_task("etcd endpoints", finder.follow_cluster, etcd_finder.PERIOD_S),
+        background.start_periodic_task("etcd alarms", monitor.check_alarms, ALARM_PERIOD_S),
+        background.start_periodic_task(
+            "absent nodes",
+            lambda: absent_nodes.probe_absent_nodes(node.state, node.get_running_cluster()),
+            absent_nodes.PERIOD_S,
+        ),
+    )
+    return monitor
+
+
+def _create_registration(node: _Node, version: str) -> NodeRegistration:
+    name = node.state.node_name
+    listen = layout.get_api_settings(node.cluster, name).listen
+    host, _, port = listen.rpartition(":")
+    # Other nodes show it, and cannot use the address that stands for all interfaces.
+    api_address = f"{node.cluster.nodes[name].address}:{port}" if host in ("0.0.0.0", "[::]") else listen  # noqa: S104
+    daemon_id = uuid.uuid4().hex[:12]
+    owner_id = compute_owner_id(node.directories.state_dir)
+    return NodeRegistration(daemon_id, owner_id, version, api_address=api_address, hostname=socket.gethostname())
+
+
+def _build_coordinator(node: _Node, version: str) -> GroupCoordinator:
+    state = node.state
+    name = state.node_name
+    keys = node.keys
+    registration = _create_registration(node, version)
+    registrar = NodeRegistrar(node.store, state, node.events, keys.node(name), registration, keys.shutdown(name))
+    node.add_part(registrar)
+    datasystem_keys = DatasystemKeys(node.cluster.datasystem.cluster_name)
+    workers = partial(_list_worker_addresses, node.library)
+    sync = ClusterSync(
+        node.store, state, node.persisted_state, node.events, registrar, keys, datasystem_keys, workers
+    )
+    node.add_part(sync)
+    return GroupCoordinator(
+        state,
+        node.persisted_state,
+        node.events,
+        WarningEvents(node.events),
+        sync,
+        registrar,
+        lambda group: choose_rpc_port(node.get_running_cluster(), name, group),
+    )
+
+
+def _list_worker_addresses(library: RevisionLibrary) -> dict[str, str]:
+    cluster = library.get_running_cluster()
+    return {name: layout.get_worker_address(cluster, name) for name in cluster.nodes}
+
+
+def _build_revision_sync(node: _Node, groups: GroupCoordinator) -> RevisionSync:
+    validator = RevisionValidator(node.library, node.events, partial(_publish_facts, groups.registrar))
+    store = RevisionStore(node.store, node.keys)
+    return node.add_part(
+        RevisionSync(node.library, store, node.events, validator, lambda: groups.cluster_sync.connection)
+    )
+
+
+def _publish_facts(registrar: NodeRegistrar, context: PreflightContext) -> None:
+    collect_facts(partial(collect_node_facts, context), publish=registrar.publish_facts)
+
+
+def _create_check_context(
+    node: _Node, http: aiohttp.ClientSession, etcd_monitor: EtcdMonitor, cache_history: CacheHistory
+) -> CheckContext:
+    shared = {
+        RankContext: _create_rank_context(node, cache_history),
+        RouterContext: _create_router_context(node.state),
+    }
+    return CheckContext(http, node.store, etcd_monitor.get_available_s, redact=node.state.redact, shared=shared)
 
 
 def _create_router_context(state: NodeState) -> RouterContext:
@@ -294,15 +316,16 @@ def _create_router_context(state: NodeState) -> RouterContext:
     )
 
 
-def _create_rank_context(
-    state: NodeState, get_cluster: Callable[[], Cluster], state_dir: Path, cache_history: CacheHistory
-) -> RankContext:
+def _create_rank_context(node: _Node, cache_history: CacheHistory) -> RankContext:
+    state = node.state
+    get_cluster = node.get_running_cluster
+
     def describe_unready_nodes(group: str) -> str:
         view = state.groups[group]
         return phase.describe_other_unready_nodes(view, state.cluster, state.cluster_synced, state.node_name)
 
     return RankContext(
-        answer_records=AnswerRecords(state_dir / ANSWERS_FILE),
+        answer_records=AnswerRecords(node.directories.state_dir / ANSWERS_FILE),
         cache_history=cache_history,
         describe_other_unready_nodes=describe_unready_nodes,
         get_longest_stall_s=lambda group: state.groups[group].record.longest_stall_s,
@@ -315,18 +338,74 @@ def _create_rank_context(
     )
 
 
-def _list_worker_addresses(library: RevisionLibrary) -> dict[str, str]:
-    cluster = library.get_running_cluster()
-    return {name: layout.get_worker_address(cluster, name) for name in cluster.nodes}
+def _build_runners(
+    node: _Node, checks: CheckContext, metrics: Metrics, routing: Routing, finder: etcd_finder.EtcdFinder
+) -> RunnerSet:
+    state = node.state
+    name = state.node_name
+    owner = InstanceOwner(f"{node.cluster.cluster}/{name}", node.directories.state_dir, node.directories.run_dir)
+    standbys = node.add_part(Standbys(state, owner))
+    context = RunnerContext(
+        state,
+        owner,
+        checks=checks,
+        report_removed=metrics.count_leftovers,
+        stop_traffic=routing.stop_traffic,
+        prepare_hand_over=standbys.prepare_hand_over,
+    )
+    etcd = EtcdContext(
+        node.credentials,
+        node.get_running_cluster,
+        lambda: etcd_nodes.has_current_nodes(state.create_snapshot(0.0)),
+        finder.find_successor,
+    )
+    hooks = HookContext(state, node.cluster, name, owner, node.events, {EtcdContext: etcd})
+    runners = node.add_part(RunnerSet(context, hooks))
+    reaper = Reaper(
+        lambda: {pid for runner in runners.values() for pid in runner.watched_pids},
+        lambda: any(runner.is_launching for runner in runners.values()),
+    )
+    node.stack.callback(reaper.close)
+    return runners
 
 
-def _start_system_details(node_state: NodeState, events: EventLog, stack: AsyncExitStack) -> None:
+def _start_component_monitors(node: _Node, runners: RunnerSet, etcd_monitor: EtcdMonitor) -> None:
+    directory_monitor = node.add_part(DirectoryMonitor(node.get_running_cluster, node.state, node.events))
+    node.add_part(ReadAhead(node.state))
+    log_monitor = LogMonitor(node.state, runners, node.events, directory_monitor.disk_growth)
+    start_times = StartTimeHistory(node.directories.state_dir / START_TIMES_FILE)
+    start_file_task = partial(background.start_periodic_task, period_s=FILES_PERIOD_S, offset_s=FILES_OFFSET_S)
+    # Separate tasks, so that instances are still recorded while the mount of the logs does not answer.
+    node.add_tasks(
+        start_file_task("logs", log_monitor.limit_logs),
+        start_file_task("start times", partial(start_times.publish_times, node.state)),
+        start_file_task("instance records", runners.save_records),
+        start_file_task("instances", runners.maintain_instances),
+        background.start_task("connections", partial(runners.resume_after_outages, etcd_monitor.outage_ended)),
+    )
+
+
+def _start_system_details(node: _Node) -> None:
     control_group = ControlGroup()
-    details = SystemDetails(node_state, events, control_group)
-    node_state.explain_failure = details.explain_failure
-    stack.push_async_callback(
-        background.cancel_tasks,
+    details = SystemDetails(node.state, node.events, control_group)
+    node.state.explain_failure = details.explain_failure
+    node.add_tasks(
         background.start_periodic_task("system counters", details.sample, SAMPLE_PERIOD_S),
         background.start_task("system findings", details.report_findings),
-        background.start_task("resources", ResourceMonitor(node_state, events, control_group).run),
+        background.start_task("resources", ResourceMonitor(node.state, node.events, control_group).run),
     )
+
+
+def _start_host_checks(node: _Node, validator: RevisionValidator, registrar: NodeRegistrar) -> None:
+    if needs_address_check(node.cluster, node.state.node_name):
+        monitor = AddressMonitor(node.cluster, node.store, node.state, node.events)
+        node.add_tasks(background.start_task("address", monitor.run))
+    revisions = node.state.revisions
+    if revisions.check.revision and (context := validator.create_context(revisions.current)):
+        _publish_facts(registrar, context)
+
+
+def _build_observer(node: _Node) -> ServiceObserver:
+    history = HistoryStore(node.store, node.keys.availability)
+    recorder = AvailabilityRecorder(node.state, history, node.directories.state_dir / AVAILABILITY_FILE)
+    return node.add_part(ServiceObserver(node.state, node.events, recorder, node.get_running_cluster))
