@@ -9,11 +9,11 @@ VLLM := .vllm
 ASCEND := .ascend
 # The releases of vllm-ascend for test-ascend, oldest first.
 RELEASES ?= 0.18.0 0.23.0.post1 0.26.0rc1 0.35.0rc1
+# Those that test-ascend installs. A part of CI runs the tests of only one.
+LABS ?= $(RELEASES)
 ROUTER := .vllm-router
 PEERS := .bench-peers
 VERSIONS := .versions
-# Number of nodes in tests/node/test_many_nodes.py.
-NODES := 5
 PARTS := $(CURDIR)/$(VENV)/parts/usr/bin
 # Number of files that make test runs at once. Tests wait much of their time, so it may exceed the number of cores.
 JOBS ?= 4
@@ -35,7 +35,7 @@ define install
 	@touch $@
 endef
 
-.PHONY: demo test lint unit test-simulation test-long test-incidents test-slow test-seeds test-vllm test-ascend test-versions packages docs surface examples bench outages week soak growth lock clean
+.PHONY: demo test lint unit ci-plan test-part test-all test-long test-browser test-slow test-seeds test-vllm test-ascend test-versions packages docs surface examples bench outages week soak growth lock clean
 demo: $(VENV)/.demo
 	@$(VENV)/bin/yrnode demo $(ARGS)
 
@@ -85,19 +85,26 @@ $(VENV)/wheels/.done: packaging/requirements/local.txt | $(VENV)/.dev
 	$(PY) -m pip download -q --disable-pip-version-check --require-hashes -r $< -d $(@D)
 	@touch $@
 
-# More seeds of the simulations. They run alone, because stacks would leave them little of a core.
-test-simulation: $(VENV)/.dev
-	$(PYTEST) -n auto -m "long and not slow" tests/simulation $(ARGS)
+# The parts of CI are in tests/ci/parts.py. PART names one; without it, the commit decides.
+ci-plan: $(VENV)/.dev
+	@$(PY) -m tests.ci plan $(PART)
 
-# Faults on real stacks. A stack uses about half a core.
+test-part: $(VENV)/.dev
+	@$(PY) -m tests.ci part $(PART)
+
+# Continues after an interruption or a failure. Remove .test-all.jsonl to begin again.
+test-all: lint
+	@$(PY) -m tests.ci all
+
+# Faults on real stacks, and more seeds of the simulations.
 test-long: $(VENV)/.dev $(VENV)/wheels/.done
 	@tests/tools/debian_parts.sh $(VENV)/parts
-	$(PYTEST) -n 3 $(BY_FILE) -m "long and not slow and not vllm and not ascend" --ignore tests/incidents --ignore tests/simulation $(ARGS)
+	$(PYTEST) -n 2 $(BY_FILE) -m "long and not slow and not vllm and not ascend" $(ARGS)
 
-# Each row of docs/failures.md on three nodes. One such cluster keeps a core busy.
-test-incidents: $(VENV)/.dev
-	@tests/tools/debian_parts.sh $(VENV)/parts
-	$(PYTEST) -n 2 $(BY_FILE) -m "long and not slow" tests/incidents $(ARGS)
+# The web page in Debian's Chromium.
+test-browser:
+	@command -v chromium >/dev/null || { apt-get -qq update && apt-get -qq -y install chromium; } >/dev/null
+	@$(MAKE) --no-print-directory test-long $(if $(ARGS),,ARGS=tests/api/test_page_in_browser.py)
 
 # The simulation of groups and the property tests with new seeds. A failure prints how to repeat it.
 test-seeds: $(VENV)/.dev
@@ -112,15 +119,14 @@ $(ROUTER)/bin/vllm-router:
 
 test-slow: $(VENV)/.dev $(VENV)/.packages $(ROUTER)/bin/vllm-router
 	@tests/tools/debian_parts.sh $(VENV)/parts
-	YRNODE_VLLM_ROUTER=$(CURDIR)/$(ROUTER)/bin/vllm-router $(PYTEST) -m slow --ignore tests/versions --deselect tests/node/test_many_nodes.py $(ARGS)
-	YRNODE_TEST_NODES=$(NODES) $(PYTEST) -m slow tests/node/test_many_nodes.py $(ARGS)
+	YRNODE_VLLM_ROUTER=$(CURDIR)/$(ROUTER)/bin/vllm-router $(PYTEST) -m slow --ignore tests/versions $(ARGS)
 
 # A real vLLM on CPU: 3.5 GB, one minute to install, several minutes to run.
 $(VLLM)/env.sh:
 	tests/tools/install_vllm_cpu.sh $(VLLM) $(USABLE_PYTHON)
 
 test-vllm: $(VENV)/.dev $(VLLM)/env.sh $(ROUTER)/bin/vllm-router
-	YRNODE_VLLM_ROUTER=$(CURDIR)/$(ROUTER)/bin/vllm-router YRNODE_VLLM_LAB=$(CURDIR)/$(VLLM) $(PY) -m pytest -rs -m vllm $(ARGS)
+	YRNODE_VLLM_ROUTER=$(CURDIR)/$(ROUTER)/bin/vllm-router YRNODE_VLLM_LAB=$(CURDIR)/$(VLLM) $(PYTEST) -m vllm $(ARGS)
 	$(if $(ARGS),,$(MAKE) bench ONLY=serve-again)
 
 # A real vllm-ascend without an NPU: 2 GB and two minutes to install for each release.
@@ -133,8 +139,8 @@ $(VENV)/quickstart/.installed: packaging/requirements/base.txt | $(VENV)/.dev
 	$(@D)/bin/python -m pip install -q --disable-pip-version-check --require-hashes -r $<
 	@touch $@
 
-test-ascend: $(VENV)/.dev $(VENV)/quickstart/.installed $(RELEASES:%=$(ASCEND)/%/.installed)
-	YRNODE_ASCEND_RELEASES="$(RELEASES)" $(PY) -m pytest -rs -m ascend $(ARGS)
+test-ascend: $(VENV)/.dev $(VENV)/quickstart/.installed $(LABS:%=$(ASCEND)/%/.installed)
+	YRNODE_ASCEND_RELEASES="$(RELEASES)" $(PYTEST) -m ascend $(ARGS)
 
 # Other versions of the datasystem, of Python and of etcd. Needs micromamba and Debian.
 $(VERSIONS)/datasystem-%/.done: | $(VENV)/.dev

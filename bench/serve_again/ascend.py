@@ -14,6 +14,7 @@ from pathlib import Path
 from bench.result import Row
 from bench.serve_again.lab import Lab
 from bench.serve_again.restarts import compare_starts
+from tests.ci.parts import RELEASES
 from tests.support import ascend
 from tests.support.node import cluster_text
 
@@ -24,7 +25,7 @@ FLAGS = "served-model-name: tiny, quantization: ascend, max-model-len: 8192"
 
 def measure(lab: Lab, names: Set[str]) -> Iterator[Row]:
     with tempfile.TemporaryDirectory(dir="/var/tmp") as directory:
-        release = ascend.create_lab(ascend.RELEASES[-1], Path(directory))
+        release = ascend.create_lab(RELEASES[-1], Path(directory))
         standbys = {
             STANDBY: build_cluster(release, standby=True),
             FORK: build_cluster(release, standby=True, VLLM_WORKER_MULTIPROC_METHOD="fork"),

@@ -31,7 +31,8 @@ from yrnode.model.revision import RolloutState
 from yrnode.model.snapshot import StartTimes
 
 pytestmark = [
-    pytest.mark.slow,
+    pytest.mark.long,
+    pytest.mark.core,
     pytest.mark.timeout(300),
     pytest.mark.skipif(CHROMIUM is None, reason="needs chromium in PATH (apt-get install chromium)"),
 ]

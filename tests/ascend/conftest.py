@@ -2,7 +2,8 @@
 
 import pytest
 
-from tests.support.ascend import RELEASES, create_lab
+from tests.ci.parts import RELEASES
+from tests.support.ascend import create_lab
 
 
 @pytest.fixture(scope="session", params=RELEASES)

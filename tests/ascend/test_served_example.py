@@ -39,7 +39,7 @@ def count_tokens(node, port, source):
     return float(count)
 
 
-@pytest.mark.ci
+@pytest.mark.core
 def test_it_serves_passes_verify_and_heals_without_a_prompt_on_decode(lab, tmp_path):
     if CONNECTOR not in (lab.site_packages / "vllm_ascend/distributed/kv_transfer/__init__.py").read_text():
         pytest.skip(f"this release has no {CONNECTOR}")

@@ -15,7 +15,7 @@ from tests.support.rank_client import ask
 from tests.support.routed_node import D, Node, P, split
 from yrnode.process import process_table
 
-pytestmark = pytest.mark.long
+pytestmark = [pytest.mark.long, pytest.mark.core]
 
 
 @pytest.fixture(scope="module")

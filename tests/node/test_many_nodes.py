@@ -1,6 +1,6 @@
 """Several daemons with real etcd and real workers, and one rank of a data-parallel group on each node.
 
-YRNODE_TEST_NODES sets the number of nodes (default: 3). The tests share one cluster, which serves at the end of each.
+YRNODE_TEST_NODES sets the number of nodes (default: 5). The tests share one cluster, which serves at the end of each.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from tests.support.etcd_restore import copy_store, put_back
 from tests.support.keys import stored
 from tests.support.node import RunningNode
 
-NODES = int(os.environ.get("YRNODE_TEST_NODES", "3"))
+NODES = int(os.environ.get("YRNODE_TEST_NODES", "5"))
 LEASE_S = 5.0
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 

@@ -6,7 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.ascend import PROXY, RELEASES, find_installation
+from tests.ci.parts import RELEASES
+from tests.support.ascend import PROXY, find_installation
 from tests.support.rank_client import ask
 from tests.support.routed_node import PYTHON, running, two_groups
 from yrnode.process.process_table import list_processes

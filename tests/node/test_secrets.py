@@ -12,7 +12,7 @@ import pytest
 from tests.support.etcd import free_port
 from tests.support.node import BIN, RunningNode, cluster_text, read_existing, yrnode
 
-pytestmark = pytest.mark.long
+pytestmark = [pytest.mark.long, pytest.mark.core]
 
 KEY, TOKEN, PASSWORD = "planted-key-51c8", "planted-token-9a07", "planted-password-33fe"
 LINK = "planted-link-70d2"

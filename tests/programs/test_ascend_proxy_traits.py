@@ -17,7 +17,8 @@ import aiohttp
 import pytest
 from aiohttp import web
 
-from tests.support.ascend import PROXY, RELEASES, build_env, find_installation
+from tests.ci.parts import RELEASES
+from tests.support.ascend import PROXY, build_env, find_installation
 from tests.support.etcd import free_ports
 from yrnode.model.routing import Backend, Role
 from yrnode.programs.router.ascend_proxy import AscendProxy, ReplicaAscendProxy

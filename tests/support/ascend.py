@@ -15,8 +15,6 @@ from tests.support.node import BIN, cluster_text, yrnode
 
 ROOT = Path(__file__).resolve().parents[2]
 SOURCE = ROOT / "tests" / "tools" / "ascend_lab" / "ascend_lab"
-RELEASES = os.environ.get("YRNODE_ASCEND_RELEASES", "0.18.0 0.23.0.post1 0.26.0rc1 0.35.0rc1").split()
-"""The selected releases, oldest first."""
 WITHOUT_BACKEND = "0.18.0"
 """This release has no yuanrong backend, so no cure helps."""
 RANK_ENV = {"VLLM_NO_USAGE_STATS": "1", "HF_HUB_OFFLINE": "1"}

@@ -179,6 +179,7 @@ def test_an_upgrade_under_load(release):
         assert not node.left()
 
 
+@pytest.mark.core
 @from_each_release(in_ci=VERSION_0_2_0)
 def test_a_rollout_of_the_unchanged_file_restarts_nothing_and_keeps_the_cache(release):
     first = free_everywhere(1, 9)

@@ -24,6 +24,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.ci.parts import RELEASES
 from tests.support import ascend
 from tests.support.etcd import free_port
 
@@ -252,7 +253,7 @@ class VllmLab:
     def __init__(self, kind, directory):
         self.kind, self.dir = kind, directory
         self.real = kind != "fake"
-        self.ascend = get_ascend_lab(kind) if kind in ascend.RELEASES else None
+        self.ascend = get_ascend_lab(kind) if kind in RELEASES else None
         self.version = kind.partition(".post")[0].partition("rc")[0] if self.ascend else "0.32.0"
         self.faults = directory / "faults"
         """The directory for the faults of vllm-ascend's worker."""

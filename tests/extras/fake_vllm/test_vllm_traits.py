@@ -15,7 +15,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.ascend import RELEASES
+from tests.ci.parts import RELEASES
 from tests.support.etcd import free_port
 from tests.support.exits import explain_exit
 from yrnode.model.cause import Reason
