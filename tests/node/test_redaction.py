@@ -99,7 +99,7 @@ def test_text_is_truncated_only_between_words() -> None:
         if 80 < int(size) < 1000
     }
     # programs without access to secrets; the last one shows a part of a response, truncated between words
-    alone = {"programs/datasystem/kv_helper.py", "programs/base/preflight/python_probe.py"}
+    alone = {"programs/datasystem/kv_helper.py", "programs/base/preflight/query_library.py"}
     assert cuts == {*alone, "store/http_transport.py"}
 
 

@@ -37,7 +37,7 @@ from yrnode.programs.base.spec.inherited_variables import describe_dropped_varia
 from yrnode.programs.registry import PROGRAMS
 
 FULL_TIMEOUT_S = 8.0
-PROBES_TIMEOUT_S = 20.0
+QUERIES_TIMEOUT_S = 20.0
 GENERAL_CHECKS: dict[Stage, Checks] = {
     Stage.START: {
         programs.NAME: lambda context: programs.check_programs(list_executables(context.host)),
@@ -155,4 +155,4 @@ def run_all_checks(context: PreflightContext, compare_nodes: HostCheck | None = 
     if not any(finding.severity is Severity.BLOCKER for finding in found):
         checks.append((node_differences.NAME, compare_nodes or node_differences.check_node_differences))
     found += run_concurrently(checks, context, FULL_TIMEOUT_S)
-    return found + run_concurrently(list_checks(Stage.PROBE), context, PROBES_TIMEOUT_S)
+    return found + run_concurrently(list_checks(Stage.QUERY), context, QUERIES_TIMEOUT_S)

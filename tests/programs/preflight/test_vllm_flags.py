@@ -19,7 +19,7 @@ from yrnode.extras.fake_vllm.options import parse_options
 from yrnode.model.flag_check import FlagCheck, FlagResult
 from yrnode.model.lifecycle import Tier
 from yrnode.model.spec import RPC_PORT_PLACEHOLDER, Account, ComponentSpec
-from yrnode.programs.base.preflight import probe
+from yrnode.programs.base.preflight import query
 from yrnode.programs.vllm.preflight import vllm_flags
 from yrnode.programs.vllm.preflight.vllm_flags import check_flags
 from yrnode.programs.vllm.spec.vllm_python import VLLM_MODULE
@@ -188,9 +188,9 @@ def test_without_landlock_the_user_is_excluded_from_npus(
     npu.chmod(mode)
     os.chown(npu, owner, owner)
     # A system call that does not exist, as in an old kernel.
-    sandbox.write_text(probe.SANDBOX.read_text().replace("_CREATE_RULESET = 444", "_CREATE_RULESET = 9999"))
-    monkeypatch.setattr(probe, "SANDBOX", sandbox)
-    monkeypatch.setattr(probe, "DEVICES", tmp_path)
+    sandbox.write_text(query.SANDBOX.read_text().replace("_CREATE_RULESET = 444", "_CREATE_RULESET = 9999"))
+    monkeypatch.setattr(query, "SANDBOX", sandbox)
+    monkeypatch.setattr(query, "DEVICES", tmp_path)
     program = ("/usr/bin/env", "sh", "-c", "echo user $(id -u), groups $(id -G). >&2", *FAKE)
     assert expected in check_flags(replace(build_rank(program=program), account=account), None).detail
 
@@ -200,7 +200,7 @@ def test_no_process_or_file_is_left(tmp_path: Path) -> None:
         "open('file', 'w'); raise ValueError(f\"{subprocess.Popen(['/bin/sleep', '100']).pid} {os.getenv('HOME')}\")"
     )
     pid, home = check_flags(install_package(tmp_path, code), None).detail.split()
-    assert "yrnode-probe-" in home
+    assert "yrnode-query-" in home
     assert not Path(home).exists()
     assert not list(tmp_path.rglob("*.pyc"))
     assert int(pid) not in list_processes_with("/bin/sleep")
@@ -211,7 +211,7 @@ def list_processes_with(word: str) -> list[int]:
 
 
 def test_a_parser_that_hangs_is_killed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(vllm_flags, "PROBE", replace(vllm_flags.PROBE, timeout_s=1.0))
+    monkeypatch.setattr(vllm_flags, "QUERY", replace(vllm_flags.QUERY, timeout_s=1.0))
     rank = install_package(tmp_path, "import signal; signal.alarm(0); time.sleep(100)")
     rank = replace(rank, argv=(sys.executable, f"-X{tmp_path}", *rank.argv), program_length=3)
     assert check_flags(rank, None) == FlagCheck(FlagResult.NOT_CHECKED, "no result within 1 s")
@@ -234,7 +234,7 @@ def test_real_vllm_accepts_the_running_flags_and_rejects_the_new(
     monkeypatch: pytest.MonkeyPatch, flags: tuple[str, ...], detail: str
 ) -> None:
     # At low priority, the import takes minutes on a busy host.
-    monkeypatch.setattr(vllm_flags, "PROBE", replace(vllm_flags.PROBE, timeout_s=800.0))
+    monkeypatch.setattr(vllm_flags, "QUERY", replace(vllm_flags.QUERY, timeout_s=800.0))
     env, program = lab_env(), (f"{LAB}/venv/bin/vllm",)
     running = build_rank(
         *env["COMMON"].split(), "--data-parallel-rpc-port", RPC_PORT_PLACEHOLDER, program=program, **env

@@ -34,7 +34,7 @@ def list_checks(stage: Stage) -> Checks:
             }
         case Stage.FULL:
             return {"versions": check_dscli_version}
-        case Stage.PROBE:
+        case Stage.QUERY:
             from yrnode.programs.datasystem import preflight_client
 
             return {preflight_client.NAME: preflight_client.check_datasystem_client}

@@ -6,10 +6,10 @@ from dataclasses import replace
 from pathlib import Path
 
 from yrnode.programs.base.preflight.finding import Finding, PreflightContext
-from yrnode.programs.base.preflight.probe import NoResult, Probe, run_probe
+from yrnode.programs.base.preflight.query import NoResult, Query, run_query
 from yrnode.programs.datasystem.worker_kv import HELPER
 
-PROBE = Probe(Path(__file__).with_name("client_probe.py"), "try_kv_helper")
+QUERY = Query(Path(__file__).with_name("client_query.py"), "try_kv_helper")
 NAME = "datasystem client"
 
 
@@ -20,8 +20,8 @@ def check_datasystem_client(context: PreflightContext) -> list[Finding]:
     client = next(check.params for check in worker.checks if check.name == "kv")
     python = client["python"]
     try:
-        error = run_probe(
-            PROBE, (python, "-I"), replace(worker, env=client["env"]), source=HELPER.read_text(), address=worker.url
+        error = run_query(
+            QUERY, (python, "-I"), replace(worker, env=client["env"]), source=HELPER.read_text(), address=worker.url
         )
     except NoResult as e:
         return [Finding.warning(NAME, f"the SDK of {python} could not be tried: {e}", "", "see bin.dscli")]

@@ -27,7 +27,7 @@ def list_checks(stage: Stage) -> Checks:
             from yrnode.programs.router import preflight_keepalived
 
             return {preflight_keepalived.NAME: preflight_keepalived.check_keepalived}
-        case Stage.PROBE:
+        case Stage.QUERY:
             from yrnode.programs.router import preflight_flags, preflight_imports
 
             return {

@@ -11,7 +11,7 @@ from yrnode.config.router import Router
 from yrnode.model.spec import ComponentSpec
 from yrnode.process.paths import read_text
 from yrnode.programs.base.preflight.finding import Finding, PreflightContext
-from yrnode.programs.base.preflight.probe import NoResult, run_as_component
+from yrnode.programs.base.preflight.query import NoResult, run_as_component
 from yrnode.programs.base.spec.environment import find_program
 from yrnode.programs.base.spec.host import Host
 from yrnode.programs.router import router_spec

@@ -7,12 +7,12 @@ import shlex
 from pathlib import Path
 
 from yrnode.programs.base.preflight.finding import Finding, PreflightContext
-from yrnode.programs.base.preflight.probe import NoResult, Probe, run_probe
+from yrnode.programs.base.preflight.query import NoResult, Query, run_query
 from yrnode.programs.base.spec.environment import find_program
 from yrnode.programs.base.spec.python_programs import find_python_command, locate_word
 from yrnode.programs.router import router_spec as router_component
 
-PROBE = Probe(Path(__file__).with_name("imports_probe.py"), "import_for_script")
+QUERY = Query(Path(__file__).with_name("imports_query.py"), "import_for_script")
 NAME = "router's imports"
 
 
@@ -31,7 +31,7 @@ def check_router_imports(context: PreflightContext) -> list[Finding]:
     if not python or not os.path.isfile(script):
         return [Finding.not_applicable(NAME, "the router is not a Python script on this host")]
     try:
-        error = run_probe(PROBE, python, spec, script=script)
+        error = run_query(QUERY, python, spec, script=script)
     except NoResult as e:
         return [Finding.warning(NAME, f"the imports of {script} could not be tried: {e}", "", f"see {key}")]
     if not error:

@@ -112,7 +112,7 @@ class Stage(Enum):
     """Runs a program. For a new revision, and in `yrnode check`."""
     FULL = auto()
     """Only in `yrnode check`."""
-    PROBE = auto()
+    QUERY = auto()
     """Only in `yrnode check`. Starts the Python of a component, which takes long on a busy host."""
 
 

@@ -8,7 +8,7 @@ from pathlib import Path
 from yrnode.config.cluster import Cluster
 from yrnode.config.layout import list_node_groups
 from yrnode.programs.base.preflight.finding import PreflightContext
-from yrnode.programs.base.preflight.probe import NoResult
+from yrnode.programs.base.preflight.query import NoResult
 from yrnode.programs.vllm.preflight import ascend_versions, model_files, python_packages
 from yrnode.programs.vllm.preflight.hash_seed import HASH_SEED_VARIABLE
 

@@ -65,7 +65,7 @@ def list_checks(stage: Stage) -> Checks:
                 compiled_files.NAME: compiled_files.check_compiled_files,
                 fault_tolerance.NAME: fault_tolerance.check_fault_tolerance,
             }
-        case Stage.PROBE:
+        case Stage.QUERY:
             from yrnode.programs.vllm.preflight import python_packages, yuanrong_backend
 
             return {

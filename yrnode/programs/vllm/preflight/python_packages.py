@@ -11,12 +11,12 @@ from pathlib import Path
 from yrnode.config.arguments import merge_rank_env
 from yrnode.model.spec import ComponentSpec
 from yrnode.programs.base.preflight.finding import Finding, PreflightContext
-from yrnode.programs.base.preflight.probe import NoResult, Probe, run_probe
+from yrnode.programs.base.preflight.query import NoResult, Query, run_query
 from yrnode.programs.base.spec.python_programs import find_python_command
 from yrnode.programs.vllm.preflight import model_files
 from yrnode.programs.vllm.spec.vllm_python import group_by_installation
 
-PROBE = Probe(Path(__file__).with_name("packages_probe.py"), "describe_packages")
+QUERY = Query(Path(__file__).with_name("packages_query.py"), "describe_packages")
 NAME = "ranks' Python"
 VLLM = "vllm"
 TRANSFORMERS = "transformers"
@@ -46,7 +46,7 @@ def read_packages(rank: ComponentSpec, variables: Sequence[str] = ()) -> Install
     python = find_python_command(rank.program, rank.env)
     if not python:
         return None
-    return InstalledPackages(**run_probe(PROBE, python, rank, model_types=[model_files.GLM5], variables=variables))
+    return InstalledPackages(**run_query(QUERY, python, rank, model_types=[model_files.GLM5], variables=variables))
 
 
 def _check_installation(context: PreflightContext, ranks: Sequence[ComponentSpec]) -> list[Finding]:

@@ -11,7 +11,7 @@ from yrnode.model.flag_check import FlagResult
 from yrnode.model.redaction import shorten_text
 from yrnode.model.spec import ComponentSpec
 from yrnode.programs.base.preflight.finding import Finding, PreflightContext
-from yrnode.programs.vllm.preflight.vllm_flags import PROBE, CheckedRank, FlagStage, check_ranks
+from yrnode.programs.vllm.preflight.vllm_flags import QUERY, CheckedRank, FlagStage, check_ranks
 from yrnode.programs.vllm.spec.vllm_python import VLLM_MODULE, find_module
 
 MAX_MESSAGE_LENGTH = 600
@@ -33,7 +33,7 @@ def check_vllm_config(context: PreflightContext, announce: Callable[[str], None]
         ]
     if VLLM_MODULE in modules:
         announce(
-            f"waiting for vLLM to check {', '.join(first_ranks)}: about 30 s, at most {PROBE.timeout_s:g} s; "
+            f"waiting for vLLM to check {', '.join(first_ranks)}: about 30 s, at most {QUERY.timeout_s:g} s; "
             "--quick leaves this out"
         )
     found = []

@@ -1,4 +1,4 @@
-"""Let the installed vLLM check the command lines of ranks, without starting a server (see `vllm_probe.py`)."""
+"""Let the installed vLLM check the command lines of ranks, without starting a server (see `vllm_query.py`)."""
 
 from __future__ import annotations
 
@@ -12,11 +12,11 @@ from pathlib import Path
 from yrnode.model.flag_check import FlagCheck, FlagResult
 from yrnode.model.redaction import Redactor, shorten_text
 from yrnode.model.spec import RPC_PORT_PLACEHOLDER, ComponentSpec
-from yrnode.programs.base.preflight.probe import NoResult, Probe, list_variables, run_probe
+from yrnode.programs.base.preflight.query import NoResult, Query, list_variables, run_query
 from yrnode.programs.base.spec_secrets import list_spec_secrets
 from yrnode.programs.vllm.spec.vllm_python import UnknownProgram, find_python, group_by_installation
 
-PROBE = Probe(Path(__file__).with_name("vllm_probe.py"), "check_commands", timeout_s=240.0, imports_vllm=True)
+QUERY = Query(Path(__file__).with_name("vllm_query.py"), "check_commands", timeout_s=240.0, imports_vllm=True)
 MAX_DETAIL_LENGTH = 200
 EXAMPLE_RPC_PORT = "29550"
 
@@ -43,7 +43,7 @@ class CheckedRank:
 
 
 def check_ranks(ranks: Sequence[ComponentSpec]) -> list[CheckedRank]:
-    """The result for each rank. Blocks for up to the probe's time limit for each installation of vLLM."""
+    """The result for each rank. Blocks for up to the query's time limit for each installation of vLLM."""
     checks: dict[int, CheckedRank] = {}
     for batch in group_by_installation(ranks):
         checks.update(zip(map(id, batch), _check_batch(batch), strict=True))
@@ -54,7 +54,7 @@ def check_ranks(ranks: Sequence[ComponentSpec]) -> list[CheckedRank]:
 def check_flags(new: ComponentSpec, running: ComponentSpec | None) -> FlagCheck:
     """The result for a rollout, for which it is enough that the parser accepts the flags and no later stage objects.
 
-    The command line of `running` is known to work. If it is rejected too, the probe differs from a real start from
+    The command line of `running` is known to work. If it is rejected too, the query differs from a real start from
     that stage on, for example because a plug-in needs an NPU.
     """
     checks = check_ranks([running, new] if running else [new])
@@ -77,7 +77,7 @@ def _check_batch(ranks: Sequence[ComponentSpec]) -> list[CheckedRank]:
     uid = first.account.uid if first.account else os.geteuid()
     try:
         python, module, _ = find_python(first)
-        results = run_probe(PROBE, python, replace(first, env=common), module=module, commands=commands, uid=uid)
+        results = run_query(QUERY, python, replace(first, env=common), module=module, commands=commands, uid=uid)
     except (NoResult, UnknownProgram, OSError) as e:
         return [CheckedRank(FlagResult.NOT_CHECKED, FlagStage.FLAGS, str(e))] * len(ranks)
     return [

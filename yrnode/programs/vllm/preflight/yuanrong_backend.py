@@ -15,13 +15,13 @@ from pathlib import Path
 from yrnode.config.npu_copy import REMOTE_H2D
 from yrnode.model.spec import ComponentSpec
 from yrnode.programs.base.preflight.finding import Finding, PreflightContext
-from yrnode.programs.base.preflight.probe import NoResult, Probe, run_probe
+from yrnode.programs.base.preflight.query import NoResult, Query, run_query
 from yrnode.programs.base.spec.python_programs import find_python_command
 from yrnode.programs.vllm.preflight import backend_source, npus
 from yrnode.programs.vllm.spec.cache_use import KV_TRANSFER_FLAG
 from yrnode.programs.vllm.spec.vllm_python import FAKE_MODULE, find_module, group_by_installation
 
-PROBE = Probe(Path(__file__).with_name("packages_probe.py"), "describe_backend")
+QUERY = Query(Path(__file__).with_name("packages_query.py"), "describe_backend")
 ASCEND = "vllm-ascend"
 SDK = "yr.datasystem"
 PAIR = "vllm-ascend with datasystem"
@@ -76,7 +76,7 @@ def _check_installation(ranks: Sequence[ComponentSpec], has_npus: bool) -> list[
         return [Finding.not_applicable(ASCEND, "the Python of bin.vllm is not known")]
     remote_h2d = any(rank.env.get(REMOTE_H2D) == "1" for rank in ranks)
     try:
-        installed = InstalledBackend(**run_probe(PROBE, python, ranks[0]))
+        installed = InstalledBackend(**run_query(QUERY, python, ranks[0]))
         return [
             _evaluate_ascend(installed, has_npus),
             _evaluate_sdk(installed),

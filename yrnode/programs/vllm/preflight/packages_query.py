@@ -1,4 +1,4 @@
-"""Probes of the packages that the Python of a rank has (see `preflight/probe.py`)."""
+"""Queries of the packages that the Python of a rank has (see `preflight/query.py`)."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import re
 import sys
 from typing import Any
 
-from yrnode.programs.base.preflight.python_probe import find_package, list_required_imports, run_imports
+from yrnode.programs.base.preflight.query_library import find_package, list_required_imports, run_imports
 
 DISTRIBUTIONS = ("vllm", "vllm-ascend", "transformers", "openyuanrong-datasystem")
 BACKEND = "yuanrong_backend.py"

@@ -1,4 +1,4 @@
-"""A probe of the packages that the router's script needs (see `programs/base/preflight/probe.py`)."""
+"""A query of the packages that the router's script needs (see `programs/base/preflight/query.py`)."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import ast
 import sys
 from pathlib import Path
 
-from yrnode.programs.base.preflight.python_probe import find_package, list_required_imports, run_imports
+from yrnode.programs.base.preflight.query_library import find_package, list_required_imports, run_imports
 
 
 def import_for_script(script: str) -> str:

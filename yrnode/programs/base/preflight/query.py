@@ -1,6 +1,6 @@
-"""Run a probe: a function that the Python of a component calls, with that component's environment and user.
+"""Run a query: a function that the Python of a component calls, with that component's environment and user.
 
-`sandbox.py` starts that Python, and `probe_main.py` calls the function.
+`sandbox.py` starts that Python, and `query_main.py` calls the function.
 """
 
 from __future__ import annotations
@@ -25,18 +25,18 @@ from yrnode.programs.base.preflight.command import MAX_OUTPUT_BYTES, close_pipes
 from yrnode.programs.base.spec.python_programs import locate_word
 
 SANDBOX = Path(__file__).with_name("sandbox.py")
-MAIN = Path(__file__).with_name("probe_main.py")
-LIBRARY = Path(__file__).with_name("python_probe.py")
+MAIN = Path(__file__).with_name("query_main.py")
+LIBRARY = Path(__file__).with_name("query_library.py")
 MAX_ERROR_LENGTH = 200
 TIMEOUT_S = 18.0
 
 
 class NoResult(Exception):
-    """The probe gave no result. The message is the reason."""
+    """The query gave no result. The message is the reason."""
 
 
 @dataclass(frozen=True)
-class Probe:
+class Query:
     """`imports_vllm`: it runs at low priority, and only if it can be kept from opening an NPU."""
 
     file: Path
@@ -45,17 +45,17 @@ class Probe:
     imports_vllm: bool = False
 
 
-def run_probe(probe: Probe, python: Sequence[str], spec: ComponentSpec, **arguments: object) -> Any:
-    """Return the result of the probe's function. `python`: the command that starts the interpreter."""
+def run_query(query: Query, python: Sequence[str], spec: ComponentSpec, **arguments: object) -> Any:
+    """Return the result of the query's function. `python`: the command that starts the interpreter."""
     # Passed as text: the component's user may be unable to read yrnode's files.
     argv = [*python, "-B", "-c", MAIN.read_text()]
     request = {
         "library": LIBRARY.read_text(),
-        "source": probe.file.read_text(),
-        "function": probe.function,
+        "source": query.file.read_text(),
+        "function": query.function,
         "arguments": arguments,
     }
-    output, errors = run_as_component(argv, spec, request, probe.timeout_s, probe.imports_vllm)
+    output, errors = run_as_component(argv, spec, request, query.timeout_s, query.imports_vllm)
     # The exit status is not used: the daemon's Reaper may have taken it.
     try:
         return json.loads(output.splitlines()[-1])
@@ -104,7 +104,7 @@ def _build_settings(argv: list[str], spec: ComponentSpec, timeout_s: float, impo
 def _run_in_sandbox(settings: Mapping[str, object], request: object, timeout_s: float) -> tuple[bytes, bytes]:
     """Run the program with the request as its input. Return its standard output and standard error."""
     with (
-        tempfile.TemporaryDirectory(prefix="yrnode-probe-", ignore_cleanup_errors=True) as directory,
+        tempfile.TemporaryDirectory(prefix="yrnode-query-", ignore_cleanup_errors=True) as directory,
         _open_json(settings) as settings_fd,
         _open_json(request) as request_fd,
     ):

@@ -1,4 +1,4 @@
-"""A probe (see `probe.py`) that follows the start of `vllm serve` until just before it creates an engine.
+"""A query (see `query.py`) that follows the start of `vllm serve` until just before it creates an engine.
 
 It must not import yrnode. vLLM is imported once, and each command line is checked in a fork, because vLLM and its
 plug-ins patch modules according to flags and variables.
@@ -40,7 +40,7 @@ class Stopped(BaseException):
 
 
 class Unavailable(BaseException):
-    """The stage needs something that the probe does not have."""
+    """The stage needs something that the query does not have."""
 
 
 class MissingCache:

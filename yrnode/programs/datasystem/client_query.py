@@ -1,4 +1,4 @@
-"""A probe of the datasystem's SDK (see `programs/base/preflight/probe.py`)."""
+"""A query of the datasystem's SDK (see `programs/base/preflight/query.py`)."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import ast
 import sys
 from typing import Any
 
-from yrnode.programs.base.preflight.python_probe import run_imports
+from yrnode.programs.base.preflight.query_library import run_imports
 
 
 def try_kv_helper(source: str, address: str) -> str:

@@ -1,6 +1,6 @@
-"""Calls one function of a probe. The Python of a component runs this program, so it must not import yrnode.
+"""Calls one function of a query. The Python of a component runs this program, so it must not import yrnode.
 
-The input is JSON: `{"library": TEXT OF python_probe.py, "source": TEXT OF THE PROBE, "function": NAME, "arguments":
+The input is JSON: `{"library": TEXT OF query_library.py, "source": TEXT OF THE QUERY, "function": NAME, "arguments":
 {…}}`. The last line of the output is the function's result as JSON.
 """
 
@@ -14,7 +14,7 @@ import traceback
 from types import ModuleType
 from typing import Any
 
-LIBRARY = "yrnode.programs.base.preflight.python_probe"
+LIBRARY = "yrnode.programs.base.preflight.query_library"
 WRITTEN_DIRECTORIES = (
     "HOME", "TMPDIR", "XDG_CACHE_HOME", "VLLM_CACHE_ROOT", "TORCHINDUCTOR_CACHE_DIR", "TRITON_CACHE_DIR",
     "ASCEND_PROCESS_LOG_PATH", "ASCEND_WORK_PATH", "ASCEND_CACHE_PATH", "PROMETHEUS_MULTIPROC_DIR",
@@ -57,12 +57,12 @@ def main() -> None:
     with open(os.dup(1), "w") as output:
         # Libraries log to standard output.
         os.dup2(2, 1)
-        probe: dict[str, Any] = {"__name__": "probe"}
+        query: dict[str, Any] = {"__name__": "query"}
         library = sys.modules[LIBRARY] = ModuleType(LIBRARY)
         try:
             exec(request["library"], vars(library))  # noqa: S102  yrnode's own file
-            exec(request["source"], probe)  # noqa: S102  yrnode's own file
-            output.write(f"\n{json.dumps(probe[request['function']](**request['arguments']))}\n")
+            exec(request["source"], query)  # noqa: S102  yrnode's own file
+            output.write(f"\n{json.dumps(query[request['function']](**request['arguments']))}\n")
         except Exception:
             traceback.print_exc()
     # A normal exit would wait for the threads of libraries, and leave their processes.

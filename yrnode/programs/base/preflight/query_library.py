@@ -1,4 +1,4 @@
-"""Functions for probes (see `probe.py`). It is the only module of yrnode that they can import, and imports none."""
+"""Functions for queries (see `query.py`). It is the only module of yrnode that they can import, and imports none."""
 
 from __future__ import annotations
 
