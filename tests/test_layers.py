@@ -23,7 +23,7 @@ LEVELS = (
     {"compat.migration"},
     {"programs"},
     {"programs.base.preflight"},
-    {"programs.base.spec", "programs.base.checks", "process.cleanup"},
+    {"programs.base.spec", "programs.base.checks", "process.cleanup", "saved_file"},
     {"process", "telemetry", "store"},
     {"config", "threads", "timing"},
     {"interface"},

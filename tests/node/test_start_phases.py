@@ -13,8 +13,9 @@ import pytest
 
 from tests.support.node import BIN, RunningNode, cluster_text, yrnode
 from tests.support.revisions import remove_datasystem
-from yrnode.node.ranks.start_tracker import RANK_STARTS_FILE, load_rank_starts
+from yrnode.node.ranks.start_tracker import RANK_STARTS_FILE, StartsByRank
 from yrnode.process.instance_output import OutputReader, format_header
+from yrnode.saved_file import SavedFile
 
 RANK = "rank/serve/0"
 
@@ -24,7 +25,8 @@ def list_starts(node: RunningNode) -> list[dict[str, Any]]:
 
 
 def wait_for_saved(node: RunningNode, count: int) -> None:
-    node.wait(f"{count} starts", lambda: len(load_rank_starts(node.home / RANK_STARTS_FILE).get(RANK, ())) == count)
+    file = SavedFile(node.home / RANK_STARTS_FILE, StartsByRank)
+    node.wait(f"{count} starts", lambda: len((file.load() or {}).get(RANK, ())) == count)
 
 
 def wait_for_percentage(node: RunningNode) -> None:
@@ -88,4 +90,4 @@ def test_each_complete_line_of_the_instance_is_read_once(tmp_path: Path) -> None
 @pytest.mark.parametrize("text", ["{", '{"r": [{}]}', '{"r": [{"instance": "i", "began_at": 1e99}]}'])
 def test_a_damaged_file_counts_as_empty(tmp_path: Path, text: str) -> None:
     (tmp_path / RANK_STARTS_FILE).write_text(text)
-    assert load_rank_starts(tmp_path / RANK_STARTS_FILE) == {}
+    assert SavedFile(tmp_path / RANK_STARTS_FILE, StartsByRank).load() is None

@@ -40,7 +40,7 @@ from yrnode.node.persisted_state import ETCD_DATA_FILE, REQUESTS_FILE, Persisted
 from yrnode.node.revisions.files import RevisionFiles, SavedRevisions
 from yrnode.node.revisions.installation import follow_revisions, set_current_revision
 from yrnode.node.revisions.startup import create_library, find_local_config, load_revisions
-from yrnode.node.runner.start_times import load_start_times
+from yrnode.node.runner.start_times import StartTimeHistory
 from yrnode.policy.plan import get_next_deadline
 from yrnode.policy.revisions.current import choose_current, list_needed_revisions, should_store_current
 from yrnode.process import instance_record, json_file
@@ -228,7 +228,7 @@ def test_damaged_files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         tmp_path / "groups/serve.json": lambda _: persisted.load_group(view),
         tmp_path / ETCD_DATA_FILE: lambda _: persisted.load_etcd_data(),
         tmp_path / REQUESTS_FILE: lambda _: persisted.load_requests(),
-        tmp_path / "start-times.json": load_start_times,
+        tmp_path / "start-times.json": StartTimeHistory,
         tmp_path / "etcd.json": load_record,
         tmp_path / "events.jsonl": load_event,
         tmp_path / "revisions.json": lambda _: revisions.load_text(revisions.load_state().current),

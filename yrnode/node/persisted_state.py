@@ -6,10 +6,10 @@ do not wait for that: a disk that is full or does not answer must not prevent a 
 
 from __future__ import annotations
 
-from collections import defaultdict
 from collections.abc import Mapping
 from concurrent.futures import Future
 from dataclasses import dataclass, field, replace
+from functools import partial
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -23,8 +23,8 @@ from yrnode.model.remedy import Ladder
 from yrnode.model.snapshot import GroupView
 from yrnode.model.versions import ClusterVersion
 from yrnode.process import json_file
+from yrnode.saved_file import SavedFile
 from yrnode.store import codec
-from yrnode.threads import Lane
 
 ETCD_DATA_FILE = "etcd-data.json"
 REQUESTS_FILE = "operator-requests.json"
@@ -72,8 +72,7 @@ class PersistedState:
 
     def __init__(self, state_dir: Path) -> None:
         self._dir = state_dir
-        self._lanes: dict[Path, Lane] = defaultdict(Lane)
-        self._latest: dict[Path, tuple[object, Future[None]]] = {}
+        self._files: dict[Path, SavedFile[Any]] = {}
         self._unknown_fields: dict[Path, UnknownFields] = {}
         self.unreadable_files: list[str] = []
         """One line for each file or request that was ignored."""
@@ -141,32 +140,26 @@ class PersistedState:
         return frozenset((self._read(self._dir / BACKENDS_FILE, _SavedBackends) or _SavedBackends()).urls)
 
     def _write(self, path: Path, record: Extensible) -> Future[None]:
-        """Return the latest write if it is of the same value and has not failed, else begin another one."""
         unknown = record.unknown_fields or self._unknown_fields.get(path, ())
-        value = codec.dump_record(replace(record, unknown_fields=unknown))
-        latest, write = self._latest.get(path, (None, None))
-        if write is None or latest != value or (write.done() and write.exception()):
-            write = self._lanes[path].submit(json_file.write_json, path, value)
-            self._latest[path] = value, write
-        return write
+        return self._get_file(path, type(record)).save(replace(record, unknown_fields=unknown))
+
+    def _get_file(self, path: Path, kind: type[T]) -> SavedFile[T]:
+        return self._files.setdefault(path, SavedFile(path, kind))
 
     def _get_group_path(self, name: str) -> Path:
         return self._dir / "groups" / f"{name}.json"
 
     def _read(self, path: Path, kind: type[T]) -> T | None:
         """Return None if there is no file, or an invalid one, which is renamed."""
-        try:
-            data = json_file.read_json(path)
-            if data is None:
-                return None
-            record = codec.load_record(kind, data)
+        record = self._get_file(path, kind).load(partial(self._rename_file, path))
+        if record is not None:
             self._unknown_fields[path] = record.unknown_fields
-            return record
-        except (json_file.UnreadableFile, codec.InvalidValueError) as e:
-            renamed = json_file.rename_unreadable(path)
-            result = f"renamed to {renamed.name}" if renamed else "cannot be renamed"
-            self.unreadable_files.append(f"{path} ignored and {result}: {e}")
-            return None
+        return record
+
+    def _rename_file(self, path: Path, damage: Exception) -> None:
+        renamed = json_file.rename_unreadable(path)
+        result = f"renamed to {renamed.name}" if renamed else "cannot be renamed"
+        self.unreadable_files.append(f"{path} ignored and {result}: {damage}")
 
 
 def describe_save_error(save: Future[None]) -> str:

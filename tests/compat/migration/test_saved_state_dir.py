@@ -23,7 +23,7 @@ from yrnode.model.group import GroupKind
 from yrnode.model.snapshot import GroupView
 from yrnode.node.persisted_state import PersistedState
 from yrnode.node.revisions.files import RevisionFiles
-from yrnode.node.runner.start_times import load_start_times
+from yrnode.node.runner.start_times import StartTimeHistory
 from yrnode.policy.group.decision import create_first_record
 from yrnode.process import process_table
 from yrnode.store.codec import load_record
@@ -88,9 +88,8 @@ def test_everything_of_a_release_opens(tmp_path, commit, caplog):
     assert persisted.load_etcd_data()[0] in (data_id, "")
     assert found["cache"].etcd_data_id == data_id
     assert persisted.unreadable_files == []
-    assert {"etcd", "worker", "rank/serve/0", "group serve"} <= load_start_times(
-        state_dir / "start-times.json"
-    ).keys()
+    start_times = StartTimeHistory(state_dir / "start-times.json")._saved
+    assert {"etcd", "worker", "rank/serve/0", "group serve"} <= start_times.keys()
     written = read_lines(DATA / commit / "state" / "events.jsonl")
     events = EventLog(state_dir / "events.jsonl").list_events_after(0)
     assert [(e.seq, e.at, e.message) for e in events] == [

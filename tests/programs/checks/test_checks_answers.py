@@ -22,7 +22,7 @@ from yrnode.policy.ranks.calibration import REQUIRED_RIGHT, Calibration, Outcome
 from yrnode.programs.base.checks.check_context import Check, CheckSubject
 from yrnode.programs.health_checks import create_check
 from yrnode.programs.vllm.checks.answer_probes import _PARAPHRASES, AnswerProbe
-from yrnode.programs.vllm.checks.answer_records import AnswerRecords, load_answers
+from yrnode.programs.vllm.checks.answer_records import AnswerRecords
 from yrnode.programs.vllm.checks.answer_requests import evaluate_answer
 from yrnode.programs.vllm.checks.rank_check import RankContext
 from yrnode.programs.vllm.checks.speed import SLOW_TIMINGS
@@ -128,7 +128,7 @@ async def test_the_calibration_is_saved_and_then_one_probe_is_sent_in_a_period(l
     await lab.run(check, len(KINDS))
     assert len(lab.requests) == len(KINDS) + 1
     assert not any("logprobs" in key for _, body in lab.requests for key in body)
-    lab.context.get_shared(RankContext).answer_records._lane.flush()
+    lab.context.get_shared(RankContext).answer_records._file._lane.flush()
     assert AnswerRecords(tmp_path / "answers.json").get_calibration("/m", "chat").has_passed
 
 
@@ -301,7 +301,7 @@ def test_answers_to_a_chat(choice: dict[str, Any], outcome: Outcome) -> None:
 @pytest.mark.parametrize("content", ["", "[]", '{"models": {"m": {"chat": {"right": "x"}}}}', '{"groups": 1}'])
 def test_a_damaged_file_counts_as_empty(tmp_path: Path, content: str) -> None:
     (file := tmp_path / "answers.json").write_text(content)
-    assert load_answers(file).models == {}
+    assert AnswerRecords(file)._saved.models == {}
 
 
 @pytest.mark.parametrize(

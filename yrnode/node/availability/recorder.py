@@ -15,14 +15,16 @@ from yrnode.explain.availability.journal import MAX_DETECTION_S, Observation, ad
 from yrnode.explain.availability.timeline import cut_timeline, limit_timeline, merge_timelines, shift_timeline
 from yrnode.model.availability import History, Timeline
 from yrnode.model.snapshot import Snapshot
-from yrnode.node.availability.local_history import LocalHistory, load_history, save_history
+from yrnode.node.availability.local_history import LocalHistory
 from yrnode.node.state import NodeState
+from yrnode.saved_file import SavedFile
 from yrnode.store.availability import HistoryStore, StoredHistory
 from yrnode.store.errors import StoreError
 from yrnode.threads import FLUSH_TIMEOUT_S, Lane, wait_until_done
 
 log = logging.getLogger("yrnode.node")
 
+AVAILABILITY_FILE = "availability.json"
 PERIOD_S = 1.0
 SAVE_PERIOD_S = 60.0
 """If all nodes lose their power, at most this time before becomes unknown."""
@@ -40,8 +42,11 @@ class AvailabilityRecorder:
     def __init__(self, node_state: NodeState, store: HistoryStore, path: Path) -> None:
         self._node_state = node_state
         self._store = store
-        self._path = path
-        saved = load_history(path)
+        self._file = SavedFile(path, History)
+        # etcd and the other nodes have the same history.
+        saved = (
+            self._file.load(lambda damage: log.warning("the saved availability is ignored: %s", damage)) or History()
+        )
         self._local = LocalHistory(saved, node_state.wall_offset_s + saved.offset_s)
         self._keep_clock_ahead()
         self._stored = StoredHistory()
@@ -97,7 +102,11 @@ class AvailabilityRecorder:
             self._saved_outline = outline
             self._saved_at = snapshot.now
             self._local = replace(self._local, journal=limit_timeline(self._local.journal))
-            self._lane.submit(save_history, self._path, self._local, self._offset_s)
+            self._lane.submit(self._write_file, self._local, self._offset_s)
+
+    def _write_file(self, local: LocalHistory, offset_s: float) -> None:
+        """In a thread, since a long timeline takes time to build. The check of `state_dir` reports a full disk."""
+        self._file.write(replace(local.copy, intervals=local.build_timeline(), offset_s=offset_s))
 
     def _is_exchange_due(self, snapshot: Snapshot) -> bool:
         is_read_due = snapshot.now - self._read_at >= _compute_read_period_s(snapshot)
@@ -218,9 +227,7 @@ class AvailabilityRecorder:
         self._daemons = daemons
 
     async def close(self) -> None:
-        await wait_until_done(
-            self._lane.submit(save_history, self._path, self._local, self._offset_s), FLUSH_TIMEOUT_S
-        )
+        await wait_until_done(self._lane.submit(self._write_file, self._local, self._offset_s), FLUSH_TIMEOUT_S)
 
 
 def _compute_read_period_s(snapshot: Snapshot) -> float:

@@ -23,8 +23,7 @@ from yrnode.explain.status.cache_stats import CacheHistory
 from yrnode.model.cluster import NodeRegistration
 from yrnode.model.identity import DaemonIdentity
 from yrnode.node import background
-from yrnode.node.availability.local_history import AVAILABILITY_FILE
-from yrnode.node.availability.recorder import AvailabilityRecorder
+from yrnode.node.availability.recorder import AVAILABILITY_FILE, AvailabilityRecorder
 from yrnode.node.availability.service_observer import ServiceObserver
 from yrnode.node.clock_monitor import ClockMonitor
 from yrnode.node.coordination import absent_nodes, etcd_finder, silent_workers

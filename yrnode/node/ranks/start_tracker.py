@@ -6,34 +6,26 @@ A line counts from when it is read, because vLLM's own timestamps have whole sec
 from __future__ import annotations
 
 import asyncio
-import logging
 import time
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from pydantic import TypeAdapter, ValidationError
-
 from yrnode.explain.status.start_phases import advance_start
-from yrnode.model.formats import restore_additions, to_json_data
 from yrnode.model.lifecycle import ComponentState
 from yrnode.model.rank_start import RankStart, StartMarker, StartOutcome, StartPhase
 from yrnode.model.snapshot import ComponentView, Snapshot
-from yrnode.model.substitutes import SUBSTITUTES
 from yrnode.node import background
 from yrnode.node.runner.start_times import compute_command_digest
 from yrnode.node.state import NodeState
-from yrnode.process import json_file
 from yrnode.process.instance_output import OutputReader
 from yrnode.programs.vllm.logs.start_log import find_start_markers
-
-log = logging.getLogger("yrnode.node")
+from yrnode.saved_file import SavedFile
 
 RANK_STARTS_FILE = "rank-starts.json"
 MAX_STARTS_PER_RANK = 20
 READ_PERIOD_S = 0.2
 
 StartsByRank = dict[str, tuple[RankStart, ...]]
-_FILE_FORMAT = TypeAdapter(StartsByRank)
 
 
 @dataclass
@@ -53,7 +45,7 @@ class StartTracker:
 
     def __init__(self, node_state: NodeState, state_dir: Path) -> None:
         self._node_state = node_state
-        self._path = state_dir / RANK_STARTS_FILE
+        self._file = SavedFile(state_dir / RANK_STARTS_FILE, StartsByRank, "the phases of a start")
         self._created_at = time.monotonic()
         self._followed: dict[str, FollowedStart] = {}
         """By instance."""
@@ -88,11 +80,13 @@ class StartTracker:
         return FollowedStart(rank.name, start, OutputReader(rank.spec.log_file, rank.instance), rank.since)
 
     async def _follow_starts(self) -> None:
-        self._publish_starts(await asyncio.to_thread(load_rank_starts, self._path))
+        # A damaged file counts as empty: its content is only shown.
+        saved = await asyncio.to_thread(self._file.load)
+        self._publish_starts(saved or {})
         while await self._has_work.wait():
             ended = [await self._update_start(followed) for followed in list(self._followed.values())]
             if any(ended):
-                await self._save_starts()
+                self._save_starts()
             if self._followed:
                 await asyncio.sleep(READ_PERIOD_S)
             else:
@@ -117,27 +111,13 @@ class StartTracker:
     def _publish_starts(self, ranks: StartsByRank) -> None:
         self._node_state.start_times = replace(self._node_state.start_times, ranks=ranks)
 
-    async def _save_starts(self) -> None:
+    def _save_starts(self) -> None:
         ended = {
             rank: tuple(start for start in starts if start.outcome is not StartOutcome.STARTING)
             for rank, starts in self._node_state.start_times.ranks.items()
             if rank in self._node_state.components
         }
-        try:
-            await asyncio.to_thread(json_file.write_json, self._path, to_json_data(ended, SUBSTITUTES))
-        except OSError as e:
-            log.warning("cannot save the phases of a start to %s: %s", self._path, e.strerror)
+        self._file.save(ended)
 
     async def close(self) -> None:
         await background.cancel_tasks(self._task)
-
-
-def load_rank_starts(path: Path) -> StartsByRank:
-    """An unreadable file counts as empty: its content is only shown."""
-    try:
-        data = json_file.read_json(path) or {}
-        starts = _FILE_FORMAT.validate_python(data)
-    except (json_file.UnreadableFile, ValidationError):
-        return {}
-    restore_additions(starts, data)
-    return starts

@@ -7,17 +7,13 @@ import hashlib
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import TypeVar
 
 from yrnode.model.formats import Extensible
 from yrnode.model.limits import Name
 from yrnode.model.replacement import Replacements
 from yrnode.model.revision import Revision, RolloutState, get_number
 from yrnode.model.spec import CheckLimits
-from yrnode.process import json_file
-from yrnode.store import codec
-
-T = TypeVar("T")
+from yrnode.saved_file import SavedFile
 
 
 @dataclass(frozen=True)
@@ -40,7 +36,7 @@ class RevisionFiles:
 
     def __init__(self, state_dir: Path) -> None:
         self._texts = state_dir / "revisions"
-        self._state = state_dir / "revisions.json"
+        self._state = SavedFile(state_dir / "revisions.json", SavedRevisions)
 
     def list_ids(self) -> list[str]:
         """The newest one is first."""
@@ -49,29 +45,24 @@ class RevisionFiles:
         )
 
     def load_text(self, revision_id: str) -> Revision | None:
-        revision = _load(self._texts / f"{revision_id}.json", Revision) if get_number(revision_id) else None
+        revision = (
+            SavedFile(self._texts / f"{revision_id}.json", Revision).load() if get_number(revision_id) else None
+        )
         return revision if revision is not None and revision.id == revision_id else None
 
     def save_text(self, revision: Revision) -> None:
         if self.load_text(revision.id) != revision:
-            json_file.write_json(self._texts / f"{revision.id}.json", codec.dump_record(revision))
+            SavedFile(self._texts / f"{revision.id}.json", Revision).write(revision)
 
     def remove_text(self, revision_id: str) -> None:
         with contextlib.suppress(OSError):
             (self._texts / f"{revision_id}.json").unlink()
 
     def load_state(self) -> SavedRevisions:
-        return _load(self._state, SavedRevisions) or SavedRevisions()
+        return self._state.load() or SavedRevisions()
 
     def save_state(self, state: SavedRevisions) -> None:
-        json_file.write_json(self._state, codec.dump_record(state))
-
-
-def _load(path: Path, kind: type[T]) -> T | None:
-    try:
-        return codec.load_record(kind, json_file.read_json(path))
-    except (json_file.UnreadableFile, codec.InvalidValueError):
-        return None
+        self._state.write(state)
 
 
 def hash_scripts(scripts: Iterable[Path]) -> str:

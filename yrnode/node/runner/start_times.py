@@ -3,30 +3,30 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import hashlib
-import logging
 import time
 from collections.abc import Mapping
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Annotated
 
-from pydantic import BaseModel, Field, TypeAdapter, ValidationError
+from pydantic import Field
 
 from yrnode.explain.status.operation_progress import SAVED_START_COUNT, compute_typical_time
+from yrnode.model.formats import Extensible
 from yrnode.model.group import GroupState
 from yrnode.model.snapshot import GroupView, Snapshot, StartTimes
 from yrnode.model.spec import ComponentSpec
 from yrnode.model.versions import FIRST_VERSION
 from yrnode.node.state import NodeState
-from yrnode.process import json_file
-
-log = logging.getLogger("yrnode.node")
+from yrnode.saved_file import SavedFile
 
 START_TIMES_FILE = "start-times.json"
 
 
-class SavedStarts(BaseModel, extra="allow"):
+@dataclass(frozen=True)
+class SavedStarts(Extensible):
     """The duration of the last starts with the same configuration. Another model, for example, takes another time.
 
     `config_digest` is empty if it is not known. The times then count for the present configuration.
@@ -36,18 +36,15 @@ class SavedStarts(BaseModel, extra="allow"):
     seconds: list[Annotated[float, Field(ge=0, lt=1e7)]]
 
 
-_FILE_FORMAT = TypeAdapter(dict[str, SavedStarts])
-
-
 class StartTimeHistory:
-    """`path`: the file. `update_times` writes the file, so it should run in a thread."""
+    """`update_times` writes the file, so it should run in a thread. A damaged file counts as empty: its content is
+    only used for estimates."""
 
     def __init__(self, path: Path) -> None:
-        self._path = path
+        self._file = SavedFile(path, dict[str, SavedStarts], "how long starts take")
         self._created_at = time.monotonic()
-        self._saved = load_start_times(path)
+        self._saved = self._file.load() or {}
         self._last_starts: dict[str, str | int] = {}
-        self._write_failed = False
 
     async def publish_times(self, node_state: NodeState) -> None:
         times = await asyncio.to_thread(self.update_times, node_state.create_snapshot(time.monotonic()))
@@ -76,7 +73,8 @@ class StartTimeHistory:
                 *snapshot.components,
                 *(f"{kind} {name}" for name in snapshot.groups for kind in ("group", "stop")),
             }
-            self._save({key: starts for key, starts in self._saved.items() if key in known})
+            with contextlib.suppress(OSError):
+                self._file.write({key: starts for key, starts in self._saved.items() if key in known})
         return StartTimes(_select_known(components), _select_known(groups), {}, _select_known(stops), outdated)
 
     def _get_duration(self, group: GroupView) -> float | None:
@@ -93,25 +91,9 @@ class StartTimeHistory:
         if start and duration_s is not None and duration_s >= 0 and self._last_starts.get(key) != start:
             self._last_starts[key] = start
             seconds = [*seconds, round(duration_s, 3)][-SAVED_START_COUNT:]
-            unknown = (saved.model_extra if saved else None) or {}
-            self._saved = {**self._saved, key: SavedStarts(config_digest=config_digest, seconds=seconds, **unknown)}
+            unknown = saved.unknown_fields if saved else ()
+            self._saved = {**self._saved, key: SavedStarts(config_digest, seconds, unknown_fields=unknown)}
         return compute_typical_time(seconds)
-
-    def _save(self, starts: dict[str, SavedStarts]) -> None:
-        try:
-            json_file.write_json(self._path, _FILE_FORMAT.dump_python(starts))
-        except OSError as e:
-            if not self._write_failed:
-                log.warning("cannot save how long starts take to %s: %s", e.filename, e.strerror)
-            self._write_failed = True
-
-
-def load_start_times(path: Path) -> dict[str, SavedStarts]:
-    """An unreadable file counts as empty: its content is only used for estimates."""
-    try:
-        return _FILE_FORMAT.validate_python(json_file.read_json(path) or {})
-    except (json_file.UnreadableFile, ValidationError):
-        return {}
 
 
 def _select_known(times: Mapping[str, float | None]) -> dict[str, float]:

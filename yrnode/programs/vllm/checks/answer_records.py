@@ -4,47 +4,44 @@ a damaged model would calibrate itself, and pass."""
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections import defaultdict
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
-from pydantic import BaseModel, ValidationError
-
+from yrnode.model.formats import Extensible
 from yrnode.policy.ranks.calibration import Calibration
 from yrnode.policy.ranks.speed import SpeedHistory
-from yrnode.process import json_file
-from yrnode.threads import Lane
-
-log = logging.getLogger("yrnode.checks")
+from yrnode.saved_file import SavedFile
 
 ANSWERS_FILE = "answers.json"
 MAX_MODELS = 100
 PARALLEL_PROBES = 8
 
 
-class GoodRevision(BaseModel, extra="allow"):
+@dataclass(frozen=True)
+class GoodRevision(Extensible):
     """What a group had before its rollout. `model`: a key of `SavedAnswers.models`. `template`: a hash of tokens."""
 
     model: str = ""
     template: str = ""
 
 
-class SavedAnswers(BaseModel, extra="allow"):
+@dataclass(frozen=True)
+class SavedAnswers(Extensible):
     """`models`: by model and kind of probe. The model that was calibrated last is the last one."""
 
-    models: dict[str, dict[str, Calibration]] = {}
-    groups: dict[str, GoodRevision] = {}
+    models: dict[str, dict[str, Calibration]] = field(default_factory=dict)
+    groups: dict[str, GoodRevision] = field(default_factory=dict)
 
 
 class AnswerRecords:
-    """`path`: the file, which is read at once. Without one, nothing is saved."""
+    """`path`: the file, which is read at once. Without one, nothing is saved. If it is damaged, the calibration
+    begins again."""
 
     def __init__(self, path: Path | None = None) -> None:
-        self._path = path
-        self._lane = Lane()
-        self._write_failed = False
-        self._saved = load_answers(path) if path else SavedAnswers()
+        self._file = SavedFile(path, SavedAnswers, "the calibration of rank.answers") if path else None
+        self._saved = (self._file and self._file.load()) or SavedAnswers()
         self.next_round_at: defaultdict[str, float] = defaultdict(float)
         """By model: when a rank of this node may continue the calibration."""
         self.slots: defaultdict[str, asyncio.Semaphore] = defaultdict(lambda: asyncio.Semaphore(PARALLEL_PROBES))
@@ -57,36 +54,19 @@ class AnswerRecords:
 
     def save_calibrations(self, model: str, changes: dict[str, Calibration]) -> None:
         if any(self.get_calibration(model, kind) != value for kind, value in changes.items()):
-            models = self._saved.models
+            models = dict(self._saved.models)
             models[model] = models.pop(model, {}) | changes
-            self._saved.models = dict(list(models.items())[-MAX_MODELS:])
-            self._save()
+            self._save(replace(self._saved, models=dict(list(models.items())[-MAX_MODELS:])))
 
     def get_good(self, group: str) -> GoodRevision:
         return self._saved.groups.get(group) or GoodRevision()
 
-    def save_good(self, group: str, **changes: str) -> None:
-        good = self.get_good(group).model_copy(update=changes)
+    def save_good(self, group: str, **changes: Any) -> None:
+        good = replace(self.get_good(group), **changes)
         if good != self.get_good(group):
-            self._saved.groups[group] = good
-            self._save()
+            self._save(replace(self._saved, groups={**self._saved.groups, group: good}))
 
-    def _save(self) -> None:
-        if self._path is not None:
-            self._lane.submit(self._write, self._path, self._saved.model_dump())
-
-    def _write(self, path: Path, content: dict[str, Any]) -> None:
-        try:
-            json_file.write_json(path, content)
-        except OSError as e:
-            if not self._write_failed:
-                log.warning("cannot save the calibration of rank.answers to %s: %s", path, e.strerror)
-            self._write_failed = True
-
-
-def load_answers(path: Path) -> SavedAnswers:
-    """An unreadable file counts as empty, and the calibration begins again."""
-    try:
-        return SavedAnswers.model_validate(json_file.read_json(path) or {})
-    except (json_file.UnreadableFile, ValidationError):
-        return SavedAnswers()
+    def _save(self, saved: SavedAnswers) -> None:
+        self._saved = saved
+        if self._file is not None:
+            self._file.save(saved)
