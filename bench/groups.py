@@ -18,7 +18,8 @@ from bench.idle_children import OutputLines, wait_all
 from bench.proc import cpu_s
 from bench.result import Peer, Row
 from bench.store import NOTE, deployed_etcd
-from tests.support.agent import AgentProcess, CoordinationAgent, build_command, until
+from tests.support.agent import AgentProcess, CoordinationAgent, build_command
+from tests.support.waiting import until
 
 ROOT = Path(__file__).resolve().parents[1]
 NAMES_8 = ("group-stop-8", "go-8")
@@ -245,7 +246,7 @@ async def _measure_node_loss() -> list[float]:
         try:
             for agent in every:
                 await agent.start()
-            await until("all ready", lambda: all(a.ready for a in every), 60)
+            await until(lambda: all(a.ready for a in every), 60)
             return await _kill(here, there)
         finally:
             await asyncio.gather(*(agent.close() for agent in every))
@@ -265,5 +266,5 @@ async def _kill(here: list[CoordinationAgent], there: list[AgentProcess]) -> lis
                     seen.setdefault((agent.name, dead.name), time.monotonic() - began)
         return len(seen) == len(here) * len(there)
 
-    await until("all detected", all_seen, LEASE_S + 10)
+    await until(all_seen, LEASE_S + 10)
     return list(seen.values())

@@ -8,8 +8,7 @@ import gc
 import logging
 import socket
 import threading
-import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 
 from tests.api.fake_node_service import FakeNodeService
@@ -110,17 +109,3 @@ def code(found: bytes) -> int:
 
 def get(to: int | Path, path: str, seconds: float = 30.0) -> int:
     return code(ask(to, f"GET {path} HTTP/1.1\r\nHost: localhost\r\n\r\n".encode(), seconds=seconds))
-
-
-def until(condition: Callable[[], object], seconds: float = 30.0) -> None:
-    end = time.monotonic() + seconds
-    while not condition():
-        assert time.monotonic() < end
-        time.sleep(0.01)
-
-
-async def until_async(condition: Callable[[], object], seconds: float = 30.0) -> None:
-    end = time.monotonic() + seconds
-    while not condition():
-        assert time.monotonic() < end
-        await asyncio.sleep(0.01)

@@ -11,12 +11,13 @@ import os
 import shutil
 import signal
 import tempfile
-import time
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
 
 import aiohttp
+
+from tests.support.waiting import until
 
 CHROMIUM = shutil.which("chromium")
 _FLAGS = (
@@ -69,13 +70,13 @@ class Tab:
 
     async def until(self, script: str, seconds: float = 30.0) -> None:
         """Wait until the expression is true. It may raise while the page is loading."""
-        end = time.monotonic() + seconds
-        while True:
+
+        async def is_true() -> bool:
             with contextlib.suppress(AssertionError):
-                if await self.run(f"!!({script})"):
-                    return
-            assert time.monotonic() < end, f"never: {script}"
-            await asyncio.sleep(0.05)
+                return await self.run(f"!!({script})")
+            return False
+
+        await until(is_true, seconds, lambda: script)
 
     async def size(self, width: int, height: int) -> None:
         await self.call(
@@ -146,10 +147,6 @@ async def chromium(language: str = "en-US") -> AsyncIterator[Tab]:
 
 
 async def _address(file: Path) -> tuple[str, str]:
-    end = time.monotonic() + 60
-    while True:
-        lines = file.read_text().splitlines() if file.exists() else []
-        if len(lines) == 2:
-            return lines[0], lines[1]
-        assert time.monotonic() < end, "Chromium did not start in time"
-        await asyncio.sleep(0.05)
+    await until(lambda: file.exists() and len(file.read_text().splitlines()) == 2)
+    port, path = file.read_text().splitlines()
+    return port, path

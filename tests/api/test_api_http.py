@@ -19,8 +19,8 @@ from pathlib import Path
 import aiohttp
 import pytest
 
-from tests.api.api_thread import until_async
 from tests.api.fake_node_service import START, snapshot, view
+from tests.support.waiting import until, wait_until
 from yrnode.api import event_streams
 from yrnode.api.event_streams import MAX_STREAMS_PER_CLIENT
 from yrnode.api.hostnames import HostNames
@@ -101,12 +101,12 @@ async def test_events_rejects_invalid_numbers(tcp, query):
 async def test_events_with_wait_returns_the_next_event(node, tcp):
     emit(node, "old")
     asking = asyncio.create_task(get(tcp, "/events?since=1&wait=30"))
-    await until_async(lambda: node.events.readers)
+    await until(lambda: node.events.readers)
     emit(node, "new")
     _, events = await asyncio.wait_for(asking, 30)
     assert [e["target"] for e in events] == ["new"]
     assert (await asyncio.wait_for(get(tcp, "/events?since=2&wait=1"), 30))[1] == []
-    await until_async(lambda: not node.events.readers)
+    await until(lambda: not node.events.readers)
 
 
 async def test_an_event_stream_resumes_after_the_last_event_id(node, tcp):
@@ -117,7 +117,7 @@ async def test_an_event_stream_resumes_after_the_last_event_id(node, tcp):
         assert await sse(r) == ("2", "two")
         node.events.emit("three", EventType.STOPPING, Cause(Reason.EXITED, "line\nbreak"))
         assert await sse(r) == ("3", "three")
-    await until_async(lambda: not node.events.readers)
+    await until(lambda: not node.events.readers)
 
 
 async def test_streams_of_one_client_are_bounded_and_end_with_the_server(node, api, tcp, monkeypatch):
@@ -176,10 +176,7 @@ def test_the_hosts_full_name_is_accepted(monkeypatch):
     monkeypatch.setattr(socket, "gethostname", lambda: "Node7")
     monkeypatch.setattr(socket, "getfqdn", lambda: "node7.lab.example")
     names = HostNames("n0")
-    deadline = time.monotonic() + 30
-    while not names.accept("node7.lab.example:8470"):
-        assert time.monotonic() < deadline
-        time.sleep(0.01)
+    wait_until(lambda: names.accept("node7.lab.example:8470"), 30)
     assert names.accept("node7")
 
 
@@ -406,21 +403,21 @@ async def test_a_removed_socket_is_created_again(node, tmp_path, monkeypatch):
     try:
         for _ in range(3):
             shutil.rmtree(run_dir)
-            await until_async((run_dir / "yrnode.sock").exists)
+            await until((run_dir / "yrnode.sock").exists)
             assert stat.S_IMODE((run_dir / "yrnode.sock").stat().st_mode) == 0o600
             async with aiohttp.ClientSession(
                 base_url="http://x", connector=aiohttp.UnixConnector(str(run_dir / "yrnode.sock"))
             ) as unix:
-                await until_answered(unix)
+                await until(lambda: is_answered(unix), 2)
         shutil.rmtree(run_dir)
         run_dir.write_text("in the way")
         await asyncio.sleep(0.1)
         run_dir.unlink()
-        await until_async((run_dir / "yrnode.sock").exists)
+        await until((run_dir / "yrnode.sock").exists)
         async with aiohttp.ClientSession(
             base_url="http://x", connector=aiohttp.UnixConnector(str(run_dir / "yrnode.sock"))
         ) as unix:
-            await until_answered(unix)
+            await until(lambda: is_answered(unix), 2)
     finally:
         await api.close()
     assert list(run_dir.iterdir()) == []
@@ -443,10 +440,10 @@ async def test_creating_a_removed_socket_is_retried(node, tmp_path, monkeypatch,
     monkeypatch.setattr(loop, "create_server", create_server)
     try:
         path.unlink()
-        await until_async(lambda: len(refused) == 3 and path.exists())
+        await until(lambda: len(refused) == 3 and path.exists())
         connector = aiohttp.UnixConnector(str(path))
         async with aiohttp.ClientSession(base_url="http://x", connector=connector) as unix:
-            await until_answered(unix)
+            await until(lambda: is_answered(unix), 2)
     finally:
         await api.close()
     assert not path.exists()
@@ -455,13 +452,10 @@ async def test_creating_a_removed_socket_is_retried(node, tmp_path, monkeypatch,
     assert len(warnings) == 2, "one for the error, one for the new socket"
 
 
-async def until_answered(unix):
-    for _ in range(200):
-        with contextlib.suppress(aiohttp.ClientError):
-            assert (await get(unix, "/livez"))[0] == 200
-            return
-        await asyncio.sleep(0.01)
-    raise AssertionError("no answer")
+async def is_answered(unix):
+    with contextlib.suppress(aiohttp.ClientError):
+        assert (await get(unix, "/livez"))[0] == 200
+        return True
 
 
 async def test_a_file_in_place_of_the_socket_is_kept(node, tmp_path):
@@ -487,7 +481,7 @@ async def test_a_port_in_use_is_served_once_it_is_free(node, tmp_path):
             assert (await get(session, "/status"))[0] == 200
         (event,) = [e for e in node.events.list_events_after(0) if e.type is EventType.API_PORT_IN_USE]
         assert f"127.0.0.1:{port} is used by pid {os.getpid()} (" in event.message
-    await until_async(lambda: any(e.type is EventType.API_LISTENING for e in node.events.list_events_after(0)))
+    await until(lambda: any(e.type is EventType.API_LISTENING for e in node.events.list_events_after(0)))
     async with aiohttp.ClientSession(f"http://127.0.0.1:{port}") as session:
         assert (await get(session, "/livez"))[0] == 200
     await server.close()

@@ -11,7 +11,8 @@ from pathlib import Path
 import psutil
 import pytest
 
-from tests.api.api_thread import answer, ask, code, connect, count_objects, get, until
+from tests.api.api_thread import answer, ask, code, connect, count_objects, get
+from tests.support.waiting import wait_until
 from yrnode.api import rejected_requests, request_limits
 from yrnode.api.request_limits import MAX_CONNECTIONS, RequestLimits
 from yrnode.model.cause import Cause, Reason
@@ -80,7 +81,7 @@ def test_idle_connections_are_closed_for_new_ones(api, many_files):
                 s.sendall(slow[: i % len(slow)])
         assert get(api.port, "/livez") == 200
         assert get(api.path, "/status") == 200
-    until(lambda: get(api.port, "/livez") == 200)
+    wait_until(lambda: get(api.port, "/livez") == 200)
 
 
 def test_requests_beyond_the_limit_get_503(api, monkeypatch):
@@ -94,7 +95,7 @@ def test_requests_beyond_the_limit_get_503(api, monkeypatch):
         assert b"\r\nYrnode-Node: lab/n0\r\n" in found
         # The control socket has a limit of its own.
         assert get(api.path, "/status") == 200
-    until(lambda: get(api.port, "/livez") == 200)
+    wait_until(lambda: get(api.port, "/livez") == 200)
 
 
 def test_endless_headers_are_rejected(api):
@@ -138,7 +139,7 @@ def test_the_number_of_unread_responses_is_limited(api, large, monkeypatch, many
         found = ask(api.port, large, seconds=30)
         assert (code(found), b"Retry-After: 1" in found) == (503, True)
         assert get(api.port, "/livez", 30) == 200
-    until(lambda: get(api.port, "/events?since=0", 30) == 200, 30)
+    wait_until(lambda: get(api.port, "/events?since=0", 30) == 200, 30)
 
 
 def test_a_client_that_does_not_read_its_response_is_disconnected(api, large, monkeypatch):
@@ -146,7 +147,7 @@ def test_a_client_that_does_not_read_its_response_is_disconnected(api, large, mo
     with connect(api.port, 30) as s:
         assert code(answer(s, large)) == 200
         held = psutil.Process().num_fds()
-        until(lambda: psutil.Process().num_fds() < held, 30)
+        wait_until(lambda: psutil.Process().num_fds() < held, 30)
         # what the kernel had taken still comes, the rest does not
         read = 0
         with contextlib.suppress(ConnectionError):
@@ -233,8 +234,8 @@ def test_a_thousand_streams(api, many_files, path):
             emit(api, i)
             codes += [get(api.port, "/livez", 20), get(api.path, "/status", 20)]
     assert set(codes) == {200}
-    until(lambda: api.count_tasks() <= tasks)
-    until(lambda: psutil.Process().num_fds() <= fds)
+    wait_until(lambda: api.count_tasks() <= tasks)
+    wait_until(lambda: psutil.Process().num_fds() <= fds)
     assert count_objects() - objects < 10 * opened, "a connection has dozens of objects"
 
 

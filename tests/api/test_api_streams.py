@@ -9,8 +9,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from tests.api.api_thread import until_async
 from tests.api.fake_node_service import START, snapshot, view
+from tests.support.waiting import until
 from yrnode.api import event_streams
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.event import EventType
@@ -89,8 +89,8 @@ async def test_many_streams_share_their_messages(node, tcp, monkeypatch):
         seconds = time.monotonic() - began
     # status at most 4 a second and hit rates one in five seconds, for all of them together
     assert len(made) <= 5 * seconds + 10
-    await until_async(lambda: not node.events.readers)
-    await until_async(lambda: len(asyncio.all_tasks()) <= before)
+    await until(lambda: not node.events.readers)
+    await until(lambda: len(asyncio.all_tasks()) <= before)
 
 
 async def test_a_client_that_does_not_read_is_disconnected(node, api, tcp, monkeypatch):
@@ -99,7 +99,7 @@ async def test_a_client_that_does_not_read_is_disconnected(node, api, tcp, monke
         s.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
         s.connect(("127.0.0.1", api.port))
         s.sendall(b"GET /stream HTTP/1.1\r\nHost: localhost\r\n\r\n")
-        await until_async(lambda: node.events.readers)
+        await until(lambda: node.events.readers)
         end = time.monotonic() + 20
         while node.events.readers:
             assert time.monotonic() < end, "it is still connected"

@@ -8,7 +8,6 @@ import os
 import signal
 import socket
 import subprocess
-import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -17,6 +16,7 @@ import pytest
 
 from tests.process.process_lab import marks_of
 from tests.support.node import RunningNode, cluster_text, yrnode
+from tests.support.waiting import wait_until
 from yrnode.process import process_table
 from yrnode.telemetry.event_file import EVENTS_FILE, read_events
 
@@ -79,10 +79,7 @@ def test_leftovers_of_a_dead_node_are_removed_after_a_confirmation(node: Running
     ]:
         with contextlib.suppress(ProcessLookupError):
             os.kill(proc.pid, signal.SIGKILL)
-    deadline = time.monotonic() + 30
-    while node.left():
-        assert time.monotonic() < deadline
-        time.sleep(0.02)
+    wait_until(lambda: not node.left(), 30)
     # An orphan without a record, and a process that only inherited the mark from a shell.
     cluster = json.loads((node.dir / "run/etcd.json").read_text())["mark"].partition("/")[0]
     env = {**os.environ, **marks_of(node.dir / "state", f"{cluster}/n0/rank/gone/0/0123abcd")}

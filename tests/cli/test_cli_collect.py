@@ -6,7 +6,6 @@ import os
 import signal
 import stat
 import tarfile
-import time
 from pathlib import Path
 
 import pytest
@@ -14,6 +13,7 @@ import pytest
 from tests.api.fake_node_service import snapshot, view
 from tests.cli.command_line import run_process, start_process
 from tests.support.etcd import free_port
+from tests.support.waiting import until
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.event import EventType
 from yrnode.model.lifecycle import ComponentState, Tier
@@ -184,10 +184,7 @@ def is_writing(pid, directory):
 async def test_ctrl_c_leaves_no_file(file, tmp_path):
     (tmp_path / "out").mkdir()
     process = await start_process("collect", tmp_path / "out", "--config", file)
-    deadline = time.monotonic() + 60
-    while not is_writing(process.pid, tmp_path / "out"):
-        assert time.monotonic() < deadline
-        await asyncio.sleep(0.01)
+    await until(lambda: is_writing(process.pid, tmp_path / "out"))
     process.send_signal(signal.SIGINT)
     await asyncio.wait_for(process.communicate(), 60)
     # A shell sees 130 in both cases: CPython may end itself by the signal.

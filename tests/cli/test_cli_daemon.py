@@ -9,13 +9,13 @@ import os
 import pty
 import signal
 import socket
-import time
 from pathlib import Path
 
 import pytest
 
 from tests.api.fake_node_service import START, FakeNodeService, snapshot, view
 from tests.cli.command_line import KILLED, follow_process, read_line, run_command, run_process, start_process
+from tests.support.waiting import until
 from yrnode.api.server import ApiServer
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.event import EventType
@@ -341,17 +341,10 @@ async def test_a_following_command_ends_with_its_reader_without_new_output(
 async def test_events_follow_after_a_future_number(file: Path, node: FakeNodeService, api: ApiServer) -> None:
     node.events.emit("etcd", EventType.CLEANING, START)
     async with follow_process("events", "-f", "--after", "2", "-o", "json", "--config", file) as process:
-        await wait_until_streamed(node)
+        await until(lambda: node.events._subscribers)
         for event in (EventType.STARTING, EventType.READY):
             node.events.emit("etcd", event, START)
         assert json.loads(await read_line(process))["type"] == "ready"
-
-
-async def wait_until_streamed(node: FakeNodeService) -> None:
-    deadline = time.monotonic() + 30
-    while not node.events._subscribers:
-        assert time.monotonic() < deadline
-        await asyncio.sleep(0.01)
 
 
 async def test_no_proxy_is_used(file: Path, api: ApiServer, tmp_path: Path) -> None:

@@ -17,6 +17,7 @@ import pytest
 
 from tests.api.fake_node_service import FakeNodeService, snapshot, view
 from tests.cli.command_line import read_line, run_command, start_process
+from tests.support.waiting import until
 from yrnode.api.server import ApiServer
 from yrnode.cli import drill
 from yrnode.model.cause import Cause, Reason
@@ -91,8 +92,7 @@ async def test_a_node_that_is_not_ready_is_left_alone(file: Path, node: FakeNode
 
 async def restart_components(node: FakeNodeService, *names: str) -> None:
     """What the daemon reports after a drill that kills the worker and restarts these components."""
-    while not node.asked:
-        await asyncio.sleep(0.01)
+    await until(lambda: node.asked)
     restarted = {name: replace(node.state.components[name], instance=f"{name} new") for name in names}
     node.events.emit("worker", EventType.STOPPING, Cause(Reason.EXITED, "exited"))
     node.state = replace(node.state, components={**node.state.components, **restarted})

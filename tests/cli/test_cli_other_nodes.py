@@ -20,6 +20,7 @@ from tests.api.fake_node_service import FakeNodeService, snapshot, view
 from tests.cli.command_line import follow_process, read_line, run_command, run_process
 from tests.programs.checks.cached_ranks import CachedRanks
 from tests.support.ports import allocate_ports
+from tests.support.waiting import until
 from yrnode.api import command_stream, peer_listener, peer_routes
 from yrnode.api.peer_listener import PeerListener
 from yrnode.api.peer_routes import PeerRoutes
@@ -115,14 +116,6 @@ async def lab(stopped):
     return stopped
 
 
-async def wait_until(condition):
-    for _ in range(1200):
-        if condition():
-            return
-        await asyncio.sleep(0.05)
-    raise AssertionError("not within 60 s")
-
-
 async def read_log(client):
     lines = await asyncio.to_thread(list, client.stream("n1", "/logs", name=RANK, lines=1))
     return [entry["line"] for entry in lines]
@@ -168,13 +161,13 @@ async def test_follow_gets_new_lines_and_ends_with_either_side(lab, monkeypatch)
             log.write(f"later {SECRET}\n")
         assert await read_line(process) == "later ***"
         assert len(list_log_readers(lab)) == 1
-    await wait_until(lambda: not list_log_readers(lab))
+    await until(lambda: not list_log_readers(lab))
     async with follow_process("logs", RANK, "-f", "-n", "1", *lab.on_n0) as process:
         await read_line(process)
         await lab.servers["n1"].close()
         _, err = await asyncio.wait_for(process.communicate(), 60)
         assert (process.returncode, err.decode().startswith("node n1: connection lost")) == (1, True)
-    await wait_until(lambda: not list_log_readers(lab))
+    await until(lambda: not list_log_readers(lab))
 
 
 async def test_commands_for_other_nodes_are_limited(stopped, monkeypatch):
@@ -286,6 +279,6 @@ async def test_a_port_in_use_is_a_gap_until_it_is_free(stopped, monkeypatch):
         await stopped.start("n1")
         with pytest.raises(PeerError, match=r"node n1: no answer from .* \(timed out\)"):
             await read_log(stopped.create_client())
-    await wait_until(lambda: events.last_seq == 2)
+    await until(lambda: events.last_seq == 2)
     assert [e.type for e in events.list_events_after(0)] == [EventType.API_PORT_IN_USE, EventType.API_LISTENING]
     assert await read_log(stopped.create_client()) == ["with ***"]

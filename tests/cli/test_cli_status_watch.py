@@ -11,13 +11,13 @@ import struct
 import subprocess
 import sys
 import termios
-import time
 
 import pytest
 from rich.console import Console
 
 from tests.api.fake_node_service import PROVEN, FakeNodeService, snapshot, spec, view
 from tests.cli.command_line import INCIDENT
+from tests.support.waiting import until
 from yrnode.api.routes import get_current_status
 from yrnode.api.server import ApiServer
 from yrnode.cli.status_tables import build_check_table
@@ -162,11 +162,13 @@ class Terminal:
 
     async def until(self, words, seconds=15):
         """What was sent up to these words (a pattern), from the last call on."""
-        end = time.monotonic() + seconds
-        while not (match := re.search(words, self.text())):
-            assert time.monotonic() < end, (words, self.text()[-2000:])
-            assert self.child.poll() is None, (words, self.text()[-2000:], self.child.stderr.read())
-            await asyncio.sleep(0.02)
+
+        def find_words():
+            match = re.search(words, self.text())
+            assert match or self.child.poll() is None, (words, self.text()[-2000:], self.child.stderr.read())
+            return match
+
+        match = await until(find_words, seconds, lambda: (words, self.text()[-2000:]))
         found, self.seen = self.text()[: match.end()], self.text()[match.end() :]
         return found
 

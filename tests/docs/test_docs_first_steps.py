@@ -8,7 +8,6 @@ import shlex
 import signal
 import subprocess
 import sys
-import time
 from pathlib import Path
 
 import psutil
@@ -18,6 +17,7 @@ from tests.packaging.test_containers import words as read_dockerfile
 from tests.support.checkout import copy_checkout
 from tests.support.node import BIN
 from tests.support.pages import ROOT
+from tests.support.waiting import wait_until
 from yrnode.cli.main import create_parser
 from yrnode.programs.base.spec.environment import filter_environment
 
@@ -174,7 +174,7 @@ class Machine:
 
     def run_until_interrupted(self, command, shown):
         process, output = self.start(command)
-        wait_until(lambda: re.search(shown, output.read_text()) or process.poll() is not None, output)
+        wait_for_command(lambda: re.search(shown, output.read_text()) or process.poll() is not None, output)
         assert process.poll() is None, f"{command}:\n{output.read_text()}"
         self.interrupt(process)
 
@@ -186,7 +186,7 @@ class Machine:
         assert not psutil.wait_procs(processes, 120)[1]
 
     def wait_until_ready(self, output):
-        wait_until(lambda: self.start("yrnode probe ready")[0].wait(60) == 0, output)
+        wait_for_command(lambda: self.start("yrnode probe ready")[0].wait(60) == 0, output)
 
     def close(self):
         self._holder.communicate(timeout=60)
@@ -195,11 +195,8 @@ class Machine:
             os.close(keyboard)
 
 
-def wait_until(condition, output):
-    deadline = time.monotonic() + 300
-    while not condition():
-        assert time.monotonic() < deadline, output.read_text()[-3000:]
-        time.sleep(1)
+def wait_for_command(condition, output):
+    wait_until(condition, 300, lambda: output.read_text()[-3000:], pause_s=1)
 
 
 def edit_cluster_file(machine):

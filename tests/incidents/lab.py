@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import shlex
 import subprocess
-import time
+import traceback
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any
@@ -15,6 +15,7 @@ import pytest
 from tests.incidents.machines import NODES, ROUTER_PORT, Machines
 from tests.support.keys import reset_failures
 from tests.support.node import BIN
+from tests.support.waiting import wait_until
 
 Json = dict[str, Any]
 DECODE = ("n1 rank/decode/0", "n2 rank/decode/1")
@@ -116,15 +117,20 @@ class Lab(Machines):
         return {incident["name"]: incident for incident in json.loads(self[name].get("/incidents")[1])}
 
     def _retry(self, check: Callable[[], None]) -> None:
-        deadline = time.monotonic() + self.timeout_s
-        while True:
+        errors = []
+
+        def passes() -> bool:
             try:
-                return check()
-            except AssertionError:
-                if time.monotonic() > deadline:
-                    print(*(f"--- {name}\n{self[name].tail()}" for name in NODES), sep="\n")
-                    raise
-            time.sleep(0.25)
+                check()
+            except AssertionError as error:
+                errors.append(error)
+                return False
+            return True
+
+        def report() -> str:
+            return "".join([*traceback.format_exception(errors[-1]), self.tail()])
+
+        wait_until(passes, self.timeout_s, report, pause_s=0.25)
 
     def _read_status(self, name: str) -> Json:
         """Also print each change, for the report of a failed test."""

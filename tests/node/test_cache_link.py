@@ -14,6 +14,7 @@ import pytest
 
 from tests.support.node import RunningNode, cluster_text, yrnode
 from tests.support.rank_client import ask, check, generation, url
+from tests.support.waiting import repeat_for
 from yrnode.process import process_table
 
 pytestmark = pytest.mark.long
@@ -63,10 +64,8 @@ def store_prompt(node: RunningNode, name: str = HEALTHY) -> str:
 def assert_no_restart(node: RunningNode, seconds: float, condition: Callable[[], bool] = lambda: True) -> None:
     """For so long, the condition is true and no component restarts."""
     before = generation(node), node.pids()
-    until = time.monotonic() + seconds
-    while time.monotonic() < until:
+    for _ in repeat_for(seconds):
         assert condition()
-        time.sleep(0.1)
     assert (generation(node), node.pids()) == before
 
 

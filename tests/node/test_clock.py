@@ -16,6 +16,7 @@ import pytest
 
 from tests.policy.snapshots import FAILING, RANKS, record, serve, snapshot, view
 from tests.support.node import RunningNode, cluster_text, yrnode
+from tests.support.waiting import repeat_for
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.event import EventType
 from yrnode.model.group import GroupState
@@ -184,10 +185,9 @@ def clock_events(node: RunningNode) -> list[str]:
 
 def check_nothing_restarts(node: RunningNode, seconds: float) -> None:
     """For this time, no component restarts or becomes unready."""
-    pids, until = node.pids(), time.monotonic() + seconds
-    while time.monotonic() < until:
+    pids = node.pids()
+    for _ in repeat_for(seconds):
         assert node.status()["ready"]
-        time.sleep(0.1)
     assert node.pids() == pids
     assert all(c["restarts"] == 0 for c in node.status()["components"].values())
 

@@ -14,9 +14,10 @@ from unittest import mock
 import pytest
 import pytest_asyncio
 
-from tests.support.agent import GROUP, CoordinationAgent, until
+from tests.support.agent import GROUP, CoordinationAgent
 from tests.support.etcd import ETCD_35, free_port, start_etcd
 from tests.support.node_state import create_node_state
+from tests.support.waiting import until
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.cluster import PROTOCOL_VERSION, ClusterState, KnownNames, NodeRegistration, OperatorRequest
 from yrnode.model.errors import RequestRejected
@@ -40,7 +41,7 @@ async def agent(tmp_path: Path) -> AsyncIterator[CoordinationAgent]:
     with start_etcd(tmp_path / "etcd", ETCD_35) as etcd:
         found = CoordinationAgent("n0", ("n0",), etcd.url, tmp_path)
         await found.start()
-        await until("ready", lambda: found.ready and not found.state.groups[GROUP].write_pending)
+        await until(lambda: found.ready and not found.state.groups[GROUP].write_pending)
         yield found
         await found.close()
 
@@ -57,7 +58,7 @@ async def test_the_health_is_written_only_after_a_change_and_at_a_limited_rate(a
             state.cluster = replace(state.cluster, nodes={"n0": stored})
         return publish.called
 
-    await until("no write in progress", lambda: state.cluster_synced and not agent.registrar._write_lock.locked())
+    await until(lambda: state.cluster_synced and not agent.registrar._write_lock.locked())
     assert not is_written(100)
     assert is_written(100, "9 MB free")
     assert not is_written(109, "8 MB free")
@@ -83,7 +84,7 @@ async def test_a_record_that_changes_after_the_decision_is_not_overwritten(agent
     action = writes.write_records(GroupOperation.RESTART, snapshot.groups[GROUP], EXITED, restart, snapshot)
     agent.cluster_sync.start_write(action)
     agent.state.cluster = before.with_record(GROUP, newer, revision)
-    await until("the result", lambda: not agent.state.groups[GROUP].write_pending)
+    await until(lambda: not agent.state.groups[GROUP].write_pending)
     kv = await agent.store.get(agent.keys.record(GROUP))
     assert kv is not None
     assert kv.mod_revision == revision, "the record was overwritten, and may have been restored"
@@ -104,7 +105,7 @@ async def test_only_workers_of_known_nodes_prevent_the_start_of_the_cache_group(
 async def test_a_record_shows_who_has_written_it_and_when(agent: CoordinationAgent) -> None:
     generation = agent.generation[0]
     agent.restart()
-    await until("next generation", lambda: agent.ready and agent.generation == (generation + 1, "running"))
+    await until(lambda: agent.ready and agent.generation == (generation + 1, "running"))
     record = await agent.read_record()
     assert record.written_by == "n0"
     assert record.written_at > 1e9
@@ -115,18 +116,17 @@ async def test_no_record_is_written_while_a_node_runs_another_protocol_version(a
     generation = agent.generation[0]
     agent.state.names = KnownNames(frozenset({"n0", "n1"}), agent.state.names.targets | {"n9"})
     await agent.store.put(agent.keys.node("n1"), codec.encode(other))
-    await until("registration", lambda: "n1" in agent.state.cluster.nodes)
+    await until(lambda: "n1" in agent.state.cluster.nodes)
     agent.restart()
     # when this later request is accepted, the restart has been decided on several times
     revision = await agent.store.put(agent.keys.operator_request("n9"), codec.encode(OperatorRequest(1)))
     await until(
-        "a later request",
         lambda: agent.state.cluster.store_version >= revision and "n9" in agent.state.operator_requests,
     )
     assert (await agent.read_record()).generation == generation
     assert agent.ready
     await agent.store.txn([], [Delete(agent.keys.node("n1"))])
-    await until("next generation", lambda: agent.ready and agent.generation == (generation + 1, "running"))
+    await until(lambda: agent.ready and agent.generation == (generation + 1, "running"))
 
 
 async def test_after_an_error_of_the_reader_all_keys_are_read_again(
@@ -141,11 +141,11 @@ async def test_after_an_error_of_the_reader_all_keys_are_read_again(
     monkeypatch.setattr(background, "MIN_DELAY_S", 0.01)
     monkeypatch.setattr(cluster, "apply_events", fail)
     await agent.store.put(agent.keys.operator_request(GROUP), codec.encode(OperatorRequest(5)))
-    await until("the failed batch", lambda: GROUP in agent.state.cluster.operator_requests)
+    await until(lambda: GROUP in agent.state.cluster.operator_requests)
     assert agent.state.cluster.records == before.records
     generation = agent.generation[0]
     agent.restart()
-    await until("next generation", lambda: agent.ready and agent.generation == (generation + 1, "running"))
+    await until(lambda: agent.ready and agent.generation == (generation + 1, "running"))
 
 
 async def test_a_daemon_that_restarts_while_records_are_restored_waits_again(
@@ -158,15 +158,15 @@ async def test_a_daemon_that_restarts_while_records_are_restored_waits_again(
             if agent.persisted_state.load_etcd_data() == ("", False):
                 agent.persisted_state.save_etcd_data("another", False).result()
             await agent.start()
-            await until("cluster state", lambda a=agent: a.state.cluster_synced)
+            await until(lambda a=agent: a.state.cluster_synced)
             assert not agent.state.records_restored
-            await until("saved", lambda a=agent: a.persisted_state.load_etcd_data() == ("uuid", True))
+            await until(lambda a=agent: a.persisted_state.load_etcd_data() == ("uuid", True))
             await agent.close(crash=True)
         monkeypatch.setattr(cluster_sync, "RESTORE_PERIOD_S", 0.5)
         agent = CoordinationAgent("n0", ("n0", "n1"), etcd.url, tmp_path)
         await agent.start()
-        await until("restored", lambda: agent.state.cluster_synced and agent.state.records_restored)
-        await until("saved", lambda: agent.persisted_state.load_etcd_data() == ("uuid", False))
+        await until(lambda: agent.state.cluster_synced and agent.state.records_restored)
+        await until(lambda: agent.persisted_state.load_etcd_data() == ("uuid", False))
         await agent.close()
 
 

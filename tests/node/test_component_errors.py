@@ -1,6 +1,5 @@
 """An exception in any task of a component is an event at once, and no process is left behind."""
 
-import asyncio
 import os
 import pkgutil
 import re
@@ -13,6 +12,7 @@ import pytest
 from tests.node.test_standby import remove_datasystem
 from tests.support import faulty_daemon
 from tests.support.node import cluster_text, yrnode
+from tests.support.waiting import until
 from yrnode.model.cause import Reason
 from yrnode.model.lifecycle import ComponentOperation, ComponentState, Tier
 from yrnode.model.snapshot import ComponentView
@@ -106,14 +106,6 @@ class Component:
         event = self.events.list_events_after(0)[0]
         assert (event.type, event.reason) == ("task-failed", Reason.INTERNAL_ERROR.value)
         assert "ZeroDivisionError" in event.message
-
-
-async def until(condition):
-    for _ in range(3000):
-        if condition():
-            return
-        await asyncio.sleep(0.01)
-    raise AssertionError("the condition did not become true")
 
 
 @pytest.fixture

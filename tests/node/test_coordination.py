@@ -7,8 +7,9 @@ from pathlib import Path
 
 import pytest_asyncio
 
-from tests.support.agent import CoordinationAgent, until
+from tests.support.agent import CoordinationAgent
 from tests.support.etcd import ETCD_35, start_etcd
+from tests.support.waiting import until
 from yrnode.model.lifecycle import ComponentOperation
 
 NAMES = tuple(f"n{i}" for i in range(8))
@@ -20,7 +21,7 @@ async def agents(tmp_path: Path) -> AsyncIterator[list[CoordinationAgent]]:
         found = [CoordinationAgent(name, NAMES, etcd.url, tmp_path) for name in NAMES]
         for agent in found:
             await agent.start()
-        await until("all ready", lambda: all(a.ready for a in found))
+        await until(lambda: all(a.ready for a in found))
         yield found
         for agent in found:
             await agent.close()
@@ -30,7 +31,7 @@ async def test_a_restart_on_any_node_stops_and_starts_all_nodes(agents: list[Coo
     for requester in agents:
         restarted = (requester.generation[0] + 1, "running")
         requester.restart()
-        await until("the next generation", lambda g=restarted: all(a.ready and a.generation == g for a in agents))
+        await until(lambda g=restarted: all(a.ready and a.generation == g for a in agents))
         last_stop = max(agent.at[ComponentOperation.STOP] for agent in agents)
         assert all(agent.at[ComponentOperation.START] > last_stop for agent in agents)
 
@@ -39,5 +40,5 @@ async def test_a_dead_node_becomes_absent_which_restarts_nothing(agents: list[Co
     *others, dead = agents
     before = dead.generation
     await dead.close(crash=True)
-    await until("absent", lambda: all(dead.name in a.state.absent_nodes for a in others))
+    await until(lambda: all(dead.name in a.state.absent_nodes for a in others))
     assert {a.generation for a in others} == {before}

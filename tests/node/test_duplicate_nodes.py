@@ -12,11 +12,12 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.agent import GROUP, CoordinationAgent, until
+from tests.support.agent import GROUP, CoordinationAgent
 from tests.support.cluster import RunningCluster, cluster_of
 from tests.support.etcd import ETCD_35, start_etcd
 from tests.support.netns import NetNode, Switch, address, get_mac, networked
 from tests.support.node import BIN, RunningNode
+from tests.support.waiting import until
 from yrnode.model.action import PublishPhase, WriteRecords
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.cluster import NodeRegistration
@@ -101,7 +102,7 @@ def etcd_url(tmp_path: Path) -> Iterator[str]:
 async def start_holder(etcd_url: str, directory: Path) -> CoordinationAgent:
     agent = CoordinationAgent("n0", ("n0",), etcd_url, directory / "first-host")
     await agent.start()
-    await until("its phase", lambda: agent.state.groups[GROUP].ready_since is not None)
+    await until(lambda: agent.state.groups[GROUP].ready_since is not None)
     return agent
 
 
@@ -115,12 +116,12 @@ async def test_a_second_daemon_writes_nothing_until_the_name_has_been_free_for_a
     second.state.settings = RestartSettings(network_timeout_s=3.0)
     await second.start()
     second.restart()
-    await until("the conflict", lambda: "name" in second.state.node_checks)
+    await until(lambda: "name" in second.state.node_checks)
     assert "first-host" in second.state.node_checks["name"].last_result.detail
     assert (await first.store.list(first.keys.root), second.at) == (keys, {})
     released_at = time.monotonic()
     await first.close()
-    await until("the name", lambda: second.state.holds_name, 30)
+    await until(lambda: second.state.holds_name, 30)
     assert time.monotonic() - released_at > 3.0
     await second.close()
 
@@ -128,9 +129,7 @@ async def test_a_second_daemon_writes_nothing_until_the_name_has_been_free_for_a
 async def test_a_deleted_key_is_written_again(etcd_url: str, tmp_path: Path) -> None:
     agent = await start_holder(etcd_url, tmp_path)
     deleted = await agent.store.txn([], [Delete(agent.keys.node("n0"))])
-    await until(
-        "the key", lambda: agent.state.cluster.store_version > deleted.store_version and agent.registrar.is_registered
-    )
+    await until(lambda: agent.state.cluster.store_version > deleted.store_version and agent.registrar.is_registered)
     await agent.close()
 
 
@@ -148,7 +147,7 @@ async def test_writes_fail_that_were_decided_before_the_name_was_lost(etcd_url: 
             PublishPhase(GROUP, PhaseReport(1, Phase.STOPPED)),
         ):
             agent.cluster_sync.start_write(action)
-            await until("the result", lambda: not agent.state.groups[GROUP].write_pending)
-    await until("the loss of the name", lambda: not agent.state.holds_name)
+            await until(lambda: not agent.state.groups[GROUP].write_pending)
+    await until(lambda: not agent.state.holds_name)
     assert (await agent.store.list(agent.keys.root)).store_version == taken.store_version
     await agent.close()

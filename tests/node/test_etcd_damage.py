@@ -10,7 +10,6 @@ import shutil
 import signal
 import subprocess
 import threading
-import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -20,6 +19,7 @@ import pytest
 from tests.support.background_thread import run_in_thread
 from tests.support.etcd import ETCD_34, ETCD_35, cut_to_first_start, encoded, post
 from tests.support.node import BIN, RunningNode, cluster_text, yrnode
+from tests.support.waiting import repeat_for
 
 pytestmark = pytest.mark.long
 
@@ -144,11 +144,9 @@ def test_a_missing_database() -> None:
         assert kept == left
         assert [p.name for p in data.parent.iterdir() if p.is_dir() and p.name.startswith("etcd")] == ["etcd"]
         # no endless restarts
-        deadline = time.monotonic() + 3
-        while time.monotonic() < deadline:
+        for _ in repeat_for(3):
             assert node.component("etcd")["state"] == "failed"
             assert is_unchanged(node, before)
-            time.sleep(0.2)
         assert len(list_events(node, "etcd", "starting")) == starts
 
         # what the reason advises

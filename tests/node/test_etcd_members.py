@@ -31,6 +31,7 @@ from tests.support.etcd_nodes import (
 )
 from tests.support.node import RunningNode
 from tests.support.node_state import create_node_state
+from tests.support.waiting import repeat_for
 from yrnode.model.cause import Reason
 from yrnode.model.check_result import fail, unknown
 from yrnode.model.lifecycle import ComponentState, Tier
@@ -250,10 +251,8 @@ def test_two_new_nodes_create_no_cluster_if_the_third_had_a_member(trio: Running
     for name in ("n1", "n2"):
         waits(trio, trio[name], "its cluster exists", "reported by n0")
     # longer than a node waits for an unreachable one
-    until = time.monotonic() + UNREACHABLE_TIMEOUT_S + 3
-    while time.monotonic() < until:
+    for _ in repeat_for(UNREACHABLE_TIMEOUT_S + 3):
         assert not any((trio[n].home / "etcd/member").exists() for n in NODES)
-        time.sleep(0.3)
     # an operator confirms that the data are lost
     (trio["n0"].home / "etcd-member.json").unlink()
     trio.wait("a new cluster", lambda: has_all_members(trio), 60)
@@ -273,10 +272,8 @@ def test_a_member_without_a_quorum_is_not_restarted(trio: RunningCluster) -> Non
 
     trio.wait("the read check", responds, 30)
     # longer than ten failed reads, after which a member is restarted
-    until = time.monotonic() + 14
-    while time.monotonic() < until:
+    for _ in repeat_for(14):
         assert responds()
-        time.sleep(0.3)
     assert any(e["type"] == "check-failed" and "no quorum" in e["detail"] for e in left.events())
 
     # a member that exits now starts again, and waits

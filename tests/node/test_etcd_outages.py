@@ -16,10 +16,10 @@ from typing import cast
 import pytest
 
 from tests.store.conftest import TEMPORARY_ERRORS
-from tests.support.agent import until
 from tests.support.etcd import start_etcd
 from tests.support.node import RunningNode, cluster_text, yrnode
 from tests.support.proxy import Switched, http_answer
+from tests.support.waiting import until
 from yrnode.node import background
 from yrnode.node.coordination.etcd_monitor import EtcdMonitor
 from yrnode.node.state import NodeState
@@ -188,10 +188,10 @@ async def test_an_alarm_is_one_event_and_remains_during_an_outage() -> None:
     monitor = EtcdMonitor(cast(Store, store), "key", lambda: "etcdctl", state, events)
     task = background.start_periodic_task("alarms", monitor.check_alarms, 0.01)
     try:
-        await until("three reads", lambda: store.alarm_reads >= 3)
+        await until(lambda: store.alarm_reads >= 3)
         assert (state.write_rejection, state.wake.is_set(), store.status_reads) == (None, False, 0)
         store.current = (Alarm(10, "NOSPACE"),)
-        await until("the alarm", lambda: state.write_rejection is not None)
+        await until(lambda: state.write_rejection is not None)
         first = state.write_rejection
         assert first is not None
         assert (first.message, len(first.advice), state.wake.is_set()) == ("alarm NOSPACE on member a", 3, True)
@@ -199,12 +199,12 @@ async def test_an_alarm_is_one_event_and_remains_during_an_outage() -> None:
         for error in (StoreUnavailable("unreachable"), ZeroDivisionError("a defect")):
             store.current, reads = error, store.alarm_reads
             # after a defect, the task is started again after a second
-            await until("two more reads", lambda reads=reads: store.alarm_reads >= reads + 2)
+            await until(lambda reads=reads: store.alarm_reads >= reads + 2)
             assert state.write_rejection is not None
             assert state.write_rejection.since == first.since
         assert not state.wake.is_set()
         store.current = ()
-        await until("the end", lambda: state.write_rejection is None)
+        await until(lambda: state.write_rejection is None)
         rejected, *_, accepted = events.list_events_after(0)
         assert (rejected.type, accepted.type) == ("etcd-writes-rejected", "etcd-writes-accepted")
         assert "alarm NOSPACE on member a" in rejected.message

@@ -12,7 +12,6 @@ from __future__ import annotations
 import os
 import signal
 import tempfile
-import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
@@ -22,6 +21,7 @@ from tests.store.conftest import TEMPORARY_ERRORS
 from tests.support.cluster import RunningCluster, cluster, cluster_of
 from tests.support.etcd import start_etcd
 from tests.support.proxy import Switched, http_answer
+from tests.support.waiting import repeat_for
 
 NODES = int(os.environ.get("YRNODE_TEST_NODES", "3"))
 LEASE_S = 5.0
@@ -87,16 +87,12 @@ def test_nothing_restarts(lab: Lab, fault: str) -> None:
     begin, end, seconds = FAULTS[fault]
     before, n, cache = lab.c.pids(), lab.c.get_running_generation(), lab.c.get_running_generation("cache")
     begin(lab.proxy)
-    until = time.monotonic() + seconds
-    while time.monotonic() < until:
+    for _ in repeat_for(seconds):
         assert lab.c.pids("rank") == {k: v for k, v in before.items() if " rank/" in k}
-        time.sleep(0.2)
     end(lab.proxy)
     lab.c.wait("all healthy", lab.is_healthy, 100)
-    until = time.monotonic() + LEASE_S + 2
-    while time.monotonic() < until:
+    for _ in repeat_for(LEASE_S + 2):
         assert lab.c.get_generations() == {(n, "running")}
-        time.sleep(0.2)
     assert (lab.c.get_running_generation(), lab.c.get_running_generation("cache")) == (n, cache)
     check_only_unregistered_workers_restarted(lab, before, lab.c.pids())
 
@@ -117,10 +113,8 @@ def test_a_rank_that_exits_during_an_outage_causes_one_restart_afterwards(lab: L
     os.kill(before["n1 rank/serve/1"], signal.SIGKILL)
     lab.c.wait("it waits", lambda: lab.c["n1"].component("rank/serve/1")["waiting_for"], 30)
     others = {k: v for k, v in before.items() if k != "n1 rank/serve/1"}
-    until = time.monotonic() + LEASE_S + 1
-    while time.monotonic() < until:
+    for _ in repeat_for(LEASE_S + 1):
         assert {k: v for k, v in lab.c.pids().items() if k in others} == others
-        time.sleep(0.2)
     lab.proxy.open()
     check_restarted_once(lab, before, n)
 

@@ -31,6 +31,7 @@ from tests.support.etcd_nodes import (
     text,
     url,
 )
+from tests.support.waiting import repeat_for
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(400)]
 # a machine that is busy with other tests responds late
@@ -154,11 +155,9 @@ def test_without_a_quorum_all_components_keep_running(serving: RunningCluster) -
     away = lambda: not any(n.status()["etcd"]["available"] for n in serving.nodes.values())  # noqa: E731
     serving.wait("etcd unavailable on all nodes", away, 30)
     left = serving["n2"].pids()["etcd"]
-    until = time.monotonic() + 20
-    while time.monotonic() < until:
+    for _ in repeat_for(20):
         assert all_but_etcd(serving) == before
         assert away()
-        time.sleep(0.5)
     assert quorum(serving["n2"]).startswith("waits for n0, n1: no quorum")
     assert serving["n2"].pids()["etcd"] == left
     began = time.monotonic()

@@ -6,7 +6,6 @@ import contextlib
 import os
 import signal
 import threading
-import time
 from collections.abc import Iterator
 
 import pytest
@@ -15,6 +14,7 @@ from tests.process.process_lab import gone
 from tests.support import guarded_daemon, rank_client
 from tests.support.freezable_mount import KINDS, FreezableMount
 from tests.support.node import RunningNode, cluster_text, yrnode
+from tests.support.waiting import repeat_for
 from yrnode.telemetry.event_file import read_events
 
 pytestmark = pytest.mark.timeout(480)
@@ -60,10 +60,8 @@ def send_requests(url: str) -> Iterator[None]:
 
 
 def poll_livez(node: RunningNode, seconds: float) -> None:
-    end = time.monotonic() + seconds
-    while time.monotonic() < end:
+    for _ in repeat_for(seconds):
         assert node.get("/livez")[0] == 200
-        time.sleep(0.1)
 
 
 def list_failing(node: RunningNode) -> dict[str, str]:

@@ -13,7 +13,6 @@ import socket
 import subprocess
 import sys
 import tarfile
-import time
 
 import psutil
 import pytest
@@ -23,6 +22,7 @@ from tests.support.etcd import ETCD_34
 from tests.support.netns import Switch, require_namespaces
 from tests.support.node import BIN
 from tests.support.pages import ROOT
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
 SCRIPTS = ROOT / "tests/extras/importer/scripts"
@@ -114,11 +114,8 @@ def find_documented(page, beginning):
     return command
 
 
-def wait_until(machines, condition):
-    deadline = time.monotonic() + 400
-    while not condition():
-        assert time.monotonic() < deadline, "\n".join(m.log.read_text()[-3000:] for m in machines.values())
-        time.sleep(1)
+def wait_for_machines(machines, condition):
+    wait_until(condition, 400, lambda: "\n".join(m.log.read_text()[-3000:] for m in machines.values()), pause_s=1)
 
 
 @pytest.fixture(scope="module")
@@ -177,8 +174,10 @@ def start_cluster(machines):
         for machine in machines.values():
             machine.start(f"exec yrnode run > {machine.log} 2>&1")
         for machine in machines.values():
-            wait_until(machines, lambda m=machine: m.start("yrnode probe ready >/dev/null 2>&1").wait(300) == 0)
-    wait_until(machines, lambda: "is free again" in machines["n2"].log.read_text())
+            wait_for_machines(
+                machines, lambda m=machine: m.start("yrnode probe ready >/dev/null 2>&1").wait(300) == 0
+            )
+    wait_for_machines(machines, lambda: "is free again" in machines["n2"].log.read_text())
 
 
 def test_etcd_accepts_a_write_only_with_the_certificates(machines):

@@ -21,6 +21,7 @@ from tests.support.cluster import RunningCluster, cluster, cluster_of
 from tests.support.etcd_restore import copy_store, put_back
 from tests.support.keys import stored
 from tests.support.node import RunningNode
+from tests.support.waiting import repeat_for
 
 NODES = int(os.environ.get("YRNODE_TEST_NODES", "5"))
 LEASE_S = 5.0
@@ -67,10 +68,8 @@ def check_all_ranks_restarted(before: dict[str, int], after: dict[str, int]) -> 
 
 def check_nothing_restarts(c: RunningCluster, before: dict[str, int], n: int, seconds: float) -> None:
     """For this time, all nodes serve the same generation with the same processes."""
-    until = time.monotonic() + seconds
-    while time.monotonic() < until:
+    for _ in repeat_for(seconds):
         assert c.get_generations() <= {(n, "running")}
-        time.sleep(0.2)
     assert c.pids() == before
 
 
@@ -168,10 +167,8 @@ def test_an_outage_of_etcd_longer_than_the_lease_causes_no_restart(serving: Runn
     del after["n0 etcd"]
     assert after == before
     assert serving.get_running_generation() == n
-    deadline = time.monotonic() + 3 * LEASE_S
-    while time.monotonic() < deadline:
+    for _ in repeat_for(3 * LEASE_S):
         assert serving.get_generations() == {(n, "running")}
-        time.sleep(0.5)
 
 
 def test_etcd_is_killed_during_a_restart(serving: RunningCluster) -> None:
@@ -283,10 +280,8 @@ def test_a_pause_postpones_a_restart_until_resume(serving: RunningCluster) -> No
     assert done.returncode == 0, done.stderr
     assert json.loads(done.stdout)["unconfirmed_nodes"] == []
     os.kill(before[rank(0)], signal.SIGKILL)
-    until = time.monotonic() + 4
-    while time.monotonic() < until:
+    for _ in repeat_for(4):
         assert serving.get_generations() == {(n, "running")}
-        time.sleep(0.2)
     assert serving["n2"].cli("resume", "--yes").returncode == 0
     wait_for_generation(serving, n + 1)
     assert serving.list_restarts().count(n + 1) == 1

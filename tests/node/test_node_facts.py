@@ -13,9 +13,10 @@ from typing import Any
 
 import pytest
 
-from tests.support.agent import CoordinationAgent, until
+from tests.support.agent import CoordinationAgent
 from tests.support.cluster import cluster, cluster_of
 from tests.support.etcd import ETCD_35, start_etcd
+from tests.support.waiting import until
 from yrnode.model.cluster import NodeRegistration
 from yrnode.node.coordination import node_registrar
 from yrnode.node.coordination.cluster_sync import CLOCK_SAMPLES, ClockOffsets
@@ -74,10 +75,10 @@ async def test_nodes_read_each_others_facts_and_clocks(tmp_path: Path, monkeypat
     async with pair(tmp_path) as (one, two):
         two.registrar.publish_facts({"CANN": "8.5.0"})
         unknown = NodeRegistration("")
-        await until("the facts", lambda: one.state.cluster.nodes.get("n1", unknown).facts == {"CANN": "8.5.0"})
-        await until("both clocks", lambda: "n1" in one.state.clock_offsets and "n0" in two.state.clock_offsets)
+        await until(lambda: one.state.cluster.nodes.get("n1", unknown).facts == {"CANN": "8.5.0"})
+        await until(lambda: "n1" in one.state.clock_offsets and "n0" in two.state.clock_offsets)
         now = time.time()
-        await until("its own key again", lambda: one.state.cluster.nodes["n0"].published_at > now)
+        await until(lambda: one.state.cluster.nodes["n0"].published_at > now)
         assert abs(one.state.clock_offsets["n1"]) < 1.0
         assert set(one.state.clock_offsets) == {"n1"}
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import time
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -11,6 +10,7 @@ import pytest
 
 from tests.policy.incident_snapshots import NO_ETCD, cluster, fault, starting
 from tests.support.cluster import address, free_everywhere
+from tests.support.waiting import until
 from tests.support.webhook_receiver import WebhookReceiver
 from yrnode.config.cluster import Cluster
 from yrnode.model.notification import NotifyStatus
@@ -73,17 +73,10 @@ class Senders:
         began_at = time.monotonic()
         for state in self.states.values():
             state.view = view
-        await wait_until(lambda: len(self.chat.list_messages()) >= before + messages)
+        await until(lambda: len(self.chat.list_messages()) >= before + messages, 120)
         found = self.chat.list_messages()[before:]
         print(*(f"{m.body['state']} from {m.body['node']} after {m.monotonic - began_at:.1f} s" for m in found))
         return sorted((m.body["node"], m.body["state"]) for m in found)
-
-
-async def wait_until(condition) -> None:
-    deadline = time.monotonic() + 120
-    while not condition():
-        assert time.monotonic() < deadline
-        await asyncio.sleep(0.05)
 
 
 async def test_one_message_for_each_change_whichever_sender_is_left(tmp_path: Path) -> None:
@@ -92,23 +85,23 @@ async def test_one_message_for_each_change_whichever_sender_is_left(tmp_path: Pa
         try:
             for node in NODES:
                 senders.start(node)
-            await wait_until((tmp_path / "c/notifications.json").exists)
-            await wait_until(lambda: '"has_served": true' in (tmp_path / "c/notifications.json").read_text())
+            await until((tmp_path / "c/notifications.json").exists, 120)
+            await until(lambda: '"has_served": true' in (tmp_path / "c/notifications.json").read_text(), 120)
 
             # The active sender dies with etcd, and the next one dies after its message.
-            await wait_until(senders.find_active)
+            await until(senders.find_active, 120)
             await senders.stop(first := senders.find_active())
             ((second, state),) = await senders.show(WITHOUT_ETCD)
             assert state == "unknown"
             await senders.stop(second)
             (last,) = senders.running
-            await wait_until(senders.find_active)
+            await until(senders.find_active, 120)
             assert await senders.show(SERVES) == [(last, "serving")]
 
             # Both return with outdated files. Then the active sender is cut off.
             senders.start(first)
             senders.start(second)
-            await wait_until(lambda: all(len(n._file.log.term.reached) == 3 for n in senders.running.values()))
+            await until(lambda: all(len(n._file.log.term.reached) == 3 for n in senders.running.values()), 120)
             cut = senders.states[senders.find_active()]
             cut.port += 1
             reports = await senders.show(RESTARTS, messages=2)

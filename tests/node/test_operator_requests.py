@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from tests.policy.snapshots import DEATH, record, view
-from tests.support.agent import until
+from tests.support.waiting import until
 from yrnode.config.layout import list_group_backends
 from yrnode.model.cluster import PROTOCOL_VERSION, ClusterState, NodeRegistration, RestartRequest
 from yrnode.model.errors import RequestRejected, UsageError
@@ -168,11 +168,11 @@ async def test_a_request_that_cannot_be_saved_applies_and_is_saved_later(
         "all": lambda: node_state.operator_requests["all"].paused,
     }
     assert is_applied[target]()
-    await until("events", lambda: lab.list_events() == [f"operator-{verb}", "action-failed"])
+    await until(lambda: lab.list_events() == [f"operator-{verb}", "action-failed"])
     lab.groups.retry_save(0.0)
     blocker.rmdir()
     lab.groups.retry_save(float("inf"))
-    await until("saved", (tmp_path / "state/operator-requests.json").exists)
+    await until((tmp_path / "state/operator-requests.json").exists)
     saved = json.loads((tmp_path / "state/operator-requests.json").read_text())
     assert target in {**saved["stopped_components"], **saved["operator_requests"]}
     assert (await lab.request("start", "worker"))["save_error"] == ""
@@ -196,11 +196,11 @@ async def test_a_remedy_is_published_only_after_it_is_saved(
         return reports[-1].step
 
     assert publish() is None
-    await until("the event", lambda: lab.list_events() == ["action-failed"])
+    await until(lambda: lab.list_events() == ["action-failed"])
     assert publish() is None
     blocker.rmdir()
     lab.groups.retry_save(float("inf"))
-    await until("the step", lambda: publish() == step)
+    await until(lambda: publish() == step)
     assert blocker.is_file()
 
 
@@ -209,7 +209,7 @@ async def test_a_start_waits_until_it_is_saved(lab: Lab, monkeypatch: pytest.Mon
     monkeypatch.setattr(json_file, "write_json", lambda *args: (thawed.wait(), write(*args)))
     assert [lab.groups.record_start("serve") for _ in range(2)] == [False, False]
     thawed.set()
-    await until("a reconcile", lab.node_state.wake.is_set)
+    await until(lab.node_state.wake.is_set)
     assert lab.groups.record_start("serve")
     assert lab.groups.persisted_state.load_group(lab.node_state.groups["serve"]).started_generation == 1
 

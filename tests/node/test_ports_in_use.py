@@ -9,7 +9,6 @@ import signal
 import socket
 import subprocess
 import sys
-import time
 from collections.abc import Iterator
 
 import pytest
@@ -17,6 +16,7 @@ import pytest
 from tests.support import netns
 from tests.support.cluster import cluster_of
 from tests.support.node import BIN, RunningNode, cluster_text, yrnode
+from tests.support.waiting import repeat_for
 
 pytestmark = pytest.mark.long
 
@@ -116,10 +116,8 @@ def test_an_ephemeral_range_that_covers_every_port(hold_s: int) -> None:
         node.start(prefix=namespace.prefix)
         cause = node.wait("the rank waits", lambda: waits(node, "rank/serve/0"), 90)
         assert all(part in cause for part in (f"pid {client.pid} (", "127.0.0.1:900", "ip_local_reserved_ports"))
-        until = time.monotonic() + hold_s
-        while time.monotonic() < until:
+        for _ in repeat_for(hold_s):
             assert waits(node, "rank/serve/0")
-            time.sleep(0.5)
         assert client.poll() is None
         client.communicate()
         assert node.wait_ready(150)["groups"]["serve"]["failures"] == 0

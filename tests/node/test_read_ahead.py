@@ -8,7 +8,6 @@ import json
 import os
 import re
 import signal
-import time
 from collections.abc import Callable
 from pathlib import Path
 
@@ -23,6 +22,7 @@ from tests.support.page_cache import evict_file, read_share
 from tests.support.python_builds import create_memory_file
 from tests.support.tmpfs import tmpfs
 from tests.support.vllm_package import install_fake_vllm
+from tests.support.waiting import until
 from yrnode.cli.status_tables import format_weights
 from yrnode.model.rendered import RenderedRevision, RevisionView
 from yrnode.model.units import MB
@@ -61,11 +61,11 @@ def create_state(directory: Path, *models: Path, more: str = "") -> NodeState:
 
 
 async def run_until(state: NodeState, condition: Callable[[], bool]) -> None:
-    deadline = time.monotonic() + 60
     reader = read_ahead.ReadAhead(state)
-    while not condition() and time.monotonic() < deadline:
-        await asyncio.sleep(0.02)
-    await reader.close()
+    try:
+        await until(condition, report=lambda: state.weights)
+    finally:
+        await reader.close()
     assert condition(), state.weights
 
 

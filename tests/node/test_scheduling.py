@@ -11,6 +11,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from tests.support.waiting import until
 from yrnode.model.check_result import CheckHistory, CheckResult, ok
 from yrnode.model.lifecycle import Tier
 from yrnode.model.spec import CheckSpec, ComponentSpec
@@ -105,10 +106,7 @@ async def test_the_checks_of_a_component_begin_in_different_iterations_of_the_lo
     prober = Prober(instance, context, lambda *_: None, lambda: tallies, steps, 0.0)  # type: ignore[arg-type]
     try:
         loop.call_soon(count)
-        deadline = loop.time() + 30
-        while len(began) < 4 * len(checks):
-            assert loop.time() < deadline
-            await asyncio.sleep(0.01)
+        await until(lambda: len(began) >= 4 * len(checks))
     finally:
         ended.set()
         await prober.close()

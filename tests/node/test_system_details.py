@@ -13,7 +13,7 @@ import pytest
 from tests.policy.snapshots import view
 from tests.process.test_process_control_group import V2, create_group
 from tests.programs.preflight.test_ascend_versions import A2, tool
-from tests.support.agent import until
+from tests.support.waiting import until
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.check_result import CheckHistory
 from yrnode.model.redaction import Redactor
@@ -137,9 +137,9 @@ async def test_findings_are_events_and_kernel_lines_are_not_repeated(reporting: 
     tool(host.root, "npu-smi", f"echo '{A2}'")
     tool(host.root, "hccn_tool", '[ "$2" = 1 ] && echo "link status: DOWN" || echo "link status: UP"')
     host.exit(KILLED)
-    await until("the first report", lambda: host.events.last_seq >= 3)
+    await until(lambda: host.events.last_seq >= 3)
     host.exit(KILLED)
-    await until("the second report", lambda: host.events.last_seq >= 4)
+    await until(lambda: host.events.last_seq >= 4)
     events = host.events.list_events_after(0)
     assert [event.message for event in events] == ["2 kernel: ***: segfault at 0", oom, npu, npu]
     assert {(event.target, event.type.value) for event in events} == {(RANK, "system-detail")}
@@ -148,7 +148,7 @@ async def test_findings_are_events_and_kernel_lines_are_not_repeated(reporting: 
 async def test_an_oom_kill_that_explains_no_failure_is_a_finding(reporting: Host) -> None:
     reporting.count_oom_kill()
     reporting.exit(replace(KILLED, signal=11))
-    await until("the report", lambda: reporting.events.last_seq > 0)
+    await until(lambda: reporting.events.last_seq > 0)
     assert reporting.events.list_events_after(0)[0].message.startswith("OOM kills of unknown processes")
 
 

@@ -11,8 +11,8 @@ from collections.abc import Iterator
 import pytest
 
 from tests.support import failing_daemon
-from tests.support.agent import until
 from tests.support.node import RunningNode, cluster_text
+from tests.support.waiting import until
 from yrnode.model.redaction import Redactor
 from yrnode.node import background
 from yrnode.node.background import BackgroundTasks
@@ -63,12 +63,12 @@ async def test_a_failed_task_starts_again_and_is_listed_until_it_has_recovered(
 ) -> None:
     lab = Lab(OverflowError("inf"), None, asyncio.CancelledError())
     task = lab.start()
-    await until("the fourth run", lambda: lab.runs == 4)
+    await until(lambda: lab.runs == 4)
     assert lab.state.failed_tasks["job"].count == 3
     errors = [r for r in caplog.records if r.levelname == "ERROR"]
     assert len(errors) == 3
     assert errors[0].exc_info is not None
-    await until("recovery", lambda: not lab.state.failed_tasks)
+    await until(lambda: not lab.state.failed_tasks)
     task.cancel()
     await asyncio.wait({task})
     assert lab.closed, "a cancelled task may clean up"
@@ -87,7 +87,7 @@ async def test_a_critical_task_restarts_the_daemon_once_that_has_run_for_a_minut
 ) -> None:
     lab = Lab(ValueError("x"), ValueError("y"))
     task = lab.start()
-    await until("the third run", lambda: lab.runs == 3)
+    await until(lambda: lab.runs == 3)
     assert lab.restarts == 0, "the daemon has just started"
     task.cancel()
     await asyncio.wait({task})
@@ -101,7 +101,7 @@ async def test_another_task_never_restarts_the_daemon(monkeypatch: pytest.Monkey
     monkeypatch.setattr(background, "MIN_UPTIME_S", 0.0)
     lab = Lab(ValueError("x"))
     task = lab.start(critical=False)
-    await until("the second run", lambda: lab.runs == 2)
+    await until(lambda: lab.runs == 2)
     assert (lab.restarts, lab.state.failed_tasks["job"].count) == (0, 1)
     task.cancel()
     await asyncio.wait({task})

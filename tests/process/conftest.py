@@ -7,7 +7,8 @@ from pathlib import Path
 
 import pytest_asyncio
 
-from tests.process.process_lab import ProcessLab, until
+from tests.process.process_lab import ProcessLab
+from tests.support.waiting import until
 from yrnode.process.cleanup import orphans
 
 

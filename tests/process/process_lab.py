@@ -2,16 +2,15 @@
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import os
 import signal
 import sys
-import time
-from collections.abc import Callable, Collection
+from collections.abc import Collection
 from pathlib import Path
 from typing import Any
 
+from tests.support.waiting import until
 from yrnode.model.cause import Cause
 from yrnode.model.lifecycle import Tier
 from yrnode.model.spec import ComponentSpec
@@ -24,15 +23,6 @@ from yrnode.process.process_table import InstanceMarks
 
 NAME = "test/n0"
 PATH = {"PATH": os.defpath}
-
-
-async def until(condition: Callable[[], Any], timeout_s: float = 30.0) -> Any:
-    """The first true value of the condition."""
-    deadline = time.monotonic() + timeout_s
-    while not (value := condition()):
-        assert time.monotonic() < deadline, "not in time"
-        await asyncio.sleep(0.01)
-    return value
 
 
 def read_pid(path: Path) -> int:

@@ -14,7 +14,8 @@ from typing import Any
 
 import pytest
 
-from tests.process.process_lab import ProcessLab, gone, read_pid, until
+from tests.process.process_lab import ProcessLab, gone, read_pid
+from tests.support.waiting import until
 from yrnode.process import instance_record, json_file, process_table
 from yrnode.process.adoption import adopt_instance, find_marked_record
 from yrnode.process.exit import ProcessExit

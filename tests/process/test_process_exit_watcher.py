@@ -14,8 +14,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.process.process_lab import ProcessLab, state_of, until
+from tests.process.process_lab import ProcessLab, state_of
 from tests.support.python_builds import remove_pidfd_functions
+from tests.support.waiting import until
 from yrnode.model.spec import ComponentSpec
 from yrnode.process import exit_watcher, instance_record, process_table
 from yrnode.process.adoption import adopt_instance

@@ -9,8 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.process.process_lab import PATH, ProcessLab, clean_up, marks_of, until
+from tests.process.process_lab import PATH, ProcessLab, clean_up, marks_of
 from tests.support.attacker import AS_ATTACKER, UID, needs_root
+from tests.support.waiting import until
 from yrnode.process import instance_token, process_table
 from yrnode.process.adoption import find_marked_record
 from yrnode.process.instance_record import ProcessId

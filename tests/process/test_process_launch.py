@@ -10,8 +10,9 @@ from typing import Any
 
 import pytest
 
-from tests.process.process_lab import NAME, ProcessLab, launch_and_watch, until
+from tests.process.process_lab import NAME, ProcessLab, launch_and_watch
 from tests.support.tmpfs import tmpfs
+from tests.support.waiting import until
 from yrnode.model.cause import Reason
 from yrnode.process import process_table
 from yrnode.process.exit import ProcessExit

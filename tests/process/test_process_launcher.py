@@ -7,7 +7,8 @@ import asyncio
 import os
 import signal
 
-from tests.process.process_lab import ProcessLab, gone, read_pid, until
+from tests.process.process_lab import ProcessLab, gone, read_pid
+from tests.support.waiting import until
 from yrnode.process.exit import ProcessExit
 
 LAUNCHER = "setsid sh -c 'echo $$ > real; {real}' & while ! test -s real; do sleep 0.01; done; : >up; {then}"

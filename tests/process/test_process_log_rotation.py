@@ -12,8 +12,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.process.process_lab import until
 from tests.support.tmpfs import tmpfs
+from tests.support.waiting import until
 from yrnode.process import instance_output
 from yrnode.process.log_rotation import (
     TAIL_BYTES,

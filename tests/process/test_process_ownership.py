@@ -11,7 +11,8 @@ from pathlib import Path
 
 import pytest_asyncio
 
-from tests.process.process_lab import NAME, ProcessLab, clean_up, gone, until
+from tests.process.process_lab import NAME, ProcessLab, clean_up, gone
+from tests.support.waiting import until
 from yrnode.model.cause import Reason
 from yrnode.process import instance_record, process_table
 from yrnode.process.adoption import adopt_instance, find_marked_record

@@ -15,7 +15,7 @@ from typing import Any
 
 import pytest
 
-from tests.support.agent import until
+from tests.support.waiting import until
 from yrnode.model.lifecycle import Tier
 from yrnode.model.spec import ComponentSpec
 from yrnode.model.standby import StandbyState
@@ -73,7 +73,7 @@ class Lab:
         return self.standby.record.main.pid
 
     async def wait_for_imports(self) -> None:
-        await until("imports", lambda: not (s := self.standby.read_status()) or s.state is StandbyState.WAITING, 60)
+        await until(lambda: not (s := self.standby.read_status()) or s.state is StandbyState.WAITING, 60)
 
     async def run_rank(self) -> tuple[int, list[Any]]:
         """Return its pid and its output."""
@@ -81,7 +81,7 @@ class Lab:
         arguments = self.owner, exits.append, {"<port>": "1"}, 0, "a1", self.standby.hand_over
         instance, process = launch_instance(self.spec, 2, *arguments)
         instance.watch_launched(process)
-        await until("exit", lambda: bool(exits), 60)
+        await until(lambda: bool(exits), 60)
         output = read_instance_output(self.spec.log_file, instance.id)
         assert exits == [ProcessExit(code=7)], output
         return process.pid, [json.loads(line) for line in output]

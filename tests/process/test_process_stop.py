@@ -15,7 +15,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.process.process_lab import PATH, ProcessLab, gone, read_pid, state_of, until
+from tests.process.process_lab import PATH, ProcessLab, gone, read_pid, state_of
+from tests.support.waiting import until
 from yrnode.process import instance_record, ownership, process_table
 from yrnode.process.cleanup.shared_memory import remove_instance_memory
 from yrnode.process.exit import ProcessExit

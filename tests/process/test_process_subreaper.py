@@ -6,18 +6,15 @@ import json
 import subprocess
 import sys
 
+from tests.support.pages import ROOT
+
 PROGRAM = """
-import asyncio, json, os, subprocess, sys, time
+import asyncio, json, os, subprocess, sys
+from tests.support.waiting import until
 from yrnode.process import process_table as table
 from yrnode.process.reaper import Reaper
 from yrnode.process.subreaper import become_subreaper
 from yrnode.process.exit_watcher import ExitWatcher
-
-async def until(condition):
-    deadline = time.monotonic() + 10
-    while not condition():
-        assert time.monotonic() < deadline, "not in time"
-        await asyncio.sleep(0.01)
 
 async def main():
     become_subreaper()
@@ -44,7 +41,7 @@ asyncio.run(main())
 
 
 def test_orphans_are_reaped_and_watched_children_keep_their_exit_code() -> None:
-    done = subprocess.run([sys.executable, "-c", PROGRAM], capture_output=True, timeout=60, check=False)
+    done = subprocess.run([sys.executable, "-c", PROGRAM], cwd=ROOT, capture_output=True, timeout=60, check=False)
     assert done.returncode == 0, done.stderr.decode()
     found = json.loads(done.stdout)
     assert found["parent"] == found["me"]

@@ -11,7 +11,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from tests.process.process_lab import until
+from tests.support.waiting import until
 from yrnode.process import process_table
 
 RENAME = """

@@ -9,7 +9,7 @@ import signal
 import subprocess
 import sys
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
 
@@ -20,6 +20,7 @@ from aiohttp import web
 from tests.ci.parts import RELEASES
 from tests.support.ascend import PROXY, build_env, find_installation
 from tests.support.etcd import free_ports
+from tests.support.waiting import until
 from yrnode.model.routing import Backend, Role
 from yrnode.programs.router.ascend_proxy import AscendProxy, ReplicaAscendProxy
 from yrnode.programs.router.router_api import RouterError
@@ -73,7 +74,7 @@ class Lab:
         for route in (self.p, self.d):
             await self.serve(route)
         # The real one may import vLLM.
-        await self.until(self.lists, {r.url for r in self.routes}, 100.0)
+        await self.wait_for_backends({r.url for r in self.routes}, 100.0)
 
     async def serve(self, route: Backend) -> None:
         async def complete(_: web.Request) -> web.Response:
@@ -103,11 +104,11 @@ class Lab:
         response.force_close()
         return response
 
-    async def until(self, what: Callable[[], Awaitable[set[str]]], wanted: set[str], seconds: float = 20.0) -> None:
-        deadline = time.monotonic() + seconds
-        while (found := await what()) != wanted:
-            assert time.monotonic() < deadline, (found, wanted)
-            await asyncio.sleep(0.05)
+    async def wait_for_backends(self, wanted: set[str], seconds: float = 20.0) -> None:
+        async def are_listed() -> bool:
+            return await self.lists() == wanted
+
+        await until(are_listed, seconds, lambda: wanted)
 
     async def ask(self) -> tuple[int, bytes]:
         body = {"model": "m", "prompt": "a", "max_tokens": 1}
@@ -145,7 +146,7 @@ async def test_an_idle_proxy_removes_a_backend_at_once_and_adds_one_at_its_next_
     left = {r.url for r in lab.routes} - {lab.d.url}
     assert await lab.lists() == left
     await lab.client.add_backend(lab.d, 2.0)
-    await lab.until(lab.lists, left | {lab.d.url})
+    await lab.wait_for_backends(left | {lab.d.url})
 
 
 async def test_a_new_backend_that_does_not_answer_is_silently_forgotten(lab: Lab) -> None:
@@ -179,7 +180,7 @@ async def test_a_busy_proxy_removes_a_backend_later_even_if_it_is_added_again(la
     assert await lab.lists() == backends
     lab.release.set()
     assert (await busy)[0] == 200
-    await lab.until(lab.lists, backends - {lab.dead_d.url})
+    await lab.wait_for_backends(backends - {lab.dead_d.url})
     # The removed backend got no requests in the meantime.
     assert b"choices" in (await lab.ask())[1]
 
@@ -194,7 +195,7 @@ async def test_a_backend_that_was_removed_twice_returns_to_a_busy_proxy(lab: Lab
     await lab.client.remove_backend(lab.dead_d, 2.0)
     await lab.serve(lab.dead_d)
     await lab.client.add_backend(lab.dead_d, 2.0)
-    await lab.until(lab.lists, {lab.p.url, lab.d.url, lab.dead_d.url})
+    await lab.wait_for_backends({lab.p.url, lab.d.url, lab.dead_d.url})
     lab.release.set()
     assert (await busy)[0] == 200
 
@@ -229,6 +230,6 @@ async def test_a_replica_gets_both_roles_and_returns_only_to_an_old_proxy_that_i
         await client.add_backend(lab.p, 20.0)
     lab.release.set()
     assert b"choices" in (await busy)[1]
-    await lab.until(lab.lists, {lab.p.url} if lab.is_old else set())
+    await lab.wait_for_backends({lab.p.url} if lab.is_old else set())
     with pytest.raises(RouterError, match="not listed as a prefill server"):
         await client.add_backend(lab.dead_p, 2.0)

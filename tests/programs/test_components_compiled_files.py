@@ -7,7 +7,6 @@ import json
 import mmap
 import os
 import subprocess
-import time
 from dataclasses import replace
 from pathlib import Path
 
@@ -18,6 +17,7 @@ from tests.support.accounts import system_users
 from tests.support.freezable_mount import FreezableMount
 from tests.support.tmpfs import tmpfs
 from tests.support.vllm_package import install_fake_vllm
+from tests.support.waiting import wait_until
 from yrnode.model.spec import ComponentSpec
 from yrnode.programs.base.spec.account import find_account
 from yrnode.programs.vllm.preflight.compiled_files import check_compiled_files
@@ -91,9 +91,7 @@ def test_the_three_versions_that_were_started_last_are_kept_and_those_in_use(tmp
     with open(user_dir / "vllm-5/kernel.so", "r+b") as library, mmap.mmap(library.fileno(), 0):
         prepare_compile_dir(create_rank(tmp_path, "1"))
         # The oldest one is removed last.
-        deadline = time.monotonic() + 60
-        while (user_dir / "vllm-4").exists() and time.monotonic() < deadline:
-            time.sleep(0.02)
+        wait_until(lambda: not (user_dir / "vllm-4").exists())
     assert sorted(os.listdir(user_dir)) == ["notes", "vllm-1", "vllm-2", "vllm-3", "vllm-4.copy", "vllm-5"]
 
 

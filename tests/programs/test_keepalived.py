@@ -3,12 +3,12 @@
 import contextlib
 import socket
 import subprocess
-import time
 
 import pytest
 
 from tests.support import netns
 from tests.support.several_routers import ADDRESS, find_programs
+from tests.support.waiting import wait_until
 from yrnode.programs.base.preflight.finding import PreflightContext
 from yrnode.programs.router import address_files, keepalived_spec
 from yrnode.programs.router.preflight_keepalived import check_keepalived
@@ -53,13 +53,6 @@ def test_the_installed_program_tests_the_configuration(create_host, tmp_path, lo
     assert (found[0], text in found[1]) == (severity, True)
 
 
-def wait(condition):
-    deadline = time.monotonic() + 60
-    while not condition():
-        assert time.monotonic() < deadline
-        time.sleep(0.1)
-
-
 @pytest.mark.long
 def test_the_real_program_reads_unusual_paths_and_ignores_a_former_node(create_host, tmp_path):
     netns.require_namespaces()
@@ -84,14 +77,14 @@ def test_the_real_program_reads_unusual_paths_and_ignores_a_former_node(create_h
             stack.enter_context(socket.create_server((host.address, 8000)))
             process = stack.enter_context(subprocess.Popen(spec.argv, stderr=log, start_new_session=True))
         stack.callback(process.terminate)
-        wait(lambda: holds(node))
+        wait_until(lambda: holds(node))
         return directory
 
     with contextlib.ExitStack() as stack:
         switch = stack.enter_context(contextlib.closing(netns.Switch(["n0", "n1"])))
         directory = start("n1", text.replace("10.77.0.1,", "10.77.0.9,"))
         start("n0", text)
-        wait(lambda: "10.77.0.1 not a unicast peer" in (tmp_path / "n1.log").read_text())
+        wait_until(lambda: "10.77.0.1 not a unicast peer" in (tmp_path / "n1.log").read_text())
         assert holds("n1")
         (directory / address_files.WITHDRAWN_FILE).write_text("1\n")
-        wait(lambda: not holds("n1"))
+        wait_until(lambda: not holds("n1"))

@@ -14,6 +14,7 @@ import pytest
 from tests.policy.snapshots import view
 from tests.programs.checks.conftest import create_context
 from tests.programs.conftest import BASE, HostOf, by_name
+from tests.support.waiting import until
 from yrnode.model.cause import Reason
 from yrnode.model.check_result import CheckHistory, CheckResult, fail, ok
 from yrnode.model.errors import UsageError
@@ -82,13 +83,6 @@ async def test_its_check_runs_with_the_settings_of_the_file_and_proves_a_hang(cr
     def record(_: str, name: str, result: CheckResult) -> None:
         histories[name] = health.add_result(histories[name], result, 1.0, checks[name])
 
-    async def wait_for(condition):
-        for _ in range(6000):
-            if found := condition():
-                return found
-            await asyncio.sleep(0.01)
-        pytest.fail(f"the checks have these results: {histories}")
-
     def judge():
         return find_hang(replace(view("router"), spec=spec, checks=histories))
 
@@ -96,10 +90,10 @@ async def test_its_check_runs_with_the_settings_of_the_file_and_proves_a_hang(cr
     instance = SimpleNamespace(spec=spec, id="i1", pid=process.pid)
     prober = Prober(instance, create_context(), record, lambda: histories, asyncio.Lock(), 0.0)
     try:
-        await wait_for(lambda: histories["blink"].failing and histories["process"].passed)
+        await until(lambda: histories["blink"].failing and histories["process"].passed, report=lambda: histories)
         assert judge() is None, "its process still runs"
         process.send_signal(signal.SIGSTOP)
-        cause = await wait_for(judge)
+        cause = await until(judge, report=lambda: histories)
     finally:
         await prober.close()
         process.kill()

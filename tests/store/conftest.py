@@ -16,6 +16,7 @@ import pytest_asyncio
 from tests.support.certs import Certs, make_certs
 from tests.support.etcd import ETCD_34, ETCD_35, Etcd, start_etcd, start_etcds
 from tests.support.users import PASSWORD
+from tests.support.waiting import until
 from yrnode.store.credentials import Credentials
 from yrnode.store.errors import StoreUnavailable
 from yrnode.store.etcd import Store
@@ -178,14 +179,6 @@ async def delete(store: Store, key: str, *, prefix: bool = False) -> None:
     await store.txn([], [Delete(key, prefix)])
 
 
-async def wait_until(condition: Callable[[], object], timeout_s: float = DEADLINE_S) -> None:
-    """Wait until other tasks have made the condition true."""
-    deadline = time.monotonic() + timeout_s
-    while not condition():
-        assert time.monotonic() < deadline, "the condition did not come true in time"
-        await asyncio.sleep(0.01)
-
-
 async def read_events_until(watch: Watch, key: str, timeout_s: float = DEADLINE_S) -> list[KeyEvent]:
     """Read all events up to the first one of `key`."""
     got: list[KeyEvent] = []
@@ -202,12 +195,13 @@ async def read_events_until(watch: Watch, key: str, timeout_s: float = DEADLINE_
 async def put_when_available(store: Store, key: str, value: bytes) -> int:
     """Put a key once, as soon as etcd answers. A put without a response must not be repeated: it may have been
     done."""
-    deadline = time.monotonic() + 20
-    while True:
+
+    async def is_available() -> bool:
         try:
             await store.get(key)
-            break
         except StoreUnavailable:
-            assert time.monotonic() < deadline
-            await asyncio.sleep(0.01)
+            return False
+        return True
+
+    await until(is_available, 20)
     return await store.put(key, value)

@@ -16,10 +16,10 @@ from tests.store.conftest import (
     open_watch,
     put_when_available,
     read_events_until,
-    wait_until,
 )
 from tests.support.etcd import Etcd
 from tests.support.proxy import proxy_to
+from tests.support.waiting import until
 from yrnode.store.errors import HistoryCompacted, LeaseExpired, StoreRejected, StoreUnavailable
 from yrnode.store.operations import Compare, Delete, Get, KeyEvent, Put, absent, mod_is, not_put_since, value_is
 
@@ -228,7 +228,7 @@ async def test_a_persistent_lease_is_renewed_until_it_is_closed(
     kept = OpenLease(store, 2, put)
     assert not kept.is_alive
     async with kept:
-        await wait_until(lambda: len(granted) == 2)
+        await until(lambda: len(granted) == 2)
         first, begun = kept.id, time.monotonic()
         assert granted == [first, first]
         while time.monotonic() < begun + 2.5:
@@ -254,7 +254,7 @@ async def test_an_expired_lease_is_replaced_and_its_keys_are_put_again(
             granted.append(lease)
 
         async with OpenLease(store, 1, put) as kept:
-            await wait_until(lambda: granted)
+            await until(lambda: granted)
             async with open_watch(direct, prefix, await direct.list(prefix)) as watch:
                 await proxy.cut()
                 assert list_values(await read_events_until(watch, prefix)) == [(prefix, None)]
@@ -262,7 +262,7 @@ async def test_an_expired_lease_is_replaced_and_its_keys_are_put_again(
                 assert kept.error is not None
                 await proxy.open()
                 assert list_values(await read_events_until(watch, prefix)) == [(prefix, b"1")]
-            await wait_until(lambda: len(set(granted)) > 1 and kept.id == granted[-1] and kept.error is None)
+            await until(lambda: len(set(granted)) > 1 and kept.id == granted[-1] and kept.error is None)
 
 
 async def test_a_late_response_does_not_extend_a_lease(connect: StoreFactory, etcd: Etcd, prefix: str) -> None:
@@ -275,7 +275,7 @@ async def test_a_late_response_does_not_extend_a_lease(connect: StoreFactory, et
             pass
 
         async with OpenLease(store, 1, put) as kept:
-            await wait_until(lambda: kept.is_alive)
+            await until(lambda: kept.is_alive)
             assert kept.remaining_s <= 1 - 0.2
 
 
@@ -335,11 +335,11 @@ async def test_all_events_that_have_arrived_are_one_batch(connect: StoreFactory,
     store = connect(etcd.url)
     async with open_watch(store, prefix, await store.list(prefix)) as watch:
         last = [await store.put(f"{prefix}{i}", b"x") for i in range(20)][-1]
-        await wait_until(lambda: watch._store_version == last)
+        await until(lambda: watch._store_version == last)
         batch = await asyncio.wait_for(anext(watch), 30)
         assert [event.key for event in batch] == [f"{prefix}{i}" for i in range(20)]
         await store.put(prefix, b"more")
-        await wait_until(lambda: watch._store_version > last)
+        await until(lambda: watch._store_version > last)
         await watch.close()
         with pytest.raises(StopAsyncIteration):
             await anext(watch)
@@ -374,7 +374,7 @@ async def test_a_watch_continues_after_etcd_was_killed_and_loses_no_event(
     await read_events_until(watch, prefix + "a")
     before = watch.unbroken_since
     own_etcd.kill()
-    await wait_until(lambda: watch.unbroken_since is None)
+    await until(lambda: watch.unbroken_since is None)
     assert isinstance(watch.error, StoreUnavailable)
     # The connection is closed, so the request cannot have been sent.
     with pytest.raises(StoreUnavailable, match=own_etcd.url) as caught:
@@ -445,10 +445,10 @@ async def test_a_half_open_connection_is_detected(connect: StoreFactory, etcd: E
         store, direct = connect(proxy.url), connect(etcd.url)
         watch = open_watch(store, prefix, await store.list(prefix))
         watch.start()
-        await wait_until(lambda: watch.unbroken_since)
+        await until(lambda: watch.unbroken_since)
         proxy.hold()
         await direct.put(prefix + "a", b"1")
-        await wait_until(lambda: watch.unbroken_since is None)
+        await until(lambda: watch.unbroken_since is None)
         proxy.release()
         await direct.put(prefix + "b", b"2")
         assert list_values(await read_events_until(watch, prefix + "b")) == [
@@ -461,10 +461,10 @@ async def test_a_quiet_watch_is_synced_regularly(connect: StoreFactory, etcd: Et
     store = connect(etcd.url)
     watch = open_watch(store, prefix, await store.list(prefix))
     watch.start()
-    await wait_until(lambda: watch.unbroken_since)
+    await until(lambda: watch.unbroken_since)
     since = watch.unbroken_since
     assert since is not None
-    await wait_until(lambda: watch.synced_at is not None and watch.synced_at > since + 0.6)
+    await until(lambda: watch.synced_at is not None and watch.synced_at > since + 0.6)
     assert watch.unbroken_since == since
 
 
@@ -479,7 +479,7 @@ async def test_a_frozen_etcd_is_reported_as_unavailable(connect: StoreFactory, o
     listing = await store.list(prefix)
     async with OpenLease(store, 1, put) as kept, open_watch(store, prefix, listing) as watch:
         await read_events_until(watch, prefix + "leased")
-        await wait_until(lambda: granted)
+        await until(lambda: granted)
         own_etcd.freeze()
         calls = (
             store.get(prefix),
@@ -498,9 +498,9 @@ async def test_a_frozen_etcd_is_reported_as_unavailable(connect: StoreFactory, o
             assert "no answer in time" in str(error)
             assert own_etcd.url in str(error)
             assert not error.was_not_sent
-        await wait_until(lambda: not kept.is_alive and watch.unbroken_since is None)
+        await until(lambda: not kept.is_alive and watch.unbroken_since is None)
         own_etcd.thaw()
-        await wait_until(lambda: kept.is_alive and kept.id == granted[-1])
+        await until(lambda: kept.is_alive and kept.id == granted[-1])
         await put_when_available(store, prefix + "end", b"")
         events = await read_events_until(watch, prefix + "end")
         leased = [value for key, value in list_values(events) if key == prefix + "leased"]
@@ -521,7 +521,7 @@ async def test_a_watch_detects_that_etcd_lost_its_data(
         listing = await store.list(prefix)
         watch = open_watch(store, prefix, listing)
         watch.start()
-        await wait_until(lambda: watch.unbroken_since)
+        await until(lambda: watch.unbroken_since)
 
         await proxy.cut()
         own_etcd.kill()

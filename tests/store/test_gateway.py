@@ -20,10 +20,10 @@ from tests.store.conftest import (
     open_watch,
     put_when_available,
     read_events_until,
-    wait_until,
 )
 from tests.support.etcd import Etcd, free_port, start_etcd
 from tests.support.proxy import proxy_to
+from tests.support.waiting import until
 from yrnode.store import etcd3_client, http_transport, transport
 from yrnode.store.credentials import Credentials
 from yrnode.store.errors import HistoryCompacted, LeaseExpired, StoreError, StoreRejected, StoreUnavailable
@@ -192,7 +192,7 @@ async def test_a_watch_reconnects_to_the_next_endpoint(etcd: Etcd, prefix: str) 
     ):
         watch = open_watch(store, prefix, await store.list(prefix))
         watch.start()
-        await wait_until(lambda: watch.unbroken_since)
+        await until(lambda: watch.unbroken_since)
         assert second.connections == 0
         first.hold()
         await direct.put(prefix, b"1")

@@ -6,9 +6,10 @@ import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AsyncExitStack
 
-from tests.store.conftest import TEMPORARY_ERRORS, OpenLease, StoreFactory, wait_until
+from tests.store.conftest import TEMPORARY_ERRORS, OpenLease, StoreFactory
 from tests.support.etcd import Etcd
 from tests.support.proxy import Proxy, http_answer, proxy_to
+from tests.support.waiting import until
 from yrnode.store.errors import StoreUnavailable
 from yrnode.store.etcd import Store
 from yrnode.store.operations import KeyValue
@@ -115,7 +116,7 @@ class ObservedLease:
     async def wait_until_renewed(self) -> None:
         """Wait until the key exists with the present lease and there is no error."""
         self.now = None
-        await wait_until(lambda: self.now and self.now.lease == self.promised and self.lease.error is None, 60)
+        await until(lambda: self.now and self.now.lease == self.promised and self.lease.error is None, 60)
 
 
 async def observe(store: Store, prefix: str, every: Sequence[ObservedLease]) -> None:
@@ -133,8 +134,7 @@ async def through(interrupt: Interruption, proxy: Proxy, kept: ObservedLease) ->
     async with kept.lease:
         await kept.wait_until_renewed()
         kept.watched = True
-        while kept.lease.remaining_s > TTL_S * 0.55:
-            await asyncio.sleep(0.01)
+        await until(lambda: kept.lease.remaining_s <= TTL_S * 0.55)
         await interrupt(proxy)
         await kept.wait_until_renewed()
         kept.watched = False

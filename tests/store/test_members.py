@@ -7,9 +7,10 @@ import time
 
 import pytest
 
-from tests.store.conftest import NODE_USER, OpenLease, StoreFactory, open_watch, read_events_until, wait_until
+from tests.store.conftest import NODE_USER, OpenLease, StoreFactory, open_watch, read_events_until
 from tests.support.etcd import Etcd
 from tests.support.users import enable_auth
+from tests.support.waiting import until
 from yrnode.store.credentials import NO_CREDENTIALS, Credentials
 from yrnode.store.errors import StoreUnavailable
 from yrnode.store.etcd import Store
@@ -69,7 +70,7 @@ async def test_requests_and_watches_continue_without_the_leader(
         for n in range(ROUNDS):
             assert (await store.txn([absent(f"{prefix}n{n}")], [Put(f"{prefix}n{n}", b"1")])).succeeded
         await read_events_until(watch, f"{prefix}n{ROUNDS - 1}")
-        await wait_until(lambda: kept.error is None and watch.unbroken_since is not None)
+        await until(lambda: kept.error is None and watch.unbroken_since is not None)
         # The write is repeated with the same lease if the leader has failed before it answered.
         assert len(set(granted)) == 1
         kv = await store.get(prefix + "leased")
@@ -92,7 +93,7 @@ async def test_a_watch_continues_when_the_quorum_returns(
     await read_events_until(watch, prefix + "a")
     own_etcds[0].kill()
     own_etcds[1].kill()
-    await wait_until(lambda: watch.unbroken_since is None)
+    await until(lambda: watch.unbroken_since is None)
     with pytest.raises(StoreUnavailable):
         await store.get(prefix + "a")
     own_etcds[1].start(wait=False)

@@ -12,7 +12,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tests.store.conftest import OpenLease, OpenWatch, read_events_until, wait_until
+from tests.store.conftest import OpenLease, OpenWatch, read_events_until
+from tests.support.waiting import until
 from yrnode.store import lease
 from yrnode.store.errors import StoreUnavailable
 from yrnode.store.etcd import Store
@@ -69,12 +70,12 @@ class SilentStore:
 async def test_a_stream_without_events_is_replaced_if_reads_return_changes() -> None:
     store = SilentStore()
     async with OpenWatch(cast(Store, store), "/", Listing("/", 1), idle_s=0.1) as watch:
-        await wait_until(lambda: watch.unbroken_since)
+        await until(lambda: watch.unbroken_since)
         begun = watch.unbroken_since
         store.items, store.store_version = (kv("/a", 2),), 2
         events = await read_events_until(watch, "/a", 30)
         assert [event.store_version for event in events] == [2]
-        await wait_until(lambda: watch.unbroken_since)
+        await until(lambda: watch.unbroken_since)
         assert watch.unbroken_since != begun
         assert store.streams == 2
     assert store.open == 0
@@ -83,10 +84,10 @@ async def test_a_stream_without_events_is_replaced_if_reads_return_changes() -> 
 async def test_a_quiet_stream_is_kept() -> None:
     store = SilentStore()
     async with OpenWatch(cast(Store, store), "/", Listing("/", 1), idle_s=0.02) as watch:
-        await wait_until(lambda: watch.unbroken_since)
+        await until(lambda: watch.unbroken_since)
         begun = watch.unbroken_since
         assert begun is not None
-        await wait_until(lambda: (watch.synced_at or 0) > begun + 0.3)
+        await until(lambda: (watch.synced_at or 0) > begun + 0.3)
         assert store.streams == 1
 
 
@@ -94,11 +95,11 @@ async def test_a_requested_sync_is_done_at_once_and_reported() -> None:
     store = SilentStore()
     reported: list[float | None] = []
     async with OpenWatch(cast(Store, store), "/", Listing("/", 1), idle_s=60.0) as watch:
-        await wait_until(lambda: watch.synced_at)
+        await until(lambda: watch.synced_at)
         first = watch.synced_at
         watch.on_sync = lambda: reported.append(watch.synced_at)
         watch.request_sync()
-        await wait_until(lambda: reported)
+        await until(lambda: reported)
     assert first is not None
     assert reported[0] is not None
     assert first < reported[0]
@@ -109,9 +110,9 @@ async def test_a_stream_that_breaks_repeatedly_is_opened_with_backoff() -> None:
     store = SilentStore()
     store.broken = True
     async with OpenWatch(cast(Store, store), "/", idle_s=0.001):
-        await wait_until(lambda: store.streams == 6)
+        await until(lambda: store.streams == 6)
         opened = time.monotonic()
-        await wait_until(lambda: store.streams == 7)
+        await until(lambda: store.streams == 7)
         assert time.monotonic() - opened > 0.4
 
 
@@ -119,9 +120,9 @@ async def test_an_unexpected_exception_does_not_end_a_watch(caplog: pytest.LogCa
     store = SilentStore()
     store.fault = ZeroDivisionError("a defect")
     async with OpenWatch(cast(Store, store), "/", idle_s=0.1) as watch:
-        await wait_until(lambda: watch.error)
+        await until(lambda: watch.error)
         assert "a defect" in str(watch.error)
-        await wait_until(lambda: watch.unbroken_since)
+        await until(lambda: watch.unbroken_since)
     assert "a defect" in caplog.text
 
 
@@ -235,13 +236,13 @@ async def test_the_keys_of_a_replaced_lease_are_no_longer_put() -> None:
             raise StoreUnavailable("cannot put")
 
     async with OpenLease(cast(Store, store), 1, put) as kept:
-        await wait_until(lambda: len(reported) >= 2)
+        await until(lambda: len(reported) >= 2)
         assert set(reported) == {1}
         store.gone = True
-        await wait_until(lambda: 2 in reported)
+        await until(lambda: 2 in reported)
         store.gone = False
         assert kept.id == 2
-        await wait_until(lambda: len(store.renewals) >= 3)
+        await until(lambda: len(store.renewals) >= 3)
         assert reported[-1] == 2
         assert reported.count(2) == 1
 
@@ -256,5 +257,5 @@ async def test_an_exception_in_on_grant_does_not_end_the_renewals(caplog: pytest
             raise ZeroDivisionError("a defect")
 
     async with OpenLease(cast(Store, store), 1, put):
-        await wait_until(lambda: len(calls) == 2 and len(store.renewals) >= 1)
+        await until(lambda: len(calls) == 2 and len(store.renewals) >= 1)
     assert "a defect" in caplog.text

@@ -51,13 +51,6 @@ GROUP = "serve"
 GATE = CheckSpec("gate", period_s=1.0, timeout_s=1.0, gate=True, runs_when_ready=False)
 
 
-async def until(what: str, condition: Callable[[], bool], seconds: float = 60.0) -> None:
-    deadline = time.monotonic() + seconds
-    while not condition():
-        assert time.monotonic() < deadline, what
-        await asyncio.sleep(0.002)
-
-
 class CoordinationAgent:
     """`at[operation]`: when its rank last began an operation, monotonic seconds. `stop_s`: the duration of a stop."""
 

@@ -6,13 +6,13 @@ import contextlib
 import os
 import shutil
 import tempfile
-import time
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
 from tests.support.node import RunningNode
 from tests.support.ports import allocate_ports
+from tests.support.waiting import wait_until
 
 
 def address(i: int) -> str:
@@ -80,22 +80,18 @@ class RunningCluster:
 
     def wait(self, what: str, condition: Callable[[], Any], seconds: float = 60.0) -> Any:
         """Return the first true value, or fail with the end of each daemon's output."""
-        deadline = time.monotonic() + seconds
-        while time.monotonic() < deadline:
-            value = condition()
-            if value:
+
+        def poll() -> Any:
+            if value := condition():
                 return value
-            time.sleep(0.05)
-            ended = [
-                n
-                for n, node in self.nodes.items()
-                if node.process is not None and node.process.poll() not in (None, 0, -9)
-            ]
+            ended = [n.name for n in self.nodes.values() if n.process and n.process.poll() not in (None, 0, -9)]
             if ended:
-                what += f", because {', '.join(ended)} ended"
-                break
-        output = "\n".join(f"--- {name}\n{node.tail()}" for name, node in self.nodes.items())
-        raise AssertionError(f"no {what} within {seconds} s:\n{output}")
+                raise AssertionError(f"no {what}, because {', '.join(ended)} ended:\n{self.tail()}")
+
+        return wait_until(poll, seconds, lambda: f"no {what}:\n{self.tail()}")
+
+    def tail(self) -> str:
+        return "\n".join(f"--- {name}\n{node.tail()}" for name, node in self.nodes.items())
 
     def wait_ready(self, seconds: float = 120.0) -> None:
         self.wait("ready", lambda: all(n.status()["ready"] for n in self.nodes.values()), seconds)

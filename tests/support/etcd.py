@@ -9,7 +9,6 @@ import signal
 import ssl
 import subprocess
 import sys
-import time
 import urllib.error
 import urllib.request
 from collections.abc import Iterator, Mapping, Sequence
@@ -19,6 +18,7 @@ from typing import Any
 
 from tests.support.certs import Certs
 from tests.support.ports import allocate_ports
+from tests.support.waiting import wait_until
 
 ETCD_35 = Path(sys.executable).with_name("etcd")
 # Prefer the programs that `make test` unpacks (tests/tools/debian_parts.sh) to those of the system.
@@ -131,14 +131,18 @@ class Etcd:
             self.wait_ready(timeout_s)
 
     def wait_ready(self, timeout_s: float = 20) -> None:
-        deadline = time.monotonic() + timeout_s
-        while self.running and time.monotonic() < deadline:
+        def report() -> str:
+            return f"etcd is not ready; its log ends:\n{self.log.read_text()[-2000:]}"
+
+        def answers() -> bool:
+            assert self.running, report()
             try:
                 self.call("kv/range", {"key": "AA=="}, timeout_s=1)
-                return
             except OSError:
-                time.sleep(0.01)
-        raise RuntimeError(f"etcd is not ready; its log ends:\n{self.log.read_text()[-2000:]}")
+                return False
+            return True
+
+        wait_until(answers, timeout_s, report)
 
     def call(self, path: str, body: Mapping[str, Any], timeout_s: float = 5) -> dict[str, Any]:
         """See `post`."""
@@ -224,7 +228,7 @@ def start_etcds(
             for etcd in etcds:
                 etcd.wait_ready()
             break
-        except RuntimeError:
+        except AssertionError:
             for etcd in etcds:
                 etcd.kill()
             taken = any("address already in use" in etcd.log.read_text() for etcd in etcds)

@@ -8,11 +8,12 @@ import os
 import shutil
 import subprocess
 import tempfile
-import time
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+
+from tests.support.waiting import wait_until
 
 KINDS = ("fsfreeze", "fuse")
 
@@ -36,10 +37,7 @@ class FreezableMount:
             image = self._backing / "image"
             subprocess.run(["mkfs.ext4", "-q", image, "1G"], check=True, capture_output=True)
             subprocess.run(["mount", "-o", "loop", image, path], check=True)
-        deadline = time.monotonic() + 30
-        while not path.is_mount():
-            assert time.monotonic() < deadline, f"{path} was not mounted"
-            time.sleep(0.02)
+        wait_until(path.is_mount, 30)
         self._device = path.stat().st_dev
 
     @contextlib.contextmanager

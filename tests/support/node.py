@@ -11,7 +11,6 @@ import signal
 import subprocess
 import sys
 import tempfile
-import time
 import urllib.error
 import urllib.request
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -21,6 +20,7 @@ from typing import Any
 from tests.support import guarded_daemon
 from tests.support.etcd import free_ports
 from tests.support.ports import allocate_ports
+from tests.support.waiting import wait_until
 from yrnode.process import process_table
 
 BIN = Path(sys.executable).parent
@@ -35,11 +35,6 @@ checks:
 """
 """The same, if the engines must be idle: those that step notice the exit of another one, and exit too."""
 _OPEN = urllib.request.build_opener(urllib.request.ProxyHandler({})).open
-
-
-def pause_polling(since: float) -> None:
-    """Each poll costs the daemon some milliseconds of CPU, so a long wait polls less often."""
-    time.sleep(0.02 if time.monotonic() - since < 2 else 0.1)
 
 
 class RunningNode:
@@ -124,15 +119,14 @@ class RunningNode:
 
     def wait(self, what: str, condition: Callable[[], Any], seconds: float = 60.0) -> Any:
         """Return the first true value of the condition, or fail with the end of the daemon's output."""
-        deadline = time.monotonic() + seconds
-        while time.monotonic() < deadline:
+
+        def poll() -> Any:
             value = condition()
-            if value:
-                return value
-            if self.process is not None and self.process.poll() is not None:
+            if not value and self.process is not None and self.process.poll() is not None:
                 raise AssertionError(f"yrnode ended ({self.process.returncode}) before {what}:\n{self.tail()}")
-            pause_polling(deadline - seconds)
-        raise AssertionError(f"no {what} within {seconds} s:\n{self.tail()}")
+            return value
+
+        return wait_until(poll, seconds, lambda: f"no {what}:\n{self.tail()}")
 
     def wait_ready(self, seconds: float = 90.0) -> dict[str, Any]:
         return self.wait("ready", lambda: (s := self.status())["ready"] and s, seconds)

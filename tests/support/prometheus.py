@@ -7,7 +7,6 @@ import json
 import re
 import subprocess
 import tempfile
-import time
 import urllib.request
 from collections.abc import Iterator, Mapping
 from pathlib import Path
@@ -18,6 +17,7 @@ from prometheus_client.parser import text_string_to_metric_families
 from ruamel.yaml import YAML
 
 from tests.support.etcd import PARTS, free_port
+from tests.support.waiting import wait_until
 
 _OPEN = urllib.request.build_opener(urllib.request.ProxyHandler({})).open
 PACKAGING = Path(__file__).parents[2] / "packaging"
@@ -128,17 +128,11 @@ class Prometheus:
     def wait(self, name: str, seconds: float = 60.0, **labels: str) -> None:
         """Wait until the alert fires with these labels."""
         wanted = {"alertname": name, **labels}.items()
-        deadline = time.monotonic() + seconds
-        while not any(wanted <= fired.items() for fired in self.firing()):
-            assert time.monotonic() < deadline, f"{name} {labels} does not fire; firing: {self.firing()}"
-            time.sleep(0.1)
+        wait_until(lambda: any(wanted <= fired.items() for fired in self.firing()), seconds, self.firing)
 
     def wait_quiet(self, *but: str, seconds: float = 60.0) -> None:
         """Wait until no alert fires, except for `but` and YrnodeLoopSlow, which a busy machine can cause."""
-        deadline = time.monotonic() + seconds
-        while left := self.names() - {*but, "YrnodeLoopSlow"}:
-            assert time.monotonic() < deadline, f"still firing: {sorted(left)}"
-            time.sleep(0.1)
+        wait_until(lambda: self.names() <= {*but, "YrnodeLoopSlow"}, seconds, self.firing)
 
 
 @contextlib.contextmanager

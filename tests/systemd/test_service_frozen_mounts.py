@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import contextlib
 import tempfile
-import time
 from pathlib import Path
 
 import pytest
 
 from tests.support.freezable_mount import KINDS, FreezableMount
 from tests.support.node import cluster_text
+from tests.support.waiting import repeat_for
 from tests.systemd.systemd_host import UNIT, Service
 
 
@@ -34,10 +34,8 @@ def test_the_watchdog_does_not_end_the_daemon(kind: str, seconds: int, settings:
         main, rank = service.main(), service.pids()["rank/serve/1"]
         with mount.frozen():
             service.box.run("kill", "-KILL", str(rank))
-            end = time.monotonic() + seconds
-            while time.monotonic() < end:
+            for _ in repeat_for(seconds):
                 assert service.get("/livez")[0] == 200
-                time.sleep(0.2)
             service.wait("the mount's name", lambda: f"mount {path} " in service.tail())
         service.wait("a new rank", lambda: service.pids()["rank/serve/1"] not in (rank, None), 120)
         service.wait_ready()

@@ -1,6 +1,5 @@
 """yrnode with other versions of the datasystem, of Python and of etcd, which `make test-versions` installs."""
 
-import asyncio
 import json
 import os
 import re
@@ -17,6 +16,7 @@ from tests.support.etcd import ETCD_35, start_etcds
 from tests.support.node import cluster_text, yrnode
 from tests.support.pages import ROOT
 from tests.support.users import enable_auth
+from tests.support.waiting import until
 from yrnode.programs.base.preflight.versions import is_at_least
 from yrnode.store.etcd_member import EtcdMemberClient
 
@@ -87,11 +87,8 @@ async def test_a_member_with_users_responds_without_a_quorum(tmp_path):
     client = EtcdMemberClient(NODE_USER)
     with start_etcds(tmp_path, NEW_ETCD) as (own, *others):
         enable_auth(own.call, "/yrnode/")
-        for _ in range(100):
-            if membership := await client.get_membership(own.url, "/yrnode/id"):
-                break
-            await asyncio.sleep(0.1)
-        assert membership is not None, "a user without the role root reads the IDs"
+        # A user without the role root reads the IDs.
+        await until(lambda: client.get_membership(own.url, "/yrnode/id"), 10)
         with pytest.raises(OSError, match="user name is empty"):
             own.call("maintenance/status", {})
         for other in others:

@@ -17,6 +17,7 @@ from urllib.request import ProxyHandler, build_opener
 import pytest
 
 from tests.support.node import BIN
+from tests.support.waiting import wait_until
 from yrnode.process import process_table
 
 
@@ -129,16 +130,10 @@ def test_the_demo_runs_until_ctrl_c() -> None:
 def test_the_demo_ends_with_all_processes_if_its_daemon_dies() -> None:
     before = list_demo_directories()
     child = subprocess.Popen([str(BIN / "yrnode"), "demo"], stdout=subprocess.DEVNULL, stderr=subprocess.PIPE)
-    deadline = time.monotonic() + 60
-    daemon = None
-    while daemon is None and time.monotonic() < deadline:
-        daemon = next((p for p in process_table.list_processes() if p.ppid == child.pid), None)
-        time.sleep(0.02)
-    assert daemon is not None
+    daemon = wait_until(lambda: next((p for p in process_table.list_processes() if p.ppid == child.pid), None))
     new = list_demo_directories() - before
     state = str(new.pop() / "state")
-    while not list_components(state) and time.monotonic() < deadline:
-        time.sleep(0.02)
+    wait_until(lambda: list_components(state))
     os.kill(daemon.pid, signal.SIGKILL)
     assert child.wait(60) == 1
     assert [p for p in list_components(state) if p.state not in "ZX"] == []

@@ -8,6 +8,10 @@ import time
 import psutil
 import pytest
 
+from tests.extras.fake_vllm.servers import Background, stat, unique
+from tests.support.etcd import free_port
+from tests.support.waiting import wait_until
+
 FAST = ["--fake-load-time", 0]
 LOAD = "--enable-server-load-tracking"
 
@@ -83,10 +87,10 @@ def test_the_api_key_can_come_from_the_environment(vllm_lab):
     assert server.complete(headers={"Authorization": "Bearer k"})[0] == 200
 
 
-def test_a_long_prefill_changes_the_cache_usage_but_no_token_counter(vllm_lab, vllm_helpers):
+def test_a_long_prefill_changes_the_cache_usage_but_no_token_counter(vllm_lab):
     flags = ["--max-model-len", 8192, "--max-num-batched-tokens", 256, "--fake-prefill-rate", 2000]
     server = vllm_lab.start(*FAST, LOAD, *flags).ready()
-    call = vllm_helpers.Background(lambda: server.complete([5] * 4096, timeout=30))
+    call = Background(lambda: server.complete([5] * 4096, timeout=30))
     usage, tokens, used = set(), set(), psutil.Process(server.worker()).cpu_times().user
     while not call.done():
         usage.add(server.metric("vllm:kv_cache_usage_perc"))
@@ -104,10 +108,10 @@ def test_a_long_prefill_changes_the_cache_usage_but_no_token_counter(vllm_lab, v
     assert psutil.Process(server.worker()).cpu_times().user > used
 
 
-def test_requests_above_the_limit_wait(vllm_lab, vllm_helpers):
+def test_requests_above_the_limit_wait(vllm_lab):
     server = vllm_lab.start(*FAST, "--max-num-seqs", 1, "--fake-token-time", 0.01).ready()
-    calls = [vllm_helpers.Background(lambda: server.complete(vllm_helpers.unique(), max_tokens=50)) for _ in range(3)]
-    vllm_helpers.wait_for(lambda: server.metric("vllm:num_requests_waiting") == 2, 30)
+    calls = [Background(lambda: server.complete(unique(), max_tokens=50)) for _ in range(3)]
+    wait_until(lambda: server.metric("vllm:num_requests_waiting") == 2, 30)
     assert server.metric("vllm:num_requests_running") == 1
     assert [call.result()[0] for call in calls] == [200] * 3
     assert server.metric("vllm:kv_cache_usage_perc") == 0
@@ -124,37 +128,37 @@ def test_a_reasoning_parser_leaves_a_short_answer_without_content(vllm_lab):
     assert answer["choices"][0]["finish_reason"] == "length"
 
 
-def test_one_stuck_request_while_others_are_answered(vllm_lab, vllm_helpers):
+def test_one_stuck_request_while_others_are_answered(vllm_lab):
     server = vllm_lab.start(*FAST, LOAD).ready()
-    call = vllm_helpers.Background(lambda: server.complete("say [fake:stuck] please", timeout=1.5))
-    vllm_helpers.wait_for(lambda: server.metric("vllm:num_requests_waiting") == 1, 30)
+    call = Background(lambda: server.complete("say [fake:stuck] please", timeout=1.5))
+    wait_until(lambda: server.metric("vllm:num_requests_waiting") == 1, 30)
     assert server.load() == 1
     assert server.serves()
     assert server.metric("vllm:num_requests_waiting") == 1
     with pytest.raises(TimeoutError):
         call.result()
-    vllm_helpers.wait_for(lambda: server.metric("vllm:num_requests_running") == 0, 30)
+    wait_until(lambda: server.metric("vllm:num_requests_running") == 0, 30)
     assert server.metric("vllm:kv_cache_usage_perc") == 0
 
 
-def test_an_engine_in_a_busy_loop_looks_healthy(vllm_lab, vllm_helpers):
+def test_an_engine_in_a_busy_loop_looks_healthy(vllm_lab):
     server = vllm_lab.start(*FAST, LOAD).ready()
     engine = psutil.Process(server.engine())
     os.kill(engine.pid, signal.SIGUSR2)
-    call = vllm_helpers.Background(lambda: server.complete(vllm_helpers.unique(), timeout=30))
-    vllm_helpers.wait_for(lambda: server.load() == 1, 30)
+    call = Background(lambda: server.complete(unique(), timeout=30))
+    wait_until(lambda: server.load() == 1, 30)
     before = engine.cpu_times().user
-    vllm_helpers.wait_for(lambda: engine.cpu_times().user > before + 0.2, 30, "burnt CPU")
+    wait_until(lambda: engine.cpu_times().user > before + 0.2, 30)
     assert server.get("/health")[0] == 200
     assert not call.done()
-    assert vllm_helpers.stat(engine.pid)[3] == "R"
+    assert stat(engine.pid)[3] == "R"
     os.kill(engine.pid, signal.SIGUSR2)
     assert call.result()[0] == 200
 
 
-def test_the_start_continues_after_an_ignored_term(vllm_lab, vllm_helpers):
+def test_the_start_continues_after_an_ignored_term(vllm_lab):
     server = vllm_lab.start("--fake-load-time", 0.7)
-    vllm_helpers.wait_for(lambda: "VLLM::EngineCor" in server.members().values(), 30)
+    wait_until(lambda: "VLLM::EngineCor" in server.members().values(), 30)
     server.proc.terminate()
     assert server.ready().serves()
     server.proc.terminate()
@@ -169,11 +173,11 @@ def test_a_killed_session_leaves_shared_memory_and_semaphores(vllm_lab):
     assert sorted({path[9:13] for path in server.shm}) == ["psm_", "sem."]
 
 
-def test_a_client_without_a_response_can_delay_the_stop(vllm_lab, vllm_helpers):
+def test_a_client_without_a_response_can_delay_the_stop(vllm_lab):
     server = vllm_lab.start(*FAST, LOAD, "--fake-hang-on-term", "--fake-token-time", 0.02).ready()
     call = server.in_flight(timeout=3)
     server.proc.terminate()
-    vllm_helpers.wait_for(lambda: set(server.members().values()) == {"vllm"}, 30)
+    wait_until(lambda: set(server.members().values()) == {"vllm"}, 30)
     assert not server.listening()
     with pytest.raises(TimeoutError):
         call.result()
@@ -187,32 +191,32 @@ def test_an_engine_in_a_busy_loop_can_be_stopped(vllm_lab):
     assert server.gone(5) == 0
 
 
-def test_term_to_the_whole_session_drains_too(vllm_lab, vllm_helpers):
+def test_term_to_the_whole_session_drains_too(vllm_lab):
     server = vllm_lab.start(*FAST, LOAD, "--shutdown-timeout", 10, "--fake-token-time", 0.005).ready()
-    call = vllm_helpers.Background(lambda: server.complete(vllm_helpers.unique(), max_tokens=100, ignore_eos=True))
-    vllm_helpers.wait_for(lambda: server.load() == 1, 30)
+    call = Background(lambda: server.complete(unique(), max_tokens=100, ignore_eos=True))
+    wait_until(lambda: server.load() == 1, 30)
     os.killpg(server.pid, signal.SIGTERM)
     assert call.result()[1]["usage"]["completion_tokens"] == 100
     assert server.gone(5) == 0
     assert not server.leftovers()
 
 
-def test_a_frozen_engine_ends_after_the_shutdown_timeout(vllm_lab, vllm_helpers):
+def test_a_frozen_engine_ends_after_the_shutdown_timeout(vllm_lab):
     server = vllm_lab.start(*FAST, LOAD, "--shutdown-timeout", 1).ready()
     os.kill(server.engine(), signal.SIGSTOP)
-    vllm_helpers.Background(lambda: server.complete(vllm_helpers.unique()))
-    vllm_helpers.wait_for(lambda: server.load() == 1, 30)
+    Background(lambda: server.complete(unique()))
+    wait_until(lambda: server.load() == 1, 30)
     start = time.monotonic()
     server.proc.terminate()
     assert server.gone(5) == 0
     assert time.monotonic() - start > 1
 
 
-def test_the_execution_timeout_ends_a_hung_worker(vllm_lab, vllm_helpers):
+def test_the_execution_timeout_ends_a_hung_worker(vllm_lab):
     server = vllm_lab.start(*FAST, env={"VLLM_EXECUTE_MODEL_TIMEOUT_SECONDS": "0.5"}).ready()
     worker = server.worker()
     os.kill(worker, signal.SIGSTOP)
-    assert server.complete(vllm_helpers.unique())[0] == 500
+    assert server.complete(unique())[0] == 500
     assert server.proc.wait(30) == 0
     os.kill(worker, signal.SIGCONT)
     server.gone(5)
@@ -221,14 +225,14 @@ def test_the_execution_timeout_ends_a_hung_worker(vllm_lab, vllm_helpers):
 # groups
 
 
-def test_a_rank_without_rank_0_exits_after_the_handshake_timeout(vllm_lab, vllm_helpers):
+def test_a_rank_without_rank_0_exits_after_the_handshake_timeout(vllm_lab):
     flags = [
         "--data-parallel-size",
         2,
         "--data-parallel-rank",
         1,
         "--data-parallel-rpc-port",
-        vllm_helpers.free_port(),
+        free_port(),
     ]
     server = vllm_lab.start(*flags, "--fake-handshake-timeout", 0.5)
     assert server.gone(5) == 1
@@ -236,25 +240,25 @@ def test_a_rank_without_rank_0_exits_after_the_handshake_timeout(vllm_lab, vllm_
     assert "Engine core initialization failed. See root cause above." in server.text()
 
 
-def test_rank_0_waits_for_the_others_without_a_timeout(vllm_lab, vllm_helpers):
+def test_rank_0_waits_for_the_others_without_a_timeout(vllm_lab):
     flags = [
         "--data-parallel-size",
         2,
         "--data-parallel-rank",
         0,
         "--data-parallel-rpc-port",
-        vllm_helpers.free_port(),
+        free_port(),
     ]
     server = vllm_lab.start(*flags, *FAST, "--fake-handshake-timeout", 0.2)
-    vllm_helpers.wait_for(lambda: "Started DP Coordinator process" in server.text(), 30)
+    wait_until(lambda: "Started DP Coordinator process" in server.text(), 30)
     time.sleep(1)  # Nothing should happen.
     assert server.proc.poll() is None
     assert not server.listening()
     assert "ERROR" not in server.text()
 
 
-def test_a_restarted_rank_cannot_join_a_running_group(vllm_lab, vllm_helpers):
-    rpc_port = vllm_helpers.free_port()
+def test_a_restarted_rank_cannot_join_a_running_group(vllm_lab):
+    rpc_port = free_port()
     ranks = vllm_lab.group(rpc_port=rpc_port, fake_flags=FAST)
     for r in ranks:
         r.ready()
@@ -265,8 +269,8 @@ def test_a_restarted_rank_cannot_join_a_running_group(vllm_lab, vllm_helpers):
     assert ranks[0].get("/health")[0] == 200
 
 
-def test_ranks_with_different_sizes_do_not_start(vllm_lab, vllm_helpers):
-    rpc_port = vllm_helpers.free_port()
+def test_ranks_with_different_sizes_do_not_start(vllm_lab):
+    rpc_port = free_port()
     flags = ["--data-parallel-size", 2, "--data-parallel-rpc-port", rpc_port, *FAST]
     zero = vllm_lab.start(*flags, "--data-parallel-rank", 0)
     one = vllm_lab.start(*flags, "--data-parallel-rank", 1, "--tensor-parallel-size", 2)
@@ -275,39 +279,39 @@ def test_ranks_with_different_sizes_do_not_start(vllm_lab, vllm_helpers):
     assert one.proc.poll() is None  # it waits for its handshake
 
 
-def test_a_rank_that_dies_while_loading_fails_the_others(vllm_lab, vllm_helpers):
+def test_a_rank_that_dies_while_loading_fails_the_others(vllm_lab):
     ranks = vllm_lab.group(fake_flags=["--fake-load-time", 0.7])
-    vllm_helpers.wait_for(lambda: all(any("Worker" in c for c in r.members().values()) for r in ranks), 30)
+    wait_until(lambda: all(any("Worker" in c for c in r.members().values()) for r in ranks), 30)
     os.killpg(ranks[1].pid, signal.SIGKILL)
     assert ranks[0].gone(5) == 1
 
 
-def test_a_busy_group_detects_a_death_at_once(vllm_lab, vllm_helpers):
+def test_a_busy_group_detects_a_death_at_once(vllm_lab):
     ranks = vllm_lab.group(size=3, fake_flags=[*FAST, "--fake-token-time", 0.01])
     for r in ranks:
         r.ready()
-    calls = [vllm_helpers.Background(lambda r=r: r.complete(max_tokens=400, ignore_eos=True)) for r in ranks[:2]]
-    vllm_helpers.wait_for(lambda: all(r.load() == 1 for r in ranks[:2]), 30)
+    calls = [Background(lambda r=r: r.complete(max_tokens=400, ignore_eos=True)) for r in ranks[:2]]
+    wait_until(lambda: all(r.load() == 1 for r in ranks[:2]), 30)
     os.killpg(ranks[2].pid, signal.SIGKILL)
     assert [call.result(30)[0] for call in calls] == [500, 500]
     assert [r.gone(5) for r in ranks[:2]] == [0, 0]
 
 
-def test_with_a_collective_timeout_the_healthy_rank_exits(vllm_lab, vllm_helpers):
+def test_with_a_collective_timeout_the_healthy_rank_exits(vllm_lab):
     ranks = vllm_lab.group(flags=["--cpu-distributed-timeout-seconds", 0.5], fake_flags=FAST)
     for r in ranks:
         r.ready()
     guilty = ranks[1].engine()
     os.kill(guilty, signal.SIGSTOP)
-    assert ranks[0].complete(vllm_helpers.unique())[0] == 500
+    assert ranks[0].complete(unique())[0] == 500
     assert ranks[0].gone(5) == 0
     assert ranks[1].get("/health")[0] == 200
     os.kill(guilty, signal.SIGCONT)
-    assert ranks[1].complete(vllm_helpers.unique())[0] == 500
+    assert ranks[1].complete(unique())[0] == 500
     assert ranks[1].gone(5) == 0
 
 
-def test_a_frozen_worker_of_an_idle_rank_hangs_the_group(vllm_lab, vllm_helpers):
+def test_a_frozen_worker_of_an_idle_rank_hangs_the_group(vllm_lab):
     ranks = vllm_lab.group(fake_flags=FAST)
     for r in ranks:
         r.ready()
@@ -315,12 +319,12 @@ def test_a_frozen_worker_of_an_idle_rank_hangs_the_group(vllm_lab, vllm_helpers)
     os.kill(worker, signal.SIGSTOP)
     assert ranks[0].hangs()
     os.kill(worker, signal.SIGCONT)
-    vllm_helpers.wait_for(ranks[0].serves, 30)
+    wait_until(ranks[0].serves, 30)
 
 
-def test_several_engines_behind_one_server(vllm_lab, vllm_helpers):
+def test_several_engines_behind_one_server(vllm_lab):
     server = vllm_lab.start(*FAST, "--data-parallel-size", 3, LOAD).ready()
-    calls = [vllm_helpers.Background(server.serves) for _ in range(9)]
+    calls = [Background(server.serves) for _ in range(9)]
     assert all(call.result() for call in calls)
     for n in range(3):
         assert server.metric("vllm:generation_tokens_total", engine=str(n)) == 3
@@ -329,9 +333,9 @@ def test_several_engines_behind_one_server(vllm_lab, vllm_helpers):
     assert server.gone(5) == 0
 
 
-def test_hybrid_balancing_has_a_server_on_each_node(vllm_lab, vllm_helpers):
+def test_hybrid_balancing_has_a_server_on_each_node(vllm_lab):
     both = ["--data-parallel-size", 2, "--data-parallel-size-local", 1, "--data-parallel-hybrid-lb", *FAST]
-    both += ["--data-parallel-rpc-port", vllm_helpers.free_port()]
+    both += ["--data-parallel-rpc-port", free_port()]
     first = vllm_lab.start(*both)
     second = vllm_lab.start(*both, "--data-parallel-start-rank", 1).ready()
     assert first.ready().serves()

@@ -13,6 +13,10 @@ from pathlib import Path
 
 import pytest
 
+from tests.extras.fake_vllm.servers import Background, unique
+from tests.support.etcd import free_port
+from tests.support.waiting import wait_until
+
 CONFIG = {
     "kv_connector": "MultiConnector",
     "kv_role": "kv_both",
@@ -35,9 +39,9 @@ DSCLI = Path(sys.executable).with_name("dscli")
 class Store:
     """etcd and one datasystem worker in a directory of their own."""
 
-    def __init__(self, directory, tools):
-        self.dir, self.tools = directory, tools
-        self.client, self.peer, self.port = tools.free_port(), tools.free_port(), tools.free_port()
+    def __init__(self, directory):
+        self.dir = directory
+        self.client, self.peer, self.port = free_port(), free_port(), free_port()
         self.address = f"127.0.0.1:{self.port}"
         etcd = Path(sys.executable).with_name("etcd")
         urls = [f"http://127.0.0.1:{port}" for port in (self.client, self.peer)]
@@ -52,7 +56,7 @@ class Store:
         argv += ["--initial-advertise-peer-urls", urls[1], "--initial-cluster", f"e={urls[1]}"]
         with open(f"{directory}/etcd.log", "wb") as log:
             self.etcd = subprocess.Popen(argv, stdout=log, stderr=log)
-        tools.wait_for(lambda: self._open(self.client), 20, "etcd")
+        wait_until(lambda: self._open(self.client), 20)
         self.start()
 
     @staticmethod
@@ -74,15 +78,15 @@ class Store:
                 os.kill(pid, signal.SIGKILL)
         self.etcd.wait(30)
         with contextlib.suppress(ChildProcessError):
-            self.tools.wait_for(lambda: os.waitpid(self.pid, os.WNOHANG)[0], 30)
+            wait_until(lambda: os.waitpid(self.pid, os.WNOHANG)[0], 30)
 
 
 @pytest.fixture(scope="module")
-def store(vllm_helpers, tmp_path_factory, _subreaper):
+def store(tmp_path_factory, _subreaper):
     if not DSCLI.exists():
         pytest.skip("no dscli beside this Python (no datasystem wheel for it)")
     with tempfile.TemporaryDirectory(prefix="yrs") as directory:
-        store = Store(directory, vllm_helpers)
+        store = Store(directory)
         try:
             yield store
         finally:
@@ -104,8 +108,8 @@ def counts(server, prompt):
     return [int(server.metric(f"vllm:{name}_total") - b) for name, b in zip(NAMES, before, strict=True)]
 
 
-def test_another_rank_finds_saved_blocks(vllm_lab, vllm_helpers, store, env, tmp_path):
-    prompt = vllm_helpers.unique(100)
+def test_another_rank_finds_saved_blocks(vllm_lab, store, env, tmp_path):
+    prompt = unique(100)
     first = vllm_lab.start(*FLAGS, "--tensor-parallel-size", 2, env=env, cwd="/").ready()
     assert counts(first, prompt) == [100, 0, 100, 0]
     assert counts(first, prompt) == [100, 96, 4, 0]
@@ -114,18 +118,18 @@ def test_another_rank_finds_saved_blocks(vllm_lab, vllm_helpers, store, env, tmp
     second = vllm_lab.start(*FLAGS, "--tensor-parallel-size", 2, env=fresh).ready()
 
     def arrived():  # the put is in the background
-        tail = vllm_helpers.unique(20)
+        tail = unique(20)
         return counts(second, prompt[:96] + tail)[3] == 96 or not second.complete(tail)
 
-    vllm_helpers.wait_for(arrived, 30)
+    wait_until(arrived, 30)
     assert counts(second, prompt) == [100, 96, 4, 0]  # now local
     other = vllm_lab.start(*FLAGS, "--tensor-parallel-size", 2, env=env, model="another").ready()
     assert counts(other, prompt) == [100, 0, 100, 0]
 
 
-def test_without_a_connector_the_external_cache_is_not_used(vllm_lab, vllm_helpers, env):
+def test_without_a_connector_the_external_cache_is_not_used(vllm_lab, env):
     server = vllm_lab.start("--fake-load-time", 0, env=env).ready()
-    assert counts(server, vllm_helpers.unique(50)) == [50, 0, 0, 0]
+    assert counts(server, unique(50)) == [50, 0, 0, 0]
 
 
 @pytest.mark.parametrize("address", [None, "127.0.0.1:1"])
@@ -142,24 +146,24 @@ def test_it_does_not_start_without_a_datasystem_worker(vllm_lab, env, address, t
     assert "Engine core initialization failed. See root cause above. Failed core proc(s): {}" in server.text()
 
 
-def test_a_frozen_or_dead_datasystem_worker_only_costs_cache_hits(vllm_lab, vllm_helpers, store, env):
+def test_a_frozen_or_dead_datasystem_worker_only_costs_cache_hits(vllm_lab, store, env):
     server = vllm_lab.start(*FLAGS, env=env).ready()
     os.kill(store.pid, signal.SIGSTOP)
     try:
-        call = vllm_helpers.Background(lambda: server.complete(vllm_helpers.unique(50), timeout=60))
-        vllm_helpers.wait_for(lambda: "Failed to check keys." in server.text(), 30)
+        call = Background(lambda: server.complete(unique(50), timeout=60))
+        wait_until(lambda: "Failed to check keys." in server.text(), 30)
         assert call.result(60)[0] == 200
     finally:
         os.kill(store.pid, signal.SIGCONT)
     os.kill(store.pid, signal.SIGKILL)
-    vllm_helpers.wait_for(lambda: os.waitpid(store.pid, os.WNOHANG)[0], 30)
-    assert counts(server, vllm_helpers.unique(50))[2:] == [50, 0]
-    vllm_helpers.wait_for(lambda: "Failed to put" in server.text(), 30)
+    wait_until(lambda: os.waitpid(store.pid, os.WNOHANG)[0], 30)
+    assert counts(server, unique(50))[2:] == [50, 0]
+    wait_until(lambda: "Failed to put" in server.text(), 30)
     assert server.get("/health")[0] == 200
     store.start()
 
     def hits_again():  # the client reconnects on its own
-        prompt = vllm_helpers.unique(50)
+        prompt = unique(50)
         server.complete(prompt)
         fresh = vllm_lab.start(*FLAGS, env=env).ready()
         found = counts(fresh, prompt)[3] == 48
@@ -167,23 +171,23 @@ def test_a_frozen_or_dead_datasystem_worker_only_costs_cache_hits(vllm_lab, vllm
         fresh.gone(5)
         return found
 
-    vllm_helpers.wait_for(hits_again, 30)
+    wait_until(hits_again, 30)
 
 
-def test_a_lost_cache_connection_blocks_only_requests_that_load(vllm_lab, vllm_helpers, store, env):
-    prompt = vllm_helpers.unique(100)
+def test_a_lost_cache_connection_blocks_only_requests_that_load(vllm_lab, store, env):
+    prompt = unique(100)
     assert vllm_lab.start(*FLAGS, env=env).ready().complete(prompt)[0] == 200
     server = vllm_lab.start(*FLAGS, env=env).ready()
-    assert counts(server, vllm_helpers.unique(100))[3] == 0
+    assert counts(server, unique(100))[3] == 0
     os.kill(server.worker(), signal.SIGUSR2)
-    call = vllm_helpers.Background(lambda: server.complete(prompt, timeout=4))
-    vllm_helpers.wait_for(lambda: server.metric("vllm:num_requests_waiting") == 1, 30)
+    call = Background(lambda: server.complete(prompt, timeout=4))
+    wait_until(lambda: server.metric("vllm:num_requests_waiting") == 1, 30)
     assert server.metric("vllm:num_requests_running") == 0
     assert server.metric("vllm:external_prefix_cache_hits_total") == 96, "counted when it was found"
     for words in (5, 100):  # too short for a hit, and not there
-        assert server.complete(vllm_helpers.unique(words))[0] == 200
+        assert server.complete(unique(words))[0] == 200
     with pytest.raises(OSError, match="timed out"):
         call.result(30)
-    vllm_helpers.wait_for(lambda: server.metric("vllm:num_requests_waiting") == 0, 30)
+    wait_until(lambda: server.metric("vllm:num_requests_waiting") == 0, 30)
     os.kill(server.worker(), signal.SIGUSR2)
     assert server.complete(prompt)[0] == 200

@@ -7,6 +7,10 @@ import signal
 import psutil
 import pytest
 
+from tests.extras.fake_vllm.servers import Background
+from tests.support.etcd import free_port
+from tests.support.waiting import wait_until
+
 HEALTHY = {"status": "healthy"}
 UNHEALTHY = {"status": "unhealthy", "fault_info": "RuntimeError"}
 INVALID = [
@@ -17,14 +21,13 @@ INVALID = [
 
 
 class Group:
-    def __init__(self, lab, wait_for, version, size, *flags, **config):
+    def __init__(self, lab, version, size, *flags, **config):
         self.base = "/fault_tolerance" if version == "0.32.0" else "/v1/fault_tolerance"
         self.outcome = lab.dir / "recovery"
         flags += ("--enable-fault-tolerance", "--fault-tolerance-config", json.dumps(config))
         flags += ("--fake-recovery-file", self.outcome, "--fake-load-time", 0, "--fake-token-time", 0.01)
         env = {"FAKE_VLLM_VERSION": version}
         self.ranks = [server.ready() for server in lab.group(size, flags, env=env)]
-        self.wait = lambda condition: wait_for(condition, 30)
 
     def read_entry(self, rank):
         status = json.loads(self.ranks[rank].get(f"{self.base}/status")[1])
@@ -33,10 +36,10 @@ class Group:
         return entry
 
     def expect(self, ranks, entry):
-        self.wait(lambda: all(self.read_entry(rank) == entry for rank in ranks))
+        wait_until(lambda: all(self.read_entry(rank) == entry for rank in ranks))
 
     def expect_error(self, rank, text):
-        self.wait(lambda: text in self.read_entry(rank).get("ft_error", ""))
+        wait_until(lambda: text in self.read_entry(rank).get("ft_error", ""))
 
     def apply(self, ranks, instruction, request_id, **params):
         """Return the request id of the last answer."""
@@ -55,8 +58,8 @@ class Group:
 
 
 @pytest.fixture
-def start_group(vllm_lab, vllm_helpers):
-    return lambda *args, **config: Group(vllm_lab, vllm_helpers.wait_for, *args, **config)
+def start_group(vllm_lab):
+    return lambda *args, **config: Group(vllm_lab, *args, **config)
 
 
 def get_ending(reply):
@@ -74,7 +77,7 @@ def test_retry_in_0_32(start_group):
     group.expect([0], {**HEALTHY, "last_ft_request_id": request_id, "ft_error": error})
 
     running = first.in_flight(max_tokens=2000)
-    group.wait(lambda: first.metric("vllm:generation_tokens_total"))
+    wait_until(lambda: first.metric("vllm:generation_tokens_total"))
     second.complete("[fake:crash]")
     group.expect([0, 1], UNHEALTHY)
     assert get_ending(running.result()) == (200, "abort")
@@ -110,7 +113,7 @@ def test_0_32_does_not_recover_from_a_death(start_group):
     assert {"vllm", "VLLM::DPCoordin"} <= set(first.members().values())
 
 
-def test_retry_in_0_35(start_group, vllm_helpers):
+def test_retry_in_0_35(start_group):
     group = start_group("0.35.0", 2, request_failure_policy="recompute")
     first, second = group.ranks
     assert first.get("/fault_tolerance/status")[0] == 404
@@ -119,7 +122,7 @@ def test_retry_in_0_35(start_group, vllm_helpers):
         ({"instruction": "retry", "request_id": "a", "params": {"abort": 1}}, "'abort' must be a boolean."),
     )
     unhealthy = {**UNHEALTHY, "mask": [0, 0]}
-    kept = vllm_helpers.Background(lambda: first.complete("[fake:crash]", timeout=60))
+    kept = Background(lambda: first.complete("[fake:crash]", timeout=60))
     group.expect([0, 1], unhealthy)
     assert "DIAGNOSING" in second.text()
     assert (second.complete()[0], second.get("/health")[0]) == (503, 200)
@@ -138,7 +141,7 @@ def test_retry_in_0_35(start_group, vllm_helpers):
     group.expect([0, 1], HEALTHY)
     assert get_ending(kept.result()) == (200, "length")
 
-    discarded = vllm_helpers.Background(lambda: first.complete("[fake:crash]", timeout=60))
+    discarded = Background(lambda: first.complete("[fake:crash]", timeout=60))
     group.expect([0, 1], unhealthy)
     group.apply([0, 1], "retry", "d", abort=True)
     assert get_ending(discarded.result()) == (200, "abort")
@@ -155,7 +158,7 @@ def test_0_35_needs_the_same_request_id_on_all_ranks(start_group):
         assert group.read_entry(rank)["status"] == "unhealthy"
 
 
-def test_scale_down_after_three_losses(start_group, vllm_helpers):
+def test_scale_down_after_three_losses(start_group):
     group = start_group("0.35.0", 4)
     os.kill(group.ranks[0].engine(), signal.SIGKILL)
     group.apply([1], "scale_down", "idle", removed_dp_ranks=[0])
@@ -165,7 +168,7 @@ def test_scale_down_after_three_losses(start_group, vllm_helpers):
     for removed, error in (([], "Invalid"), ([0, 1], "Invalid"), ([4], "Invalid"), ([0], "dp_master_ip")):
         group.apply([1], "scale_down", "invalid", removed_dp_ranks=removed)
         group.expect_error(1, error)
-    master = {"dp_master_ip": "127.0.0.1", "dp_store_port": vllm_helpers.free_port()}
+    master = {"dp_master_ip": "127.0.0.1", "dp_store_port": free_port()}
     group.apply([1, 2, 3], "scale_down", "a", removed_dp_ranks=[0], **master)
     group.expect([1, 2, 3], HEALTHY)
     assert master["dp_store_port"] in {

@@ -4,6 +4,8 @@ import json
 
 import pytest
 
+from tests.extras.fake_vllm.servers import Background, unique
+from tests.support.waiting import wait_until
 from yrnode.extras.fake_vllm.faults import Fault, Faults
 
 
@@ -61,25 +63,25 @@ def test_a_fault_of_the_start_acts_once(vllm_lab, place):
     assert start(vllm_lab).ready().serves()
 
 
-def test_a_chunked_prefill_shows_only_in_the_flops(vllm_lab, vllm_helpers):
+def test_a_chunked_prefill_shows_only_in_the_flops(vllm_lab):
     server = start(vllm_lab, "--enable-mfu-metrics", "--max-num-batched-tokens", 2, "--fake-token-time", 0.5).ready()
-    vllm_helpers.Background(lambda: server.complete(vllm_helpers.unique(2000), timeout=60))
-    vllm_helpers.wait_for(lambda: server.metric("vllm:estimated_flops_per_gpu_total") > 0, 30)
+    Background(lambda: server.complete(unique(2000), timeout=60))
+    wait_until(lambda: server.metric("vllm:estimated_flops_per_gpu_total") > 0, 30)
     assert server.metric("vllm:generation_tokens_total") == server.metric("vllm:prompt_tokens_total") == 0
 
 
-def test_with_balance_scheduling_a_full_rank_holds_back_the_others(vllm_lab, vllm_helpers):
+def test_with_balance_scheduling_a_full_rank_holds_back_the_others(vllm_lab):
     flags = ("--max-num-seqs", 1, "--fake-token-time", 0.1)
     full, other = (r.ready() for r in vllm_lab.group(flags=flags, env={"VLLM_ASCEND_BALANCE_SCHEDULING": "1"}))
     full.in_flight(timeout=120, max_tokens=2000)
-    vllm_helpers.wait_for(lambda: full.metric("vllm:generation_tokens_total") > 0, 30)
-    vllm_helpers.Background(lambda: other.complete(vllm_helpers.unique(), timeout=120))
-    vllm_helpers.wait_for(lambda: other.metric("vllm:num_requests_waiting_by_reason", reason="capacity") == 1, 30)
+    wait_until(lambda: full.metric("vllm:generation_tokens_total") > 0, 30)
+    Background(lambda: other.complete(unique(), timeout=120))
+    wait_until(lambda: other.metric("vllm:num_requests_waiting_by_reason", reason="capacity") == 1, 30)
     assert other.hangs()
     assert other.metric("vllm:generation_tokens_total") == 0
 
 
-def test_transfers_fail_hang_and_go_stale(vllm_lab, vllm_helpers):
+def test_transfers_fail_hang_and_go_stale(vllm_lab):
     def start_rank(role):
         config = json.dumps({"kv_connector": "MooncakeConnectorV1", "kv_role": role})
         return start(vllm_lab, "--kv-transfer-config", config).ready()
@@ -97,7 +99,7 @@ def test_transfers_fail_hang_and_go_stale(vllm_lab, vllm_helpers):
     assert send_through(known) == 500
     assert decode.metric("vllm:request_success_total", finished_reason="error") == 2
     fault.write_text("hang")
-    call = vllm_helpers.Background(lambda: send_through(known))
-    vllm_helpers.wait_for(lambda: decode.metric("vllm:num_requests_waiting_by_reason", reason="deferred") == 1, 30)
+    call = Background(lambda: send_through(known))
+    wait_until(lambda: decode.metric("vllm:num_requests_waiting_by_reason", reason="deferred") == 1, 30)
     fault.unlink()
     assert call.result(60) == 200

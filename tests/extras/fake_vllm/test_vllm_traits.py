@@ -16,8 +16,10 @@ from pathlib import Path
 import pytest
 
 from tests.ci.parts import RELEASES
+from tests.extras.fake_vllm.servers import Background, stat, unique
 from tests.support.etcd import free_port
 from tests.support.exits import explain_exit
+from tests.support.waiting import wait_until
 from yrnode.model.cause import Reason
 from yrnode.model.rank_start import StartPhase
 from yrnode.process.exit import ProcessExit
@@ -77,14 +79,14 @@ def is_free(port):
 # one healthy rank
 
 
-def test_all_processes_are_in_one_session_and_have_titles(shared_engine, vllm_helpers):
+def test_all_processes_are_in_one_session_and_have_titles(shared_engine):
     members = shared_engine.members()
     engine, worker = shared_engine.engine(), shared_engine.worker()
     assert members[shared_engine.pid] == "vllm"
     assert members[engine] == "VLLM::EngineCor"
-    assert vllm_helpers.stat(engine)[0] == shared_engine.pid
-    assert vllm_helpers.stat(worker)[0] == engine
-    assert {vllm_helpers.stat(pid)[1:3] for pid in members} == {(shared_engine.pid, shared_engine.pid)}
+    assert stat(engine)[0] == shared_engine.pid
+    assert stat(worker)[0] == engine
+    assert {stat(pid)[1:3] for pid in members} == {(shared_engine.pid, shared_engine.pid)}
     titles = [Path(f"/proc/{pid}/cmdline").read_bytes().rstrip(b"\0 ") for pid in (engine, worker)]
     assert titles == [b"VLLM::EngineCore", b"VLLM::Worker"]
     assert not any("DPCoord" in comm for comm in members.values())
@@ -120,13 +122,13 @@ def test_the_log_shows_the_last_phases_of_the_start(shared_engine):
     assert phases[-2:] == [StartPhase.WARM_UP, StartPhase.FIRST_ANSWER]
 
 
-def test_yrnode_reads_progress_and_cache_counters_from_the_metrics(shared_engine, vllm_helpers):
+def test_yrnode_reads_progress_and_cache_counters_from_the_metrics(shared_engine):
     def read_page():
         return shared_engine.get("/metrics")[1].encode()
 
     before = read_page()
     assert parse_engine_metrics(read_page()) == parse_engine_metrics(before)
-    shared_engine.complete(vllm_helpers.unique(10), max_tokens=3, ignore_eos=True)
+    shared_engine.complete(unique(10), max_tokens=3, ignore_eos=True)
     after = read_page()
     old, new = parse_engine_metrics(before), parse_engine_metrics(after)
     assert (new.tokens, new.successes) == (old.tokens + 3, old.successes + 1)
@@ -137,8 +139,8 @@ def test_yrnode_reads_progress_and_cache_counters_from_the_metrics(shared_engine
     assert new_counts.local_queries == old_counts.local_queries + 10
 
 
-def test_a_completion(shared_engine, vllm_helpers):
-    prompt = vllm_helpers.unique(10)
+def test_a_completion(shared_engine):
+    prompt = unique(10)
     status, answer = shared_engine.complete(prompt, max_tokens=4, ignore_eos=True, field_of_the_future=1)
     assert status == 200
     assert answer["choices"][0]["finish_reason"] == "length"
@@ -180,7 +182,7 @@ def test_an_unknown_model_and_a_prompt_too_long(shared_engine):
     assert shared_engine.complete([7] * 2100)[0] == 400
 
 
-def test_token_counters_and_gauges(shared_engine, vllm_helpers):
+def test_token_counters_and_gauges(shared_engine):
     names = {
         "vllm:prompt_tokens_total": 10,
         "vllm:generation_tokens_total": 5,
@@ -189,7 +191,7 @@ def test_token_counters_and_gauges(shared_engine, vllm_helpers):
     }
     before = {name: shared_engine.metric(name, engine="0", model_name="tiny") for name in names}
     done = shared_engine.metric("vllm:request_success_total", finished_reason="length")
-    shared_engine.complete(vllm_helpers.unique(10), max_tokens=5, ignore_eos=True)
+    shared_engine.complete(unique(10), max_tokens=5, ignore_eos=True)
     for name, delta in names.items():
         assert shared_engine.metric(name, engine="0", model_name="tiny") - before[name] == delta, name
     assert shared_engine.metric("vllm:request_success_total", finished_reason="length") == done + 1
@@ -198,18 +200,18 @@ def test_token_counters_and_gauges(shared_engine, vllm_helpers):
     assert abs(shared_engine.metric("process_start_time_seconds") - time.time()) < 900
 
 
-def test_gauges_during_a_request(shared_engine, vllm_helpers):
+def test_gauges_during_a_request(shared_engine):
     call = shared_engine.in_flight()
-    vllm_helpers.wait_for(lambda: shared_engine.metric("vllm:num_requests_running") == 1, 30)
-    vllm_helpers.wait_for(lambda: shared_engine.metric("vllm:kv_cache_usage_perc") > 0, 30)
+    wait_until(lambda: shared_engine.metric("vllm:num_requests_running") == 1, 30)
+    wait_until(lambda: shared_engine.metric("vllm:kv_cache_usage_perc") > 0, 30)
     before = shared_engine.metric("vllm:generation_tokens_total")
-    vllm_helpers.wait_for(lambda: shared_engine.metric("vllm:generation_tokens_total") > before, 30)
+    wait_until(lambda: shared_engine.metric("vllm:generation_tokens_total") > before, 30)
     assert call.result(60)[0] == 200
 
 
-def test_the_prefix_cache_counts_tokens_by_whole_blocks(shared_engine, vllm_helpers):
+def test_the_prefix_cache_counts_tokens_by_whole_blocks(shared_engine):
     names = ("vllm:prefix_cache_queries_total", "vllm:prefix_cache_hits_total")
-    prompt, seen = vllm_helpers.unique(270), []
+    prompt, seen = unique(270), []
     for _ in range(2):
         before = [shared_engine.metric(name) for name in names]
         shared_engine.complete(prompt)
@@ -218,31 +220,28 @@ def test_the_prefix_cache_counts_tokens_by_whole_blocks(shared_engine, vllm_help
     assert shared_engine.metric("vllm:external_prefix_cache_queries_total") == 0
 
 
-def test_load_counts_active_requests(shared_engine, vllm_helpers):
+def test_load_counts_active_requests(shared_engine):
     assert shared_engine.in_flight().result(60)[0] == 200
-    vllm_helpers.wait_for(lambda: shared_engine.load() == 0, 30)
+    wait_until(lambda: shared_engine.load() == 0, 30)
 
 
-def test_the_request_of_a_disconnected_client_is_aborted(shared_engine, vllm_helpers):
+def test_the_request_of_a_disconnected_client_is_aborted(shared_engine):
     done = shared_engine.metric("vllm:request_success_total", finished_reason="abort")
     with pytest.raises(TimeoutError):
-        shared_engine.complete(vllm_helpers.unique(), timeout=0.3, max_tokens=2000, ignore_eos=True)
-    vllm_helpers.wait_for(lambda: shared_engine.load() == 0, 30)
-    vllm_helpers.wait_for(lambda: shared_engine.metric("vllm:num_requests_running") == 0, 30)
+        shared_engine.complete(unique(), timeout=0.3, max_tokens=2000, ignore_eos=True)
+    wait_until(lambda: shared_engine.load() == 0, 30)
+    wait_until(lambda: shared_engine.metric("vllm:num_requests_running") == 0, 30)
     counted = shared_engine.metric("vllm:request_success_total", finished_reason="abort") - done
     # vllm-ascend does not count it, but the later vLLM on a CPU may.
     assert counted in ((0, 1) if shared_engine.lab.kind == "vllm" else (0,))
 
 
 @pytest.mark.parametrize("title", ["VLLM::EngineCor", "VLLM::Worker"])
-def test_a_frozen_engine_looks_healthy_but_completes_nothing(shared_engine, vllm_helpers, title):
+def test_a_frozen_engine_looks_healthy_but_completes_nothing(shared_engine, title):
     assert shared_engine.serves()
     with stopped(shared_engine.one(title)):
-        calls = [
-            vllm_helpers.Background(lambda: shared_engine.complete(vllm_helpers.unique(), timeout=60))
-            for _ in range(3)
-        ]
-        vllm_helpers.wait_for(lambda: shared_engine.load() == 3, 30)
+        calls = [Background(lambda: shared_engine.complete(unique(), timeout=60)) for _ in range(3)]
+        wait_until(lambda: shared_engine.load() == 3, 30)
         assert [shared_engine.get(p)[0] for p in ("/health", "/ping", "/v1/models", "/metrics")] == [200] * 4
         assert not any(call.done() for call in calls)
         if title == "VLLM::EngineCor":  # the gauges are the engine's own: they do not know
@@ -281,19 +280,19 @@ def test_a_model_path_that_does_not_exist(vllm_lab):
 
 
 @pytest.mark.ci
-def test_a_dense_model_cannot_have_external_data_parallelism(vllm_lab, vllm_helpers):
+def test_a_dense_model_cannot_have_external_data_parallelism(vllm_lab):
     flags = [
         "--data-parallel-size",
         2,
         "--data-parallel-rank",
         1,
         "--data-parallel-rpc-port",
-        vllm_helpers.free_port(),
+        free_port(),
     ]
     server = vllm_lab.start(*flags, fake_flags=["--fake-dense"])
     if vllm_lab.version == "0.18.0":
         # This release still accepts it.
-        vllm_helpers.wait_for(lambda: "VLLM::EngineCor" in server.members().values(), vllm_lab.patience)
+        wait_until(lambda: "VLLM::EngineCor" in server.members().values(), vllm_lab.patience)
         return
     assert server.gone(vllm_lab.patience) == 1
     assert "Non-MoE models do not support external data parallel mode" in explain(server).detail
@@ -310,8 +309,8 @@ def test_the_exception_of_a_loading_worker_is_the_cause(vllm_lab):
     assert ("injected fault at load" if vllm_lab.real else "Free memory on device") in explain(server).detail
 
 
-def test_a_port_in_use(vllm_lab, vllm_helpers):
-    port = vllm_helpers.free_port()
+def test_a_port_in_use(vllm_lab):
+    port = free_port()
     with socket.create_server(("127.0.0.1", port)):
         server = vllm_lab.start(port=port)
         assert server.gone(vllm_lab.patience) == 1
@@ -335,27 +334,27 @@ def test_a_cache_that_is_too_small_fails_the_start(vllm_lab):
 # ends
 
 
-def test_term_during_the_imports_works_at_once(vllm_lab, vllm_helpers):
+def test_term_during_the_imports_works_at_once(vllm_lab):
     server = vllm_lab.start(fake_flags=["--fake-import-time", 30])
-    vllm_helpers.wait_for(lambda: b"serve" in Path(f"/proc/{server.pid}/cmdline").read_bytes(), 30)
+    wait_until(lambda: b"serve" in Path(f"/proc/{server.pid}/cmdline").read_bytes(), 30)
     server.proc.terminate()
     assert server.gone(vllm_lab.grace) == -signal.SIGTERM
 
 
-def test_term_while_loading_is_ignored(vllm_lab, vllm_helpers):
+def test_term_while_loading_is_ignored(vllm_lab):
     server = vllm_lab.start(fake_flags=["--fake-load-time", 30])
-    vllm_helpers.wait_for(lambda: "VLLM::EngineCor" in server.members().values(), vllm_lab.patience)
+    wait_until(lambda: "VLLM::EngineCor" in server.members().values(), vllm_lab.patience)
     server.proc.terminate()
     time.sleep(2)  # Nothing should happen. A real vLLM may also hang, if SIGTERM comes early.
     assert server.proc.poll() is None
     assert not server.listening()
 
 
-def test_term_aborts_active_requests(vllm_lab, vllm_helpers):
+def test_term_aborts_active_requests(vllm_lab):
     server = vllm_lab.start("--enable-server-load-tracking", fake_flags=["--fake-token-time", 0.02]).ready()
     call = server.in_flight(timeout=8)
     server.proc.terminate()
-    vllm_helpers.wait_for(lambda: not server.listening(), 30)
+    wait_until(lambda: not server.listening(), 30)
     assert has_stopped_on_request(server)  # the real one may wait for the client, which gives up after 8 s
     try:
         status, answer = call.result(30)
@@ -368,7 +367,7 @@ def test_term_aborts_active_requests(vllm_lab, vllm_helpers):
     assert not server.leftovers() or "force killing remaining processes" in server.text()
 
 
-def test_with_a_shutdown_timeout_active_requests_finish(vllm_lab, vllm_helpers):
+def test_with_a_shutdown_timeout_active_requests_finish(vllm_lab):
     flags = ["--shutdown-timeout", 30, "--api-key", "secret", "--enable-server-load-tracking"]
     server = vllm_lab.start(*flags, fake_flags=["--fake-token-time", 0.005])
     key = {"Authorization": "Bearer secret"}
@@ -387,11 +386,11 @@ def test_with_a_shutdown_timeout_active_requests_finish(vllm_lab, vllm_helpers):
 
     if vllm_lab.ascend:
         # These releases close their port at once, but the forked engine keeps it open and answers nothing.
-        vllm_helpers.wait_for(lambda: "Waiting for connections to close" in server.text(), 30)
+        wait_until(lambda: "Waiting for connections to close" in server.text(), 30)
         with pytest.raises((TimeoutError, ConnectionError)):
             server.get("/health", timeout=1)
     else:
-        vllm_helpers.wait_for(refused, 30, "the rejection of a new request")
+        wait_until(refused, 30)
         assert server.get("/health")[0] == 200
     status, answer = call.result(60)
     assert (status, answer["usage"]["completion_tokens"]) == (200, vllm_lab.long)
@@ -400,7 +399,7 @@ def test_with_a_shutdown_timeout_active_requests_finish(vllm_lab, vllm_helpers):
 
 
 @pytest.mark.parametrize("title", ["VLLM::EngineCor", "VLLM::Worker"])
-def test_after_the_death_of_an_engine_it_exits_with_0(vllm_lab, vllm_helpers, title):
+def test_after_the_death_of_an_engine_it_exits_with_0(vllm_lab, title):
     server = vllm_lab.start().ready()
     os.kill(server.one(title), signal.SIGKILL)
 
@@ -410,7 +409,7 @@ def test_after_the_death_of_an_engine_it_exits_with_0(vllm_lab, vllm_helpers, ti
         except (OSError, http.client.HTTPException):
             return True
 
-    vllm_helpers.wait_for(unwell, 30)
+    wait_until(unwell, 30)
     assert server.gone(vllm_lab.grace) == 0
     assert "Application shutdown complete." in server.text()
     assert not server.leftovers() or "force killing remaining processes" in server.text()
@@ -428,9 +427,9 @@ def test_the_exception_of_a_serving_engine_is_the_cause(vllm_lab):
     assert find_fatal_exception(server.text().splitlines()).startswith(exception)
 
 
-def test_after_the_death_of_a_loading_engine_it_exits_with_1(vllm_lab, vllm_helpers):
+def test_after_the_death_of_a_loading_engine_it_exits_with_1(vllm_lab):
     server = vllm_lab.start(fake_flags=["--fake-load-time", 1])
-    vllm_helpers.wait_for(lambda: "VLLM::EngineCor" in server.members().values(), vllm_lab.patience)
+    wait_until(lambda: "VLLM::EngineCor" in server.members().values(), vllm_lab.patience)
     os.kill(server.engine(), signal.SIGKILL)
     assert server.gone(vllm_lab.grace) == 1
 
@@ -443,7 +442,7 @@ def test_without_spt_noenv_the_environment_of_the_children_is_not_readable(vllm_
     assert not first[server.worker()].strip(b"\0")
 
 
-def test_a_killed_leader_leaves_orphans_and_shared_memory(vllm_lab, vllm_helpers):
+def test_a_killed_leader_leaves_orphans_and_shared_memory(vllm_lab):
     server = vllm_lab.start().ready()
     engine, worker = server.engine(), server.worker()
     server.proc.kill()
@@ -455,7 +454,7 @@ def test_a_killed_leader_leaves_orphans_and_shared_memory(vllm_lab, vllm_helpers
     os.killpg(server.pid, signal.SIGKILL)
     server.gone(vllm_lab.grace)
     # The last threads of a process close its sockets after it has become a zombie.
-    vllm_helpers.wait_for(lambda: is_free(server.port), 30)
+    wait_until(lambda: is_free(server.port), 30)
     assert any("psm_" in path for path in server.leftovers())
 
 
@@ -470,11 +469,11 @@ def test_a_frozen_engine_can_be_stopped(vllm_lab, title):
 # groups
 
 
-def test_the_ranks_of_a_group_become_ready_and_hang_together(vllm_lab, vllm_helpers):
-    rpc_port = vllm_helpers.free_port()
+def test_the_ranks_of_a_group_become_ready_and_hang_together(vllm_lab):
+    rpc_port = free_port()
     fake_flags = ["--fake-load-time", 0.5]
     ranks = vllm_lab.group(order=[1, 0], rpc_port=rpc_port, fake_flags=fake_flags)
-    vllm_helpers.wait_for(lambda: "VLLM::EngineCor" in ranks[0].members().values(), vllm_lab.patience)
+    wait_until(lambda: "VLLM::EngineCor" in ranks[0].members().values(), vllm_lab.patience)
     assert not any(r.listening() for r in ranks)
     for r in ranks:
         r.ready()
@@ -487,8 +486,8 @@ def test_the_ranks_of_a_group_become_ready_and_hang_together(vllm_lab, vllm_help
         assert r.serves()
         assert r.metric("vllm:generation_tokens_total", engine=str(n)) == 1
     with stopped(ranks[1].engine()):
-        calls = [vllm_helpers.Background(lambda r=r: r.complete(vllm_helpers.unique(), timeout=60)) for r in ranks]
-        vllm_helpers.wait_for(lambda: all(r.load() == 1 for r in ranks), 30)
+        calls = [Background(lambda r=r: r.complete(unique(), timeout=60)) for r in ranks]
+        wait_until(lambda: all(r.load() == 1 for r in ranks), 30)
         time.sleep(1)  # Nothing should happen.
         assert not any(call.done() for call in calls)
         assert [r.get("/health")[0] for r in ranks] == [200, 200]
@@ -496,7 +495,7 @@ def test_the_ranks_of_a_group_become_ready_and_hang_together(vllm_lab, vllm_help
 
 
 @pytest.mark.parametrize("victim", [1, 0])
-def test_the_death_of_a_rank_is_detected_by_the_next_request(vllm_lab, vllm_helpers, victim):
+def test_the_death_of_a_rank_is_detected_by_the_next_request(vllm_lab, victim):
     ranks = vllm_lab.group()
     for r in ranks:
         r.ready()
@@ -505,18 +504,18 @@ def test_the_death_of_a_rank_is_detected_by_the_next_request(vllm_lab, vllm_help
     ranks[victim].gone(vllm_lab.grace)
     time.sleep(1)  # Nothing should happen.
     assert survivor.get("/health")[0] == 200
-    assert survivor.complete(vllm_helpers.unique())[0] == 500
+    assert survivor.complete(unique())[0] == 500
     assert survivor.gone(vllm_lab.grace) == 0
 
 
-def test_a_rank_that_was_stopped_fails_the_others_too(vllm_lab, vllm_helpers):
+def test_a_rank_that_was_stopped_fails_the_others_too(vllm_lab):
     ranks = vllm_lab.group()
     for r in ranks:
         r.ready()
     ranks[1].proc.terminate()
     assert ranks[1].gone(vllm_lab.grace) == 0
     assert ranks[0].get("/health")[0] == 200
-    assert ranks[0].complete(vllm_helpers.unique())[0] == 500
+    assert ranks[0].complete(unique())[0] == 500
     assert ranks[0].gone(vllm_lab.grace) == 0
 
 
@@ -544,11 +543,11 @@ def start_with_mooncake(lab, role, kv_port, *flags):
 
 @pytest.mark.usefixtures("needs_faults")
 @pytest.mark.parametrize("fatal", [None, {"do_remote_prefill": True}], ids=["prompt", "incomplete"])
-def test_a_decode_rank_answers_after_the_handshake_and_dies_without_it(vllm_lab, vllm_helpers, fatal):
+def test_a_decode_rank_answers_after_the_handshake_and_dies_without_it(vllm_lab, fatal):
     (vllm_lab.faults / "prompt").write_text("" if fatal else "raise")
-    prefill = start_with_mooncake(vllm_lab, "kv_producer", vllm_helpers.free_port())
-    decode = start_with_mooncake(vllm_lab, "kv_consumer", vllm_helpers.free_port())
-    prompt = vllm_helpers.unique(20)
+    prefill = start_with_mooncake(vllm_lab, "kv_producer", free_port())
+    decode = start_with_mooncake(vllm_lab, "kv_consumer", free_port())
+    prompt = unique(20)
     assert prefill.ready().complete(prompt)[1]["kv_transfer_params"] is None
     request = {"do_remote_decode": True, "do_remote_prefill": False}
     blocks = prefill.complete(prompt, min_tokens=1, kv_transfer_params=request)[1]["kv_transfer_params"]
@@ -556,20 +555,20 @@ def test_a_decode_rank_answers_after_the_handshake_and_dies_without_it(vllm_lab,
     assert blocks["remote_block_ids"]
     status, answer = decode.ready().complete(prompt, max_tokens=2, kv_transfer_params=blocks)
     assert (status, answer["usage"]["completion_tokens"]) == (200, 2)
-    assert decode.complete(vllm_helpers.unique(20), kv_transfer_params=fatal)[0] == 500
+    assert decode.complete(unique(20), kv_transfer_params=fatal)[0] == 500
     assert decode.gone(vllm_lab.grace) == 0
 
 
 @pytest.mark.usefixtures("needs_faults")
-def test_held_blocks_stop_a_prefill_rank_until_they_are_fetched(vllm_lab, vllm_helpers):
+def test_held_blocks_stop_a_prefill_rank_until_they_are_fetched(vllm_lab):
     sizes = ("--block-size", 128, "--num-gpu-blocks-override", 20)
-    prefill = start_with_mooncake(vllm_lab, "kv_producer", vllm_helpers.free_port(), *sizes)
-    decode = start_with_mooncake(vllm_lab, "kv_consumer", vllm_helpers.free_port(), *sizes)
-    prompt = vllm_helpers.unique(1500)
+    prefill = start_with_mooncake(vllm_lab, "kv_producer", free_port(), *sizes)
+    decode = start_with_mooncake(vllm_lab, "kv_consumer", free_port(), *sizes)
+    prompt = unique(1500)
     request = {"do_remote_decode": True, "do_remote_prefill": False}
     blocks = prefill.ready().complete(prompt, min_tokens=1, kv_transfer_params=request)[1]["kv_transfer_params"]
     decode.ready()
-    call = vllm_helpers.Background(lambda: prefill.complete(vllm_helpers.unique(1500), timeout=120))
+    call = Background(lambda: prefill.complete(unique(1500), timeout=120))
     time.sleep(1)  # Nothing should happen.
     assert not call.done()
     assert prefill.metric("vllm:kv_cache_usage_perc") > 0.5
@@ -582,19 +581,19 @@ def test_held_blocks_stop_a_prefill_rank_until_they_are_fetched(vllm_lab, vllm_h
 
 
 @pytest.mark.usefixtures("needs_faults")
-def test_only_an_answered_request_is_a_success_but_an_abandoned_one_is_2xx(vllm_lab, vllm_helpers):
+def test_only_an_answered_request_is_a_success_but_an_abandoned_one_is_2xx(vllm_lab):
     flags = ("--enable-mfu-metrics", "--enable-server-load-tracking")
     server = vllm_lab.start(*flags, fake_flags=["--fake-token-time", 0.02]).ready()
     assert server.metric("vllm:estimated_flops_per_gpu_total") == 0
-    assert server.complete(vllm_helpers.unique(), ignore_eos=True)[0] == 200
-    assert server.complete(vllm_helpers.unique(3000))[0] == 400
+    assert server.complete(unique(), ignore_eos=True)[0] == 200
+    assert server.complete(unique(3000))[0] == 400
     with stopped(server.engine()):
         assert server.hangs(2)
 
     def count(status):
         return server.metric("http_requests_total", handler="/v1/completions", method="POST", status=status)
 
-    vllm_helpers.wait_for(lambda: count("2xx") == 2, 30)
+    wait_until(lambda: count("2xx") == 2, 30)
     # In this release, the handler of the exception runs outside the code that counts.
     assert count("5xx" if vllm_lab.version == "0.18.0" else "4xx") == 1
     assert server.metric("vllm:request_success_total", finished_reason="length") == 1
@@ -611,13 +610,13 @@ def test_without_statistics_only_the_metrics_of_the_web_server_remain(vllm_lab):
 
 
 @pytest.mark.usefixtures("needs_faults")
-def test_a_request_waits_while_the_engine_sleeps(vllm_lab, vllm_helpers):
+def test_a_request_waits_while_the_engine_sleeps(vllm_lab):
     server = vllm_lab.start(env={"VLLM_SERVER_DEV_MODE": "1"}).ready()
     # Level 0 moves no memory, so it needs no device.
     assert server.request("POST", "/sleep?level=0")[0] == 200
     assert json.loads(server.get("/is_sleeping")[1]) == {"is_sleeping": True}
     assert server.metric("vllm:engine_sleep_state", sleep_state="awake") == 0
-    call = vllm_helpers.Background(lambda: server.complete(vllm_helpers.unique(), timeout=120))
+    call = Background(lambda: server.complete(unique(), timeout=120))
     time.sleep(1)  # Nothing should happen.
     assert not call.done()
     assert server.get("/health")[0] == 200
@@ -629,19 +628,19 @@ def test_a_request_waits_while_the_engine_sleeps(vllm_lab, vllm_helpers):
 # a head and a headless server
 
 
-def headless_pair(lab, tools, model="moe", fake_flags=()):
+def headless_pair(lab, model="moe", fake_flags=()):
     both = ["--data-parallel-size", 2, "--data-parallel-size-local", 1, "--data-parallel-address", "127.0.0.1"]
-    both += ["--data-parallel-rpc-port", tools.free_port()]
+    both += ["--data-parallel-rpc-port".free_port()]
     head = lab.start(*both, "--api-server-count", 1, model=model, fake_flags=fake_flags)
     headless = lab.start(*both, "--headless", "--data-parallel-start-rank", 1, model=model, fake_flags=fake_flags)
     head.ready()
     return head, headless
 
 
-def idle_pair(lab, tools):
+def idle_pair(lab):
     """Both engines have generated, and have come to rest: ranks step on for a while, which does not show outside."""
-    head, headless = headless_pair(lab, tools)
-    assert [head.complete(tools.unique(), headers=RANK[n])[0] for n in (0, 1)] == [200, 200]
+    head, headless = headless_pair(lab)
+    assert [head.complete(unique(), headers=RANK[n])[0] for n in (0, 1)] == [200, 200]
     time.sleep(1)
     return head, headless
 
@@ -649,14 +648,14 @@ def idle_pair(lab, tools):
 RANK = [{"X-data-parallel-rank": str(n)} for n in range(3)]
 
 
-def test_a_headless_engine_outlives_its_head(vllm_lab, vllm_helpers):
-    head, headless = headless_pair(vllm_lab, vllm_helpers)
+def test_a_headless_engine_outlives_its_head(vllm_lab):
+    head, headless = headless_pair(vllm_lab)
     assert not headless.listening()
     # Only later releases of vLLM put this prefix before the lines of a headless server.
     assert ("(MainProcess pid=" in headless.text()) == (vllm_lab.ascend is None)
-    calls = [vllm_helpers.Background(head.serves) for _ in range(4)]
+    calls = [Background(head.serves) for _ in range(4)]
     assert all(call.result() for call in calls)
-    vllm_helpers.wait_for(lambda: head.metric("vllm:generation_tokens_total", engine="1") > 0, 30)
+    wait_until(lambda: head.metric("vllm:generation_tokens_total", engine="1") > 0, 30)
     time.sleep(1)  # ranks step on for a while after the last request, which does not show outside
     head.proc.terminate()
     assert has_stopped_on_request(head)
@@ -666,56 +665,54 @@ def test_a_headless_engine_outlives_its_head(vllm_lab, vllm_helpers):
     assert headless.gone(vllm_lab.grace) == 0
 
 
-def test_a_request_can_select_its_engine(vllm_lab, vllm_helpers):
-    head, _ = headless_pair(vllm_lab, vllm_helpers)
+def test_a_request_can_select_its_engine(vllm_lab):
+    head, _ = headless_pair(vllm_lab)
     count = lambda n: head.metric("vllm:generation_tokens_total", engine=str(n))  # noqa: E731
-    assert [head.complete(vllm_helpers.unique(), headers=RANK[1])[0] for _ in range(3)] == [200] * 3
+    assert [head.complete(unique(), headers=RANK[1])[0] for _ in range(3)] == [200] * 3
     assert (count(0), count(1)) == (0, 3)
-    assert head.complete(vllm_helpers.unique(), headers=RANK[0])[0] == 200
+    assert head.complete(unique(), headers=RANK[0])[0] == 200
     assert (count(0), count(1)) == (1, 3)
-    assert head.complete(vllm_helpers.unique(), headers=RANK[2])[0] == 400
+    assert head.complete(unique(), headers=RANK[2])[0] == 400
 
 
-def test_the_death_of_a_headless_engine_fails_the_head_at_the_next_request(vllm_lab, vllm_helpers):
-    head, headless = idle_pair(vllm_lab, vllm_helpers)
+def test_the_death_of_a_headless_engine_fails_the_head_at_the_next_request(vllm_lab):
+    head, headless = idle_pair(vllm_lab)
     engine = headless.engine()
     os.kill(engine, signal.SIGKILL)
-    vllm_helpers.wait_for(lambda: engine not in headless.members(), 30)
+    wait_until(lambda: engine not in headless.members(), 30)
     assert headless.proc.poll() is None, "the server outlives its engine for a moment"
     assert headless.gone(vllm_lab.grace) == 0
     assert "Shutting down." in headless.text()
     assert head.get("/health")[0] == 200
-    assert head.complete(vllm_helpers.unique())[0] == 500
+    assert head.complete(unique())[0] == 500
     assert head.gone(vllm_lab.grace) == 0
 
 
-def test_a_frozen_headless_engine_blocks_the_head(vllm_lab, vllm_helpers):
-    head, headless = idle_pair(vllm_lab, vllm_helpers)
+def test_a_frozen_headless_engine_blocks_the_head(vllm_lab):
+    head, headless = idle_pair(vllm_lab)
     with stopped(headless.engine()):
-        calls = [
-            vllm_helpers.Background(lambda n=n: head.complete(vllm_helpers.unique(), 60, RANK[n])) for n in (0, 1)
-        ]
+        calls = [Background(lambda n=n: head.complete(unique(), 60, RANK[n])) for n in (0, 1)]
         time.sleep(1)  # Nothing should happen.
         assert not any(call.done() for call in calls)
         assert head.get("/health")[0] == 200
     assert [call.result(30)[0] for call in calls] == [200, 200]
 
 
-def test_engines_of_a_dense_model_are_independent(vllm_lab, vllm_helpers):
-    head, headless = headless_pair(vllm_lab, vllm_helpers, model="dense", fake_flags=["--fake-dense"])
+def test_engines_of_a_dense_model_are_independent(vllm_lab):
+    head, headless = headless_pair(vllm_lab, model="dense", fake_flags=["--fake-dense"])
     with stopped(headless.engine()):
-        lost = vllm_helpers.Background(lambda: head.complete(vllm_helpers.unique(), 60, RANK[1]))
-        assert [head.complete(vllm_helpers.unique(), headers=RANK[0])[0] for _ in range(2)] == [200] * 2
+        lost = Background(lambda: head.complete(unique(), 60, RANK[1]))
+        assert [head.complete(unique(), headers=RANK[0])[0] for _ in range(2)] == [200] * 2
         assert head.get("/health")[0] == 200
         assert not lost.done()
     assert lost.result(30)[0] == 200
 
 
-def test_a_headless_server_can_be_stopped_while_loading(vllm_lab, vllm_helpers):
+def test_a_headless_server_can_be_stopped_while_loading(vllm_lab):
     flags = ["--data-parallel-size", 2, "--data-parallel-size-local", 1, "--data-parallel-address", "127.0.0.1"]
-    flags += ["--data-parallel-rpc-port", vllm_helpers.free_port(), "--headless", "--data-parallel-start-rank", 1]
+    flags += ["--data-parallel-rpc-port", free_port(), "--headless", "--data-parallel-start-rank", 1]
     server = vllm_lab.start(*flags, model="moe")
-    vllm_helpers.wait_for(lambda: "VLLM::EngineCor" in server.members().values(), vllm_lab.patience)
+    wait_until(lambda: "VLLM::EngineCor" in server.members().values(), vllm_lab.patience)
     server.proc.terminate()
     assert server.gone(vllm_lab.grace) == 0
 
@@ -733,11 +730,11 @@ def split_rank(lab):
     return first, second
 
 
-def test_the_second_half_of_a_rank_is_missed_only_by_the_next_request(vllm_lab, vllm_helpers, needs_faults):
+def test_the_second_half_of_a_rank_is_missed_only_by_the_next_request(vllm_lab, needs_faults):
     first, second = split_rank(vllm_lab)
     assert not second.listening()
     assert not any("Engine" in comm for comm in second.members().values())
-    assert vllm_helpers.stat(second.worker())[0] == second.pid
+    assert stat(second.worker())[0] == second.pid
     os.kill(second.worker(), signal.SIGKILL)
     assert second.gone(vllm_lab.grace) == 0
     assert first.get("/health")[0] == 200
@@ -745,7 +742,7 @@ def test_the_second_half_of_a_rank_is_missed_only_by_the_next_request(vllm_lab, 
     assert first.gone(vllm_lab.grace) == 0
 
 
-def test_the_second_half_of_a_rank_outlives_the_first(vllm_lab, vllm_helpers, needs_faults):
+def test_the_second_half_of_a_rank_outlives_the_first(vllm_lab, needs_faults):
     first, second = split_rank(vllm_lab)
     with stopped(second.worker()):
         assert first.hangs()
@@ -758,11 +755,11 @@ def test_the_second_half_of_a_rank_outlives_the_first(vllm_lab, vllm_helpers, ne
     assert second.gone(vllm_lab.grace) == -signal.SIGKILL
 
 
-def test_a_hybrid_server_counts_engines_from_its_own_but_not_in_its_metrics(vllm_lab, vllm_helpers, needs_faults):
+def test_a_hybrid_server_counts_engines_from_its_own_but_not_in_its_metrics(vllm_lab, needs_faults):
     flags = ("-dp", 4, "-dpl", 2, "-dpa", "127.0.0.1", "-dpp", free_port(), "--data-parallel-hybrid-lb")
     flags += ("--api-server-count", 1, "--distributed-executor-backend", "uni")
     servers = [vllm_lab.start(*flags, "-dpr", first, model="moe") for first in (0, 2)]
     second = [server.ready() for server in servers][1]
-    assert second.complete(vllm_helpers.unique(), 60, RANK[1])[0] == 200
+    assert second.complete(unique(), 60, RANK[1])[0] == 200
     assert [second.metric("vllm:generation_tokens_total", engine=str(n)) for n in (2, 3)] == [0, 1]
-    assert second.complete(vllm_helpers.unique(), 60, RANK[2])[0] == 400
+    assert second.complete(unique(), 60, RANK[2])[0] == 400

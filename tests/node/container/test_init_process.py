@@ -13,6 +13,7 @@ from typing import Any
 
 import pytest
 
+from tests.support.waiting import wait_until
 from yrnode.process import process_table
 
 INIT = """
@@ -65,12 +66,7 @@ class Lab:
         return [int(line.split()[1]) for line in self.report_file.read_text().splitlines() if line.startswith(word)]
 
     def wait(self, what: str, condition: Callable[[], Any], seconds: float = 15) -> Any:
-        deadline = time.monotonic() + seconds
-        while time.monotonic() < deadline:
-            if value := condition():
-                return value
-            time.sleep(0.01)
-        raise AssertionError(f"no {what} within {seconds} s: {self.output.read_text()}")
+        return wait_until(condition, seconds, lambda: f"no {what}: {self.output.read_text()}")
 
     def send(self, number: int) -> None:
         os.kill(self.pid, number)

@@ -10,8 +10,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.process.process_lab import PATH, clean_up, gone, marks_of, until
+from tests.process.process_lab import PATH, clean_up, gone, marks_of
 from tests.support.etcd import free_port
+from tests.support.waiting import until
 from yrnode.model.cause import Reason
 from yrnode.model.lifecycle import Tier
 from yrnode.model.spec import ComponentSpec, RequiredPort

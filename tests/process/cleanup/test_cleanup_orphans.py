@@ -14,7 +14,8 @@ from pathlib import Path
 import pytest
 import pytest_asyncio
 
-from tests.process.process_lab import PATH, clean_up, gone, marks_of, until
+from tests.process.process_lab import PATH, clean_up, gone, marks_of
+from tests.support.waiting import until
 from yrnode.model.lifecycle import Tier
 from yrnode.model.spec import ComponentSpec
 from yrnode.process import process_table, termination

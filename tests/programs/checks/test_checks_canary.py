@@ -12,9 +12,9 @@ import pytest
 import pytest_asyncio
 from aiohttp import web
 
-from tests.process.process_lab import until
 from tests.programs.checks.conftest import COMPLETION, RANK, Clock, Serve, create_context
 from tests.support.etcd import free_port
+from tests.support.waiting import until
 from yrnode.model.check_result import CheckResult, CheckStatus
 from yrnode.model.spec import CheckSpec
 from yrnode.programs.health_checks import create_check

@@ -11,10 +11,10 @@ from pathlib import Path
 import pytest
 import pytest_asyncio
 
-from tests.process.process_lab import until
 from tests.programs.checks.conftest import SUBJECT, create_context
 from tests.programs.checks.fake_store import FakeStore
 from tests.support.etcd import Etcd, start_etcd
+from tests.support.waiting import until
 from yrnode.model.check_result import CheckResult, CheckStatus
 from yrnode.model.spec import CheckSpec
 from yrnode.programs.etcd.member_checks import (

@@ -2,18 +2,16 @@
 
 from __future__ import annotations
 
-import asyncio
-import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from collections.abc import AsyncIterator, Iterator
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
 
 import pytest
 import pytest_asyncio
 
 from tests.programs.checks.conftest import SUBJECT, create_context
 from tests.support.etcd import ETCD_35, Etcd, free_ports, start_etcds
+from tests.support.waiting import until
 from yrnode.model.check_result import CheckResult, CheckStatus
 from yrnode.model.etcd_member import MembershipNotice, SavedMembership
 from yrnode.model.spec import CheckSpec
@@ -49,17 +47,6 @@ async def context(trio: list[Etcd], client: EtcdMemberClient) -> AsyncIterator[C
     store = GatewayStore([trio[0].url], timeout_s=2.0)
     yield replace(create_context(), local_store=store, member_client=client)
     await store.close()
-
-
-async def wait_for_result(
-    request: Callable[[], Awaitable[Any]], accept: Callable[[Any], bool], timeout_s: float = 30.0
-) -> Any:
-    """Repeat the request until its result is accepted."""
-    deadline = time.monotonic() + timeout_s
-    while not accept(result := await request()):
-        assert time.monotonic() < deadline, result
-        await asyncio.sleep(0.05)
-    return result
 
 
 async def check_quorum(trio: list[Etcd], context: CheckContext) -> CheckResult:
@@ -102,7 +89,12 @@ async def test_a_lost_quorum_is_not_a_failure_of_the_member(trio: list[Etcd], co
 
         # After a restart without a quorum, only its peer port responds.
         trio[0].restart(wait=False)
-        alone = await wait_for_result(lambda: check_quorum(trio, context), lambda r: r.status is CheckStatus.FAIL)
+
+        async def find_failure():
+            result = await check_quorum(trio, context)
+            return result.status is CheckStatus.FAIL and result
+
+        alone = await until(find_failure)
         assert alone.measurements == {"waits": 1.0}
         write = CheckSpec("write", period_s=1.0, timeout_s=2.0, params={"key": "/yrnode/c/probe/n0"})
         assert (await EtcdWriteCheck(write, context).probe(SUBJECT)).status is CheckStatus.FAIL
@@ -154,7 +146,7 @@ async def test_members_can_be_listed_added_and_removed(
                 return 0
             raise
 
-    added = await wait_for_result(add_member, bool)
+    added = await until(add_member)
     larger = await client.get_active_cluster("n0", trio[0].url, KEY)
     assert larger is not None
     (new,) = (m for m in larger.members if m.id == added)
@@ -199,7 +191,7 @@ async def test_a_starting_member_ignores_the_announcement(client: EtcdMemberClie
     try:
         member.start(wait=False)
         url = f"http://127.0.0.1:{own_port}"
-        port = await wait_for_result(lambda: client.query_peer_port(url), lambda p: p is not None)
+        port = await until(lambda: client.query_peer_port(url))
         assert (len(port.members), port.is_established) == (2, False)
         assert member.running
     finally:

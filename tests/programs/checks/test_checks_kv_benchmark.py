@@ -13,9 +13,9 @@ import pytest_asyncio
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tests.process.process_lab import until
 from tests.programs.checks.fake_sdk_python import FakeSdkPython
 from tests.support.etcd import free_port
+from tests.support.waiting import until
 from yrnode.programs.datasystem import kv_benchmark
 from yrnode.programs.datasystem.kv_benchmark import (
     PREFIX,

@@ -8,8 +8,8 @@ from unittest.mock import Mock
 
 import pytest
 
-from tests.process.process_lab import until
 from tests.programs.checks.conftest import SUBJECT, create_context
+from tests.support.waiting import until
 from yrnode.model.check_result import CheckResult, CheckStatus, fail
 from yrnode.model.spec import CheckSpec
 from yrnode.programs.base.checks import loop_monitor

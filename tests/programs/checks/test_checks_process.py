@@ -12,8 +12,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.process.process_lab import state_of, until
+from tests.process.process_lab import state_of
 from tests.programs.checks.conftest import RANK, Clock, create_context
+from tests.support.waiting import until
 from yrnode.model.check_result import CheckResult, CheckStatus
 from yrnode.model.redaction import Redactor
 from yrnode.model.spec import CheckSpec

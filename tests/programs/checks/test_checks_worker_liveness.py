@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.process.process_lab import until
 from tests.programs.checks.conftest import SUBJECT, Clock, create_context
+from tests.support.waiting import until
 from yrnode.model.check_result import CheckStatus
 from yrnode.model.spec import CheckSpec
 from yrnode.programs.datasystem import worker_liveness

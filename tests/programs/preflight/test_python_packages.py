@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import sys
-import time
 from functools import partial
 from pathlib import Path
 
@@ -12,6 +11,7 @@ import pytest
 
 from tests.programs.preflight.contexts import CLUSTER, create_context, install_distribution, write_files
 from tests.support.etcd import ETCD_35
+from tests.support.waiting import wait_until
 from yrnode.process import process_table
 from yrnode.programs.base.preflight.command import CommandResult, run_command, run_commands
 from yrnode.programs.datasystem.host_checks import check_dscli_version
@@ -125,10 +125,7 @@ def test_a_program_that_hangs_is_killed_with_its_children() -> None:
     env = {"PATH": os.defpath, "MARK": mark}
     answers = run_commands([["/bin/sh", "-c", script]] * 2, env, 0.3)
     assert {a.error for a in answers} == {"no answer within 0.3 s"}
-    deadline = time.monotonic() + 30
-    while left(mark):
-        assert time.monotonic() < deadline, left(mark)
-        time.sleep(0.01)
+    wait_until(lambda: not left(mark), 30, lambda: left(mark))
 
 
 def left(mark: str) -> list[int]:

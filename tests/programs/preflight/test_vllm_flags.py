@@ -6,7 +6,6 @@ import ctypes
 import os
 import subprocess
 import sys
-import time
 from dataclasses import replace
 from pathlib import Path
 
@@ -15,6 +14,7 @@ import pytest
 
 from tests.support.guides import DEPLOYMENTS
 from tests.support.vllm import LAB, lab_env
+from tests.support.waiting import wait_until
 from yrnode.extras.fake_vllm.options import parse_options
 from yrnode.model.flag_check import FlagCheck, FlagResult
 from yrnode.model.lifecycle import Tier
@@ -215,10 +215,7 @@ def test_a_parser_that_hangs_is_killed(tmp_path: Path, monkeypatch: pytest.Monke
     rank = install_package(tmp_path, "import signal; signal.alarm(0); time.sleep(100)")
     rank = replace(rank, argv=(sys.executable, f"-X{tmp_path}", *rank.argv), program_length=3)
     assert check_flags(rank, None) == FlagCheck(FlagResult.NOT_CHECKED, "no result within 1 s")
-    deadline = time.monotonic() + 60
-    while list_processes_with(rank.argv[1]):
-        assert time.monotonic() < deadline
-        time.sleep(0.05)
+    wait_until(lambda: not list_processes_with(rank.argv[1]))
 
 
 @pytest.mark.vllm

@@ -1,0 +1,50 @@
+"""How tests wait: for a condition, with a generous deadline."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import time
+from collections.abc import Callable, Iterator
+from typing import Any
+
+DEADLINE_S = 60.0
+
+
+def wait_until(
+    condition: Callable[[], Any],
+    seconds: float = DEADLINE_S,
+    report: Callable[[], object] = str,
+    pause_s: float = 0.1,
+) -> Any:
+    """Return the first true value of the condition, or fail with the result of `report`."""
+    began = time.monotonic()
+    while not (value := condition()):
+        waited_s = time.monotonic() - began
+        if waited_s > seconds:
+            raise AssertionError(f"not within {seconds:g} s: {report()}")
+        # Each poll may cost a daemon some milliseconds of CPU, so only a short wait polls often.
+        time.sleep(pause_s / 5 if waited_s < 2 else pause_s)
+    return value
+
+
+async def until(condition: Callable[[], Any], seconds: float = DEADLINE_S, report: Callable[[], object] = str) -> Any:
+    """The same for an event loop. The condition may be asynchronous, such as a request, and is then polled less."""
+    deadline = time.monotonic() + seconds
+    while True:
+        value = condition()
+        if is_request := inspect.isawaitable(value):
+            value = await value
+        if value:
+            return value
+        if time.monotonic() > deadline:
+            raise AssertionError(f"not within {seconds:g} s: {report()}")
+        await asyncio.sleep(0.05 if is_request else 0.005)
+
+
+def repeat_for(seconds: float) -> Iterator[None]:
+    """For a loop that asserts that something stays true for this time."""
+    end = time.monotonic() + seconds
+    while time.monotonic() < end:
+        yield
+        time.sleep(0.2)
