@@ -19,6 +19,7 @@ from yrnode.api import cache_stats, web_page
 from yrnode.api.config_notices import NOTICES
 from yrnode.api.routes import get_current_status
 from yrnode.explain.availability.single_points import RISK_TEXTS
+from yrnode.explain.incidents import chinese
 from yrnode.explain.incidents.advice import ADVICE, ERROR_ADVICE
 from yrnode.explain.incidents.repetition_advice import PATTERN_ADVICE, PATTERN_TEXTS
 from yrnode.explain.incidents.service import Condition, ServiceState
@@ -118,8 +119,11 @@ def test_the_script_creates_no_html_from_texts():
 
 def list_texts_of_the_page():
     """The English texts that the scripts translate."""
-    source = "".join((WEB / name).read_text() for name in ("draw.js", "cluster.js", "availability.js", "live.js"))
-    texts = re.findall(r'\b(?:t|drawState|drawFact|drawField|drawSection)\("([^"]+)"', source)
+    source = "".join(
+        (WEB / name).read_text() for name in ("draw.js", "cards.js", "cluster.js", "availability.js", "live.js")
+    )
+    texts = re.findall(r'\b(?:t|drawState|drawFact|drawSection)\("([^"]+)"', source)
+    texts += re.findall(r'\bdrawCards\("([^"]+)"', source)
     texts += re.findall(r'\bdrawAlert\("\w+", "([^"]+)"', source)
     for choice in re.findall(r"\bt\(([^()]*\?[^()]*)\)", source):
         texts += re.findall(r'"([^"]+)"', choice)
@@ -127,6 +131,8 @@ def list_texts_of_the_page():
 
 
 def read_translations(name):
+    if hasattr(chinese, name):
+        return getattr(chinese, name)
     table = web_page._build_script().partition(f"const {name} = {{")[2].partition("};\n")[0]
     included = {k: v for other in re.findall(r"\.\.\.(\w+)", table) for k, v in read_translations(other).items()}
     return included | dict(re.findall(r'"([^"]+)": "([^"]+)"', table))
@@ -139,11 +145,11 @@ def find_placeholders(text):
 def test_every_text_has_a_chinese_translation():
     translations, texts = read_translations("ZH"), list_texts_of_the_page()
     enums = (EventType, Reason, ComponentState, Condition, Phase, CacheUse, CheckStatus, StartPhase)
-    assert {"Nodes", "obstacle", "postponed", "{0} nodes", "live"} <= texts
+    assert {"Nodes", "recovery", "postponed", "{0} nodes", "live"} <= texts
     texts |= {value.value for enum in enums for value in enum}
     texts |= {state.name.replace("_", " ") for state in ServiceState} | {*GROUP_PHASES, *ACTIVITIES.values()}
     assert texts - translations.keys() == set()
-    assert all(find_placeholders(text) == find_placeholders(chinese) for text, chinese in translations.items())
+    assert all(find_placeholders(text) == find_placeholders(translated) for text, translated in translations.items())
     assert read_translations("CERTAINTY_ZH").keys() == {certainty.value for certainty in Certainty}
 
 
@@ -151,35 +157,35 @@ def test_every_advice_has_a_chinese_translation_with_the_same_urgency_and_values
     translations = read_translations("ADVICE_ZH")
     assert translations.keys() == {kind.value for kind in ADVICE}
     for kind, advice in ADVICE.items():
-        chinese = translations[kind.value]
-        assert find_placeholders(chinese) == find_placeholders(advice.text), kind
-        assert chinese.startswith("需要处理") == advice.action_needed, kind
-        assert chinese.startswith("无需处理") == advice.text.startswith("no action needed"), kind
+        translated = translations[kind.value]
+        assert find_placeholders(translated) == find_placeholders(advice.text), kind
+        assert translated.startswith("需要处理") == advice.action_needed, kind
+        assert translated.startswith("无需处理") == advice.text.startswith("no action needed"), kind
 
 
 def test_the_advice_for_an_error_has_a_chinese_translation_with_the_same_values():
-    chinese = {form: find_placeholders(text) for form, text in read_translations("ERROR_ADVICE_ZH").items()}
-    assert chinese == {form: find_placeholders(text) for form, text in ERROR_ADVICE.items()}
+    translated = {form: find_placeholders(text) for form, text in read_translations("ERROR_ADVICE_ZH").items()}
+    assert translated == {form: find_placeholders(text) for form, text in ERROR_ADVICE.items()}
 
 
 def test_every_pattern_has_chinese_words_and_advice_with_the_same_values():
     words = {kind: find_placeholders(text) for kind, text in read_translations("PATTERNS_ZH").items()}
     assert words == {kind.value: find_placeholders(text) for kind, text in PATTERN_TEXTS.items()}
-    chinese = read_translations("PATTERN_ADVICE_ZH")
-    found = {kind: (find_placeholders(text), text.startswith("需要处理")) for kind, text in chinese.items()}
+    translated = read_translations("PATTERN_ADVICE_ZH")
+    found = {kind: (find_placeholders(text), text.startswith("需要处理")) for kind, text in translated.items()}
     assert found == {kind.value: (find_placeholders(a.text), a.action_needed) for kind, a in PATTERN_ADVICE.items()}
 
 
 def test_every_single_point_has_a_chinese_translation_with_the_same_values():
-    chinese = {kind: find_placeholders(text) for kind, text in read_translations("SINGLE_POINTS_ZH").items()}
-    assert chinese == {
+    translated = {kind: find_placeholders(text) for kind, text in read_translations("SINGLE_POINTS_ZH").items()}
+    assert translated == {
         risk.value: find_placeholders(f"{{nodes}}{t.reason}{t.cure}") for risk, t in RISK_TEXTS.items()
     }
 
 
 def test_every_notice_has_a_chinese_translation_with_the_same_values():
-    chinese = {kind: find_placeholders(text) for kind, text in read_translations("NOTICES_ZH").items()}
-    assert chinese == {kind: find_placeholders(text) for kind, (text, *_) in NOTICES.items()}
+    translated = {kind: find_placeholders(text) for kind, text in read_translations("NOTICES_ZH").items()}
+    assert translated == {kind: find_placeholders(text) for kind, (text, *_) in NOTICES.items()}
 
 
 @pytest.mark.parametrize(

@@ -10,6 +10,7 @@ from types import SimpleNamespace
 import pytest
 
 from tests.api.fake_node_service import START, snapshot, view
+from tests.api.incident_states import PORT_IN_USE, create_restart
 from tests.support.waiting import until
 from yrnode.api import event_streams
 from yrnode.model.cause import Cause, Reason
@@ -49,6 +50,20 @@ async def test_a_stream_begins_with_the_present_state(node, tcp):
         )
         found = await until_status(r, lambda s: not s["ready"])
         assert found["components"]["worker"]["state"] == "failed"
+
+
+async def test_the_page_gets_an_incident_with_its_obstacle_as_one_card_in_each_language(node, tcp):
+    node.state = create_restart(obstacle=PORT_IN_USE)
+    async with tcp.get("/stream") as r:
+        cards = (await message(r))["data"]["cards"]
+    (incident,) = await (await tcp.get("/incidents?cards=1")).json()
+    for language, title, label in (("en", "rank/serve/1 on n1 was", "obstacle"), ("zh", "n1 上的 rank", "受阻原因")):
+        (card,) = cards[language]
+        assert card["title"].startswith(title)
+        assert card["title"] == incident["card"][language]["title"]
+        assert [(line["label"], line["details"][-1]) for line in card["lines"] if line["role"] == "field"] == [
+            (label, "pid 7")
+        ]
 
 
 async def test_a_client_that_reconnects_gets_the_missed_events(node, tcp):

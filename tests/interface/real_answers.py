@@ -166,6 +166,8 @@ class Scenario:
     def _read_incidents(self):
         if "command incidents" in self.lines:
             self._run("incidents")
+            if "parameter GET /incidents cards" in self.lines:
+                self._request("GET", "/incidents?cards=1")
             for incident in self._request("GET", "/incidents")[:2]:
                 self._request("GET", f"/incidents?name={incident['name']}")
                 self._run("incidents NAME", f"incidents {incident['name']}")

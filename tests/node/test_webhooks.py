@@ -12,9 +12,9 @@ import pytest
 from tests.policy.incident_snapshots import add_problem, cluster, fault, get_status, lose, starting
 from tests.support.certs import make_certs
 from tests.support.webhook_receiver import KINDS, SECRET, TOKEN, WebhookReceiver
+from yrnode.api import notification_text
 from yrnode.api.config_notices import NOTICES
-from yrnode.cli import notification_text
-from yrnode.cli.notification_text import write_notification_text
+from yrnode.api.notification_text import write_notification_text
 from yrnode.config.notify import Receiver
 from yrnode.explain.incidents.advice import ADVICE
 from yrnode.explain.incidents.overview import build_overview

@@ -1,7 +1,7 @@
 """Turn `config` of the status into notices for the command line and the web page: what is open, and the next command.
 
 There is none while everything runs the current revision, and etcd is protected.
-`web/advice.js` has the Chinese texts.
+`explain/incidents/chinese.py` has the Chinese texts.
 """
 
 from __future__ import annotations

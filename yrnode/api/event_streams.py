@@ -33,8 +33,8 @@ RESEND_PERIOD_S = 5.0
 
 _CHANGING_KEYS = frozenset(
     ("at", "since", "age_s", "duration_s", "remaining_s", "elapsed_s", "clock_offset_s", "postponed_since")
-) | {"absent_since", "began_at", "headline"}
-"""Keys of the status that change although nothing has happened."""
+) | {"absent_since", "began_at", "headline", "cards"}
+"""Keys of the status that change although nothing has happened. The cards only repeat other keys."""
 
 STREAMS = web.AppKey("streams", dict[Any, str])
 """The client of each stream, by task."""

@@ -75,8 +75,11 @@ READ_ROUTES = {
     "GET /status": Route("the state of the cluster, and what runs on this node", status.StatusJson),
     "GET /incidents": Route(
         "the open incidents, then the past ones, newest first",
-        outputs.Incidents | outputs.Timeline,
-        {"name": Annotated[str, Doc("only this incident, with its timeline")]},
+        outputs.Incidents | outputs.History | outputs.Timeline,
+        {
+            "name": Annotated[str, Doc("only this incident, with its timeline")],
+            "cards": Annotated[_Number, Doc("1 adds to the list the cards that the web page shows")],
+        },
     ),
     "GET /availability": Route(
         "when the cluster did not serve or was reduced, and why",
@@ -98,7 +101,7 @@ READ_ROUTES = {
     "GET /stream": Route(
         "events, status and hit rates whenever they change",
         query={"since": _Since},
-        messages={"message": Event, "status": status.StatusJson, "cache": CacheSeriesJson},
+        messages={"message": Event, "status": status.PageStatusJson, "cache": CacheSeriesJson},
     ),
     "GET /logs": Route(
         "the paths of a component's log files",

@@ -87,7 +87,7 @@ def create_app(node: LocalNodeService, authorization: Middleware) -> web.Applica
     app[_DOCUMENT_BUILDER] = asyncio.Lock(), Lane()
     web_page.load_assets()
     app[_SHARED_MESSAGES] = [
-        event_streams.SharedMessage("status", STATUS_PERIOD_S, lambda: get_current_status(node)),
+        event_streams.SharedMessage("status", STATUS_PERIOD_S, lambda: web_page.add_cards(get_current_status(node))),
         event_streams.SharedMessage("cache", CACHE_PERIOD_S, lambda: _get_cache_series(node)),
     ]
     app.on_shutdown.append(event_streams.close_streams)
@@ -210,6 +210,8 @@ def _get_incidents(request: web.Request) -> web.Response:
     events = node.events.list_events_after(0)
     incidents = list_incidents(node.create_snapshot(), events, WallClock(time.monotonic(), time.time()))
     if name is None:
+        if parse_number(request, "cards"):
+            return web.json_response([{**i, "card": web_page.write_history_card(i)} for i in incidents])
         return web.json_response(incidents)
     for incident in incidents:
         if incident["name"] == name:

@@ -10,14 +10,19 @@ import re
 from collections.abc import Mapping, Sequence
 from html import escape
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
+from yrnode.api.cards import CardWriter, select_lines
+from yrnode.api.chinese_cards import ChineseCardWriter
 from yrnode.api.timestamps import format_timestamp
 from yrnode.explain.incidents import chinese
-from yrnode.explain.incidents.advice import ADVICE
 from yrnode.model.event import Event, EventType
-from yrnode.model.known_errors import KNOWN_ERRORS
 from yrnode.model.units import format_time_span
+
+if TYPE_CHECKING:
+    from yrnode.interface.cards import CardJson, CardLineJson
+    from yrnode.interface.incidents import IncidentFactsJson
+    from yrnode.interface.status import PageStatusJson, StatusJson
 
 Json = Mapping[str, Any]
 INITIAL_EVENTS = 60
@@ -25,7 +30,8 @@ MAX_LISTED_NODES = 8
 MAX_PAST_INCIDENTS = 20
 
 _WEB = Path(__file__).parent / "web"
-_SCRIPTS = ("words.js", "advice.js", "dom.js", "draw.js", "cluster.js", "availability.js", "live.js")
+_SCRIPTS = ("words.js", "dom.js", "draw.js", "cards.js", "cluster.js", "availability.js", "live.js")
+_WRITERS = {"en": CardWriter(for_page=True), "zh": ChineseCardWriter(for_page=True)}
 _TIME_KEYS = ("since", "began_at")
 _MAX_UNWRAPPED_LENGTH = 40
 _LEVELS = {
@@ -50,15 +56,7 @@ def _read_asset(name: str) -> str:
 def _build_script() -> str:
     tables = {
         "PHRASES": {event_type.value: event_type.phrase for event_type in EventType},
-        "ERRORS_ZH": {name: {"meaning": e.meaning[1], "cure": e.cure[1]} for name, e in KNOWN_ERRORS.items()},
-        "REASONS_ZH": {reason.value: advice.title_zh for reason, advice in ADVICE.items()},
-        "ADVICE_ZH": {reason.value: advice.text_zh for reason, advice in ADVICE.items()},
-        "SERVICE_ZH": chinese.SERVICE_ZH,
-        "CERTAINTY_ZH": chinese.CERTAINTY_ZH,
-        "ERROR_ADVICE_ZH": chinese.ERROR_ADVICE_ZH,
-        "PATTERN_ADVICE_ZH": chinese.PATTERN_ADVICE_ZH,
-        "FAULT_NOTICES_ZH": chinese.FAULT_NOTICES_ZH,
-        "PLACES_ZH": chinese.PLACES_ZH,
+        "WORDS_ZH": chinese.WORDS_ZH,
     }
     constants = "".join(f"const {name} = {json.dumps(t, ensure_ascii=False)};\n" for name, t in tables.items())
     scripts = "".join(map(_read_asset, _SCRIPTS))
@@ -78,7 +76,24 @@ def _hash(text: str) -> str:
     return "sha256-" + base64.b64encode(hashlib.sha256(text.encode()).digest()).decode()
 
 
-def render_page(status: Json, incidents: Sequence[Json], events: Sequence[Event]) -> str:
+def add_cards(status: StatusJson) -> PageStatusJson:
+    return {**status, "cards": {language: _list_cards(status, writer) for language, writer in _WRITERS.items()}}
+
+
+def write_history_card(incident: IncidentFactsJson) -> dict[str, CardJson]:
+    """By language."""
+    return {language: writer.write_history_entry(incident) for language, writer in _WRITERS.items()}
+
+
+def _list_cards(status: StatusJson, writer: CardWriter) -> list[CardJson]:
+    return [
+        *writer.list_findings(status["incidents"], status["problems"]),
+        *(writer.write_repetition(repetition, status["at"]) for repetition in status["repetitions"]),
+        *writer.list_notices(status["config"]["notices"]),
+    ]
+
+
+def render_page(status: StatusJson, incidents: Sequence[IncidentFactsJson], events: Sequence[Event]) -> str:
     """The page with the status, the history of incidents and the latest events, oldest first."""
     parts = {
         "title": escape(f"{status['cluster']} · {status['node']}"),
@@ -90,11 +105,10 @@ def render_page(status: Json, incidents: Sequence[Json], events: Sequence[Event]
     return re.sub(r"\{\{(\w+)\}\}", lambda placeholder: parts[placeholder[1]], _read_asset("page.html"))
 
 
-def _render_snapshot(status: Json, incidents: Sequence[Json], events: Sequence[Event]) -> str:
+def _render_snapshot(status: StatusJson, incidents: Sequence[IncidentFactsJson], events: Sequence[Event]) -> str:
     service = status["service"]
     components = status["components"]
     checks = {f"{name} {check}": result for name, c in components.items() for check, result in c["checks"].items()}
-    obstacles = {incident["obstacle"]["text"] for incident in status["incidents"] if incident["obstacle"]}
     history = {
         i["name"]: {**i, "duration": None if i["state"] == "unknown" else format_time_span(i["duration_s"])}
         for i in incidents[:MAX_PAST_INCIDENTS]
@@ -103,10 +117,7 @@ def _render_snapshot(status: Json, incidents: Sequence[Json], events: Sequence[E
         f'<div class="card head {_LEVELS.get(service["state"], "wait")}">',
         f'<p class="title"><strong>{escape(service["headline"])}</strong></p></div>',
         f'<p class="soft">as of {_format_time(status["at"])}, yrnode {escape(status["version"])}</p>',
-        *map(_render_incident, status["incidents"]),
-        *(_render_problem(problem) for problem in status["problems"] if problem["text"] not in obstacles),
-        *map(_render_repetition, status["repetitions"]),
-        *map(_render_notice, status["config"]["notices"]),
+        *map(_render_card, _list_cards(status, _WRITERS["en"])),
         *(f"<p>{escape(point['text'])}; {escape(point['cure'])}</p>" for point in status["single_points"]),
         _render_table("Groups", status["cluster_groups"], "state", "generation", "revision", "incident"),
         _render_table("Nodes", _group_nodes(status["nodes"]), "state", "phases", "problems"),
@@ -129,58 +140,41 @@ def _render_event(event: Event) -> str:
     return f'<p class="event"><time>{time}</time> {escape(event.format_line())}</p>'
 
 
-def _render_incident(incident: Json) -> str:
-    lines = [culprit["detail"] for culprit in incident["culprits"]]
-    lines.append(f"since {_format_time(incident['began_at'])}; affects {', '.join(incident['affected'])}")
-    for key in ("last_attempt", "obstacle"):
-        if cause := incident[key]:
-            lines += [f"{key.replace('_', ' ')}: {cause['text']}", cause["detail"]]
-    if remaining_s := incident["remaining_s"]:
-        lines.append(f"expected ready in about {format_time_span(max(1, remaining_s))}")
-    return _render_card(f"{incident['name']}: {incident['cause']}", lines, incident["advice"])
-
-
-def _render_problem(problem: Json) -> str:
-    lines = (problem["detail"], f"since {_format_time(problem['since'])}")
-    return _render_card(problem["text"], lines, problem["advice"])
-
-
-def _render_repetition(repetition: Json) -> str:
-    total = len(repetition["incidents"])
-    since = _format_time(repetition["first_at"])
-    lines = [f"{p['count']} of {total} incidents since {since}: {p['text']}" for p in repetition["patterns"]]
-    return _render_card(f"{repetition['target']} has failed repeatedly", lines, repetition["advice"])
-
-
-def _render_commands(source: Json) -> list[str]:
-    parts = [f"<code>{escape(command)}</code>" for command in source["commands"]]
-    for node, commands in source["remote_commands"].items():
-        parts += [f'<p class="soft">only on {escape(node)}:</p>', *(f"<code>{escape(c)}</code>" for c in commands)]
-    return parts
-
-
-def _render_notice(notice: Json) -> str:
+def _render_card(card: CardJson) -> str:
+    title = f"{card['name']}: {card['title']}" if card["kind"] == "incident" else card["title"]
+    texts = [line["text"] for line in select_lines(card, "detail")]
+    if patterns := select_lines(card, "pattern"):
+        texts += [f"{line['label']} since {_format_value(line)}: {line['text']}" for line in patterns]
+    else:
+        texts.append(
+            "; ".join(f"{line['label']} {_format_value(line)}" for line in select_lines(card, "since", "fact"))
+        )
+    for line in select_lines(card, "field"):
+        texts += [f"{line['label']}: {line['text']}", *line["details"]]
+    texts += [line["text"] for line in select_lines(card, "estimate", "more")]
+    advice = "".join(map(_render_advice, select_lines(card, "advice", "commands", "runbook")))
     parts = (
-        f'<div class="card"><h3>{escape(notice["text"])}</h3>',
-        *(f"<p>{escape(line)}</p>" for line in notice["details"]),
-        f"<p>{notice['omitted']} more</p>" if notice["omitted"] else "",
-        *_render_commands(notice),
+        f'<div class="card {card["level"]}"><h3>{escape(title)}</h3>',
+        *(f"<p>{escape(text)}</p>" for text in texts if text),
+        f'<div class="advice">{advice}</div>' if select_lines(card, "advice") else advice,
     )
     return f"{''.join(parts)}</div>"
 
 
-def _render_card(title: str, lines: Sequence[str], advice: Json) -> str:
-    parts = (
-        f'<div class="card {"bad" if advice["action_needed"] else "warn"}"><h3>{escape(title)}</h3>',
-        *(f"<p>{escape(line)}</p>" for line in lines if line),
-        f'<div class="advice"><p>{escape(advice["text"])}</p>',
-        *_render_commands(advice),
-        f'<p class="soft">runbook: {escape(advice["runbook"])}</p></div></div>',
-    )
-    return "".join(parts)
+def _format_value(line: CardLineJson) -> str:
+    return _format_time(line["at"]) if line["at"] else line["text"]
 
 
-def _group_nodes(nodes: dict[str, Json]) -> dict[str, Json]:
+def _render_advice(line: CardLineJson) -> str:
+    label = escape(line["label"])
+    text = escape(line["text"])
+    if line["role"] != "commands":
+        return f'<p class="soft">{label}: {text}</p>' if label else f"<p>{text}</p>"
+    place = f'<p class="soft">only on {label}:</p>' if label else ""
+    return place + "".join(f"<code>{escape(command)}</code>" for command in line["details"])
+
+
+def _group_nodes(nodes: Mapping[str, Json]) -> Mapping[str, Json]:
     """In a large cluster, equal nodes share a row. Only the largest row does not name them."""
     if len(nodes) <= MAX_LISTED_NODES:
         return nodes

@@ -14,11 +14,11 @@ from yrnode.cli.argument_types import parse_revision
 from yrnode.cli.changes import format_changes, print_progress
 from yrnode.cli.client import DaemonClient, locate_daemon
 from yrnode.cli.control import require_confirmation
-from yrnode.cli.table import sanitize_text, shorten_names
 from yrnode.config.file_permissions import find_world_writable_files
 from yrnode.config.load import read_cluster_file
 from yrnode.config.paths import find_file
 from yrnode.model.errors import UsageError
+from yrnode.model.text import sanitize_text, shorten_names
 from yrnode.model.units import format_time_span
 
 if TYPE_CHECKING:

@@ -7,10 +7,12 @@ import math
 from datetime import datetime
 from typing import TYPE_CHECKING
 
+from yrnode.api.timestamps import format_local_time
 from yrnode.cli.argument_types import MOMENT_HELP, parse_count, parse_moment
 from yrnode.cli.client import DaemonClient, locate_daemon
-from yrnode.cli.table import format_local_time, format_seconds, format_table, print_result, sanitize_text
+from yrnode.cli.table import format_seconds, format_table, print_result
 from yrnode.model.errors import CommandFailed, UsageError
+from yrnode.model.text import sanitize_text
 
 if TYPE_CHECKING:
     from yrnode.interface.availability import AvailabilityJson, IntervalJson

@@ -10,9 +10,10 @@ from typing import TYPE_CHECKING, Any
 
 from yrnode.cli.argument_types import add_time_option
 from yrnode.cli.client import DaemonClient, locate_daemon, read_response
-from yrnode.cli.table import format_table, print_result, sanitize_text
+from yrnode.cli.table import format_table, print_result
 from yrnode.explain.status.cache_stats import CACHE_PROBLEMS, MAX_WINDOW_S, MIN_WINDOW_S, CacheCounts, sum_counts
 from yrnode.model.errors import UsageError
+from yrnode.model.text import sanitize_text
 from yrnode.model.units import format_time_span
 
 if TYPE_CHECKING:

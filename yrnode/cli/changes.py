@@ -7,8 +7,8 @@ import sys
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from yrnode.cli.table import sanitize_text
 from yrnode.model.change_text import describe_change
+from yrnode.model.text import sanitize_text
 
 
 def format_change(change: Mapping[str, Any]) -> str:

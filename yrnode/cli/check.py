@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 from yrnode.cli.client import CONTROL_SOCKET, DaemonClient, locate_daemon
 from yrnode.cli.running_config import describe_file_difference, read_file_as_applied
-from yrnode.cli.table import print_result, sanitize_text
+from yrnode.cli.table import print_result
 from yrnode.compat.migration.format_mark import reject_later_format
 from yrnode.compat.migration.processes import describe_old_processes
 from yrnode.config.cluster import Cluster
@@ -20,6 +20,7 @@ from yrnode.config.paths import find_file
 from yrnode.config.roles import build_roles
 from yrnode.explain.availability.single_points import find_single_points
 from yrnode.model.errors import CommandFailed, UsageError
+from yrnode.model.text import sanitize_text
 from yrnode.process.lock import is_node_locked
 from yrnode.programs import host_checks as preflight
 from yrnode.programs import node_differences, secret_files

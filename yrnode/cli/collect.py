@@ -21,13 +21,14 @@ from yrnode.cli.peer_client import PeerClient
 from yrnode.cli.remote_files import Collector, collect_nodes, fetch_files, print_file
 from yrnode.cli.render import render_node
 from yrnode.cli.running_config import find_running_config, list_configured_secrets
-from yrnode.cli.table import format_bytes, print_result, sanitize_text
+from yrnode.cli.table import format_bytes, print_result
 from yrnode.config.load import load_cluster_to_run
 from yrnode.extras.collect.archive import AddFile, create_archive
 from yrnode.extras.collect.collector import MANIFEST, Entry, Source, SourceUnavailable, collect_sources, read_command
 from yrnode.extras.collect.sources import CollectedNode, list_sources
 from yrnode.model.errors import CommandFailed, UsageError
 from yrnode.model.redaction import Redactor, find_secret_values
+from yrnode.model.text import sanitize_text
 from yrnode.model.units import parse_size
 from yrnode.process import process_table
 from yrnode.process.cleanup import inventory

@@ -10,9 +10,10 @@ from yrnode.cli.argument_types import parse_revision
 from yrnode.cli.changes import format_change, format_changes
 from yrnode.cli.client import DaemonClient, locate_daemon
 from yrnode.cli.rollout import read_config
-from yrnode.cli.table import format_table, print_result, print_warnings, sanitize_text, shorten_names
+from yrnode.cli.table import format_table, print_result, print_warnings
 from yrnode.config.decoding import clean_text
 from yrnode.model.errors import CommandFailed, UsageError
+from yrnode.model.text import sanitize_text, shorten_names
 
 if TYPE_CHECKING:
     from yrnode.interface.commands import DiffJson

@@ -10,9 +10,10 @@ from typing import Any
 from yrnode.cli.argument_types import add_time_option
 from yrnode.cli.changes import print_progress
 from yrnode.cli.client import DaemonClient, locate_daemon
-from yrnode.cli.table import print_result, sanitize_text
+from yrnode.cli.table import print_result
 from yrnode.model.errors import CommandFailed, UsageError
 from yrnode.model.event import EventType
+from yrnode.model.text import sanitize_text
 from yrnode.model.units import format_time_span
 from yrnode.policy.cluster.operator_requests import ACCEPT_TIMEOUT_S
 

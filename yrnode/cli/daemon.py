@@ -18,12 +18,12 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from yrnode import __version__, threads
+from yrnode.api.notification_text import write_notification_text
 from yrnode.api.peer_listener import PeerListener
 from yrnode.api.peer_routes import PeerRoutes
 from yrnode.api.server import ApiServer
 from yrnode.api.status import list_unready_reasons
 from yrnode.cli.client import CONTROL_SOCKET
-from yrnode.cli.notification_text import write_notification_text
 from yrnode.compat.deprecated.reload import handle_sighup
 from yrnode.compat.migration.processes import describe_old_processes
 from yrnode.compat.migration.state_dir import migrate_state_dir

@@ -10,14 +10,16 @@ from yrnode.cli.argument_types import add_time_option
 from yrnode.cli.changes import print_progress
 from yrnode.cli.client import DaemonClient, locate_daemon
 from yrnode.cli.control import add_request_options, confirm_request, format_extent, report_saved
-from yrnode.cli.table import print_result, sanitize_text
+from yrnode.cli.table import print_result
 from yrnode.model.errors import CommandFailed
 from yrnode.model.event import EventType
+from yrnode.model.text import sanitize_text
 from yrnode.model.units import format_time_span
 
 if TYPE_CHECKING:
     from yrnode.interface.commands import DrainResultJson
     from yrnode.interface.control import DrainImpactJson
+    from yrnode.interface.status import DrainJson, StatusJson
 
 _POLL_PERIOD_S = 0.5
 _RESULTS = (EventType.DRAINED, EventType.DRAIN_TIMEOUT)
@@ -77,7 +79,7 @@ def _wait_until_stopped(
     deadline = time.monotonic() + args.timeout + _MAX_STOP_S
     last_progress = ""
     while time.monotonic() < deadline:
-        status = client.get_json("/status")
+        status: StatusJson = client.get_json("/status")
         events = client.get_json(f"/events?since={last_seq}")
         results = (e for e in reversed(events) if e["type"] in _RESULTS and e["target"] == status["node"])
         event: dict[str, Any] | None = next(results, None)
@@ -95,7 +97,7 @@ def _wait_until_stopped(
     raise CommandFailed("drain: not stopped in time; it continues, see yrnode status")
 
 
-def _format_progress(drain: dict[str, Any]) -> str:
+def _format_progress(drain: DrainJson) -> str:
     if not drain["deregistered"]:
         return f"not yet removed from the router: {drain['detail']}"
     count = drain["unfinished_requests"]

@@ -21,6 +21,7 @@ from yrnode.process.pidfd import open_pidfd, send_signal
 
 if TYPE_CHECKING:
     from yrnode.interface.commands import DrillResultJson
+    from yrnode.interface.status import StatusJson
 
 DRILL_DESCRIPTIONS = {
     "kill": "SIGKILL to the main process of the target",
@@ -33,7 +34,7 @@ DRILL_DESCRIPTIONS = {
 }
 _DEFAULT_TARGETS = {"etcd-down": "etcd", "etcd-empty": "etcd", "daemon-kill": "yrnode"}
 _DETECTION_EVENTS = (EventType.STOPPING, EventType.UNHEALTHY, EventType.GROUP_RESTARTING, EventType.ETCD_UNAVAILABLE)
-Measurement = tuple[dict[str, Any], float | None, float | None]
+Measurement = tuple["StatusJson", float | None, float | None]
 """The status after the drill, and the milliseconds until detection and repair, or None if that took too long."""
 _POLL_PERIOD_S = 0.1
 _MAX_DAEMON_RESTART_S = 120.0
@@ -94,8 +95,8 @@ def run(args: argparse.Namespace) -> int:
     return 1 if reason else 0
 
 
-def _read_ready_status(client: DaemonClient) -> dict[str, Any]:
-    status: dict[str, Any] = client.get_json("/status")
+def _read_ready_status(client: DaemonClient) -> StatusJson:
+    status: StatusJson = client.get_json("/status")
     if not status["ready"]:
         raise CommandFailed("drill: the node is not ready; see yrnode status")
     return status
@@ -112,7 +113,7 @@ def format_drill_impact(impact: dict[str, Any]) -> list[str]:
 
 
 def _measure_repair(
-    client: DaemonClient, drill: dict[str, Any], expected: set[str], before: dict[str, Any], timeout_s: float
+    client: DaemonClient, drill: dict[str, Any], expected: set[str], before: StatusJson, timeout_s: float
 ) -> Measurement:
     deadline = time.monotonic() + timeout_s
     path = f"/events?since={drill['seq'] - 1}"
@@ -124,7 +125,7 @@ def _measure_repair(
         about_target = (event for event in events if event["target"] in drill["detected_by"])
         detected = detected or next((event for event in about_target if event["type"] in _DETECTION_EVENTS), None)
         if detected is not None:
-            status = client.get_json("/status")
+            status: StatusJson = client.get_json("/status")
             if status["ready"] and expected <= set(_list_restarted(before, status)):
                 later = (event for event in reversed(events) if event["seq"] > detected["seq"])
                 recovered = next((event for event in later if _shows_recovery(event, drill["target"])), None)
@@ -144,7 +145,7 @@ def _shows_recovery(event: dict[str, Any], target: str) -> bool:
 
 
 def _kill_daemon(
-    client: DaemonClient, record_drill: Callable[[], object], before: dict[str, Any], timeout_s: float
+    client: DaemonClient, record_drill: Callable[[], object], before: StatusJson, timeout_s: float
 ) -> Measurement:
     """Kill the process that listens on the control socket: a pid file may name a process that no longer exists."""
     pid = client.daemon_pid()
@@ -172,7 +173,7 @@ def _kill_daemon(
     return after, detected_ms, recovered_ms
 
 
-def _list_restarted(before: dict[str, Any], after: dict[str, Any]) -> list[str]:
+def _list_restarted(before: StatusJson, after: StatusJson) -> list[str]:
     old = before["components"]
     new = after["components"]
     # A service that no group needs may have been failing before the drill.

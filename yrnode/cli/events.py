@@ -14,12 +14,12 @@ from yrnode.cli import broken_pipe
 from yrnode.cli.argument_types import parse_count, parse_time
 from yrnode.cli.client import DaemonClient, DaemonUnreachable, locate_daemon
 from yrnode.cli.names import reject_unknown_name
-from yrnode.cli.table import sanitize_text
 from yrnode.compat.deprecated.json_keys import add_deprecated_keys
 from yrnode.compat.migration.event_log import convert_event_log
 from yrnode.compat.migration.format_mark import reject_later_format
 from yrnode.model.event import Event, EventType
 from yrnode.model.layout import is_group_member
+from yrnode.model.text import sanitize_text
 from yrnode.telemetry.event_file import EVENTS_FILE, read_events
 
 _RECONNECT_PERIOD_S = 0.5

@@ -4,11 +4,12 @@ import argparse
 import sys
 from dataclasses import asdict
 
-from yrnode.cli.table import print_result, sanitize_text
+from yrnode.cli.table import print_result
 from yrnode.extras.importer.cluster_file import import_scripts
 from yrnode.extras.importer.model.import_notes import format_notes
 from yrnode.extras.importer.next_steps import list_copy_steps
 from yrnode.extras.importer.proof.comparison import prove_import
+from yrnode.model.text import sanitize_text
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:

@@ -1,17 +1,28 @@
 """`yrnode incidents`: the interruptions that this node has seen, their causes, and where the time went."""
 
+from __future__ import annotations
+
 import argparse
 import math
 import os
 from datetime import datetime, timezone
+from typing import TYPE_CHECKING, Any, cast
 from urllib.parse import quote
 
+from yrnode.api.card_text import format_line, list_card_lines
+from yrnode.api.cards import format_incident_length
+from yrnode.api.timestamps import format_local_time
 from yrnode.cli.argument_types import MOMENT_HELP, parse_count, parse_moment
 from yrnode.cli.availability import read_availability
 from yrnode.cli.client import DaemonClient, locate_daemon
 from yrnode.cli.events import format_event
-from yrnode.cli.status_summary import Json, describe_incident, describe_patterns, format_incident_length
-from yrnode.cli.table import format_local_time, format_seconds, format_table, print_result, sanitize_text
+from yrnode.cli.status_summary import WRITER
+from yrnode.cli.table import format_seconds, format_table, print_result
+from yrnode.model.text import sanitize_text
+
+if TYPE_CHECKING:
+    from yrnode.interface.incidents import CurrentIncidentJson, IncidentFactsJson, OpenIncidentJson, PastIncidentJson
+    from yrnode.interface.outputs import Incidents, Timeline
 
 _DEFAULT_COUNT = 20
 _STEPS = {
@@ -46,8 +57,8 @@ def run(args: argparse.Namespace) -> int:
     return 0
 
 
-def _compute_end(incident: Json) -> float:
-    end = datetime.fromisoformat(incident["began_at"]).timestamp() + float(incident["duration_s"])
+def _compute_end(incident: IncidentFactsJson) -> float:
+    end = datetime.fromisoformat(incident["began_at"]).timestamp() + incident["duration_s"]
     return math.inf if incident["state"] == "open" else end
 
 
@@ -63,16 +74,22 @@ def _describe_outages(client: DaemonClient, since: float) -> list[str]:
     return ["", f"the cluster did not serve for {total}{planned} since {began}; see yrnode availability"]
 
 
-def print_incident(args: argparse.Namespace, client: DaemonClient) -> Json:
+def print_incident(args: argparse.Namespace, client: DaemonClient) -> Timeline:
     """Print and return the incident `args.name`. UsageError if there is none."""
-    incident: Json = client.get_json(f"/incidents?name={quote(os.fsencode(args.name), safe='')}")
-    facts = [*describe_incident(incident, datetime.now(timezone.utc).isoformat()), *describe_steps(incident)]
+    incident: Timeline = client.get_json(f"/incidents?name={quote(os.fsencode(args.name), safe='')}")
+    if incident["state"] == "open":
+        card = WRITER.write_open_incident(cast("OpenIncidentJson", incident))
+    else:
+        card = WRITER.write_past_incident(incident)
+    facts = [*list_card_lines(card, datetime.now(timezone.utc).isoformat()), *describe_steps(incident)]
     lines = [f"incident {incident['name']}: {incident['state']}", *(f"  {sanitize_text(fact)}" for fact in facts)]
-    print_result(args, incident, [*lines, "", *map(format_event, incident["timeline"])])
+    # The type describes the JSON of events by the class that they are made of.
+    events = cast("list[dict[str, Any]]", incident["timeline"])
+    print_result(args, incident, [*lines, "", *map(format_event, events)])
     return incident
 
 
-def describe_steps(incident: Json) -> list[str]:
+def describe_steps(incident: CurrentIncidentJson | PastIncidentJson) -> list[str]:
     """The measured steps, and the phases of the start that ended last. The remainder includes other nodes."""
     ends = {step: incident["phases"][phase] for phase, step in _STEPS.items() if phase in incident["phases"]}
     if ends and incident["duration_s"] - max(ends.values()) >= 1:
@@ -90,7 +107,7 @@ def describe_steps(incident: Json) -> list[str]:
     return lines
 
 
-def _format_list(incidents: list[Json]) -> list[str]:
+def _format_list(incidents: Incidents) -> list[str]:
     rows = []
     now = datetime.now(timezone.utc).isoformat()
     compared: set[str] = set()
@@ -102,6 +119,7 @@ def _format_list(incidents: list[Json]) -> list[str]:
         # The newest incident of a series has its patterns.
         if (repetition := incident.get("repetition")) and incident["name"] not in compared:
             compared.update(repetition["incidents"])
-            lines += [*describe_patterns(repetition, now), repetition["advice"]["text"]]
+            lines += [format_line(line, now) for line in WRITER.list_patterns(repetition)]
+            lines.append(repetition["advice"]["text"])
         rows += [(" ", " ", " ", " ", line) for line in lines]
     return format_table(("incident", "state", "began", "length", "cause"), rows)

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from yrnode.cli.running_config import find_running_config
-from yrnode.cli.table import format_table, print_result, sanitize_text
+from yrnode.cli.table import format_table, print_result
 from yrnode.config.cluster import Cluster
 from yrnode.config.error_messages import suggest_word
 from yrnode.config.fixed_keys import merge_current_keys
@@ -20,6 +20,7 @@ from yrnode.config.layout import get_worker_address
 from yrnode.config.load import load_cluster_to_run
 from yrnode.model.errors import EXIT_INTERRUPTED, CommandFailed, UsageError
 from yrnode.model.layout import CACHE_GROUP
+from yrnode.model.text import sanitize_text
 from yrnode.model.units import format_size, parse_size
 from yrnode.programs.base.spec import environment, proxy_variables
 from yrnode.programs.base.spec.python_programs import find_script_python

@@ -21,11 +21,11 @@ from yrnode.cli.client import DaemonClient, DaemonLocation, DaemonUnreachable, l
 from yrnode.cli.log_follower import LogFollower
 from yrnode.cli.peer_client import PeerClient, PeerRejection
 from yrnode.cli.running_config import find_running_config, list_configured_secrets
-from yrnode.cli.table import shorten_names
 from yrnode.config.cluster import Cluster
 from yrnode.config.local_node import find_interface
 from yrnode.model.errors import CommandFailed, UsageError
 from yrnode.model.redaction import Redactor
+from yrnode.model.text import shorten_names
 from yrnode.process.instance_output import COLOUR
 from yrnode.process.log_rotation import list_rotated_files
 from yrnode.programs.known_secrets import list_running_secrets
@@ -33,6 +33,7 @@ from yrnode.telemetry.log import escape_control_characters
 
 if TYPE_CHECKING:
     from yrnode.interface.commands import LogLineJson
+    from yrnode.interface.status import StatusJson
 
 _DEFAULT_LINES = 50
 _POLL_PERIOD_S = 0.2
@@ -92,8 +93,8 @@ def _find_cluster_of_other_node(args: argparse.Namespace) -> Cluster | None:
 
 def _find_other_node(name: str, client: DaemonClient) -> str:
     """The node of a component that this one does not have. UsageError if there are several."""
-    status = client.get_json("/status")
-    others = [str(node) for node in status["component_nodes"].get(name, ()) if node != status["node"]]
+    status: StatusJson = client.get_json("/status")
+    others = [node for node in status["component_nodes"].get(name, ()) if node != status["node"]]
     if len(others) > 1:
         raise UsageError(f"{name} runs on {shorten_names(others)}; choose one: yrnode logs {name} --node {others[0]}")
     return "".join(others)

@@ -11,10 +11,10 @@ from typing import Any
 from urllib.parse import urlencode
 
 from yrnode.cli.client import read_response
-from yrnode.cli.table import sanitize_text
 from yrnode.config.cluster import Cluster
 from yrnode.config.ports import find_peer_port
 from yrnode.model.errors import CommandFailed, UsageError
+from yrnode.model.text import sanitize_text
 from yrnode.store.credentials import Credentials
 
 CONNECT_TIMEOUT_S = 10.0

@@ -3,8 +3,9 @@
 import argparse
 
 from yrnode.cli.client import DaemonClient, DaemonTimeout, locate_daemon, locate_quickly
-from yrnode.cli.table import print_result, sanitize_text
+from yrnode.cli.table import print_result
 from yrnode.model.errors import CommandFailed
+from yrnode.model.text import sanitize_text
 
 _TIMEOUT_S = 2.0
 _PATHS = {"ready": "/readyz", "router": "/routerz"}

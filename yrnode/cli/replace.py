@@ -10,8 +10,9 @@ from yrnode.cli.argument_types import add_time_option
 from yrnode.cli.changes import print_progress
 from yrnode.cli.client import DaemonClient, locate_daemon
 from yrnode.cli.control import add_request_options, require_confirmation
-from yrnode.cli.table import print_result, shorten_names
+from yrnode.cli.table import print_result
 from yrnode.model.errors import CommandFailed
+from yrnode.model.text import shorten_names
 from yrnode.model.units import format_time_span
 
 if TYPE_CHECKING:

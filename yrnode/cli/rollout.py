@@ -10,7 +10,7 @@ import argparse
 import json
 import time
 from collections.abc import Iterator
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from yrnode.cli.argument_types import add_time_option
 from yrnode.cli.changes import format_changes, print_progress
@@ -27,11 +27,11 @@ from yrnode.policy.revisions import rollout_order
 if TYPE_CHECKING:
     from yrnode.interface.commands import RolloutJson
     from yrnode.interface.revisions import ConfigJson, RolloutPlanJson, TargetJson
+    from yrnode.interface.status import StatusJson
 
 _POLL_PERIOD_S = 0.2
 _REQUEST_TIMEOUT_S = 15.0
 _UNREACHABLE_TIMEOUT_S = 60.0
-Json = dict[str, Any]
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -143,12 +143,12 @@ class Rollout:
             self._printed.add(line)
             self._print(line)
 
-    def _poll_status(self, subject: str) -> Iterator[Json]:
+    def _poll_status(self, subject: str) -> Iterator[StatusJson]:
         """Yield the status until `--timeout`. The daemon and etcd may restart meanwhile."""
         started_at = answered_at = time.monotonic()
         while time.monotonic() - started_at < self._args.timeout:
             try:
-                status = self._client.get_json("/status")
+                status: StatusJson = self._client.get_json("/status")
             except DaemonUnreachable:
                 if time.monotonic() - answered_at >= _UNREACHABLE_TIMEOUT_S:
                     raise
@@ -164,7 +164,7 @@ class Rollout:
     def _wait_for_earlier_rollout(self) -> ConfigJson:
         busy: list[TargetStatus] = []
         for status in self._poll_status("an earlier rollout"):
-            config: ConfigJson = status["config"]
+            config = status["config"]
             on_trial = {target.label for target in busy if not target.has_returned}
             for target in config["targets"]:
                 if _name_target(target) in on_trial:
@@ -273,7 +273,7 @@ class Rollout:
                 self._print(f"{name}: {own['progress']} with revision {own['revision']} after {duration}")
                 return
 
-    def _print_progress(self, name: str, plan: RolloutPlanJson, status: Json) -> None:
+    def _print_progress(self, name: str, plan: RolloutPlanJson, status: StatusJson) -> None:
         if (restarting := f"{name}: restarting") not in self._printed:
             for event in self._client.get_json(f"/events?since={plan['seq']}"):
                 if event["type"] in (EventType.DRAINED, EventType.DRAIN_TIMEOUT) and event["target"] == name:
@@ -288,7 +288,7 @@ class Rollout:
                 self._printed.add(key)
                 self._print(f"  problem: {problem['text']}")
 
-    def _raise_failure(self, target: TargetJson, status: Json) -> None:
+    def _raise_failure(self, target: TargetJson, status: StatusJson) -> None:
         name = _name_target(target)
         if returned := target["returned"]:
             failure = f"revision {returned['from']} has failed: {returned['reason']}"
@@ -309,9 +309,10 @@ class Rollout:
             )
 
 
-def _explain_missing_request(target: TargetJson, plan: RolloutPlanJson, status: Json) -> str:
+def _explain_missing_request(target: TargetJson, plan: RolloutPlanJson, status: StatusJson) -> str:
     for name in ("all", target["name"], *plan["joined"]):
-        if status["operator_requests"].get(name, {}).get("paused") and not target["withdrawn"]:
+        request = status["operator_requests"].get(name)
+        if request and request["paused"] and not target["withdrawn"]:
             return f"{name} was paused; the restart follows after: yrnode resume {name}"
     reason = target["withdrawn"] or "another request has replaced it"
     return f"withdrawn, because {reason}; {target['name']} keeps revision {target['revision']}"

@@ -1,14 +1,21 @@
 """`yrnode starts`: where the starts of this node's ranks spend their time, compared with earlier ones."""
 
+from __future__ import annotations
+
 import argparse
 from datetime import datetime, timezone
+from typing import TYPE_CHECKING
 
+from yrnode.api.timestamps import format_local_time
 from yrnode.cli.argument_types import parse_count
 from yrnode.cli.client import DaemonClient, locate_daemon
-from yrnode.cli.status_summary import Json
-from yrnode.cli.table import format_local_time, format_seconds, format_table, print_result, sanitize_text
+from yrnode.cli.table import format_seconds, format_table, print_result
 from yrnode.model.errors import UsageError
 from yrnode.model.rank_start import StartPhase
+from yrnode.model.text import sanitize_text
+
+if TYPE_CHECKING:
+    from yrnode.interface.starts import RankStartsJson, StartJson, TypicalStartJson
 
 # A phase is longer than usual if it exceeds its typical time by this factor and by this many seconds.
 MIN_INCREASE_FACTOR = 1.2
@@ -22,9 +29,10 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def run(args: argparse.Namespace) -> int:
-    ranks = {
+    found: dict[str, RankStartsJson] = DaemonClient(locate_daemon(args)).get_json("/starts")
+    ranks: dict[str, RankStartsJson] = {
         name: {**rank, "starts": rank["starts"][: max(1, args.n)]}
-        for name, rank in DaemonClient(locate_daemon(args)).get_json("/starts").items()
+        for name, rank in found.items()
         if args.name in (None, name, rank["group"])
     }
     if args.name and not ranks:
@@ -34,7 +42,7 @@ def run(args: argparse.Namespace) -> int:
     return 0
 
 
-def format_rank(name: str, rank: Json) -> list[str]:
+def format_rank(name: str, rank: RankStartsJson) -> list[str]:
     """The summary of the newest start, then a table."""
     starts = rank["starts"]
     typical = rank["typical"]
@@ -50,12 +58,12 @@ def format_rank(name: str, rank: Json) -> list[str]:
     return [sanitize_text(f"{name} {summary}"), *table]
 
 
-def _format_times(start: Json) -> list[str]:
+def _format_times(start: StartJson | TypicalStartJson) -> list[str]:
     times = start["duration_s"], *map(start["phases"].get, _PHASES)
     return ["" if seconds is None else format_seconds(seconds) for seconds in times]
 
 
-def _describe_outcome(start: Json) -> str:
+def _describe_outcome(start: StartJson) -> str:
     duration = format_seconds(start["duration_s"])
     phase = start["position"]["phase"]
     percent = start["position"]["percent"]
@@ -65,7 +73,7 @@ def _describe_outcome(start: Json) -> str:
     return f"ready after {duration}" if start["outcome"] == "ready" else f"aborted after {duration}, in {position}"
 
 
-def _compare_phases(start: Json, typical: Json | None) -> list[str]:
+def _compare_phases(start: StartJson, typical: TypicalStartJson | None) -> list[str]:
     phases = start["phases"]
     slowest = start["slowest_phase"]
     if slowest is None:

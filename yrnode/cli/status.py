@@ -1,14 +1,20 @@
 """`yrnode status`: whether the cluster serves, what is wrong, and what to do."""
 
+from __future__ import annotations
+
 import argparse
+from typing import TYPE_CHECKING
 
 from yrnode.cli.client import DaemonClient, locate_daemon
 from yrnode.cli.names import reject_remote_component, reject_unknown_name
 from yrnode.cli.status_details import find_details
-from yrnode.cli.status_summary import Json, format_summary
+from yrnode.cli.status_summary import format_summary
 from yrnode.cli.status_tables import format_tables, list_tables
 from yrnode.cli.table import print_result
 from yrnode.model.errors import UsageError
+
+if TYPE_CHECKING:
+    from yrnode.interface.status import StatusJson
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -26,18 +32,18 @@ def run(args: argparse.Namespace) -> int:
 
         return watch_status(location, args.output)
     client = DaemonClient(location)
-    status = client.get_json("/status")
+    status: StatusJson = client.get_json("/status")
     if args.name:
         return 0 if _print_details(args, status, client) else 1
     print_result(args, status, format_text(status) if args.output == "text" else ())
     return 0 if status["ready"] else 1
 
 
-def format_text(status: Json) -> list[str]:
+def format_text(status: StatusJson) -> list[str]:
     return format_summary(status) + format_tables(*list_tables(status))
 
 
-def _print_details(args: argparse.Namespace, status: Json, client: DaemonClient) -> bool:
+def _print_details(args: argparse.Namespace, status: StatusJson, client: DaemonClient) -> bool:
     """Return whether it is ready, or the incident is over."""
     if details := find_details(args.name, status):
         print_result(args, details.values, details.lines)
@@ -46,7 +52,7 @@ def _print_details(args: argparse.Namespace, status: Json, client: DaemonClient)
 
     reject_remote_component("status", args.name, status)
     try:
-        return bool(print_incident(args, client)["state"] == "closed")
+        return print_incident(args, client)["state"] == "closed"
     except UsageError:
         reject_unknown_name(args.name, status)
         raise

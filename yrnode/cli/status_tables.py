@@ -1,13 +1,20 @@
 """The tables of `yrnode status`, for a terminal of any kind."""
 
+from __future__ import annotations
+
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from datetime import datetime, timedelta
+from typing import TYPE_CHECKING, Final
 
-from yrnode.cli.status_summary import Json
-from yrnode.cli.table import MAX_NAMES, format_age, format_bytes, format_local_time, format_table, shorten_names
+from yrnode.api.timestamps import format_age, format_local_time
+from yrnode.cli.table import format_bytes, format_table
+from yrnode.model.text import MAX_NAMES, shorten_names
 from yrnode.model.units import format_time_span
+
+if TYPE_CHECKING:
+    from yrnode.interface.status import CheckJson, ProgressJson, StatusJson, WeightsJson
 
 RECENT_FAILURE = timedelta(hours=1)
 """An older failure is shown only by `yrnode status COMPONENT`."""
@@ -19,7 +26,7 @@ class StatusTable:
     rows: Sequence[Sequence[object]]
 
 
-def list_tables(status: Json) -> list[StatusTable]:
+def list_tables(status: StatusJson) -> list[StatusTable]:
     """The tables that have rows."""
     tables = (
         build_group_table(status),
@@ -36,10 +43,10 @@ def format_tables(*tables: StatusTable) -> list[str]:
     return [line for table in tables if table.rows for line in ("", *format_table(table.columns, table.rows))]
 
 
-def build_group_table(status: Json) -> StatusTable:
+def build_group_table(status: StatusJson) -> StatusTable:
     rows = []
     for name, group in status["cluster_groups"].items():
-        awaited = status["groups"].get(name, {}).get("waiting_for", ())
+        awaited = status["groups"][name]["waiting_for"] if name in status["groups"] else []
         # Without a report from a node, it is not known whether the group waits for it.
         is_waiting = group["state"] not in ("ready", "unknown")
         waits_for = shorten_names(awaited) if is_waiting else ""
@@ -47,7 +54,7 @@ def build_group_table(status: Json) -> StatusTable:
     return StatusTable(("group", "state", "generation", "revision", "waits for"), rows)
 
 
-def build_router_table(status: Json) -> StatusTable:
+def build_router_table(status: StatusJson) -> StatusTable:
     """The headline covers a single router. A daemon of version 0.1.0 has no such keys."""
     routers = status.get("routers", {})
     address = status.get("router_address")
@@ -55,14 +62,14 @@ def build_router_table(status: Json) -> StatusTable:
     return StatusTable(("router on", "state", "address", "detail"), rows if address or len(rows) > 1 else ())
 
 
-def build_weight_table(status: Json) -> StatusTable:
+def build_weight_table(status: StatusJson) -> StatusTable:
     rows = [
         (name, text) for name, group in status["groups"].items() if (text := format_weights(group.get("weights")))
     ]
     return StatusTable(("group", f"weights on {status['node']}"), rows)
 
 
-def format_weights(weights: Json | None) -> str:
+def format_weights(weights: WeightsJson | None) -> str:
     """Example: "40 % of 4.0 GB resident; reading ahead"."""
     if weights is None or weights["error"]:
         return f"cannot be read ahead: {weights['error']}" if weights else ""
@@ -76,14 +83,15 @@ def format_weights(weights: Json | None) -> str:
     return "; ".join(filter(None, parts))
 
 
-def build_node_table(status: Json, names: Iterable[str]) -> StatusTable:
+def build_node_table(status: StatusJson, names: Iterable[str]) -> StatusTable:
     """A column for the phase in each group. Many equal nodes share one row, after those that differ from them."""
     nodes = {name: status["nodes"][name] for name in names}
     groups = [group for group in status["cluster_groups"] if any(group in n["phases"] for n in nodes.values())]
     cells = {}
     equal_nodes = defaultdict(list)
     for name, node in nodes.items():
-        differences = [f"differs: {text}" for text in status["peers"].get(name, {}).get("differences", ())]
+        peer = status["peers"].get(name)
+        differences = [f"differs: {text}" for text in peer["differences"]] if peer else []
         cells[name] = (node["state"], *map(node["phases"].get, groups), "; ".join(node["problems"] + differences))
         equal_nodes[cells[name]].append(name)
     shared = {row: equal for row, equal in equal_nodes.items() if len(equal) > MAX_NAMES}
@@ -92,21 +100,21 @@ def build_node_table(status: Json, names: Iterable[str]) -> StatusTable:
     return StatusTable(("node", "state", *groups, "problems"), rows)
 
 
-def build_component_table(status: Json, names: Iterable[str]) -> StatusTable:
+def build_component_table(status: StatusJson, names: Iterable[str]) -> StatusTable:
     rows = []
     now = status["at"]
+    recent_since = datetime.fromisoformat(now) - RECENT_FAILURE
     for name in names:
         component = status["components"][name]
         detail = describe_component(name, status)
         failure = component["last_failure"]
-        age = failure and datetime.fromisoformat(now) - datetime.fromisoformat(failure["at"])
-        if failure and age < RECENT_FAILURE and not component["reason"]:
+        if failure and datetime.fromisoformat(failure["at"]) > recent_since and not component["reason"]:
             detail.append(f"last failure at {format_local_time(failure['at'], now)}: {failure['message']}")
         rows.append((name, component["state"], format_age(component["since"], now), "; ".join(detail)))
     return StatusTable((f"components of {status['node']}", "state", "since", "detail"), rows)
 
 
-def describe_component(name: str, status: Json) -> list[str]:
+def describe_component(name: str, status: StatusJson) -> list[str]:
     """What it does at present, and why."""
     component = status["components"][name]
     router = status["router"]
@@ -115,31 +123,31 @@ def describe_component(name: str, status: Json) -> list[str]:
         count = sum(backend["state"] == "in" for backend in router["backends"])
         parts.append(router["error"] or f"{count} of {len(router['backends'])} ranks registered")
     if standby := component["standby"]:
-        parts.append(f"standby {standby['state']} ({format_bytes(standby['memory_bytes'])})")
+        parts.append(f"standby {standby['state']} ({format_bytes(standby['memory_bytes'] or 0)})")
     # A daemon before version 0.3.0 has no such key.
     return list(filter(None, (*parts, component.get("not_tested"))))
 
 
-def format_progress(progress: Json | None) -> str:
+def format_progress(progress: ProgressJson | None) -> str:
     """Example: "loading weights: 40 %; a start usually takes 3 min"."""
     if progress is None:
         return ""
-    activity: str = progress["activity"] + ("" if progress["percent"] is None else f": {progress['percent']} %")
+    activity = progress["activity"] + ("" if progress["percent"] is None else f": {progress['percent']} %")
     if progress["typical_s"] is None:
         return activity
     usual = f"a {progress['operation']} usually takes {format_time_span(max(1, progress['typical_s']))}"
     return "; ".join(filter(None, (activity, f"SLOW: {usual}" if progress["is_slow"] else usual)))
 
 
-def build_backend_table(status: Json, name: str) -> StatusTable:
+def build_backend_table(status: StatusJson, name: str) -> StatusTable:
     """Those of a group, of a rank, or all for the router. Only the router's node has them."""
-    columns = ("rank", "node", "role", "state", "desired", "reason")
+    columns: Final = ("rank", "node", "role", "state", "desired", "reason")
     backends = status["router"]["backends"] if status["router"] else ()
     rows = [[b[key] for key in columns] for b in backends if name in ("router", b["group"], b["rank"])]
     return StatusTable(("backend", *columns[1:]), rows)
 
 
-def build_check_table(checks: Json) -> StatusTable:
+def build_check_table(checks: dict[str, CheckJson]) -> StatusTable:
     """The check that has failed for longest is first."""
     current = [(name, check) for name, check in checks.items() if not check.get("deprecated")]
     ordered = sorted(current, key=lambda item: (not item[1]["failing"], -item[1]["consecutive_failures"]))

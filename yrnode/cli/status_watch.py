@@ -16,16 +16,20 @@ from rich.segment import SegmentLines
 from rich.table import Table
 from rich.text import Text
 
+from yrnode.api.card_text import list_card_lines
+from yrnode.api.cards import describe_place
 from yrnode.cli import broken_pipe
 from yrnode.cli.client import DaemonClient, DaemonLocation
-from yrnode.cli.status_summary import Json, describe_notice, format_summary
+from yrnode.cli.status_summary import WRITER, format_summary
 from yrnode.cli.status_tables import StatusTable, list_tables
-from yrnode.cli.table import format_title, sanitize_text
+from yrnode.cli.table import format_title
 from yrnode.model.errors import CommandFailed
+from yrnode.model.text import sanitize_text
 from yrnode.model.units import format_time_span
 
 if TYPE_CHECKING:
     from yrnode.interface.commands import UnknownStatusJson
+    from yrnode.interface.status import StatusJson
 
 PERIOD_S = 1.0
 STATUS_TIMEOUT_S = 3.0
@@ -44,7 +48,7 @@ class StatusPoller:
 
     def __init__(self, location: DaemonLocation) -> None:
         self._client = DaemonClient(location, STATUS_TIMEOUT_S)
-        self.status: Json | None = None
+        self.status: StatusJson | None = None
         self.error = ""
         self._answered_at = time.monotonic()
 
@@ -92,7 +96,7 @@ def _print_changes(poller: StatusPoller, output: str) -> None:
         time.sleep(PERIOD_S)
 
 
-def list_states(status: Json | None, error: str = "") -> dict[str, str]:
+def list_states(status: StatusJson | None, error: str = "") -> dict[str, str]:
     """What is reported when it changes. It has no numbers that change all the time, such as durations."""
     if error or status is None:
         return {"yrnode": f"no answer: {error}"}
@@ -103,12 +107,13 @@ def list_states(status: Json | None, error: str = "") -> dict[str, str]:
     for incident in status["incidents"]:
         states[f"incident {incident['name']}"] = f"{incident['cause']}; {incident['advice']['text']}"
     for problem in status["problems"]:
-        place = " on ".join(filter(None, (problem["component"], problem["node"]))) or "cluster"
+        place = describe_place(problem) or "cluster"
         states[f"problem {problem['kind']} ({place})"] = problem["advice"]["text"]
     for notice in status["config"]["notices"]:
-        states[f"config ({notice['target'] or notice['kind']})"] = "; ".join(describe_notice(notice))
+        lines = list_card_lines(WRITER.write_notice(notice), status["at"])
+        states[f"config ({notice['target'] or notice['kind']})"] = "; ".join(lines)
     for name, component in status["components"].items():
-        slow = ", slower than usual" if (component["progress"] or {}).get("is_slow") else ""
+        slow = ", slower than usual" if component["progress"] and component["progress"]["is_slow"] else ""
         reason = "" if component["state"] in ("ready", "starting") else f": {component['reason']}"
         states[name] = f"{component['state']}{slow}{reason}"
     for name, group in status["cluster_groups"].items():
@@ -155,7 +160,7 @@ def _render_screen(console: Console, poller: StatusPoller) -> SegmentLines:
     return SegmentLines(lines, new_lines=True)
 
 
-def render_live_view(status: Json | None, outage: str) -> RenderableType:
+def render_live_view(status: StatusJson | None, outage: str) -> RenderableType:
     """`status`: the last one, or None before the first. `outage`: why the daemon does not answer, or empty."""
     last = "; last known status:" if status else ""
     parts: list[RenderableType] = [Text(f"{sanitize_text(outage)}{last}", style="bold red")] if outage else []

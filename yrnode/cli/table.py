@@ -5,13 +5,10 @@ import json
 import os
 import sys
 from collections.abc import Iterable, Sequence
-from datetime import datetime
 
 from yrnode.compat.deprecated.json_keys import add_deprecated_keys
+from yrnode.model.text import sanitize_text
 from yrnode.model.units import format_time_span
-
-MAX_NAMES = 8
-"""Of more names, only the first ones and a count are shown. The JSON has them all."""
 
 
 def print_result(args: argparse.Namespace, result: object, lines: Sequence[str]) -> None:
@@ -22,18 +19,6 @@ def print_result(args: argparse.Namespace, result: object, lines: Sequence[str])
 def print_warnings(warnings: Iterable[str]) -> None:
     for warning in warnings:
         print(f"warning: {sanitize_text(warning)}", file=sys.stderr)
-
-
-def sanitize_text(value: object) -> str:
-    """Text on one line, without characters that control the terminal: it may be the output of other programs."""
-    if value is None or value == "":
-        return "-"
-    return "".join(c if c.isprintable() else " " for c in str(value))
-
-
-def shorten_names(names: Sequence[str]) -> str:
-    shown = MAX_NAMES - 1
-    return ", ".join(names if len(names) <= MAX_NAMES else [*names[:shown], f"and {len(names) - shown} more"])
 
 
 def format_title(title: str) -> str:
@@ -58,18 +43,6 @@ def format_table(titles: Sequence[str], rows: Sequence[Sequence[object]]) -> lis
 def format_seconds(seconds: float) -> str:
     """A measured time, with tenths of a second below a minute."""
     return f"{seconds:.1f} s" if seconds < 60 else format_time_span(seconds)
-
-
-def format_age(then: str, now: str) -> str:
-    """The time between two ISO timestamps."""
-    return format_time_span((datetime.fromisoformat(now) - datetime.fromisoformat(then)).total_seconds())
-
-
-def format_local_time(then: str, now: str) -> str:
-    """An ISO timestamp as the time of day in this host's time zone, with the date unless it is today."""
-    local = datetime.fromisoformat(then).astimezone()
-    today = datetime.fromisoformat(now).astimezone()
-    return f"{local:%H:%M:%S}" if local.date() == today.date() else f"{local:%Y-%m-%d %H:%M:%S}"
 
 
 def format_bytes(count: float) -> str:

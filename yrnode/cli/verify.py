@@ -8,11 +8,12 @@ from typing import Any
 
 from yrnode.cli.remote_ranks import list_remote_ranks
 from yrnode.cli.running_config import RunningConfig, find_running_config, list_configured_secrets
-from yrnode.cli.table import format_table, print_result, sanitize_text, shorten_names
+from yrnode.cli.table import format_table, print_result
 from yrnode.config.layout import get_router_url, list_node_servers, list_router_groups, list_router_urls
 from yrnode.model.errors import UsageError
 from yrnode.model.layout import ROUTER
 from yrnode.model.redaction import Redactor
+from yrnode.model.text import sanitize_text, shorten_names
 from yrnode.programs import specs as components
 from yrnode.programs.base.spec_secrets import list_spec_secrets
 from yrnode.programs.router.router_spec import find_prompt_hazard, list_completion_params

@@ -4,6 +4,7 @@ from typing import Annotated
 
 from typing_extensions import TypedDict
 
+from yrnode.interface.cards import CardJson
 from yrnode.interface.doc import Doc
 from yrnode.interface.starts import StartJson
 from yrnode.model.event import Event
@@ -104,4 +105,16 @@ class PastTimelineJson(PastIncidentJson, _Timeline):
 
 
 class CurrentTimelineJson(CurrentIncidentJson, _Timeline):
+    pass
+
+
+class _Card(TypedDict):
+    card: Annotated[dict[str, CardJson], Doc("by language, its entry in the history of the web page")]
+
+
+class PastEntryJson(PastIncidentJson, _Card):
+    pass
+
+
+class CurrentEntryJson(CurrentIncidentJson, _Card):
     pass

@@ -35,6 +35,7 @@ class OtherNodeJson(PeerJson, NodeJson):
 
 
 Incidents = list[incidents.CurrentIncidentJson | incidents.PastIncidentJson]
+History = list[incidents.CurrentEntryJson | incidents.PastEntryJson]
 Timeline = incidents.CurrentTimelineJson | incidents.PastTimelineJson
 Starts = dict[str, RankStartsJson]
 

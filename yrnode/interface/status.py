@@ -6,6 +6,7 @@ from typing_extensions import TypedDict
 
 from yrnode.explain.incidents.service import Condition, ServiceState
 from yrnode.interface.availability import SinglePointJson
+from yrnode.interface.cards import CardJson
 from yrnode.interface.doc import Doc
 from yrnode.interface.incidents import OpenIncidentJson, ProblemJson, RepetitionJson
 from yrnode.interface.revisions import ConfigJson
@@ -242,6 +243,10 @@ class StatusJson(ClusterStatusJson):
     pending_restarts: Annotated[list[str], Doc("groups whose requested restart has not begun")]
     drain: Annotated[DrainJson | None, Doc("the drain that this node carries out")]
     failed_tasks: Annotated[dict[str, FailedTaskJson], Doc("failing background tasks of the daemon")]
+
+
+class PageStatusJson(StatusJson):
+    cards: Annotated[dict[str, list[CardJson]], Doc("by language, `en` or `zh`: what the web page shows as cards")]
 
 
 class ErrorJson(TypedDict):

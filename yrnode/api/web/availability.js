@@ -22,10 +22,14 @@ const SINGLE_POINTS_ZH = {
   "last-service": "{nodes} 故障后将无法自愈：{down} 上的 {name} 已不可用；请将其恢复，或更换该节点。",
 };
 
+function describeSinglePoint({kind, text, cure, values}) {
+  return lang === "zh" ? SINGLE_POINTS_ZH[kind].replace(/\{(\w+)\}/g, (_, name) => values[name]) : text + "; " + cure;
+}
+
 function drawSinglePoints({single_points: points}) {
   if (!points.length) return null;
   return drawSection("Single points of failure", h("ul", {class: "card rows"}, points.map((point) =>
-    h("li", {class: "risk"}, describeAdvice({...point, text: point.text + "; " + point.cure}, SINGLE_POINTS_ZH)))));
+    h("li", {class: "risk"}, describeSinglePoint(point)))));
 }
 
 function describeIntervalState({state, planned}) {

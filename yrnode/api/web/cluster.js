@@ -1,8 +1,6 @@
-/* Draws what is the same on all nodes: headline, incidents, problems, revisions, groups, nodes and past incidents. */
+/* Draws what is the same on all nodes: headline, groups, routers, nodes and past incidents. */
 const MAX_LISTED_NODES = 8;
-const MAX_LISTED_CARDS = 5;
 const MAX_PAST_INCIDENTS = 20;
-const FAILURE_NOTICES = new Set(["not-replaced", "rejected", "returned", "flags-rejected", "withdrawn", "open-etcd", "open-external-etcd"]);
 const SERVICE_LEVELS = {
   "serving": "good", "reduced": "warn", "not-serving": "bad", "starting": "wait", "stopped": "idle", "unknown": "warn",
 };
@@ -17,15 +15,11 @@ function drawHeadline(state, since, now, lines) {
     lines.filter(Boolean).map((line) => h("p", {}, line)));
 }
 
-function describeEstimate(seconds) {
-  return seconds ? t("expected ready in about {0}", formatDuration(Math.max(1, seconds))) : null;
-}
-
 function drawService({service, at}, now) {
   return drawHeadline(service.state, service.since, now, [
     ...Object.entries(service.parts).map(([name, part]) =>
       name + colon() + t(part.state) + bracket(t(part.detail))),
-    describeEstimate(service.remaining_s),
+    service.remaining_s && t("expected ready in about {0}", formatDuration(Math.max(1, service.remaining_s))),
     ...Object.entries(service.paused).map(([name, since]) =>
       t("healing of {0} paused for {1}", name, formatDuration((now - new Date(since)) / 1000))),
     h("span", {class: "soft"}, t("as of") + " ", drawTime(at)),
@@ -38,109 +32,6 @@ function drawDisconnected(since) {
     t("no connection to yrnode on this node; try the page of another node"),
     t("everything below is outdated: it is the state of {0}", formatTime(since)),
   ]);
-}
-
-/* Messages of the daemon are in English, so the Chinese text is made of the place and the kind. */
-function translateCause({node, component, kind}) {
-  const place = node && component ? `${node} 上的 ${component}` : component || (node && `节点 ${node}`);
-  return (place && place + "：") + t(kind);
-}
-
-function describeCulprits({cause, culprits, certainty}) {
-  return lang === "zh" ? CERTAINTY_ZH[certainty].replace("{0}", () => culprits.map(translateCause).join("；")) : cause;
-}
-
-const describeProblem = (problem) => (lang === "zh" ? translateCause(problem) : problem.text);
-
-/* What was seen. In Chinese, also the original message with its numbers and names. */
-function drawDetails(causes) {
-  const lines = causes.flatMap((cause) => [lang === "zh" && cause.message.replace(/^was /, ""), cause.detail]);
-  return [...new Set(lines)].filter(Boolean).map((line) => h("p", {class: "soft", lang: "en"}, line));
-}
-
-function drawField(name, ...content) {
-  return content[0] ? [h("dt", {}, t(name)), h("dd", {}, content)] : null;
-}
-
-function drawCommands({commands, remote_commands: remote}) {
-  return [...commands.map((command) => h("code", {class: "mono"}, command)),
-    ...Object.entries(remote).flatMap(([node, theirs]) => [h("p", {class: "soft"}, t("only on {0}", node) + colon()),
-      ...theirs.map((command) => h("code", {class: "mono"}, command))])];
-}
-
-function drawAdvice(advice) {
-  return h("div", {class: "advice" + (advice.action_needed ? " needed" : "")}, h("p", {}, describeAdvice(advice)),
-    drawCommands(advice),
-    h("p", {class: "soft"}, t("runbook") + colon() + t(advice.runbook)));
-}
-
-function describeAffected({affected}) {
-  return lang === "zh" ? affected.map((name) => name.replace(/(.+) on (.+)/, "$2 上的 $1")).join("、") : affected.join(", ");
-}
-
-function drawPatterns({incidents, patterns}) {
-  return patterns.map((pattern) => {
-    const text = lang === "zh" ? PATTERNS_ZH[pattern.neighbour ?? pattern.kind].replace("{value}", () => pattern.value) : pattern.text;
-    return h("p", {}, t("{0} of {1} incidents", pattern.count, incidents.length) + colon() + text);
-  });
-}
-
-function drawRepetitions({repetitions}, now) {
-  return drawCards("Repeated faults", repetitions.map((repetition) =>
-    h("li", {class: "card repetition " + (repetition.advice.action_needed ? "bad" : "warn")},
-      h("h3", {}, t("{0} has failed repeatedly", repetition.target)), drawPatterns(repetition),
-      h("dl", {}, drawField("since", drawTime(repetition.first_at)),
-        drawField("last failure", repetition.incidents.at(-1), " · ", drawAge(repetition.last_at, now))),
-      drawAdvice(repetition.advice))));
-}
-
-function drawIncident(incident, now) {
-  const {name, advice, obstacle, last_attempt: attempt} = incident;
-  const estimate = describeEstimate(incident.remaining_s);
-  return h("li", {class: "card incident " + (advice.action_needed ? "bad" : "warn"), "data-key": name},
-    h("h3", {}, h("span", {class: "tag mono"}, name), " ", describeCulprits(incident)), drawDetails(incident.culprits),
-    h("dl", {},
-      drawField("since", drawTime(incident.began_at), " · ", drawAge(incident.began_at, now)),
-      drawField("affects", describeAffected(incident)),
-      attempt && drawField("last attempt", describeProblem(attempt), drawDetails([attempt])),
-      obstacle && drawField("obstacle", describeProblem(obstacle), drawDetails([obstacle])),
-      drawField("recovery", estimate, incident.estimate_outdated && bracket(t("measured with another configuration")))),
-    drawAdvice(advice));
-}
-
-function drawProblem(problem, now) {
-  return h("li", {class: "card problem " + (problem.advice.action_needed ? "bad" : "warn")},
-    h("h3", {}, describeProblem(problem)), drawDetails([problem]),
-    h("dl", {}, drawField("since", drawTime(problem.since), " · ", drawAge(problem.since, now))),
-    drawAdvice(problem.advice));
-}
-
-function drawIncidents({incidents}, now) {
-  if (!incidents.length) return null;
-  return drawSection("Open incidents", h("ul", {}, incidents.map((incident) => drawIncident(incident, now))));
-}
-
-/* A problem that is the obstacle of an incident is shown there. */
-function drawProblems({incidents, problems}, now) {
-  const cards = problems.filter((problem) => !incidents.some(({obstacle}) => obstacle?.text === problem.text))
-    .map((problem) => drawProblem(problem, now));
-  return drawCards("Problems", cards);
-}
-
-function drawCards(title, cards) {
-  if (!cards.length) return null;
-  const more = cards.splice(MAX_LISTED_CARDS);
-  return drawSection(title, h("ul", {}, cards),
-    more.length ? h("details", {}, h("summary", {}, t("{0} more", more.length)), h("ul", {}, more)) : null);
-}
-
-function drawNotices({notices}) {
-  return drawCards("Configuration", notices.map((notice) =>
-    h("li", {class: "card notice" + (FAILURE_NOTICES.has(notice.kind) ? " warn" : "")},
-      h("h3", {}, describeAdvice(notice, NOTICES_ZH)),
-      notice.details.map((line) => h("p", {class: "soft", lang: "en"}, line)),
-      notice.omitted ? h("p", {class: "soft"}, t("{0} more", notice.omitted)) : null,
-      drawCommands(notice))));
 }
 
 function drawGroups(s) {
@@ -215,14 +106,13 @@ function describeStart(start) {
 }
 
 function drawPastIncident(incident, timeline, now) {
+  const card = incident.card[lang];
   const steps = Object.entries(incident.phases).sort((a, b) => a[1] - b[1])
     .map(([phase, seconds]) => t(phase) + " +" + formatSeconds(seconds));
   return h("li", {"data-key": incident.name}, h("details", {class: "past", "data-incident": incident.name},
     h("summary", {}, h("span", {class: "tag mono"}, incident.name), drawTime(incident.began_at),
-      h("span", {class: "cause"}, describeCulprits(incident)), drawOutcome(incident, now)),
-    drawDetails(incident.culprits), incident.repetition && drawPatterns(incident.repetition),
-    h("dl", {}, drawField("affects", describeAffected(incident)), drawField("recovery", steps.join(" → ")),
-      drawField("start", describeStart(incident.starts[0]))),
+      h("span", {class: "cause"}, card.title), drawOutcome(incident, now)),
+    drawCardBody(card, now, drawField(t("recovery"), steps.join(" → ")), drawField(t("start"), describeStart(incident.starts[0]))),
     h("ol", {class: "timeline"}, timeline ? timeline.map(drawEvent) : h("li", {class: "soft"}, t("loading")))));
 }
 

@@ -44,8 +44,9 @@ function draw() {
   const now = (isLost ? receivedAt : Date.now()) - clockOffsetMs;
   morph(main, h("main", {id: "main", tabindex: "-1", class: isLost && "outdated"},
     isLost ? drawDisconnected(receivedAt) : drawService(status, now),
-    drawIncidents(status, now), drawProblems(status, now), drawRepetitions(status, now), drawAlerts(status),
-    drawNotices(status.config), drawGroups(status), drawRouters(status), drawNodes(status),
+    drawCards("Open incidents", "incident", status, now, Infinity), drawCards("Problems", "problem", status, now),
+    drawCards("Repeated faults", "repetition", status, now), drawAlerts(status),
+    drawCards("Configuration", "notice", status, now), drawGroups(status), drawRouters(status), drawNodes(status),
     drawAvailability(availability, windowSeconds), drawSinglePoints(status),
     drawComponents(status, now), drawHistory(pastIncidents, timelines, now), drawCache(cache),
     drawRouter(status.router), drawEvents(events)));
@@ -70,7 +71,7 @@ async function loadHistory() {
   if (!isHistoryOutdated || isHistoryLoading || isLost) return;
   [isHistoryOutdated, isHistoryLoading] = [false, true];
   try {
-    pastIncidents = await fetchJson("/incidents");
+    pastIncidents = await fetchJson("/incidents?cards=1");
     const loaded = new Map();
     for (const {dataset: {incident}} of main.querySelectorAll(".past[open]")) {
       loaded.set(incident, (await fetchJson("/incidents?name=" + encodeURIComponent(incident))).timeline);
@@ -122,6 +123,8 @@ function connect() {
   };
   source.onopen = () => { replaceEvents = isHistoryOutdated = true; };
   source.addEventListener("status", receive((next) => {
+    // The node has returned to a version before 0.3.0, which has its own page.
+    if (!next.cards) return location.reload();
     clockOffsetMs = Date.now() - new Date(next.at).getTime();
     announceChanges(status, next);
     status = next;

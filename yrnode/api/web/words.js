@@ -1,9 +1,8 @@
 /* Chinese names of the values in the status and the events, with the terms of the Chinese documentation of Kubernetes,
    vLLM Ascend and openYuanrong. PHRASES has the English phrase of each event type; the daemon inserts it,
-   REASONS_ZH from explain/incidents/advice.py, and SERVICE_ZH from explain/incidents/chinese.py. */
+   and WORDS_ZH from explain/incidents/chinese.py. Cards arrive in both languages. */
 const ZH = {
-  ...REASONS_ZH,
-  ...SERVICE_ZH,
+  ...WORDS_ZH,
   // the headline
   "as of": "更新于",
   "headline-changed": "服务状态变化",
@@ -12,31 +11,22 @@ const ZH = {
   "everything below is outdated: it is the state of {0}": "以下内容已过时，是 {0} 的状态。",
   // incidents
   "only on {0}": "仅在 {0} 上执行",
-  "Open incidents": "当前故障", "Problems": "当前问题", "History": "故障历史", "incident": "故障", "since": "开始时间",
-  "affects": "影响范围", "last attempt": "上次尝试", "obstacle": "受阻原因", "recovery": "恢复进度", "runbook": "故障处理手册",
-  "measured with another configuration": "按配置变更前的耗时估算", "open for {0}": "未恢复，已持续 {0}",
+  "Open incidents": "当前故障", "Problems": "当前问题", "History": "故障历史", "incident": "故障", "recovery": "恢复进度",
+  "Repeated faults": "重复故障", "open for {0}": "未恢复，已持续 {0}",
   "over after {0}": "已结束，历时 {0}", "end not recorded": "未记录结束时间", "no incidents yet": "暂无故障记录",
   "detected": "发现故障", "recovery-ended": "引擎内恢复结束", "cleaned-up": "清理完成", "started": "开始启动", "routed": "加入路由",
   "incident-opened": "故障发生", "incident-corrected": "故障源已更正", "incident-merged": "故障已合并", "incident-closed": "故障结束",
-  "Repeated faults": "重复故障", "{0} has failed repeatedly": "{0} 反复发生故障", "{0} of {1} incidents": "{1} 次故障中有 {0} 次",
   // availability
   "Availability": "可用性", "{0} % available": "可用率 {0} %", "planned": "计划内", "unplanned": "计划外",
   "times and causes": "时段及原因", "no record of this time": "该时段没有记录", "no-record": "该时段没有 yrnode 在记录",
   "cut-off": "其他节点均无响应，本节点可能已断网",
   "no-report": "缺少 etcd 或其他节点的状态", "Single points of failure": "单点故障",
   "etcd is unavailable: other nodes may have recorded more": "etcd 不可用，其他节点的记录可能更完整。",
-  // headings of the runbook
-  "The same fault returns": "同一故障反复出现",
-  "Why did it restart?": "为什么重启了？", "How do I take a node out?": "如何将节点下线？", "A node is lost": "节点丢失",
-  "How do I replace an etcd member?": "如何更换 etcd 成员？", "The only etcd's machine is dead": "唯一的 etcd 所在机器已损坏",
   // states of components and groups, phases
   "cleaning": "清理残留中",
   "stopping": "停止中", "backoff": "回退等待中", "running": "运行中", "clean": "无残留",
   // check results
   "ok": "通过", "fail": "失败",
-  // reasons without advice
-  "start": "启动", "shutdown": "yrnode 停止", "group": "整组重启", "coupled": "关联组重启",
-  "clock-changed": "时钟已变更",
   // events of components
   "backing-off": "回退后重新启动", "adopted": "已接管", "starting-slowly": "启动缓慢", "check-passed": "检查恢复通过",
   "system-detail": "系统详情",
@@ -53,7 +43,7 @@ const ZH = {
   "deregistration-failed": "从路由注销失败",
   // the ladder of remedies
   "remedy-started": "尝试修复",
-  "remedy-helped": "已恢复", "remedies-exhausted": "需要人工处理", "Requests through the router fail": "经路由的请求失败",
+  "remedy-helped": "已恢复", "remedies-exhausted": "需要人工处理",
   // events of notifications
   "notification-sent": "已发送", "notification-failed": "发送失败",
   // events of etcd

@@ -5,8 +5,9 @@ from collections.abc import Mapping
 from typing import Any
 
 from yrnode.cli.client import DaemonClient, locate_daemon
-from yrnode.cli.table import print_result, sanitize_text
+from yrnode.cli.table import print_result
 from yrnode.model.change_text import describe_change
+from yrnode.model.text import sanitize_text
 
 _TIMEOUT_S = 60.0
 

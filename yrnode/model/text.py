@@ -1,0 +1,18 @@
+"""Fit texts of other programs, and lists of names, on one line."""
+
+from collections.abc import Sequence
+
+MAX_NAMES = 8
+"""Of more names, only the first ones and a count are shown. The JSON has them all."""
+
+
+def sanitize_text(value: object) -> str:
+    """Text on one line, without characters that control the terminal: it may be the output of other programs."""
+    if value is None or value == "":
+        return "-"
+    return "".join(c if c.isprintable() else " " for c in str(value))
+
+
+def shorten_names(names: Sequence[str]) -> str:
+    shown = MAX_NAMES - 1
+    return ", ".join(names if len(names) <= MAX_NAMES else [*names[:shown], f"and {len(names) - shown} more"])
