@@ -35,7 +35,7 @@ FAKE_VLLM = "extras.fake_vllm"
 DEPRECATED = "compat.deprecated"
 # Cluster files name these modules. They only start the fake vLLM.
 STUBS = ("fake_vllm", "demo")
-POLICY_FOLDERS = ("spares", "group", "revisions", "routing", "components", "ranks", "cluster")
+POLICY_FOLDERS = ("operator", "spares", "group", "revisions", "routing", "components", "ranks", "cluster")
 """From top to bottom, below the files of policy/ itself."""
 LEVEL = {package: at for at, packages in enumerate(LEVELS) for package in packages}
 PURE = {"model", "policy", "explain"}

@@ -25,6 +25,8 @@ from yrnode.model.spec import ComponentSpec
 from yrnode.node.operator import drill, operator_requests
 from yrnode.node.operator.drill import FaultInjector
 from yrnode.node.state import NodeState
+from yrnode.policy.operator.impact import compute_impact
+from yrnode.policy.operator.verbs import resolve_request
 from yrnode.process import process_table
 from yrnode.process.instance import Instance
 from yrnode.telemetry.events import EventLog
@@ -262,13 +264,13 @@ async def test_an_operators_stop_during_the_drill_wins(lab: Lab, state: Componen
     lab.set_component("etcd", state=state)
     await asyncio.sleep(0)
     # Otherwise the command would answer that there is nothing to do.
-    assert operator_requests.compute_impact(node_state, "stop", "etcd").components == ("etcd",)
+    assert compute_impact(resolve_request("stop", "etcd", node_state.create_snapshot(0.0))).components == ("etcd",)
     operator_requests.apply_request(node_state, "stop", "etcd", REQUEST)
     lab.set_component("etcd", state=ComponentState.STOPPED)
     await lab.wait_for_etcd_restart()
     assert not node_state.components["etcd"].should_run
     assert operator_requests.list_stop_requests(node_state) == {"etcd": REQUEST}
-    assert operator_requests.compute_impact(node_state, "stop", "etcd").components == ()
+    assert compute_impact(resolve_request("stop", "etcd", node_state.create_snapshot(0.0))).components == ()
 
 
 @pytest.mark.usefixtures("short_outage")

@@ -13,8 +13,10 @@ from yrnode.cli.control import format_impact
 from yrnode.model.layout import GroupLayout
 from yrnode.model.lifecycle import ComponentState
 from yrnode.model.snapshot import StartTimes
-from yrnode.node.operator.operator_requests import describe_impact, validate_request
+from yrnode.node.operator.operator_requests import describe_impact
 from yrnode.node.state import NodeState
+from yrnode.policy.operator.impact import validate_request
+from yrnode.policy.operator.verbs import resolve_request
 
 START_TIMES = {"etcd": 2.0, "worker": 6.0, "rank/serve/0": 100.0, "rank/serve/1": 110.0}
 SERVE_NODES = [ME, "n1", "n2"]
@@ -42,7 +44,8 @@ def set_component(node_state: NodeState, name: str, **fields: Any) -> None:
 
 
 def describe(node_state: NodeState, verb: str, target: str) -> dict[str, Any]:
-    return describe_impact(node_state, verb, target, validate_request(node_state, verb, target), accepted=False)
+    request = resolve_request(verb, target, node_state.create_snapshot(0.0))
+    return describe_impact(request, validate_request(request), accepted=False)
 
 
 def format_text(node_state: NodeState, verb: str, target: str) -> str:

@@ -19,10 +19,12 @@ from yrnode.model.incident import NodeTime
 from yrnode.model.lifecycle import ComponentState
 from yrnode.model.limits import END
 from yrnode.node.operator.drill import describe_drill_impact
-from yrnode.node.operator.operator_requests import apply_request, describe_impact, validate_request
+from yrnode.node.operator.operator_requests import apply_request, describe_impact
 from yrnode.node.runner.start_times import StartTimeHistory
 from yrnode.policy.cluster.operator_requests import choose_draining_node
 from yrnode.policy.group.decision import decide_action
+from yrnode.policy.operator.impact import validate_request
+from yrnode.policy.operator.verbs import resolve_request
 from yrnode.policy.ranks.read_ahead import list_weight_uses
 from yrnode.policy.ranks.standby import may_start_standby
 from yrnode.policy.revisions.rollout_plan import find_rejection, plan_rollout
@@ -62,7 +64,8 @@ def without(node: str, stopped: str = "", edits: Edits | None = None, both: Edit
 )
 def test_impact(node: str, stopped: str, command: str, expected: dict[str, Any]) -> None:
     state, (verb, target) = without(node, stopped).state, command.split()
-    impact = describe_impact(state, verb, target, validate_request(state, verb, target), accepted=False)
+    request = resolve_request(verb, target, state.create_snapshot(0.0))
+    impact = describe_impact(request, validate_request(request), accepted=False)
     assert {key: impact[key] for key in expected} == expected
 
 
@@ -79,7 +82,7 @@ def test_no_request_restarts_a_group_that_could_not_start_again(stopped: str, ad
     if not stopped:
         c.remove_node("b")
     with pytest.raises(RequestRejected, match=advice):
-        validate_request(c.state, "restart", "blue")
+        validate_request(resolve_request("restart", "blue", c.state.create_snapshot(0.0)))
     with pytest.raises(RequestRejected, match=advice):
         describe_drill_impact(c.state, "kill", RANKS["a"], accepted=False)
     s = c.create_snapshot()

@@ -19,8 +19,9 @@ from yrnode.model.lifecycle import ComponentOperation, ComponentState
 from yrnode.model.rendered import RestartSettings
 from yrnode.model.snapshot import GroupView, Snapshot
 from yrnode.node.decisions import decide_actions
-from yrnode.node.operator import operator_requests
 from yrnode.policy.group import coupling
+from yrnode.policy.operator.impact import compute_impact
+from yrnode.policy.operator.verbs import resolve_request
 
 DEATH = Cause(Reason.EXITED, "was killed by SIGKILL", "", RANKS[0])
 
@@ -140,6 +141,7 @@ def test_the_impact_of_a_request_includes_coupled_groups(
     node = create_node_state([spec(name) for name in RANKS], 0.0, "n0", layout)
     node.restore_group(replace(node.groups["serve"], record=record(n=3), should_run=should_run))
     node.cluster = cluster_state(node.groups["serve"], {}).with_record("decode", record(n=5), 8)
-    assert operator_requests.compute_impact(node, verb, target).coupled_groups == coupled
+    assert compute_impact(resolve_request(verb, target, node.create_snapshot(0.0))).coupled_groups == coupled
     node.cluster = node.cluster.with_record("decode", record(GroupState.STOPPING, 5), 9)
-    assert operator_requests.compute_impact(node, verb, target).coupled_groups == (), "it is restarting already"
+    request = resolve_request(verb, target, node.create_snapshot(0.0))
+    assert compute_impact(request).coupled_groups == (), "it is restarting already"

@@ -33,6 +33,8 @@ from yrnode.node.decisions import decide_actions
 from yrnode.node.operator import operator_requests
 from yrnode.policy.cluster import protocol
 from yrnode.policy.group import prerequisites
+from yrnode.policy.operator.impact import validate_request
+from yrnode.policy.operator.verbs import resolve_request
 
 G, C = GroupOperation, ClusterOperation
 CLEAN = [view(name, ComponentState.CLEANING, cleanup_done=True, generation=0) for name in RANKS]
@@ -145,11 +147,12 @@ def test_requests_that_need_other_nodes_are_rejected(verb: str, target: str, acc
     s = add_node(snapshot())
     nodes = {"node_name": ME, "cluster_nodes": (ME, "n1"), "cluster": s.cluster}
     node = state.NodeState(dict(s.components), dict(s.groups), **nodes)  # type: ignore[arg-type]
+    request = resolve_request(verb, target, node.create_snapshot(0.0))
     if accepted:
-        assert operator_requests.validate_request(node, verb, target).components == (target,)
+        assert validate_request(request).components == (target,)
         return
     with pytest.raises(RequestRejected, match="n1"):
-        operator_requests.validate_request(node, verb, target)
+        validate_request(request)
 
 
 def test_a_node_that_left_the_cluster_file_can_be_fenced() -> None:

@@ -346,6 +346,9 @@ class NodeView:
     # NodeState.accept_request
     operator_requests: Mapping[str, OperatorRequest] = field(default_factory=dict)
     """The latest that this node has saved, by target."""
+    # FaultInjector
+    drill_request: Cause | None = None
+    """Why a drill keeps etcd stopped. Not saved, since the drill starts etcd again."""
     # NodeState.begin_shutdown
     shutting_down: bool = False
     # GroupCoordinator, and `restore_node`

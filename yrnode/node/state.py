@@ -38,8 +38,6 @@ class NodeState(NodeView):
     rejected_writes: RejectedWrites = field(default_factory=RejectedWrites)
     wake: asyncio.Event = field(default_factory=asyncio.Event)
     """Set to request a reconcile, after a change that a decision may depend on."""
-    drill_request: Cause | None = None
-    """Why a drill keeps etcd stopped. Not saved, since the drill starts etcd again."""
     clock_changes: int = 0
     """How often the wall clock was set."""
 

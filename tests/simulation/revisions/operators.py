@@ -13,6 +13,8 @@ from yrnode.model.cause import Cause, Reason
 from yrnode.model.errors import RequestRejected, UsageError
 from yrnode.node.operator import operator_requests
 from yrnode.node.operator.rollout import RolloutStep, request_rollout
+from yrnode.policy.operator.impact import validate_request
+from yrnode.policy.operator.verbs import resolve_request
 from yrnode.policy.revisions import rollout_order
 from yrnode.policy.revisions.report import list_target_statuses
 
@@ -67,7 +69,7 @@ def request(node: RevisionNode, verb: str, target: str) -> bool:
     """Return whether the node has accepted the request."""
     with contextlib.suppress(RequestRejected, UsageError):
         if node.daemon_up:
-            operator_requests.validate_request(node.state, verb, target)
+            validate_request(resolve_request(verb, target, node.state.create_snapshot(0.0)))
             before = node.state.operator_requests
             operator_requests.apply_request(node.state, verb, target, Cause(Reason.OPERATOR, verb))
             if verb != "start" or node.state.operator_requests != before:

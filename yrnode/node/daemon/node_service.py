@@ -18,13 +18,15 @@ from yrnode.model.snapshot import Snapshot
 from yrnode.node.daemon.etcd_recovery import EtcdRecovery, RecoveryRequest
 from yrnode.node.daemon.supervisor import Supervisor
 from yrnode.node.notifications.notifier import Notifier
-from yrnode.node.operator import operator_requests, targets
+from yrnode.node.operator import operator_requests
 from yrnode.node.operator.apply import ApplyRequest, apply_revision
 from yrnode.node.operator.drill import FaultInjector
 from yrnode.node.operator.replace import ReplaceRequest, replace_node
 from yrnode.node.operator.rollout import RolloutStep, request_rollout
 from yrnode.node.revisions.history import HistoryRequest, describe_revisions
 from yrnode.node.routing.draining import MAX_DRAIN_TIMEOUT_S
+from yrnode.policy.operator import verbs
+from yrnode.policy.operator.impact import list_groups_to_drain, validate_request
 from yrnode.programs.specs import list_output_files
 from yrnode.store.errors import StoreError
 from yrnode.telemetry.events import EventLog
@@ -71,7 +73,7 @@ class LocalNodeService:
 
     def log_paths(self, name: str) -> list[Path]:
         """The log files of a component, oldest first. UsageError for an unknown name. Called in a thread."""
-        return list_output_files(targets.get_component(self.supervisor.node_state, name).spec)
+        return list_output_files(verbs.get_component(name, self.supervisor.node_state).spec)
 
     async def request_control(
         self, request: str, target: str, requester: Requester, reason: str, dry_run: bool, drain_s: float = 0.0
@@ -85,27 +87,26 @@ class LocalNodeService:
         groups = self.supervisor.groups
         if not 0 <= drain_s <= MAX_DRAIN_TIMEOUT_S:
             raise UsageError(f"{request}: the time to drain must be from 0 s to {MAX_DRAIN_TIMEOUT_S:g} s")
-        if dry_run and request in ("start", "restart"):
+        if dry_run and verbs.VERBS[request].starts:
             await self.compare_own_file()
-        affected = operator_requests.validate_request(state, request, target)
-        impact = operator_requests.describe_impact(state, request, target, affected, not dry_run)
-        drained = operator_requests.list_groups_to_drain(state, target) if drain_s else []
+        resolved = verbs.resolve_request(request, target, state.create_snapshot(0.0))
+        impact = operator_requests.describe_impact(resolved, validate_request(resolved), not dry_run)
+        drained = list_groups_to_drain(target, resolved.snapshot) if drain_s else []
         answer: ControlImpactJson = {**impact, "drained_groups": drained, "drain_s": drain_s}
         if dry_run:
             return answer
         cause, origin = operator_requests.create_causes(state, request, requester, reason)
-        pause_targets = targets.list_pause_targets(state, request, target)
-        if request == "fence":
+        if resolved.verb is verbs.FENCE:
             # Nothing was done unless etcd has confirmed it.
             await self.supervisor.cluster_sync.fence_node(target, requester.user, state.redact(reason))
         else:
             operator_requests.apply_request(state, request, target, cause, drain_s)
         answer["seq"] = self.events.emit(target, EventType(f"operator-{request}"), origin).seq
         state.wake.set()
-        if request != "fence":
+        if resolved.verb is not verbs.FENCE:
             answer["save_error"] = await groups.confirm_requests_saved()
-        if request in ("pause", "resume"):
-            answer["unconfirmed_nodes"] = await operator_requests.wait_until_accepted(state, pause_targets)
+        if resolved.pause_targets:
+            answer["unconfirmed_nodes"] = await operator_requests.wait_until_accepted(state, resolved.pause_targets)
         return answer
 
     async def request_drain(

@@ -22,10 +22,10 @@ from yrnode.model.layout import CACHE_GROUP
 from yrnode.model.lifecycle import ComponentState, Tier
 from yrnode.node import background
 from yrnode.node.operator import operator_requests
-from yrnode.node.operator.operator_requests import Impact
-from yrnode.node.operator.targets import get_component
 from yrnode.node.state import NodeState
 from yrnode.policy.components.component import should_run
+from yrnode.policy.operator.impact import Impact, compute_impact, is_stopped_by_drill, reject_lasting_outage
+from yrnode.policy.operator.verbs import DRILL, ResolvedRequest, get_component, resolve_request
 from yrnode.process.instance import Instance
 from yrnode.process.paths import rename_aside
 from yrnode.process.process_table import ProcessInfo
@@ -97,7 +97,7 @@ class FaultInjector:
             if target != YRNODE:
                 raise UsageError(f"drill {drill} is for {YRNODE} itself, not for {target}")
             return
-        component = get_component(self._node_state, target)
+        component = get_component(target, self._node_state)
         if drill.startswith("etcd-") and component.tier is not Tier.ETCD:
             raise UsageError(f"drill {drill} is for etcd, not for {target}")
         if drill in ("hang", "spin") and component.tier is not Tier.ENGINE:
@@ -146,7 +146,7 @@ class FaultInjector:
             self._node_state.wake.set()
 
     def _keeps_stopped(self, name: str) -> bool:
-        return operator_requests.is_stopped_by_drill(self._node_state, self._node_state.components[name])
+        return is_stopped_by_drill(self._node_state.components[name], self._node_state)
 
     def _has_stopped(self, name: str) -> bool:
         return self._node_state.components[name].state is ComponentState.STOPPED
@@ -172,6 +172,7 @@ def _is_fake_vllm(process: ProcessInfo) -> bool:
 
 
 def describe_drill_impact(node_state: NodeState, drill: str, target: str, accepted: bool) -> DrillImpactJson:
+    snapshot = node_state.create_snapshot(0.0)
     component = node_state.components.get(target)
     # With other members, etcd stays available and keeps its data.
     loses_data = drill == "etcd-empty" and component is not None and component.spec.replicas == 1
@@ -182,10 +183,10 @@ def describe_drill_impact(node_state: NodeState, drill: str, target: str, accept
         found = _compute_data_loss_impact(node_state, target)
         detected_by = [CACHE_GROUP if CACHE_GROUP in node_state.groups else target]
     else:
-        found = operator_requests.compute_impact(node_state, "restart", target)
+        found = compute_impact(resolve_request("restart", target, snapshot))
         detected_by = [name for name in (target, component.spec.group) if name]
-    operator_requests.reject_lasting_outage(node_state, f"drill {drill}", found)
-    answer = operator_requests.describe_impact(node_state, "drill", target, found, accepted)
+    reject_lasting_outage(f"drill {drill}", found, snapshot)
+    answer = operator_requests.describe_impact(ResolvedRequest(DRILL, target, snapshot), found, accepted)
     nodes = answer["nodes"] or [node_state.node_name]
     return {**answer, "nodes": nodes, "drill": drill, "detected_by": detected_by}
 
@@ -196,7 +197,7 @@ def _compute_data_loss_impact(node_state: NodeState, etcd: str) -> Impact:
     snapshot = node_state.create_snapshot(0.0)
     if CACHE_GROUP not in node_state.groups:
         return Impact((), (etcd,), (CACHE_GROUP,) if CACHE_GROUP in layouts else ())
-    cache = operator_requests.compute_impact(node_state, "restart", CACHE_GROUP)
+    cache = compute_impact(resolve_request("restart", CACHE_GROUP, snapshot))
     running = [name for name in cache.components if should_run(snapshot.components[name], snapshot)]
     coupled = list(cache.coupled_groups)
     if any(node_state.components[name].spec.restarts_groups for name in node_state.groups[CACHE_GROUP].members):

@@ -1,8 +1,9 @@
-"""Operators' requests to this node: what a request affects, and how it changes the desired state.
+"""Operators' requests to this node: the answer to a request, and how it changes the desired state.
 
 Example: `yrnode restart worker`, on a node whose ranks restart with their worker.
 
-    validate_request    rejects unknown targets, and returns the impact: worker, rank/serve/0, rank/serve/1
+    resolve_request     rejects unknown targets (`policy/operator/`, like the next one)
+    validate_request    returns the impact: worker, rank/serve/0, rank/serve/1
     describe_impact     the answer to the request: also the affected groups and nodes, and how long it will take
     apply_request       sets the worker's restart request, which the reconcile loop carries out
 """
@@ -11,63 +12,32 @@ from __future__ import annotations
 
 import asyncio
 import time
-from dataclasses import dataclass
+from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 from yrnode.explain.status.operation_progress import estimate_start_time
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.cluster import OperatorRequest, RestartRequest, is_later
-from yrnode.model.errors import RequestRejected
-from yrnode.model.group import GroupState
 from yrnode.model.identity import Requester
 from yrnode.model.layout import ROUTER
-from yrnode.model.lifecycle import WITH_PROCESS, ComponentState
+from yrnode.model.lifecycle import ComponentState
 from yrnode.model.limits import END
 from yrnode.model.revision import RolloutRequest
-from yrnode.model.snapshot import ComponentView
 from yrnode.node import background
-from yrnode.node.operator.obstacles import list_obstacles
-from yrnode.node.operator.targets import (
-    is_local_target,
-    is_node_target,
-    list_pause_targets,
-    list_paused_targets,
-    list_serving_groups,
-    list_started_nodes,
-    resolve_target,
-)
 from yrnode.node.state import NodeState
-from yrnode.policy.cluster import protocol
-from yrnode.policy.cluster.operator_requests import (
-    ACCEPT_TIMEOUT_S,
-    ALL_TARGETS,
-    find_requested_rollouts,
-    get_group_record,
-    is_stopped,
-)
+from yrnode.policy.cluster.operator_requests import ACCEPT_TIMEOUT_S, find_requested_rollouts, get_group_record
 from yrnode.policy.components import routers
 from yrnode.policy.components.component import should_run
-from yrnode.policy.group import coupling
-from yrnode.policy.ranks import lost_ranks
-from yrnode.policy.revisions.rollout_plan import may_serve
-from yrnode.policy.revisions.start_request import create_start_rollout, list_revision_notes
+from yrnode.policy.operator import impact as impacts
+from yrnode.policy.operator.obstacles import list_obstacles
+from yrnode.policy.operator.verbs import RESTART, RESUME, START, ResolvedRequest, list_paused_targets, resolve_request
+from yrnode.policy.revisions.start_request import list_revision_notes
 
 if TYPE_CHECKING:
     from yrnode.interface.control import ImpactJson
 
 ACCEPT_POLL_S = 0.05
-STARTING_REQUESTS = ("start", "restart", "drill")
 _HEALED_STATES = (ComponentState.UNHEALTHY, ComponentState.STOPPED, ComponentState.BACKOFF)
-
-
-@dataclass(frozen=True)
-class Impact:
-    """`groups`: what a request is for. `components`: what starts or stops here, in this order. `coupled_groups`:
-    other groups that restart too."""
-
-    groups: tuple[str, ...]
-    components: tuple[str, ...]
-    coupled_groups: tuple[str, ...] = ()
 
 
 def create_causes(node_state: NodeState, verb: str, requester: Requester, reason: str) -> tuple[Cause, Cause]:
@@ -79,212 +49,75 @@ def create_causes(node_state: NodeState, verb: str, requester: Requester, reason
     return Cause(Reason.OPERATOR, node_state.redact(short)), Cause(Reason.OPERATOR, node_state.redact(full))
 
 
-def validate_request(node_state: NodeState, verb: str, target: str, request: str = "") -> Impact:
-    """UsageError for an unknown target, RequestRejected for what is not possible at present. `request`: its name in
-    messages, if that is not `verb`."""
-    impact = compute_impact(node_state, verb, target)
-    problem = protocol.describe_mismatch(node_state.create_snapshot(0.0))
-    if problem and (impact.groups or applies_without_components(node_state, verb, target)):
-        # All nodes must interpret the request in the same way.
-        raise RequestRejected(f"{request or verb} {target}: {problem}")
-    if verb == "start":
-        _list_start_rollouts(node_state, target)
-    if verb == "restart":
-        # No group record is written during a pause. The restart would come as a surprise after the resume.
-        groups = _list_groups(node_state, impact)
-        for paused in list_paused_targets(node_state):
-            if groups and paused in (ALL_TARGETS, *groups):
-                raise RequestRejected(f"restart {target}: {paused} is paused; first run: yrnode resume {paused}")
-        reject_lasting_outage(node_state, f"restart {target}", impact, list_started_nodes(node_state, verb, target))
-    return impact
-
-
-def reject_lasting_outage(node_state: NodeState, request: str, impact: Impact, started: tuple[str, ...] = ()) -> None:
-    """RequestRejected if a serving group would stop and then wait for a node. `started`: nodes, by this request."""
-    snapshot = node_state.create_snapshot(0.0)
-    for name in (*_list_groups(node_state, impact), *impact.coupled_groups):
-        if blocker := lost_ranks.find_restart_blocker(name, snapshot, started):
-            raise RequestRejected(f"{request}: {blocker}")
-
-
-def compute_impact(node_state: NodeState, verb: str, target: str) -> Impact:
-    """Raises the same errors as `validate_request`."""
-    groups, singles = resolve_target(node_state, verb, target)
-    snapshot = node_state.create_snapshot(0.0)
-    components = node_state.components.values()
-    members = {*singles, *(name for g in node_state.groups.values() if g.name in groups for name in g.members)}
-    if target == node_state.node_name and is_node_target(node_state, target) and routers.has_successor(snapshot):
-        members.add(ROUTER)
-    affected = [c for c in components if c.name in members]
-    if verb == "start":
-        affected = [c for c in affected if not should_run(c, snapshot) or c.state is ComponentState.FAILED]
-        lost = {rank for name in groups for rank in lost_ranks.get_recovery(name, snapshot).lost_ranks}
-        affected = [c for c in affected if c.name not in lost]
-    elif verb == "stop":
-        running = [c for c in affected if c.state in WITH_PROCESS or should_run(c, snapshot)]
-        affected = [c for c in affected if c in running or is_stopped_by_drill(node_state, c)]
-    ranks: list[ComponentView] = []
-    if verb != "stop" and any(c.spec.restarts_groups for c in affected):
-        # The ranks restart with their worker.
-        ranks = [c for c in components if c.spec.group and c.state in WITH_PROCESS and should_run(c, snapshot)]
-        ranks = [rank for rank in ranks if rank not in affected]
-    order = sorted([*affected, *ranks], key=lambda c: c.tier.order, reverse=verb != "start")
-    restarting = {rank.spec.group for rank in ranks if rank.spec.group}
-    starting = [name for name in groups if _begins_generation(node_state, name, verb, target)]
-    coupled = dict.fromkeys(
-        name
-        for group in (*starting, *restarting)
-        for name in _list_coupled_groups(node_state, group)
-        if name not in groups and name not in restarting
-    )
-    return Impact(tuple(groups), tuple(c.name for c in order), tuple(coupled))
-
-
-def describe_impact(node_state: NodeState, verb: str, target: str, impact: Impact, accepted: bool) -> ImpactJson:
-    """What the request affects.
-
-    `groups`: those that start or stop as a whole, coupled ones included, or whose automatic restarts are controlled.
-    """
-    snapshot = node_state.create_snapshot(0.0)
-    layouts = node_state.group_layouts
+def describe_impact(request: ResolvedRequest, impact: impacts.Impact, accepted: bool) -> ImpactJson:
+    verb = request.verb
+    snapshot = request.snapshot
+    layouts = snapshot.group_layouts
     components = snapshot.components.values()
-    is_pause = verb in ("pause", "resume")
-    serving = [name for name, layout in layouts.items() if layout.rank_count]
-    nodes = list[str]()
-    if verb == "fence":
-        former = {group.name for group in node_state.groups.values() if target in group.record.nodes}
-        groups = [name for name in serving if target in layouts[name].nodes or name in former]
-        nodes = [target]
-    elif is_pause and target == ALL_TARGETS:
-        groups = serving
-        nodes = list(node_state.cluster_nodes)
-    elif is_pause:
-        groups = [name for name in list_pause_targets(node_state, verb, target) if name not in snapshot.components]
-        # The pause of a component applies to those of the same name on all nodes.
-        nodes = [] if groups else list(node_state.names.component_nodes.get(target, ()))
-    else:
-        groups = list(dict.fromkeys([*_list_groups(node_state, impact), *impact.coupled_groups]))
-    affected = [layouts[name] for name in groups if name in layouts]
-    if not nodes:
-        here = [node_state.node_name] if impact.components or (is_pause and not groups) else []
-        nodes = list(dict.fromkeys([*here, *(node for layout in affected for node in layout.nodes)]))
+    groups, nodes = impacts.find_scope(request, impact)
     started = {*groups, *(snapshot.components[name].spec.rollout_target for name in impact.components)}
     others = [c for c in components if c.name not in impact.components]
     unhealthy = [c for c in components if should_run(c, snapshot) and c.state in _HEALED_STATES]
-    other_routers = routers.list_other_serving_routers(node_state.node_name, snapshot)
+    other_routers = routers.list_other_serving_routers(snapshot.node_name, snapshot)
     typical_s = None
-    if verb in STARTING_REQUESTS:
+    if verb.starts:
         with background.continue_after_error("estimate of a start"):
             typical_s = estimate_start_time(impact.components, groups, snapshot)
     return {
-        "request": verb,
-        "target": target,
+        "request": verb.name,
+        "target": request.target,
         "components": list(impact.components),
         "untouched": [c.name for c in others if c.spec.group not in impact.coupled_groups],
         "coupled_groups": list(impact.coupled_groups),
-        "applies_without_components": applies_without_components(node_state, verb, target),
+        "applies_without_components": impacts.applies_without_components(request),
         "groups": groups,
         "nodes": nodes,
-        "ranks": sum(layout.rank_count for layout in affected),
+        "ranks": sum(layouts[name].rank_count for name in groups if name in layouts),
         "typical_s": typical_s,
-        "unhealthy_components": [f"{c.name} ({c.state.value})" for c in unhealthy] if verb == "resume" else [],
-        "paused": list_paused_targets(node_state),
-        "revision_notes": list_revision_notes(verb, started, snapshot) if verb in ("start", "restart") else [],
-        "obstacles": list_obstacles(node_state, verb, target),
+        "unhealthy_components": [f"{c.name} ({c.state.value})" for c in unhealthy] if verb is RESUME else [],
+        "paused": list_paused_targets(snapshot),
+        "revision_notes": list_revision_notes(verb.name, started, snapshot) if verb in (START, RESTART) else [],
+        "obstacles": list_obstacles(request),
         "router_hands_over": ROUTER in impact.components and bool(other_routers),
         "postponed": not (snapshot.etcd_available and snapshot.cluster_synced) and bool(groups),
         "accepted": accepted,
     }
 
 
-def _list_groups(node_state: NodeState, impact: Impact) -> list[str]:
-    """The groups that a request is for, and those whose ranks restart with their worker."""
-    own = (node_state.components[name].spec.group for name in impact.components)
-    return [name for name in dict.fromkeys([*impact.groups, *own]) if name]
-
-
-def _begins_generation(node_state: NodeState, name: str, verb: str, target: str) -> bool:
-    """Whether the request restarts a group on all nodes, which also restarts the groups that are coupled to it."""
-    snapshot = node_state.create_snapshot(0.0)
-    is_node = is_node_target(node_state, target)
-    group = node_state.groups.get(name)
-    record = get_group_record(name, snapshot)
-    state = record.state if record else None
-    if verb == "start":
-        runs = group.should_run if group else not is_stopped(name, snapshot)
-        runs = runs or lost_ranks.serves_without(name, node_state.node_name, snapshot)
-        return not is_node and (not runs or state is GroupState.FAILED)
-    # A group that is stopped by its name restarts the others only when it is started again.
-    stops_node = is_node or is_local_target(node_state, target)
-    return verb == "restart" or (stops_node and state is GroupState.RUNNING)
-
-
-def _list_coupled_groups(node_state: NodeState, name: str) -> tuple[str, ...]:
-    """The groups that would restart with this one now."""
-    group = node_state.groups.get(name) or node_state.group_layouts[name]
-    return tuple(coupling.find_coupled_records(group.coupled_groups, node_state.create_snapshot(0.0)))
-
-
-def list_groups_to_drain(node_state: NodeState, target: str) -> list[str]:
-    """The groups that a restart of the target interrupts while they serve."""
-    impact = compute_impact(node_state, "restart", target)
-    serving = list_serving_groups(node_state)
-    if not serving.keys() >= set(impact.groups):
-        # After a restart of the cache group, each node restarts its ranks when its worker is ready.
-        return []
-    return [name for name in _list_groups(node_state, impact) if may_serve(name, node_state.create_snapshot(0.0))]
-
-
-def is_stopped_by_drill(node_state: NodeState, component: ComponentView) -> bool:
-    """Whether a drill keeps etcd stopped. The drill starts it again, unless an operator makes another request."""
-    request = component.stop_request
-    return not component.should_run and request is not None and request is node_state.drill_request
-
-
-def applies_without_components(node_state: NodeState, verb: str, target: str) -> bool:
-    """Whether the request has an effect even if no component on this node starts or stops."""
-    if verb in ("pause", "resume", "fence") or is_node_target(node_state, target):
-        return True
-    is_remote_group = target in node_state.group_layouts and target not in node_state.groups
-    if target == ALL_TARGETS or is_remote_group:
-        return True
-    is_local = is_local_target(node_state, target)
-    own = (g for g in node_state.groups.values() if is_local or target in (g.name, *g.members))
-    return any(node_state.node_name in group.record.recovery.vacated_nodes for group in own)
-
-
-def apply_request(node_state: NodeState, verb: str, target: str, cause: Cause, drain_s: float = 0.0) -> None:
+def apply_request(node_state: NodeState, verb_name: str, target: str, cause: Cause, drain_s: float = 0.0) -> None:
     """Change the desired state as requested. `drain_s`: how long a restart waits for unfinished requests."""
-    groups, singles = resolve_target(node_state, verb, target)
-    if verb in ("pause", "resume"):
-        for name in list_pause_targets(node_state, verb, target):
-            record_request(node_state, name, cause, paused=verb == "pause")
-    elif verb != "fence" and is_node_target(node_state, target):
-        record_request(node_state, target, cause, run=verb == "start")
-    elif verb == "stop":
-        for name in [node_state.node_name] if is_local_target(node_state, target) else groups:
+    request = resolve_request(verb_name, target, node_state.create_snapshot(0.0))
+    verb = request.verb
+    for name in request.pause_targets:
+        record_request(node_state, name, cause, paused=verb.pauses)
+    if request.is_node and verb.takes_node:
+        record_request(node_state, target, cause, run=verb.starts)
+    elif verb.starts:
+        _start_groups(node_state, request, cause, drain_s)
+    elif verb.stops:
+        for name in [node_state.node_name] if request.is_local else request.groups:
             record_request(node_state, name, cause, run=False)
-    elif verb != "fence":
-        drained = list_groups_to_drain(node_state, target) if drain_s else []
-        restarted = [name for name in groups if _begins_generation(node_state, name, verb, target)]
-        for name, rollout in _list_start_rollouts(node_state, target).items() if verb == "start" else ():
-            record_request(node_state, name, cause, run=True, rollout=rollout)
-            restarted.remove(name)
-        for name in (*groups, *list_started_nodes(node_state, verb, target)):
-            request = node_state.operator_requests.get(name)
-            if request is not None and request.stops_target:
-                record_request(node_state, name, cause, run=True)
-        for name in dict.fromkeys([*restarted, *drained]):
-            _restart_group(node_state, name, cause, drain_s if name in drained else 0.0)
-    for name in singles:
-        _apply_to_component(node_state, name, verb, cause)
+    for name in request.singles:
+        component = node_state.components[name]
+        if not verb.starts:
+            node_state.request_stop(name, cause)
+        elif verb.stops or not component.should_run or component.state is ComponentState.FAILED:
+            node_state.request_restart(name, cause)
 
 
-def _list_start_rollouts(node_state: NodeState, target: str) -> dict[str, RolloutRequest]:
-    """By stopped group that starts with another revision. The start of a node changes no revision."""
-    groups = [] if is_node_target(node_state, target) else resolve_target(node_state, "start", target)[0]
-    snapshot = node_state.create_snapshot(0.0)
-    return {name: rollout for name in groups if (rollout := create_start_rollout(name, snapshot))}
+def _start_groups(node_state: NodeState, request: ResolvedRequest, cause: Cause, drain_s: float) -> None:
+    """For a start or a restart."""
+    drained = impacts.list_groups_to_drain(request.target, request.snapshot) if drain_s else []
+    rollouts = impacts.list_start_rollouts(request)
+    restarted = [name for name in request.groups if impacts.begins_generation(name, request) and name not in rollouts]
+    for name, rollout in rollouts.items():
+        record_request(node_state, name, cause, run=True, rollout=rollout)
+    for name in (*request.groups, *request.list_started_nodes()):
+        earlier = node_state.operator_requests.get(name)
+        if earlier is not None and earlier.stops_target:
+            record_request(node_state, name, cause, run=True)
+    for name in dict.fromkeys([*restarted, *drained]):
+        _restart_group(node_state, name, cause, drain_s if name in drained else 0.0)
 
 
 def _restart_group(node_state: NodeState, name: str, cause: Cause, drain_s: float) -> None:
@@ -292,17 +125,9 @@ def _restart_group(node_state: NodeState, name: str, cause: Cause, drain_s: floa
     if name in node_state.groups and node_state.groups[name].members and not drain_s:
         node_state.request_group_restart(name, cause)
     elif record := get_group_record(name, node_state.create_snapshot(0.0)):
-        coupled = _list_coupled_groups(node_state, name)
+        coupled = impacts.list_coupled_groups(name, node_state.create_snapshot(0.0))
         restart = RestartRequest(record.generation, drain_s, coupled, node_state.node_name, cause.message)
         record_request(node_state, name, cause, restart=restart)
-
-
-def _apply_to_component(node_state: NodeState, name: str, verb: str, cause: Cause) -> None:
-    component = node_state.components[name]
-    if verb == "stop":
-        node_state.request_stop(name, cause)
-    elif verb == "restart" or not component.should_run or component.state is ComponentState.FAILED:
-        node_state.request_restart(name, cause)
 
 
 def record_request(
@@ -348,11 +173,11 @@ def list_stop_requests(node_state: NodeState) -> dict[str, Cause]:
         and not component.should_run
         and component.stop_request is not None
         and component.stop_request.reason is Reason.OPERATOR
-        and not is_stopped_by_drill(node_state, component)
+        and not impacts.is_stopped_by_drill(component, node_state)
     }
 
 
-async def wait_until_accepted(node_state: NodeState, targets: list[str]) -> list[str]:
+async def wait_until_accepted(node_state: NodeState, targets: Sequence[str]) -> list[str]:
     """Wait until all registered nodes have accepted the requests for the targets. Return those that have not, and
     absent nodes."""
     seqs = {target: node_state.operator_requests[target].seq for target in targets}

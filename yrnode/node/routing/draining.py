@@ -34,6 +34,8 @@ from yrnode.policy.cluster.operator_requests import (
     find_draining_nodes,
     get_group_record,
 )
+from yrnode.policy.operator.impact import validate_request
+from yrnode.policy.operator.verbs import resolve_request
 from yrnode.policy.routing.backends import find_drain_end
 from yrnode.programs.router.router_api import RouterClient, RouterError, RouterUnreachable
 from yrnode.programs.vllm.client.engine_metrics import count_unfinished_requests
@@ -88,8 +90,9 @@ class Draining:
             raise UsageError(f"cannot drain node {target} from node {node}: run this command on node {target}")
         if not 0 < timeout_s <= MAX_DRAIN_TIMEOUT_S:
             raise UsageError(f"drain: the timeout must be more than 0 s and at most {MAX_DRAIN_TIMEOUT_S:g} s")
-        found = operator_requests.validate_request(self._node_state, "stop", target, "drain")
-        impact = operator_requests.describe_impact(self._node_state, "stop", target, found, not dry_run)
+        request = resolve_request("stop", target, self._node_state.create_snapshot(0.0))
+        found = validate_request(request, "drain")
+        impact = operator_requests.describe_impact(request, found, not dry_run)
         answer: DrainImpactJson = {
             **impact,
             "request": "drain",

@@ -1,0 +1,72 @@
+"""Find what keeps an operator's request from having its full effect: earlier requests, and lost ranks.
+
+Example: after `yrnode stop b`, `yrnode start serve` on node a is accepted, but the group waits for b.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from yrnode.model.snapshot import Snapshot
+from yrnode.policy.cluster.operator_requests import ALL_TARGETS
+from yrnode.policy.components.services import list_dependent_groups
+from yrnode.policy.operator.verbs import (
+    RESTART,
+    RESUME,
+    START,
+    ResolvedRequest,
+    list_paused_targets,
+    list_serving_groups,
+)
+from yrnode.policy.ranks.lost_ranks import get_recovery
+
+
+def list_obstacles(request: ResolvedRequest) -> list[str]:
+    """One line for each, with the command that removes it. Called before the request is applied."""
+    snapshot = request.snapshot
+    stopped = list[str]()
+    if request.verb is RESUME:
+        component = snapshot.components.get(request.target)
+        members = snapshot.groups[request.target].members if request.target in snapshot.groups else ()
+        overlapping = {ALL_TARGETS, *members, component and component.spec.cache_group} - {*request.pause_targets}
+        paused = [name for name in list_paused_targets(snapshot) if name in overlapping]
+    elif request.verb in (START, RESTART):
+        paused = list_pauses(request.groups, snapshot)
+        stopped = _list_stopped_dependencies(request)
+    else:
+        return []
+    lost = {
+        name: ", ".join(get_recovery(name, snapshot).lost_ranks) for name in request.groups if request.verb is START
+    }
+    return [
+        *(f"{name} stays paused; run: yrnode resume {name}" for name in paused),
+        *(f"{name} stays stopped; run: yrnode start {name}" for name in stopped),
+        *(f"{name} continues without {ranks}; run: yrnode restart {name}" for name, ranks in lost.items() if ranks),
+    ]
+
+
+def list_pauses(groups: Sequence[str], snapshot: Snapshot) -> list[str]:
+    """The paused targets that include one of the groups."""
+    return [name for name in list_paused_targets(snapshot) if groups and name in (ALL_TARGETS, *groups)]
+
+
+def _list_stopped_dependencies(request: ResolvedRequest) -> list[str]:
+    """The stopped nodes, groups and local components that the start waits for, and does not start itself."""
+    snapshot = request.snapshot
+    groups = request.groups
+    serving = list_serving_groups(snapshot)
+    components = snapshot.components.values()
+    needed = {node for group in groups for node in serving.get(group, ())}
+    needed -= set(request.list_started_nodes())
+    if request.is_node:
+        needed.update(groups)
+    starting = [c for c in components if c.name in request.singles or c.spec.group in groups]
+    lower = [c for c in components if any(other.spec.starts_after(c.spec) for other in starting)]
+    lower += [c for c in components if set(groups) & set(list_dependent_groups(c.name, snapshot))]
+    # Other members replace a stopped member of etcd, and a drill starts etcd again by itself.
+    lower = [c for c in lower if c not in starting and c.spec.replicas == 1]
+    needed.update(c.spec.group for c in lower if c.spec.group)
+    return [
+        *(name for name, earlier in snapshot.operator_requests.items() if name in needed and not earlier.should_run),
+        *(c.name for c in lower if not c.should_run and c.stop_request is not snapshot.drill_request),
+    ]
