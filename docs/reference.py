@@ -20,7 +20,7 @@ from yrnode.cli.main import COMMANDS, create_parser
 from yrnode.compat.deprecated import names as deprecated
 from yrnode.config.load import validate_cluster
 from yrnode.config.yaml import parse_yaml
-from yrnode.explain.incidents.service import ServiceState
+from yrnode.explain.incidents.headline import ServingState
 from yrnode.explain.status import restart_timing
 from yrnode.explain.status.cache_stats import CacheUse
 from yrnode.extras.importer.proof import intended
@@ -170,7 +170,7 @@ def format_labels() -> str:
         (
             "state",
             f"of a component: {_list_values(ComponentState)}; of a group: {_list_values(GroupState)}; "
-            f"of the service: {_list_values(ServiceState)}",
+            f"of the headline: {_list_values(ServingState)}",
         ),
         ("incident`, `culprit", "as in `yrnode incidents`"),
         ("reason", "the [reason](events.md#reasons) of an event"),

@@ -7,9 +7,9 @@ from datetime import datetime, timezone
 from bench.week.record import Headline, Step, Week
 from bench.week.site import Site
 from tests.support.webhook_receiver import KINDS
-from yrnode.explain.incidents.service import ServiceState
+from yrnode.explain.incidents.headline import ServingState
 
-_TITLES = {state.name.replace("_", " "): state.value for state in ServiceState}
+_TITLES = {state.name.replace("_", " "): state.value for state in ServingState}
 
 
 def _read_state(headline: str) -> str:

@@ -21,8 +21,9 @@ from yrnode.api.routes import get_current_status
 from yrnode.explain.availability.single_points import RISK_TEXTS
 from yrnode.explain.incidents import chinese
 from yrnode.explain.incidents.advice import ADVICE, ERROR_ADVICE
+from yrnode.explain.incidents.headline import ServingState
+from yrnode.explain.incidents.parts import Condition
 from yrnode.explain.incidents.repetition_advice import PATTERN_ADVICE, PATTERN_TEXTS
-from yrnode.explain.incidents.service import Condition, ServiceState
 from yrnode.explain.status.cache_stats import CacheCounts, CacheHistory, CacheUse
 from yrnode.explain.status.operation_progress import ACTIVITIES
 from yrnode.explain.status.restart_timing import GROUP_PHASES
@@ -147,7 +148,7 @@ def test_every_text_has_a_chinese_translation():
     enums = (EventType, Reason, ComponentState, Condition, Phase, CacheUse, CheckStatus, StartPhase)
     assert {"Nodes", "recovery", "postponed", "{0} nodes", "live"} <= texts
     texts |= {value.value for enum in enums for value in enum}
-    texts |= {state.name.replace("_", " ") for state in ServiceState} | {*GROUP_PHASES, *ACTIVITIES.values()}
+    texts |= {state.name.replace("_", " ") for state in ServingState} | {*GROUP_PHASES, *ACTIVITIES.values()}
     assert texts - translations.keys() == set()
     assert all(find_placeholders(text) == find_placeholders(translated) for text, translated in translations.items())
     assert read_translations("CERTAINTY_ZH").keys() == {certainty.value for certainty in Certainty}

@@ -13,7 +13,7 @@ from tests.policy.incident_snapshots import NO_ETCD, NODES, add_router, cluster,
 from tests.policy.replica_snapshots import add_replica
 from tests.policy.snapshots import ME, record
 from yrnode.explain.availability.journal import CUT_OFF, Observation, add_observation
-from yrnode.explain.availability.observation import observe_service
+from yrnode.explain.availability.observation import observe_serving
 from yrnode.explain.availability.report import compute_availability, select_window
 from yrnode.explain.availability.timeline import join_intervals, limit_timeline, merge_timelines
 from yrnode.explain.incidents.overview import build_overview
@@ -24,7 +24,7 @@ from yrnode.model.availability import (
     History,
     Interval,
     IntervalCause,
-    ServiceLevel,
+    ServingLevel,
     Timeline,
 )
 from yrnode.model.cause import Cause, Reason
@@ -34,7 +34,7 @@ from yrnode.model.incident import NodeTime
 from yrnode.model.snapshot import Connection, Snapshot
 from yrnode.store import codec
 
-SERVING, UNKNOWN, REDUCED, DOWN = ServiceLevel
+SERVING, UNKNOWN, REDUCED, DOWN = ServingLevel
 KILLED = stopping(fault("n1"))
 GREEN_FAILED = replace(KILLED, incident=replace(KILLED.incident, name="green/2", began_at=NodeTime("n1", 20.0)))
 ROLLOUT = record(GroupState.STOPPING, 2, cause=Cause(Reason.OPERATOR, "rollout"), began_at=NodeTime(ME, 95.0))
@@ -83,15 +83,15 @@ def lose_all(s: Snapshot) -> Snapshot:
     ],
 )
 def test_what_a_node_observes(s: Snapshot, expected: tuple[object, ...], text: str) -> None:
-    found = observe_service(build_overview(s), s)
+    found = observe_serving(build_overview(s), s)
     assert (found.level, found.evidence, found.began_at, found.is_planned) == expected
     assert text in (found.cause.text if found.cause else "")
 
 
 def test_without_etcd_a_lost_router_is_an_outage_only_if_another_node_answers() -> None:
     s = replace(add_router(cluster(**NO_ETCD), "serve"), router_connections={"r": Connection.NO_ANSWER})
-    assert observe_service(build_overview(s), s).level is UNKNOWN
-    found = observe_service(build_overview(s), s, routers_lost_at=90.0)
+    assert observe_serving(build_overview(s), s).level is UNKNOWN
+    found = observe_serving(build_overview(s), s, routers_lost_at=90.0)
     assert (found.level, found.evidence, found.began_at) == (DOWN, SUSPECTED, 90.0)
 
 
@@ -101,7 +101,7 @@ BLIND = Observation(UNKNOWN)
 START = Observation(DOWN, AGREED, is_planned=True, cause=IntervalCause("starting", "", ("blue",)), may_follow=True)
 
 
-def down(began_at: float, level: ServiceLevel = DOWN) -> Observation:
+def down(began_at: float, level: ServingLevel = DOWN) -> Observation:
     return Observation(level, AGREED, began_at, cause=BLUE)
 
 

@@ -11,7 +11,7 @@ import pytest
 from yrnode.explain.availability import sharing
 from yrnode.explain.availability.journal import Observation
 from yrnode.explain.availability.report import select_window
-from yrnode.model.availability import AGREED, SUSPECTED, History, IntervalCause, ServiceLevel
+from yrnode.model.availability import AGREED, SUSPECTED, History, IntervalCause, ServingLevel
 from yrnode.model.cluster import ClusterState, NodeRegistration
 from yrnode.node.availability import recorder
 from yrnode.node.state import NodeState
@@ -20,8 +20,8 @@ from yrnode.store.availability import HistoryStore
 from yrnode.store.operations import KeyValue, TxnResult
 
 WALL = 1_800_000_000.0
-UP = Observation(ServiceLevel.SERVING, AGREED)
-DOWN = Observation(ServiceLevel.NOT_SERVING, AGREED, cause=IntervalCause("killed", "a kill", ("serve",)))
+UP = Observation(ServingLevel.SERVING, AGREED)
+DOWN = Observation(ServingLevel.NOT_SERVING, AGREED, cause=IntervalCause("killed", "a kill", ("serve",)))
 
 
 class OneKey:

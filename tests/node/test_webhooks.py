@@ -99,8 +99,8 @@ async def test_the_older_answer_of_feishu_counts_unless_there_is_a_newer_one(cha
     [
         ((200, {"errcode": 93000, "errmsg": f"bad key {TOKEN}\x1b\n"}), "error 93000: bad key ***"),
         ((200, {"errcode": [1], "errmsg": "\ud800"}), "error [1]:"),
-        ((200, "<html>log in</html>"), "HTTP 200 without a result of the service: <html>log in</html>"),
-        ((200, "[" * 100_000), "HTTP 200 without a result of the service: …"),
+        ((200, "<html>log in</html>"), "HTTP 200 without a result of the provider: <html>log in</html>"),
+        ((200, "[" * 100_000), "HTTP 200 without a result of the provider: …"),
         ((502, f"no route for key={TOKEN}"), "HTTP 502 no route for key=***"),
         ((307, ""), "HTTP 307"),
         ((200, "x" * 2**21), "the request to 127.0.0.1 failed: ClientPayloadError"),

@@ -11,7 +11,7 @@ from yrnode.model.cause import Cause, Reason
 from yrnode.model.check_result import CheckHistory, fail, ok
 from yrnode.model.cluster import ClusterState, NodeRegistration, StoredRecord
 from yrnode.model.group import GroupRecord, GroupState, PhaseReport
-from yrnode.model.lifecycle import IN_SERVICE, ComponentState, Tier
+from yrnode.model.lifecycle import PAST_STARTUP, ComponentState, Tier
 from yrnode.model.snapshot import ComponentView, GroupView, Snapshot
 from yrnode.model.spec import CheckSpec, ComponentSpec
 from yrnode.policy.components import phase
@@ -47,7 +47,7 @@ def view(name: str, state: ComponentState = ComponentState.READY, **fields: Any)
     """A component without problems in this state, changed by `fields`."""
     history = CheckHistory() if state is ComponentState.STARTING else PASSED
     checks = {"gate": history, "acts": history, "observes": history, **fields.pop("checks", {})}
-    ready_at = 0.0 if state in IN_SERVICE else None
+    ready_at = 0.0 if state in PAST_STARTUP else None
     component = ComponentView(spec(name), state, 0.0, instance="i1", generation=1, pid=10, ready_at=ready_at)
     return replace(component, checks=checks, **fields)
 

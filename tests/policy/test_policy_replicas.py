@@ -18,7 +18,7 @@ from tests.policy.incident_snapshots import (
     stopping,
 )
 from tests.policy.snapshots import ME, RANKS, record, snapshot, view
-from yrnode.explain.incidents.service import list_unrouted_nodes
+from yrnode.explain.incidents.routers import list_unrouted_nodes
 from yrnode.model.cluster import OperatorRequest, RestartRequest
 from yrnode.model.group import GroupState, Phase, PhaseReport
 from yrnode.model.layout import RouterLayout

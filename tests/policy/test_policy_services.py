@@ -9,8 +9,8 @@ import pytest
 from tests.policy import incident_snapshots
 from tests.policy.incident_snapshots import NO_ETCD, add_health, change_cluster, get_status, lose
 from tests.policy.snapshots import DEATH, ME, RANKS, record, view
+from yrnode.explain.incidents.headline import ServingState
 from yrnode.explain.incidents.overview import build_overview
-from yrnode.explain.incidents.service import ServiceState
 from yrnode.explain.status.readiness import is_node_ready
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.cluster import Fence
@@ -134,7 +134,7 @@ def test_a_service_stops_after_the_ranks(rank, may_stop):
 def test_a_failed_service_is_shown_while_the_cluster_serves(needed_by):
     snapshot = cluster(service(S.FAILED, cause=DEATH), needed_by=needed_by, state=GroupState.RUNNING)
     overview = build_overview(snapshot)
-    assert overview.service.state is ServiceState.SERVING
+    assert overview.headline.state is ServingState.SERVING
     assert [(problem.cause.component, problem.blocks) for problem in overview.problems] == [(KV, (KV, *needed_by))]
     assert is_node_ready(snapshot) is (not needed_by)
 

@@ -12,7 +12,7 @@ from tests.support import future
 from tests.support.node_state import record_action
 from tests.support.releases import FORMAT_2, build_release
 from yrnode.model.action import AcceptRequest, ComponentAction, PublishRequest, SaveRecord, WriteRecords
-from yrnode.model.availability import ServiceLevel
+from yrnode.model.availability import ServingLevel
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.cluster import Fence, NodeRegistration, OperatorRequest, RestartRequest
 from yrnode.model.engine_recovery import EngineRecovery, RankLoss
@@ -161,7 +161,7 @@ def test_every_name_that_the_first_version_lacks_has_a_substitute():
     import yrnode.model.snapshot  # noqa: F401  imports all stored enums
 
     # These are only in fields that the first version drops, or in keys that it does not read.
-    unread = (Remedy, ServiceLevel)
+    unread = (Remedy, ServingLevel)
     kinds = [*(kind for kind in OpenEnum.__subclasses__() if kind not in unread), type(RECORD.state)]
     imports = "".join(f"from {kind.__module__} import {kind.__name__}\n" for kind in kinds)
     listing = ", ".join(f"list({kind.__name__})" for kind in kinds)

@@ -8,7 +8,7 @@ from yrnode.api.timestamps import format_timestamp
 from yrnode.explain.availability.present_roles import list_single_points
 from yrnode.explain.availability.report import compute_availability, select_window, sum_seconds
 from yrnode.explain.incidents.overview import Overview
-from yrnode.model.availability import Interval, IntervalCause, ServiceLevel, Timeline
+from yrnode.model.availability import Interval, IntervalCause, ServingLevel, Timeline
 from yrnode.model.snapshot import Snapshot
 
 if TYPE_CHECKING:
@@ -34,10 +34,10 @@ def build_availability(
         "until": format_timestamp(until),
         "percent": _round_percent(compute_availability(window)),
         "percent_without_planned": _round_percent(compute_availability(window, counts_planned=False)),
-        "serving_s": round(sum_seconds(window, ServiceLevel.SERVING), 1),
-        "reduced": _build_disturbed_time(window, ServiceLevel.REDUCED),
-        "not_serving": _build_disturbed_time(window, ServiceLevel.NOT_SERVING),
-        "unknown_s": round(sum_seconds(window, ServiceLevel.UNKNOWN), 1),
+        "serving_s": round(sum_seconds(window, ServingLevel.SERVING), 1),
+        "reduced": _build_disturbed_time(window, ServingLevel.REDUCED),
+        "not_serving": _build_disturbed_time(window, ServingLevel.NOT_SERVING),
+        "unknown_s": round(sum_seconds(window, ServingLevel.UNKNOWN), 1),
         "intervals": [_build_interval(interval) for interval in window],
         "may_be_incomplete": not is_synced,
     }
@@ -48,7 +48,7 @@ def _round_percent(percent: float | None) -> float | None:
     return percent if percent in (None, 100) else min(round(percent or 0.0, 3), 99.999)
 
 
-def _build_disturbed_time(window: Timeline, level: ServiceLevel) -> DisturbedTimeJson:
+def _build_disturbed_time(window: Timeline, level: ServingLevel) -> DisturbedTimeJson:
     return {
         "planned_s": round(sum_seconds(window, level, is_planned=True), 1),
         "unplanned_s": round(sum_seconds(window, level), 1),

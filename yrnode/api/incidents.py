@@ -12,13 +12,13 @@ from yrnode.api.timestamps import WallClock, format_timestamp
 from yrnode.explain.incidents import history, outlook
 from yrnode.explain.incidents.commands import place_commands
 from yrnode.explain.incidents.culprit import describe_culprits
-from yrnode.explain.incidents.headline import describe_service
+from yrnode.explain.incidents.groups import list_phases
+from yrnode.explain.incidents.headline import ServingState, describe_headline
 from yrnode.explain.incidents.overview import Overview, build_overview
 from yrnode.explain.incidents.problems import describe_problem
 from yrnode.explain.incidents.repetition import list_recent_repetitions
 from yrnode.explain.incidents.repetition_advice import describe_pattern
 from yrnode.explain.incidents.routers import holds_address
-from yrnode.explain.incidents.service import ServiceState, list_phases
 from yrnode.explain.status.operation_progress import estimate_remaining_time
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.event import Event, EventType
@@ -47,7 +47,7 @@ if TYPE_CHECKING:
 
 def build_cluster_status(overview: Overview, snapshot: Snapshot, clock: WallClock) -> ClusterStatusJson:
     return {
-        "service": _build_service(overview, snapshot, clock),
+        "service": _build_headline(overview, snapshot, clock),
         "incidents": [_build_open_incident(summary, overview, snapshot, clock) for summary in overview.incidents],
         "problems": [
             {
@@ -92,24 +92,24 @@ def list_incidents(
     return list(found.values())
 
 
-def _build_service(overview: Overview, snapshot: Snapshot, clock: WallClock) -> ServiceJson:
-    service = overview.service
+def _build_headline(overview: Overview, snapshot: Snapshot, clock: WallClock) -> ServiceJson:
+    headline = overview.headline
     pauses = {
         p.cause.component: snapshot.to_monotonic(p.since)
         for p in overview.problems
         if p.cause.reason is Reason.PAUSED
     }
     is_undisturbed = not overview.incidents and not any(problem.blocks for problem in overview.problems)
-    may_start = service.state in (ServiceState.STARTING, ServiceState.NOT_SERVING) and is_undisturbed
+    may_start = headline.state in (ServingState.STARTING, ServingState.NOT_SERVING) and is_undisturbed
     remaining_s = estimate_remaining_time(snapshot) if may_start else None
     notes = [f"expected ready in about {format_time_span(max(1, remaining_s))}"] if remaining_s else []
     notes += [f"healing of {name} paused for {format_time_span(snapshot.now - at)}" for name, at in pauses.items()]
     return {
-        "state": service.state.value,
-        "headline": "; ".join((describe_service(service, snapshot.now), *notes)),
-        "since": None if service.since is None else clock.format(service.since),
+        "state": headline.state.value,
+        "headline": "; ".join((describe_headline(headline, snapshot.now), *notes)),
+        "since": None if headline.since is None else clock.format(headline.since),
         "parts": {
-            name: {"state": part.condition.value, "detail": part.detail} for name, part in service.parts.items()
+            name: {"state": part.condition.value, "detail": part.detail} for name, part in headline.parts.items()
         },
         "paused": {name: clock.format(at) for name, at in pauses.items()},
         "remaining_s": remaining_s and round(remaining_s, 1),

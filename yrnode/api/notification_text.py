@@ -71,12 +71,12 @@ def _list_chinese_lines(
         occasion = "这是一条测试消息"
     elif notification.situation == ALL_CLEAR:
         occasion = f"已恢复；{occasion}"
-    service = status["service"]
+    headline = status["service"]
     parts = [
         f"{name} {translate(part['state'])}" + (f"（{translate(part['detail'])}）" if part["detail"] else "")
-        for name, part in service["parts"].items()
+        for name, part in headline["parts"].items()
     ]
-    parts += [f"{format_local_time(service['since'], now)} 起"] if service["since"] else []
+    parts += [f"{format_local_time(headline['since'], now)} 起"] if headline["since"] else []
     yield "；".join((f"集群 {notification.cluster}：{translate(_get_title(notification.situation))}", *parts))
     yield f"{occasion}（由 {notification.node} 上的 yrnode 发送）"
     writer = ChineseCardWriter()

@@ -9,8 +9,8 @@ from yrnode.api.config_status import build_config_status
 from yrnode.api.incidents import build_cluster_status
 from yrnode.api.timestamps import WallClock, format_timestamp
 from yrnode.api.versions import build_versions
+from yrnode.explain.incidents.groups import list_phases
 from yrnode.explain.incidents.overview import Overview, build_overview, list_unserved_reasons
-from yrnode.explain.incidents.service import list_phases
 from yrnode.explain.status import operation_progress, postponed_work, readiness
 from yrnode.explain.status.node_differences import compare_nodes
 from yrnode.model.check_result import CheckHistory

@@ -106,7 +106,7 @@ def render_page(status: StatusJson, incidents: Sequence[IncidentFactsJson], even
 
 
 def _render_snapshot(status: StatusJson, incidents: Sequence[IncidentFactsJson], events: Sequence[Event]) -> str:
-    service = status["service"]
+    headline = status["service"]
     components = status["components"]
     checks = {f"{name} {check}": result for name, c in components.items() for check, result in c["checks"].items()}
     history = {
@@ -114,8 +114,8 @@ def _render_snapshot(status: StatusJson, incidents: Sequence[IncidentFactsJson],
         for i in incidents[:MAX_PAST_INCIDENTS]
     }
     lines = (
-        f'<div class="card head {_LEVELS.get(service["state"], "wait")}">',
-        f'<p class="title"><strong>{escape(service["headline"])}</strong></p></div>',
+        f'<div class="card head {_LEVELS.get(headline["state"], "wait")}">',
+        f'<p class="title"><strong>{escape(headline["headline"])}</strong></p></div>',
         f'<p class="soft">as of {_format_time(status["at"])}, yrnode {escape(status["version"])}</p>',
         *map(_render_card, _list_cards(status, _WRITERS["en"])),
         *(f"<p>{escape(point['text'])}; {escape(point['cure'])}</p>" for point in status["single_points"]),

@@ -40,7 +40,7 @@ class Receiver(Model):
     """A chat group or a program that gets the messages. It needs `url` or `url_file`."""
 
     kind: Literal["feishu", "dingtalk", "wecom", "slack", "json"]
-    """The service. feishu is also for Lark, and json for a program of your own."""
+    """The chat provider. feishu is also for Lark, and json for a program of your own."""
     url: Annotated[Url, ValueKind.SECRET] | None = None
     """The URL of its webhook. It is a secret, which `yrnode apply` does not store in an open etcd."""
     url_file: SecretFile | None = None
@@ -56,7 +56,7 @@ class Receiver(Model):
 
 
 class Notify(Model):
-    """Messages when the service or the need for action changes."""
+    """Messages when the state of the headline or the need for action changes."""
 
     receivers: Annotated[
         dict[Name, Receiver],

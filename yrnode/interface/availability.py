@@ -6,7 +6,7 @@ from typing_extensions import TypedDict
 
 from yrnode.explain.availability.single_points import Effect, Risk
 from yrnode.interface.doc import Doc
-from yrnode.model.availability import ServiceLevel
+from yrnode.model.availability import ServingLevel
 
 
 class IntervalCauseJson(TypedDict):
@@ -22,7 +22,7 @@ class IntervalJson(TypedDict):
     since: Annotated[str, Doc("when it began; for a fault, at the last sign of life")]
     until: Annotated[str, Doc("when it ended, or the end of the window")]
     duration_s: Annotated[float, Doc("its length")]
-    state: Annotated[str, Doc("what requests experienced", ServiceLevel)]
+    state: Annotated[str, Doc("what requests experienced", ServingLevel)]
     planned: Annotated[bool, Doc("an operator has caused it")]
     cause: Annotated[IntervalCauseJson | None, Doc("null while the cluster served")]
 

@@ -4,7 +4,8 @@ from typing import Annotated
 
 from typing_extensions import TypedDict
 
-from yrnode.explain.incidents.service import Condition, ServiceState
+from yrnode.explain.incidents.headline import ServingState
+from yrnode.explain.incidents.parts import Condition
 from yrnode.interface.availability import SinglePointJson
 from yrnode.interface.cards import CardJson
 from yrnode.interface.doc import Doc
@@ -23,7 +24,7 @@ class ServicePartJson(TypedDict):
 
 
 class ServiceJson(TypedDict):
-    state: Annotated[str, Doc("what requests experience", ServiceState)]
+    state: Annotated[str, Doc("what requests experience", ServingState)]
     headline: Annotated[str, Doc("the first line of `yrnode status`")]
     since: Annotated[str | None, Doc("when this state began")]
     parts: Annotated[dict[str, ServicePartJson], Doc("the groups, and the router, that cause this state")]

@@ -18,7 +18,7 @@ AGREED = 3
 """The node had the reports of the whole cluster."""
 
 
-class ServiceLevel(OpenEnum):
+class ServingLevel(OpenEnum):
     SERVING = "serving"
     UNKNOWN = "unknown"
     REDUCED = "reduced"
@@ -44,7 +44,7 @@ class Interval(Extensible):
 
     since: WallTime
     until: WallTime
-    level: ServiceLevel
+    level: ServingLevel
     evidence: Count = 0
     is_planned: bool = False
     cause: IntervalCause | None = None

@@ -79,7 +79,7 @@ class EventType(OpenEnum):
     RANK_DEREGISTERED = "rank-deregistered", "deregistered from the router"
     DEREGISTRATION_FAILED = "deregistration-failed", "deregistration failed"
 
-    # of the service as a whole
+    # of the cluster as a whole
     HEADLINE_CHANGED = "headline-changed", "headline changed"
     REMEDY_STARTED = "remedy-started", "gets a remedy"
     REMEDY_HELPED = "remedy-helped", "works again"

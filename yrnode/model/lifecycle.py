@@ -71,7 +71,7 @@ RUNNING = frozenset({ComponentState.STARTING, ComponentState.READY, ComponentSta
 WITH_PROCESS = RUNNING | {ComponentState.STOPPING}
 """States in which a process of the component may exist."""
 
-IN_SERVICE = frozenset({ComponentState.READY, ComponentState.UNHEALTHY})
+PAST_STARTUP = frozenset({ComponentState.READY, ComponentState.UNHEALTHY})
 """States of a component that has been ready and still runs."""
 
 

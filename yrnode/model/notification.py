@@ -108,7 +108,7 @@ class NotifyStatus:
 
 @dataclass(frozen=True)
 class Notification:
-    """One message, before it gets the format of a service. The first line of `text` is the headline."""
+    """One message, before it gets the format of a chat provider. The first line of `text` is the headline."""
 
     cluster: str
     node: str

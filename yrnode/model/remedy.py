@@ -1,4 +1,4 @@
-"""The ladder of remedies for a service that fails although no rank reports a fault (`policy/routing/ladder.py`)."""
+"""The ladder of remedies for requests that fail although no rank reports a fault (`policy/routing/ladder.py`)."""
 
 from __future__ import annotations
 
@@ -66,7 +66,7 @@ class LadderReport:
 
 
 @dataclass(frozen=True)
-class ServiceRoute:
+class RequestRoute:
     """The groups that a request through the router can reach now.
 
     `answering`: those of them that give the answer, which is all but prefill and encoders. `generation`:

@@ -380,7 +380,7 @@ class NodeView:
     replica_failures: tuple[ReplicaFailure, ...] = ()
     # Remedies, and `restore_node`
     ladder: Ladder = field(default_factory=Ladder)
-    """The remedies for the service. Only on the router's node."""
+    """The remedies for failing requests. Only on the router's node."""
     # Draining
     drain: DrainStatus | None = None
     """Set while this node finishes its requests before it stops."""

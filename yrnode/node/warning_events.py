@@ -9,7 +9,7 @@ from yrnode.explain.status import operation_progress, readiness
 from yrnode.model.cause import HOST_PROBLEMS, Cause, Reason
 from yrnode.model.check_result import CheckStatus
 from yrnode.model.event import EventType
-from yrnode.model.lifecycle import IN_SERVICE, ComponentState
+from yrnode.model.lifecycle import PAST_STARTUP, ComponentState
 from yrnode.model.snapshot import ComponentView, Connection, Snapshot
 from yrnode.policy.cluster import protocol
 from yrnode.policy.components.component import get_loss
@@ -41,7 +41,7 @@ class WarningEvents:
         """Compare the snapshot with the previous one. Called on each reconcile."""
         for component in snapshot.components.values():
             for check in component.spec.checks:
-                warns = component.state in IN_SERVICE and (check.needs_corroboration or not check.triggers_restart)
+                warns = component.state in PAST_STARTUP and (check.needs_corroboration or not check.triggers_restart)
                 if warns and not is_explained_by_recovery(check.name, component, snapshot):
                     self._compare_check(component, check.name)
             self._detect_slow_start(component, snapshot)

@@ -9,7 +9,7 @@ from yrnode.model.cause import HOST_PROBLEMS, Cause, Reason
 from yrnode.model.check_result import CheckName, CheckStatus
 from yrnode.model.incident import NodeHealth, NodeTime, Problem
 from yrnode.model.layout import ROUTER
-from yrnode.model.lifecycle import IN_SERVICE, RUNNING, ComponentState
+from yrnode.model.lifecycle import PAST_STARTUP, RUNNING, ComponentState
 from yrnode.model.routing import RouterStatus
 from yrnode.model.snapshot import ComponentView, Snapshot
 from yrnode.policy.cluster import operator_requests
@@ -121,7 +121,7 @@ def _find_blocker(component: ComponentView, snapshot: Snapshot) -> Cause | None:
         component, snapshot
     ):
         return Cause(Reason.REVISION_BLOCKED, f"waits for {blocker}")
-    if component.spec.group is not None or state in IN_SERVICE:
+    if component.spec.group is not None or state in PAST_STARTUP:
         return None
     if (request := component.stop_request) is not None and request.reason is Reason.OPERATOR:
         return Cause(Reason.OPERATOR, "stopped by an operator", request.message)

@@ -16,9 +16,10 @@ import psutil
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 
 from yrnode.explain.incidents import outlook
+from yrnode.explain.incidents.headline import ServingState
 from yrnode.explain.incidents.low_resources import list_present_uses
 from yrnode.explain.incidents.overview import build_overview
-from yrnode.explain.incidents.service import Condition, ServiceState
+from yrnode.explain.incidents.parts import Condition
 from yrnode.explain.status import readiness
 from yrnode.explain.status.cache_stats import DEFAULT_WINDOW_S, CacheHistory, CacheUse, list_cache_stats
 from yrnode.explain.status.node_differences import compare_nodes
@@ -182,7 +183,7 @@ class Gauges:
 
     def _set_overview(self, snapshot: Snapshot) -> None:
         overview = build_overview(snapshot)
-        self._set_one_of("service_state", ServiceState, overview.service.state)
+        self._set_one_of("service_state", ServingState, overview.headline.state)
         for node, router in overview.routers.items():
             self.set("router_ready", router.condition is Condition.READY, node)
         if KEEPALIVED in snapshot.components:

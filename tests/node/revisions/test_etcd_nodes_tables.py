@@ -7,7 +7,8 @@ from dataclasses import replace
 from tests.node.revisions.two_revisions import TwoRevisions
 from yrnode.config.diff import diff_clusters
 from yrnode.config.fixed_keys import list_fixed_changes
-from yrnode.explain.incidents.service import Condition, evaluate_group
+from yrnode.explain.incidents.groups import evaluate_group
+from yrnode.explain.incidents.parts import Condition
 from yrnode.model.cluster import Fence
 from yrnode.model.lifecycle import ComponentState
 from yrnode.model.revision import ConfigChange

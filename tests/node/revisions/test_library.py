@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from tests.node.revisions.two_revisions import BASE
-from yrnode.explain.incidents.headline import describe_service
+from yrnode.explain.incidents.headline import describe_headline
 from yrnode.explain.incidents.overview import build_overview
 from yrnode.model.incident import NodeTime
 from yrnode.model.replacement import Machine, Replacement, Replacements
@@ -74,4 +74,4 @@ def test_the_wait_for_the_first_start_of_etcd_is_no_outage(tmp_path: Path, node:
     refused = {other: Connection.REFUSED for other in state.router_layout.nodes if other != node}
     snapshot = state.create_snapshot(state.etcd_status_since + 60)
     snapshot = replace(snapshot, router_connections=refused, may_use_address=True)
-    assert describe_service(build_overview(snapshot).service).startswith(("STARTING", "UNKNOWN: etcd unreachable"))
+    assert describe_headline(build_overview(snapshot).headline).startswith(("STARTING", "UNKNOWN: etcd unreachable"))

@@ -12,7 +12,7 @@ from aiohttp import web
 
 from tests.programs.checks.conftest import COMPLETION, RANK, Clock, create_context
 from yrnode.model.check_result import CheckResult, CheckStatus
-from yrnode.model.remedy import ServiceRoute
+from yrnode.model.remedy import RequestRoute
 from yrnode.model.spec import CheckSpec
 from yrnode.programs.health_checks import create_check
 from yrnode.programs.router import router_completion
@@ -62,8 +62,8 @@ class Server:
 class Service:
     def __init__(self, http, router: Server, prefill: Server, decode: Server) -> None:
         self.router, self.prefill, self.decode, self.clock = router, prefill, decode, Clock()
-        self.route: ServiceRoute | None = ServiceRoute(("pre", "dec"), ("dec",), 2)
-        self.other_routes: list[ServiceRoute] = []
+        self.route: RequestRoute | None = RequestRoute(("pre", "dec"), ("dec",), 2)
+        self.other_routes: list[RequestRoute] = []
         servers = {"pre": ModelServer(prefill.url, "m", ""), "dec": ModelServer(decode.url, "m", "", is_decode=True)}
         context = create_context(
             http,
@@ -227,7 +227,7 @@ async def test_each_further_model_is_tested_and_a_failure_names_its_groups(servi
     groups = {name: {"url": router.url, "model": name, "key": ""} for name, router in routers.items()}
     spec = replace(service.check.spec, name="models", params={**service.check.params, "groups": groups})
     service.check = create_check("router", spec, service.check.context)
-    service.other_routes = [ServiceRoute((name,), (name,), 1) for name in "bc"]
+    service.other_routes = [RequestRoute((name,), (name,), 1) for name in "bc"]
     results = await service.run(25)
     assert {(result.status, result.detail[:3]) for result in results} == {(FAIL, "c: ")}
     assert [request["model"] for request in routers["b"].requests] == ["b"] * 3

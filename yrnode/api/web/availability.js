@@ -34,7 +34,7 @@ function drawSinglePoints({single_points: points}) {
 
 function describeIntervalState({state, planned}) {
   const kind = state === "serving" || state === "unknown" ? "" : t(planned ? "planned" : "unplanned");
-  return describeService(state) + bracket(kind);
+  return describeServingState(state) + bracket(kind);
 }
 
 function describeIntervalCause({cause}) {
@@ -63,7 +63,7 @@ function drawTimeline({since, until, intervals}) {
 }
 
 function drawTotals(report) {
-  const drawTotal = (state, seconds, plannedSeconds) => drawState(state, describeService(state) + colon() +
+  const drawTotal = (state, seconds, plannedSeconds) => drawState(state, describeServingState(state) + colon() +
     formatDuration(seconds) + bracket(plannedSeconds ? t("planned") + " " + formatDuration(plannedSeconds) : ""),
   INTERVAL_LEVELS[state]);
   const drawSum = (state, time) => drawTotal(state, time.planned_s + time.unplanned_s, time.planned_s);

@@ -1,26 +1,26 @@
 /* Draws what is the same on all nodes: headline, groups, routers, nodes and past incidents. */
 const MAX_LISTED_NODES = 8;
 const MAX_PAST_INCIDENTS = 20;
-const SERVICE_LEVELS = {
+const SERVING_LEVELS = {
   "serving": "good", "reduced": "warn", "not-serving": "bad", "starting": "wait", "stopped": "idle", "unknown": "warn",
 };
 
-const describeService = (state) => t(state.replace("-", " ").toUpperCase());
+const describeServingState = (state) => t(state.replace("-", " ").toUpperCase());
 
 function drawHeadline(state, since, now, lines) {
-  const level = SERVICE_LEVELS[state];
+  const level = SERVING_LEVELS[state];
   return h("div", {class: "card head " + level, "data-key": "head", "data-state": state},
-    h("p", {class: "title"}, drawState(state, describeService(state), level), " ",
+    h("p", {class: "title"}, drawState(state, describeServingState(state), level), " ",
       since ? h("span", {class: "num"}, t("for") + " ", drawAge(since, now)) : null),
     lines.filter(Boolean).map((line) => h("p", {}, line)));
 }
 
-function drawService({service, at}, now) {
-  return drawHeadline(service.state, service.since, now, [
-    ...Object.entries(service.parts).map(([name, part]) =>
+function drawClusterHeadline({service: headline, at}, now) {
+  return drawHeadline(headline.state, headline.since, now, [
+    ...Object.entries(headline.parts).map(([name, part]) =>
       name + colon() + t(part.state) + bracket(t(part.detail))),
-    service.remaining_s && t("expected ready in about {0}", formatDuration(Math.max(1, service.remaining_s))),
-    ...Object.entries(service.paused).map(([name, since]) =>
+    headline.remaining_s && t("expected ready in about {0}", formatDuration(Math.max(1, headline.remaining_s))),
+    ...Object.entries(headline.paused).map(([name, since]) =>
       t("healing of {0} paused for {1}", name, formatDuration((now - new Date(since)) / 1000))),
     h("span", {class: "soft"}, t("as of") + " ", drawTime(at)),
   ]);

@@ -43,14 +43,14 @@ function draw() {
   }
   const now = (isLost ? receivedAt : Date.now()) - clockOffsetMs;
   morph(main, h("main", {id: "main", tabindex: "-1", class: isLost && "outdated"},
-    isLost ? drawDisconnected(receivedAt) : drawService(status, now),
+    isLost ? drawDisconnected(receivedAt) : drawClusterHeadline(status, now),
     drawCards("Open incidents", "incident", status, now, Infinity), drawCards("Problems", "problem", status, now),
     drawCards("Repeated faults", "repetition", status, now), drawAlerts(status),
     drawCards("Configuration", "notice", status, now), drawGroups(status), drawRouters(status), drawNodes(status),
     drawAvailability(availability, windowSeconds), drawSinglePoints(status),
     drawComponents(status, now), drawHistory(pastIncidents, timelines, now), drawCache(cache),
     drawRouter(status.router), drawEvents(events)));
-  document.title = [describeService(isLost ? "unknown" : status.service.state), status.cluster, status.node].join(" · ");
+  document.title = [describeServingState(isLost ? "unknown" : status.service.state), status.cluster, status.node].join(" · ");
 }
 
 function drawLink() {
@@ -102,7 +102,7 @@ function announceChanges(before, after) {
   if (!before) return;
   const changes = Object.entries(after.components).filter(([name, c]) => before.components[name]?.state !== c.state)
     .map(([name, c]) => name + colon() + t(c.state));
-  if (isLost || before.service.state !== after.service.state) changes.unshift(describeService(after.service.state));
+  if (isLost || before.service.state !== after.service.state) changes.unshift(describeServingState(after.service.state));
   if (changes.length) announcement.textContent = changes.join("; ");
 }
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 
 from yrnode.explain.availability.timeline import RESOLUTION_S, cut_timeline, join_intervals
-from yrnode.explain.incidents.service import Condition
-from yrnode.model.availability import AGREED, SUSPECTED, Interval, IntervalCause, ServiceLevel, Timeline
+from yrnode.explain.incidents.parts import Condition
+from yrnode.model.availability import AGREED, SUSPECTED, Interval, IntervalCause, ServingLevel, Timeline
 
 MAX_GAP_S = 5.0
 """Reconciles are at most a second apart. After a longer pause, nothing is known about the time in between."""
@@ -15,7 +15,7 @@ MAX_DETECTION_S = 600.0
 MAX_UNEXPLAINED_S = 10.0
 """The first sign of a fault may look like something else for this long."""
 CUT_OFF = IntervalCause("cut-off", "no other node answers; this one may be cut off")
-_SEVERITY = {level: rank for rank, level in enumerate(ServiceLevel)}
+_SEVERITY = {level: rank for rank, level in enumerate(ServingLevel)}
 
 
 @dataclass(frozen=True)
@@ -23,7 +23,7 @@ class Observation:
     """`began_at`: the last sign of life, if that was earlier. `may_follow`: the stop or fault before it explains it,
     as that of a start does."""
 
-    level: ServiceLevel
+    level: ServingLevel
     evidence: int = 0
     began_at: float | None = None
     is_planned: bool = False
@@ -35,7 +35,7 @@ def add_observation(journal: Timeline, observation: Observation, now: float, syn
     """`synced_at`: when the cluster state was last known to be complete; `now` while it is."""
     last = journal[-1] if journal and now - journal[-1].until <= MAX_GAP_S else None
     new = _create_interval(observation, last, now)
-    if not journal and new.level is ServiceLevel.UNKNOWN:
+    if not journal and new.level is ServingLevel.UNKNOWN:
         return journal
     if last is None:
         return (*journal, new)
@@ -67,7 +67,7 @@ def _continues(last: Interval, new: Interval) -> bool:
     """Another incident, or the turn of another group in a rollout, begins another interval."""
     if (last.level, last.evidence, last.is_planned) != (new.level, new.evidence, new.is_planned):
         return False
-    if last.cause is None or new.cause is None or new.level is ServiceLevel.UNKNOWN:
+    if last.cause is None or new.cause is None or new.level is ServingLevel.UNKNOWN:
         return True
     if last.cause.incident and new.cause.incident:
         return last.cause.incident == new.cause.incident
@@ -82,8 +82,8 @@ def _choose_cause(old: IntervalCause | None, new: IntervalCause | None) -> Inter
 def _withdraw_evidence(journal: Timeline, new: Interval, synced_at: float) -> Timeline:
     """A node notices late that it is cut off. Until then, it takes the silence of the others for their failure."""
     since = max(synced_at, journal[0].since, new.until - 2 * MAX_GAP_S)
-    if new.level is ServiceLevel.NOT_SERVING and journal[-1].level is not new.level:
-        new = Interval(since, new.until, ServiceLevel.UNKNOWN)
+    if new.level is ServingLevel.NOT_SERVING and journal[-1].level is not new.level:
+        new = Interval(since, new.until, ServingLevel.UNKNOWN)
     return (*cut_timeline(journal, until=since), replace(new, since=since))
 
 
@@ -111,7 +111,7 @@ def _belongs_to_fault(earlier: Interval, fault: Interval, began_at: float) -> bo
 
 def _correct_interval(interval: Interval, fault: Interval) -> Interval:
     """It gains no evidence: another node may have seen more at that time."""
-    if interval.level is ServiceLevel.UNKNOWN and fault.level is ServiceLevel.REDUCED:
+    if interval.level is ServingLevel.UNKNOWN and fault.level is ServingLevel.REDUCED:
         # The loss of one replica does not show that another one has served.
         return interval
     evidence = min(fault.evidence, max(interval.evidence, SUSPECTED))

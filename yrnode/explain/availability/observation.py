@@ -9,10 +9,10 @@ from yrnode.explain.availability.journal import CUT_OFF, Observation
 from yrnode.explain.availability.present_roles import collect_roles
 from yrnode.explain.availability.single_points import Effect, find_single_points
 from yrnode.explain.incidents.culprit import describe_culprits
-from yrnode.explain.incidents.headline import describe_parts
+from yrnode.explain.incidents.headline import Headline, ServingState, describe_parts
 from yrnode.explain.incidents.overview import Overview
-from yrnode.explain.incidents.service import WORKING, Condition, ServicePart, ServiceState, ServiceSummary
-from yrnode.model.availability import AGREED, SUSPECTED, WITNESSED, IntervalCause, ServiceLevel
+from yrnode.explain.incidents.parts import WORKING, Condition, Part
+from yrnode.model.availability import AGREED, SUSPECTED, WITNESSED, IntervalCause, ServingLevel
 from yrnode.model.cause import Reason
 from yrnode.model.check_result import CheckStatus
 from yrnode.model.incident import Problem
@@ -26,44 +26,44 @@ from yrnode.policy.routing.route import find_route
 
 MAX_CAUSE_LENGTH = 200
 MAX_AFFECTED = 8
-Parts = Mapping[str, ServicePart]
+Parts = Mapping[str, Part]
 
 
-def observe_service(overview: Overview, snapshot: Snapshot, routers_lost_at: float | None = None) -> Observation:
+def observe_serving(overview: Overview, snapshot: Snapshot, routers_lost_at: float | None = None) -> Observation:
     """`routers_lost_at`: without etcd, since when no router has answered, although another node does."""
-    service = overview.service
-    if service.state is ServiceState.UNKNOWN:
-        return _observe_router(overview, snapshot, routers_lost_at) or _create_unknown(service)
+    headline = overview.headline
+    if headline.state is ServingState.UNKNOWN:
+        return _observe_router(overview, snapshot, routers_lost_at) or _create_unknown(headline)
     evidence = AGREED if snapshot.cluster_synced else WITNESSED
-    if service.state in (ServiceState.SERVING, ServiceState.REDUCED):
+    if headline.state in (ServingState.SERVING, ServingState.REDUCED):
         # A group whose daemon does not report keeps serving.
-        parts = {name: part for name, part in service.parts.items() if part.condition is not Condition.UNKNOWN}
+        parts = {name: part for name, part in headline.parts.items() if part.condition is not Condition.UNKNOWN}
         if not parts:
-            return Observation(ServiceLevel.SERVING, evidence)
-        return _explain_parts(ServiceLevel.REDUCED, evidence, parts, overview, snapshot)
+            return Observation(ServingLevel.SERVING, evidence)
+        return _explain_parts(ServingLevel.REDUCED, evidence, parts, overview, snapshot)
     outage = _explain_parts(
-        ServiceLevel.NOT_SERVING, AGREED, _list_missing_parts(overview, snapshot), overview, snapshot
+        ServingLevel.NOT_SERVING, AGREED, _list_missing_parts(overview, snapshot), overview, snapshot
     )
     return _weigh_outage(outage, snapshot)
 
 
-def _create_unknown(service: ServiceSummary) -> Observation:
-    text = next((part.detail for part in service.parts.values()), "")
-    return Observation(ServiceLevel.UNKNOWN, cause=IntervalCause("no-report", shorten_text(text, MAX_CAUSE_LENGTH)))
+def _create_unknown(headline: Headline) -> Observation:
+    text = next((part.detail for part in headline.parts.values()), "")
+    return Observation(ServingLevel.UNKNOWN, cause=IntervalCause("no-report", shorten_text(text, MAX_CAUSE_LENGTH)))
 
 
 def _observe_router(overview: Overview, snapshot: Snapshot, routers_lost_at: float | None) -> Observation | None:
     """While reports are missing, the probes and the test of a router's node show whether requests are answered."""
     if routers_lost_at is not None:
         cause = IntervalCause(Reason.NODE_LOST.value, "no router answers, and etcd does not either", (ROUTER,))
-        return Observation(ServiceLevel.NOT_SERVING, SUSPECTED, routers_lost_at, cause=cause, may_follow=True)
+        return Observation(ServingLevel.NOT_SERVING, SUSPECTED, routers_lost_at, cause=cause, may_follow=True)
     layout = snapshot.router_layout
     failed = {failure.group for failure in snapshot.replica_failures if failure.has_answered}
     failed |= {name for name in layout.groups if overview.groups[name].condition not in WORKING}
     silent = next(filter(failed.issuperset, layout.replica_sets), ())
     if silent and (_is_needed(snapshot) or _is_in_contact(snapshot)):
         cause = IntervalCause(Reason.NOT_ANSWERING.value, "no replica answers", silent[:MAX_AFFECTED])
-        return Observation(ServiceLevel.NOT_SERVING, SUSPECTED, cause=cause)
+        return Observation(ServingLevel.NOT_SERVING, SUSPECTED, cause=cause)
     route = find_route(snapshot)
     if route is None or snapshot.components[ROUTER].get_result(COMPLETION_CHECK).status is not CheckStatus.OK:
         return None
@@ -74,8 +74,8 @@ def _observe_router(overview: Overview, snapshot: Snapshot, routers_lost_at: flo
         cause = IntervalCause(Reason.NOT_ROUTED.value, "a replica is not in the router", missing[:MAX_AFFECTED])
         for node in [f.node for f in snapshot.replica_failures if f.connection is Connection.NO_ANSWER][:1]:
             cause = IntervalCause(Reason.NODE_LOST.value, f"node {node} does not answer", cause.affected, node)
-        return Observation(ServiceLevel.REDUCED, WITNESSED, cause=cause, may_follow=True)
-    return Observation(ServiceLevel.SERVING, WITNESSED)
+        return Observation(ServingLevel.REDUCED, WITNESSED, cause=cause, may_follow=True)
+    return Observation(ServingLevel.SERVING, WITNESSED)
 
 
 def _list_missing_parts(overview: Overview, snapshot: Snapshot) -> Parts:
@@ -84,9 +84,9 @@ def _list_missing_parts(overview: Overview, snapshot: Snapshot) -> Parts:
     pools = (pool for pool in snapshot.router_layout.pools if all(groups[n].condition not in WORKING for n in pool))
     missing = {name: groups[name] for pool in pools for name in pool}
     if not missing:
-        return overview.service.parts
+        return overview.headline.parts
     # A router without backends fails its checks, which is no fault of its own.
-    named = overview.service.parts.items()
+    named = overview.headline.parts.items()
     return missing | {name: part for name, part in named if part.condition is not Condition.UNHEALTHY}
 
 
@@ -95,17 +95,17 @@ def _weigh_outage(outage: Observation, snapshot: Snapshot) -> Observation:
     if not snapshot.cluster_synced:
         is_credible = _is_needed(snapshot) or _is_in_contact(snapshot)
         return (
-            replace(outage, evidence=SUSPECTED) if is_credible else Observation(ServiceLevel.UNKNOWN, cause=CUT_OFF)
+            replace(outage, evidence=SUSPECTED) if is_credible else Observation(ServingLevel.UNKNOWN, cause=CUT_OFF)
         )
     is_only_member = snapshot.names.component_nodes.get(ETCD_COMPONENT) == (snapshot.node_name,)
     if not is_only_member or outage.is_planned or _is_needed(snapshot):
         return outage
     silent = [a for a in snapshot.absent_nodes.values() if a.connection in (Connection.NO_ANSWER, Connection.UNKNOWN)]
     if len(silent) == len(snapshot.other_nodes):
-        return Observation(ServiceLevel.UNKNOWN, cause=CUT_OFF)
+        return Observation(ServingLevel.UNKNOWN, cause=CUT_OFF)
     # The leases of the others may be about to expire too.
     is_early = any(snapshot.now - absence.since < LEASE_TTL_S for absence in silent)
-    return Observation(ServiceLevel.UNKNOWN) if is_early else outage
+    return Observation(ServingLevel.UNKNOWN) if is_early else outage
 
 
 def _is_in_contact(snapshot: Snapshot) -> bool:
@@ -124,7 +124,7 @@ def _is_needed(snapshot: Snapshot) -> bool:
 
 
 def _explain_parts(
-    level: ServiceLevel, evidence: int, parts: Parts, overview: Overview, snapshot: Snapshot
+    level: ServingLevel, evidence: int, parts: Parts, overview: Overview, snapshot: Snapshot
 ) -> Observation:
     affected_by = [(a, summary.incident) for summary in overview.incidents for a in summary.affected]
     incidents = {name: incident for a, incident in affected_by for name in (a.name, str(a))}
@@ -138,7 +138,7 @@ def _explain_parts(
     names = sorted(faults or parts, key=lambda name: beginnings[name] != began_at)
     affected = tuple(parts)[:MAX_AFFECTED]
     problems = (problem for problem in overview.problems if _concerns(problem, names[0], snapshot))
-    text = describe_parts(ServiceSummary(overview.service.state, faults or parts))
+    text = describe_parts(Headline(overview.headline.state, faults or parts))
     if faults and (incident := incidents.get(names[0])):
         first = incident.culprits[0]
         text = describe_culprits(incident)
@@ -165,7 +165,7 @@ def _concerns(problem: Problem, name: str, snapshot: Snapshot) -> bool:
     return name in (problem.interrupts, *problem.blocks)
 
 
-def _is_fault(name: str, part: ServicePart, has_incident: bool, snapshot: Snapshot) -> bool:
+def _is_fault(name: str, part: Part, has_incident: bool, snapshot: Snapshot) -> bool:
     if part.condition in (Condition.STOPPED, Condition.DRAINING):
         return False
     if part.condition is Condition.STARTING:
@@ -178,24 +178,24 @@ def _is_fault(name: str, part: ServicePart, has_incident: bool, snapshot: Snapsh
     return not (part.condition is Condition.UNREACHABLE and is_taken_out)
 
 
-def _may_follow(name: str, part: ServicePart, snapshot: Snapshot) -> bool:
+def _may_follow(name: str, part: Part, snapshot: Snapshot) -> bool:
     """A router stops before its machine does, if that is shut down."""
     is_unexplained = part.condition is Condition.RESTARTING and part.since is None
     is_lost_router = part.condition is Condition.UNREACHABLE and bool(_list_router_nodes(name, snapshot))
     return part.condition is Condition.STARTING or is_unexplained or is_lost_router
 
 
-def _find_beginning(part: ServicePart) -> float | None:
+def _find_beginning(part: Part) -> float | None:
     """A node is absent only when its lease has expired."""
     if part.since is not None and part.condition is Condition.UNREACHABLE:
         return part.since - LEASE_TTL_S
     return part.since
 
 
-def _combine_beginnings(level: ServiceLevel, times: Mapping[str, float | None], snapshot: Snapshot) -> float | None:
+def _combine_beginnings(level: ServingLevel, times: Mapping[str, float | None], snapshot: Snapshot) -> float | None:
     """Requests are served until the last replica fails."""
     get_pool = snapshot.router_layout.get_pool
-    pools = {get_pool(name) if level is ServiceLevel.NOT_SERVING else (name,) for name in times}
+    pools = {get_pool(name) if level is ServingLevel.NOT_SERVING else (name,) for name in times}
     found = [_find_latest([times[name] for name in pool if name in times]) for pool in pools]
     return min(filter(None, found), default=None)
 

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from yrnode.explain.availability.single_points import SinglePoint, find_single_points
+from yrnode.explain.incidents.headline import ServingState
 from yrnode.explain.incidents.overview import Overview
-from yrnode.explain.incidents.service import WORKING, ServiceState
+from yrnode.explain.incidents.parts import WORKING
 from yrnode.model.layout import ETCD_COMPONENT, ROUTER
 from yrnode.model.lifecycle import ComponentState
 from yrnode.model.roles import Failures, Roles
@@ -15,7 +16,7 @@ from yrnode.policy.revisions.report import collect_revision_reports
 
 def list_single_points(overview: Overview, snapshot: Snapshot) -> list[SinglePoint]:
     roles = collect_roles(snapshot)
-    if overview.service.state is ServiceState.STARTING:
+    if overview.headline.state is ServingState.STARTING:
         return find_single_points(roles)
     return find_single_points(roles, _collect_failures(roles, overview, snapshot))
 

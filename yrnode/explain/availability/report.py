@@ -8,10 +8,10 @@ from itertools import dropwhile
 
 from yrnode.explain.availability.journal import MAX_GAP_S
 from yrnode.explain.availability.timeline import cut_timeline, join_intervals
-from yrnode.model.availability import Interval, IntervalCause, ServiceLevel, Timeline
+from yrnode.model.availability import Interval, IntervalCause, ServingLevel, Timeline
 
 NO_RECORD = IntervalCause("no-record", "no daemon has recorded this time")
-_SERVED = (ServiceLevel.SERVING, ServiceLevel.REDUCED)
+_SERVED = (ServingLevel.SERVING, ServingLevel.REDUCED)
 
 
 def select_window(timeline: Timeline, since: float, until: float) -> Timeline:
@@ -28,20 +28,20 @@ def _fill_gaps(timeline: Timeline, until: float) -> Iterator[Interval]:
     beginnings = [*(interval.since for interval in timeline), until]
     for interval, next_since in zip(timeline, beginnings[1:], strict=True):
         # A later version may have further levels.
-        yield interval if interval.level in tuple(ServiceLevel) else replace(interval, level=ServiceLevel.UNKNOWN)
+        yield interval if interval.level in tuple(ServingLevel) else replace(interval, level=ServingLevel.UNKNOWN)
         if interval.until < next_since:
-            yield Interval(interval.until, next_since, ServiceLevel.UNKNOWN, cause=NO_RECORD)
+            yield Interval(interval.until, next_since, ServingLevel.UNKNOWN, cause=NO_RECORD)
 
 
-def sum_seconds(window: Timeline, level: ServiceLevel, *, is_planned: bool = False) -> float:
+def sum_seconds(window: Timeline, level: ServingLevel, *, is_planned: bool = False) -> float:
     return sum(i.duration_s for i in window if i.level is level and i.is_planned == is_planned)
 
 
 def compute_availability(window: Timeline, *, counts_planned: bool = True) -> float | None:
     """Return the percentage of the known time in which requests were served."""
-    known = [interval for interval in window if interval.level is not ServiceLevel.UNKNOWN]
+    known = [interval for interval in window if interval.level is not ServingLevel.UNKNOWN]
     if not counts_planned:
-        known = [i for i in known if not (i.level is ServiceLevel.NOT_SERVING and i.is_planned)]
+        known = [i for i in known if not (i.level is ServingLevel.NOT_SERVING and i.is_planned)]
     known_s = sum(interval.duration_s for interval in known)
     served_s = sum(interval.duration_s for interval in known if interval.level in _SERVED)
     return 100 * served_s / known_s if known_s else None

@@ -7,7 +7,7 @@ history lacks, such as the time in which the recorder was off, or all of it afte
 from __future__ import annotations
 
 from yrnode.explain.availability.timeline import cut_timeline
-from yrnode.model.availability import History, ServiceLevel, Timeline
+from yrnode.model.availability import History, ServingLevel, Timeline
 from yrnode.model.snapshot import Snapshot
 
 HEARTBEAT_S = 600.0
@@ -24,7 +24,7 @@ def is_vacant(history: History, unchanged_s: float, snapshot: Snapshot) -> bool:
     if history.recorder not in snapshot.cluster.nodes or unchanged_s > 2 * HEARTBEAT_S:
         return True
     # A node that has just started lacks the cause of an interval in progress.
-    is_calm = any(interval.level is ServiceLevel.SERVING for interval in history.intervals[-1:])
+    is_calm = any(interval.level is ServingLevel.SERVING for interval in history.intervals[-1:])
     return is_calm and snapshot.node_name in routers and history.recorder not in routers
 
 

@@ -9,7 +9,7 @@ from yrnode.model.cause import HOST_PROBLEMS, Cause, Reason
 from yrnode.model.group import GroupKind, GroupRecord, GroupState
 from yrnode.model.incident import FaultReport
 from yrnode.model.known_errors import is_victim
-from yrnode.model.lifecycle import IN_SERVICE, RUNNING, ComponentState
+from yrnode.model.lifecycle import PAST_STARTUP, RUNNING, ComponentState
 from yrnode.model.limits import DAY_S
 from yrnode.model.snapshot import ComponentView, Connection, GroupView, NodeAbsence, Snapshot
 from yrnode.policy.cluster.cluster_sync import LEASE_TTL_S
@@ -30,7 +30,7 @@ def find_fault(component: ComponentView, stop_cause: Cause, snapshot: Snapshot) 
     """Return the component's own fault, if it has one when its stop begins."""
     if component.state not in RUNNING:
         return None
-    checks = [c for c in component.spec.checks if c.triggers_restart and component.state in IN_SERVICE]
+    checks = [c for c in component.spec.checks if c.triggers_restart and component.state in PAST_STARTUP]
     failing = [check for check in checks if component.checks[check.name].consecutive_failures]
     at = snapshot.now
     uncertainty_s = 0.0

@@ -1,34 +1,108 @@
-"""The text of the headline."""
+"""The headline: whether the cluster serves, and which parts are the reason."""
 
 from __future__ import annotations
 
-from yrnode.explain.incidents.service import Condition, ServiceState, ServiceSummary
-from yrnode.model.layout import ROUTER
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
+from enum import Enum
+
+from yrnode.explain.incidents.parts import WORKING, Condition, Part
+from yrnode.model.layout import ROUTER, RouterLayout
+from yrnode.model.snapshot import Snapshot
 from yrnode.model.units import format_time_span
 from yrnode.policy.routing.ladder import FAILURE
 
 
-def describe_service(service: ServiceSummary, now: float | None = None) -> str:
+class ServingState(str, Enum):
+    SERVING = "serving"
+    REDUCED = "reduced"
+    NOT_SERVING = "not-serving"
+    STARTING = "starting"
+    STOPPED = "stopped"
+    UNKNOWN = "unknown"
+
+
+_STATES = {
+    ServingState.NOT_SERVING: (
+        Condition.RESTARTING,
+        Condition.RECOVERING,
+        Condition.UNHEALTHY,
+        Condition.UNANSWERED,
+        Condition.UNREACHABLE,
+        Condition.FAILED,
+    ),
+    ServingState.STOPPED: (Condition.STOPPED, Condition.DRAINING),
+    ServingState.STARTING: (Condition.STARTING,),
+    ServingState.UNKNOWN: (Condition.UNKNOWN,),
+}
+"""The first state counts for which a required part has one of the conditions."""
+
+
+@dataclass(frozen=True)
+class Headline:
+    """`parts`: those that are the reason for the state. `since`: monotonic seconds, if its beginning is known."""
+
+    state: ServingState
+    parts: Mapping[str, Part]
+    since: float | None = None
+
+
+def list_required_groups(groups: Mapping[str, Part], layout: RouterLayout) -> tuple[str, ...]:
+    """Return the groups behind the router that requests depend on now: of each pool the working ones, or else all."""
+    required: list[str] = []
+    for pool in layout.pools:
+        working = ([name for name in pool if groups[name].condition is condition] for condition in WORKING)
+        required += next(filter(None, working), pool)
+    return tuple(required)
+
+
+def evaluate_headline(parts: Mapping[str, Part], snapshot: Snapshot) -> Headline:
+    """`parts`: the serving groups and the router. Without a router, every group is required."""
+    layout = snapshot.router_layout
+    required = (*list_required_groups(parts, layout), ROUTER) if layout.nodes else tuple(parts)
+    for state, conditions in _STATES.items():
+        if found := {name: parts[name] for name in required if parts[name].condition in conditions}:
+            is_outage = state in (ServingState.NOT_SERVING, ServingState.STOPPED)
+            times = (_find_last_loss(name, parts, layout) if is_outage else parts[name].since for name in found)
+            return Headline(state, found, _find_earliest(times))
+    unready = {name: part for name, part in parts.items() if part.condition is not Condition.READY or part.detail}
+    since = _find_earliest(part.since for part in unready.values())
+    return Headline(ServingState.REDUCED if unready else ServingState.SERVING, unready, since)
+
+
+def _find_last_loss(name: str, parts: Mapping[str, Part], layout: RouterLayout) -> float | None:
+    """Requests were served until the last replica of this group, or the last router, was lost."""
+    is_router = name == ROUTER
+    names = [other for other in parts if other.partition(" on ")[0] == ROUTER] if is_router else layout.get_pool(name)
+    times = [since for other in names if (since := parts[other].since) is not None]
+    return max(times) if len(times) == len(names) else None
+
+
+def _find_earliest(times: Iterable[float | None]) -> float | None:
+    return min((time for time in times if time is not None), default=None)
+
+
+def describe_headline(headline: Headline, now: float | None = None) -> str:
     """Example: "NOT SERVING for 12 s: serve is restarting". Without `now`, the duration is left out."""
-    title = service.state.name.replace("_", " ")
-    duration = "" if service.since is None or now is None else f" for {format_time_span(now - service.since)}"
-    match service.state:
-        case ServiceState.SERVING:
+    title = headline.state.name.replace("_", " ")
+    duration = "" if headline.since is None or now is None else f" for {format_time_span(now - headline.since)}"
+    match headline.state:
+        case ServingState.SERVING:
             return title
-        case ServiceState.STARTING:
-            return f"{title}: {', '.join(service.parts)}"
-        case ServiceState.UNKNOWN:
-            return f"{title}: {_join_details(service)}{duration}"
-    return f"{title}{duration}: {describe_parts(service)}"
+        case ServingState.STARTING:
+            return f"{title}: {', '.join(headline.parts)}"
+        case ServingState.UNKNOWN:
+            return f"{title}: {_join_details(headline)}{duration}"
+    return f"{title}{duration}: {describe_parts(headline)}"
 
 
-def describe_parts(service: ServiceSummary) -> str:
+def describe_parts(headline: Headline) -> str:
     """Example: "green is draining (kernel update)"."""
-    parts = ", ".join(f"{name} is {part.condition.value}" for name, part in service.parts.items())
+    parts = ", ".join(f"{name} is {part.condition.value}" for name, part in headline.parts.items())
     parts = parts.replace("is failed", "has failed").replace(f"{ROUTER} is {Condition.UNANSWERED.value}", FAILURE)
-    detail = _join_details(service)
+    detail = _join_details(headline)
     return f"{parts} ({detail})" if detail else parts
 
 
-def _join_details(service: ServiceSummary) -> str:
-    return "; ".join(dict.fromkeys(part.detail for part in service.parts.values() if part.detail))
+def _join_details(headline: Headline) -> str:
+    return "; ".join(dict.fromkeys(part.detail for part in headline.parts.values() if part.detail))

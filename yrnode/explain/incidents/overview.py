@@ -1,15 +1,17 @@
-"""The whole cluster as every node shows it: service, incidents and problems. Status, page and metrics use it."""
+"""The whole cluster as every node shows it: headline, incidents and problems. Status, page and metrics use it."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
-from yrnode.explain.incidents import node_health, service
+from yrnode.explain.incidents import node_health
+from yrnode.explain.incidents.groups import evaluate_cache, evaluate_group
+from yrnode.explain.incidents.headline import Headline, ServingState, evaluate_headline, list_required_groups
 from yrnode.explain.incidents.open_incidents import list_open_incidents
+from yrnode.explain.incidents.parts import WORKING, Condition, Part
 from yrnode.explain.incidents.problems import list_problems
 from yrnode.explain.incidents.routers import evaluate_routers
-from yrnode.explain.incidents.service import Condition, ServicePart, ServiceState, ServiceSummary
 from yrnode.model.cause import Reason
 from yrnode.model.group import GroupKind
 from yrnode.model.incident import IncidentSummary, Problem
@@ -25,12 +27,12 @@ _EXPECTED_AT_START = (Reason.ETCD_UNAVAILABLE, Reason.DAEMON_ABSENT)
 class Overview:
     """`groups`: with the cache. `routers`: by node. `router`: the best of them, None if there is none."""
 
-    service: ServiceSummary
-    groups: Mapping[str, ServicePart]
-    router: ServicePart | None
+    headline: Headline
+    groups: Mapping[str, Part]
+    router: Part | None
     incidents: Sequence[IncidentSummary]
     problems: Sequence[Problem]
-    routers: Mapping[str, ServicePart]
+    routers: Mapping[str, Part]
 
 
 def build_overview(snapshot: Snapshot) -> Overview:
@@ -42,14 +44,14 @@ def build_overview(snapshot: Snapshot) -> Overview:
     groups = {}
     for name in {**snapshot.group_layouts, **snapshot.groups}:
         if name == CACHE_GROUP:
-            caches[name] = service.evaluate_cache(name, snapshot, by_target.get(name))
+            caches[name] = evaluate_cache(name, snapshot, by_target.get(name))
         else:
-            groups[name] = service.evaluate_group(name, snapshot, problems, by_target.get(name))
+            groups[name] = evaluate_group(name, snapshot, problems, by_target.get(name))
     routers = evaluate_routers(snapshot, health, groups, incidents, problems)
     problems += routers.problems
     groups |= routers.unrouted
-    result = service.evaluate_service({**groups, **routers.list_parts()}, snapshot)
-    if result.state is ServiceState.STARTING and not incidents:
+    result = evaluate_headline({**groups, **routers.list_parts()}, snapshot)
+    if result.state is ServingState.STARTING and not incidents:
         problems = [problem for problem in problems if not _is_expected_at_start(problem, snapshot)]
     if incidents or any(absence.unreachable_groups for absence in snapshot.absent_nodes.values()):
         # Every other worker reports the one that has failed.
@@ -62,15 +64,15 @@ def _is_expected_at_start(problem: Problem, snapshot: Snapshot) -> bool:
     return problem.cause.reason in _EXPECTED_AT_START and age_s < START_GRACE_S
 
 
-def _list_unusable_routers(overview: Overview, snapshot: Snapshot) -> dict[str, ServicePart]:
+def _list_unusable_routers(overview: Overview, snapshot: Snapshot) -> dict[str, Part]:
     """All routers, if none of them may serve."""
     parts = {}
     for node, part in overview.routers.items():
         is_silent = (
             part.condition is Condition.UNKNOWN and snapshot.router_connections.get(node) is Connection.NO_ANSWER
         )
-        parts[f"{ROUTER} on {node}"] = ServicePart(Condition.UNREACHABLE) if is_silent else part
-    return {} if any(part.condition in service.WORKING for part in parts.values()) else parts
+        parts[f"{ROUTER} on {node}"] = Part(Condition.UNREACHABLE) if is_silent else part
+    return {} if any(part.condition in WORKING for part in parts.values()) else parts
 
 
 def list_unserved_reasons(overview: Overview, snapshot: Snapshot) -> list[str]:
@@ -81,11 +83,9 @@ def list_unserved_reasons(overview: Overview, snapshot: Snapshot) -> list[str]:
     layout = snapshot.router_layout
     names = [name for name, group in snapshot.groups.items() if group.kind is GroupKind.SERVING and group.should_run]
     is_routed = snapshot.node_name in layout.nodes or set(names) & set(layout.groups)
-    working = [name for name in layout.groups if overview.groups[name].condition in service.WORKING]
-    names += service.list_required_groups(overview.groups, layout.select_model(working)) if is_routed else ()
+    working = [name for name in layout.groups if overview.groups[name].condition in WORKING]
+    names += list_required_groups(overview.groups, layout.select_model(working)) if is_routed else ()
     parts = {name: overview.groups[name] for name in names}
     if is_routed:
         parts |= _list_unusable_routers(overview, snapshot)
-    return [
-        f"{name} is {part.condition.value}" for name, part in parts.items() if part.condition not in service.WORKING
-    ]
+    return [f"{name} is {part.condition.value}" for name, part in parts.items() if part.condition not in WORKING]

@@ -1,17 +1,25 @@
-"""The condition of each router, and what the routers together mean for the service. Any one of them is enough."""
+"""The condition of each router, and what the routers together mean for the headline. Any one of them is enough."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
-from yrnode.explain.incidents import service
-from yrnode.explain.incidents.service import Condition, ServicePart
+from yrnode.explain.incidents.parts import WORKING, Condition, Part, create_unknown_part, find_requested_stop
+from yrnode.model.cause import Cause, Reason
+from yrnode.model.group import Phase
 from yrnode.model.incident import IncidentSummary, NodeHealth, Problem
-from yrnode.model.layout import KEEPALIVED, ROUTER
+from yrnode.model.layout import KEEPALIVED, ROUTER, RouterLayout
 from yrnode.model.lifecycle import ComponentState
-from yrnode.model.snapshot import Snapshot
+from yrnode.model.snapshot import Connection, Snapshot
+from yrnode.policy.cluster import operator_requests
+from yrnode.policy.components import routers
+from yrnode.policy.routing.backends import find_fault
+from yrnode.policy.routing.route import find_service_failure
 
+ROUTER_START_S = 20.0
+"""A router starts and receives its backends within this time."""
+NOT_IN_ROUTER = "not in the router"
 _RANKS = {
     Condition.READY: 0,
     Condition.UNKNOWN: 1,
@@ -27,13 +35,13 @@ _FAILURE_RANK = 3
 class Routers:
     """`unrouted`: the ready replicas that even the best router lacks. `problems`: those that no node reports."""
 
-    by_node: Mapping[str, ServicePart]
-    best: ServicePart | None
-    unrouted: Mapping[str, ServicePart]
+    by_node: Mapping[str, Part]
+    best: Part | None
+    unrouted: Mapping[str, Part]
     problems: Sequence[Problem]
 
-    def list_parts(self) -> dict[str, ServicePart]:
-        """The service depends on the best router. The others can only reduce it."""
+    def list_parts(self) -> dict[str, Part]:
+        """The best router decides whether the cluster serves. The others can only make it reduced."""
         if self.best is None:
             return {}
         others = {f"{ROUTER} on {node}": part for node, part in self.by_node.items() if part is not self.best}
@@ -43,7 +51,7 @@ class Routers:
 def evaluate_routers(
     snapshot: Snapshot,
     health: Mapping[str, NodeHealth],
-    groups: Mapping[str, ServicePart],
+    groups: Mapping[str, Part],
     incidents: Sequence[IncidentSummary],
     problems: Sequence[Problem],
 ) -> Routers:
@@ -52,9 +60,9 @@ def evaluate_routers(
     found: list[Problem] = []
     own_incidents = {a.node: summary for summary in incidents for a in summary.affected if a.name == ROUTER}
     for node in snapshot.router_layout.nodes:
-        part = service.evaluate_router(node, snapshot, health.get(node), groups, own_incidents.get(node))
-        unrouted[node] = service.find_unrouted_replicas(part, health.get(node), groups, snapshot.router_layout)
-        found += filter(None, [service.find_routing_problem(node, part, tuple(unrouted[node]), snapshot, problems)])
+        part = _evaluate_router(node, snapshot, health.get(node), groups, own_incidents.get(node))
+        unrouted[node] = _find_unrouted_replicas(part, health.get(node), groups, snapshot.router_layout)
+        found += filter(None, [_find_routing_problem(node, part, tuple(unrouted[node]), snapshot, problems)])
         if unrouted[node] or part.condition is Condition.READY:
             part = _evaluate_keepalived(health[node])
         by_node[node] = part
@@ -64,6 +72,121 @@ def evaluate_routers(
     return Routers(by_node, by_node[best], unrouted[best], found)
 
 
+def _evaluate_router(
+    node: str,
+    snapshot: Snapshot,
+    health: NodeHealth | None,
+    groups: Mapping[str, Part],
+    incident: IncidentSummary | None,
+) -> Part:
+    """`health`: of the router's node. A router counts as ready if it passes requests to the groups that are."""
+    layout = snapshot.router_layout
+    if health is None or health.routed_groups is None:
+        return _evaluate_unreported_router(node, snapshot, health, groups)
+    reported = health.revisions.components.get(ROUTER)
+    if reported and not reported.should_run and (stop := find_requested_stop(node, (), snapshot)):
+        return stop
+    failure = find_service_failure(health.problems)
+    if failure is not None and set(layout.groups) <= set(failure.blocks):
+        return Part(Condition.UNANSWERED, snapshot.to_monotonic(failure.since))
+    if incident is not None and not (failure and health.routed_groups):
+        return Part(Condition.RESTARTING, snapshot.now - incident.duration_s)
+    own_problems = [problem for problem in health.problems if problem.cause.component == ROUTER]
+    if own_problems and not health.routed_groups:
+        return _evaluate_problem(own_problems[0], snapshot)
+    ready = [name for name in layout.groups if groups[name].condition is Condition.READY]
+    if set(ready) <= set(health.routed_groups):
+        return Part(Condition.READY)
+    since = snapshot.unrouted_since.get(node, snapshot.now)
+    is_late = snapshot.now - since >= ROUTER_START_S
+    return Part(Condition.UNHEALTHY, since) if is_late else Part(Condition.STARTING)
+
+
+def _evaluate_unreported_router(
+    node: str, snapshot: Snapshot, health: NodeHealth | None, groups: Mapping[str, Part]
+) -> Part:
+    layout = snapshot.router_layout
+    connection = snapshot.router_connections.get(node)
+    unknown = create_unknown_part(node, snapshot)
+    # Without an answer from etcd either, this node may be the one that is cut off.
+    is_lost = connection is Connection.REFUSED or (connection is Connection.NO_ANSWER and snapshot.cluster_synced)
+    is_needed = not _is_first_start(snapshot) and layout.can_answer_with(
+        [name for name in layout.groups if groups[name].condition not in (Condition.STARTING, Condition.STOPPED)]
+    )
+    # The router may have outlived etcd for a long time.
+    lost_at = unknown.since if snapshot.cluster_synced else None
+    return Part(Condition.UNREACHABLE, lost_at) if is_lost and is_needed and not health else unknown
+
+
+def _evaluate_problem(problem: Problem, snapshot: Snapshot) -> Part:
+    """For a router that has this problem, and passes no requests."""
+    since = snapshot.to_monotonic(problem.since)
+    if problem.cause.reason is Reason.OPERATOR:
+        return Part(Condition.STOPPED, since, problem.cause.detail)
+    if _is_first_start(snapshot) and problem.cause.reason is Reason.REVISION_BLOCKED:
+        return Part(Condition.STARTING)
+    return Part(Condition.UNHEALTHY, since)
+
+
+def _is_first_start(snapshot: Snapshot) -> bool:
+    """No router starts before the cluster has a revision."""
+    return snapshot.revisions.is_provisional and snapshot.cluster.current_revision is None
+
+
+def _find_unrouted_replicas(
+    router: Part, health: NodeHealth | None, groups: Mapping[str, Part], layout: RouterLayout
+) -> dict[str, Part]:
+    """Return the ready groups that the router lacks while it serves with others.
+
+    They get its condition, unless they fail its probes. That is the first sign of a lost node.
+    """
+    if health is None or router.condition not in (Condition.STARTING, Condition.UNHEALTHY):
+        return {}
+    routed = health.routed_groups or ()
+    working = {name for name in layout.groups if name in routed and groups[name].condition in WORKING}
+    if not layout.can_answer_with(working):
+        return {}
+    ready = (name for name in layout.groups if groups[name].condition is Condition.READY)
+    conditions = dict.fromkeys(health.unreachable_replicas, Condition.UNREACHABLE)
+    unrouted = (name for name in ready if name not in routed)
+    return {name: Part(conditions.get(name, router.condition), router.since, NOT_IN_ROUTER) for name in unrouted}
+
+
+def list_unrouted_nodes(snapshot: Snapshot) -> list[str]:
+    """Those whose router lacks a ready group although enough are ready. Until then, it may wait with its start."""
+    layout = snapshot.router_layout
+    present = routers.list_present_routers(snapshot).items()
+    lacking = {node: set(layout.groups) - set(found.health.routed_groups or ()) for node, found in present}
+    if not any(lacking.values()):
+        return []
+    ready = {name for name in layout.groups if _is_ready_for_requests(name, snapshot)}
+    runs = {node for node, found in present if routers.should_run(found)}
+    return [node for node in lacking if node in runs and ready & lacking[node] and layout.can_answer_with(ready)]
+
+
+def _is_ready_for_requests(group: str, snapshot: Snapshot) -> bool:
+    reports = snapshot.cluster.phase_reports(group)
+    nodes = snapshot.group_layouts[group].nodes
+    if record := operator_requests.get_group_record(group, snapshot):
+        if record.recovery.is_active:
+            return False
+        nodes = record.recovery.list_remaining_nodes(nodes)
+    is_ready = all(node in reports and reports[node].phase is Phase.READY for node in nodes)
+    return is_ready and find_requested_stop(group, nodes, snapshot) is None and not find_fault(group, snapshot)
+
+
+def _find_routing_problem(
+    node: str, router: Part, unrouted_replicas: Sequence[str], snapshot: Snapshot, problems: Sequence[Problem]
+) -> Problem | None:
+    """Return a problem for a router that does not work, unless another one explains that."""
+    is_explained = any(p.cause.component == ROUTER and p.cause.node in ("", node) for p in problems)
+    if router.condition is not Condition.UNHEALTHY or is_explained:
+        return None
+    target = ", ".join(unrouted_replicas) or "the ready ranks"
+    cause = Cause(Reason.NOT_ROUTED, f"passes no requests to {target}", "", ROUTER, node)
+    return Problem(cause, snapshot.to_node_time(router.since or snapshot.now))
+
+
 def holds_address(node: str, snapshot: Snapshot) -> bool:
     if node == snapshot.node_name:
         return snapshot.holds_router_address
@@ -71,11 +194,11 @@ def holds_address(node: str, snapshot: Snapshot) -> bool:
     return snapshot.cluster_synced and found is not None and found.health.holds_router_address
 
 
-def _evaluate_keepalived(health: NodeHealth) -> ServicePart:
+def _evaluate_keepalived(health: NodeHealth) -> Part:
     """For a router that serves. Without keepalived, the clients of `router.address` do not reach it."""
     reported = health.revisions.components.get(KEEPALIVED)
     if reported is not None and not reported.should_run:
-        return ServicePart(Condition.STOPPED, None, f"{KEEPALIVED} is stopped")
+        return Part(Condition.STOPPED, None, f"{KEEPALIVED} is stopped")
     if reported is not None and reported.state in (ComponentState.BACKOFF, ComponentState.FAILED):
-        return ServicePart(Condition.UNREACHABLE, None, f"{KEEPALIVED} does not run")
-    return ServicePart(Condition.READY)
+        return Part(Condition.UNREACHABLE, None, f"{KEEPALIVED} does not run")
+    return Part(Condition.READY)

@@ -1,4 +1,4 @@
-"""Reduce the status to what a notification is about: the state of the service, and what needs an operator."""
+"""Reduce the status to what a notification is about: the state of the headline, and what needs an operator."""
 
 from __future__ import annotations
 
@@ -7,8 +7,10 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 
 from yrnode.explain.incidents import outlook
+from yrnode.explain.incidents.headline import ServingState
 from yrnode.explain.incidents.overview import Overview
-from yrnode.explain.incidents.service import NOT_IN_ROUTER, Condition, ServiceState
+from yrnode.explain.incidents.parts import Condition
+from yrnode.explain.incidents.routers import NOT_IN_ROUTER
 from yrnode.model.cause import Reason
 from yrnode.model.notification import ALL_CLEAR, DeliveryLog, Situation
 from yrnode.model.snapshot import Snapshot
@@ -48,28 +50,28 @@ class SituationWatch:
 
 def update_watch(watch: SituationWatch, overview: Overview, snapshot: Snapshot, log: DeliveryLog) -> SituationWatch:
     now = snapshot.now
-    conditions = {part.condition for part in overview.service.parts.values()}
+    conditions = {part.condition for part in overview.headline.parts.values()}
     resembles_start = bool(conditions) and conditions <= _START_CONDITIONS
     grace_until = watch.grace_until if resembles_start else 0.0
     last = _get_last_situation(log)
-    is_start_expected = not log.has_served or last.state == ServiceState.STOPPED or now < grace_until
+    is_start_expected = not log.has_served or last.state == ServingState.STOPPED or now < grace_until
     # A router has no process until its node has read the first revision.
     is_first_start = not log.has_served and {g.condition for g in overview.groups.values()} <= _START_CONDITIONS
     is_start = is_first_start or (resembles_start and is_start_expected)
     needed = [a for a in _list_needed_actions(overview, snapshot) if not (is_start and a.kind in _ABSENCES)]
-    state = overview.service.state
+    state = overview.headline.state
     # A group that is added, or starts later than its replica, takes nothing away.
     is_addition = conditions == {Condition.STARTING} and last == ALL_CLEAR
-    is_quiet = not needed and (is_start or is_addition or state is ServiceState.STARTING)
+    is_quiet = not needed and (is_start or is_addition or state is ServingState.STARTING)
     present = None if is_quiet else Situation(state.value, _name_actions(needed))
 
     since = watch.since if present == watch.present else now
     unsettled_since = now if watch.unsettled_since is None else watch.unsettled_since
     is_uncertain = Condition.UNKNOWN in conditions or any(a.kind is Reason.DAEMON_ABSENT for a in needed)
     # The probes of a router notice a lost node before its lease expires.
-    is_early = any(part.detail == NOT_IN_ROUTER for part in overview.service.parts.values())
+    is_early = any(part.detail == NOT_IN_ROUTER for part in overview.headline.parts.values())
     # An etcd that returns renews all leases, so it still has the last reports of a node that has died with it.
-    may_be_stale = state is ServiceState.SERVING and now - snapshot.etcd_status_since < UNCERTAIN_SETTLE_S
+    may_be_stale = state is ServingState.SERVING and now - snapshot.etcd_status_since < UNCERTAIN_SETTLE_S
     settle_s = UNCERTAIN_SETTLE_S if is_uncertain or is_early or may_be_stale else SETTLE_S
     if present == watch.settled or now - since >= settle_s or now - unsettled_since >= MAX_UNSETTLED_S:
         return SituationWatch(grace_until, present, since, present)
@@ -83,7 +85,7 @@ def _get_last_situation(log: DeliveryLog) -> Situation:
 
 def read_situation(overview: Overview, snapshot: Snapshot) -> Situation:
     """The present one, whether or not it is worth a message."""
-    return Situation(overview.service.state.value, _name_actions(_list_needed_actions(overview, snapshot)))
+    return Situation(overview.headline.state.value, _name_actions(_list_needed_actions(overview, snapshot)))
 
 
 def _list_needed_actions(overview: Overview, snapshot: Snapshot) -> Iterator[outlook.Advice]:

@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from yrnode.explain.incidents.headline import describe_service
-from yrnode.explain.incidents.service import ServiceState, ServiceSummary
+from yrnode.explain.incidents.headline import Headline, ServingState, describe_headline
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.event import EventType
 from yrnode.telemetry.events import EventLog
@@ -18,11 +17,11 @@ class HeadlineEvents:
         self._events = events
         self._outline: object = None
 
-    def emit_change(self, service: ServiceSummary) -> None:
-        outline = service.state, {name: part.condition for name, part in service.parts.items()}
+    def emit_change(self, headline: Headline) -> None:
+        outline = headline.state, {name: part.condition for name, part in headline.parts.items()}
         # A new daemon has not read etcd yet, which changes nothing for users.
-        is_unread = self._outline is None and service.state is ServiceState.UNKNOWN
+        is_unread = self._outline is None and headline.state is ServingState.UNKNOWN
         if outline != self._outline and not is_unread:
             self._outline = outline
-            reason = Reason.READY if service.state is ServiceState.SERVING else Reason.CHECK_WARNING
-            self._events.emit(TARGET, EventType.HEADLINE_CHANGED, Cause(reason, describe_service(service)))
+            reason = Reason.READY if headline.state is ServingState.SERVING else Reason.CHECK_WARNING
+            self._events.emit(TARGET, EventType.HEADLINE_CHANGED, Cause(reason, describe_headline(headline)))

@@ -7,9 +7,9 @@ from collections.abc import Callable
 
 from yrnode.config.cluster import Cluster
 from yrnode.explain.availability.journal import CUT_OFF, Observation
-from yrnode.explain.availability.observation import observe_service
+from yrnode.explain.availability.observation import observe_serving
 from yrnode.explain.incidents.overview import build_overview
-from yrnode.model.availability import ServiceLevel
+from yrnode.model.availability import ServingLevel
 from yrnode.model.snapshot import Snapshot
 from yrnode.node import background
 from yrnode.node.availability.headline_events import HeadlineEvents
@@ -40,13 +40,13 @@ class ServiceObserver:
     def record_headline(self, snapshot: Snapshot) -> None:
         """Called on each reconcile."""
         overview = build_overview(snapshot)
-        self._headlines.emit_change(overview.service)
-        observation = observe_service(overview, snapshot, self._routers.lost_at)
+        self._headlines.emit_change(overview.headline)
+        observation = observe_serving(overview, snapshot, self._routers.lost_at)
         if observation.cause == CUT_OFF:
             self._cut_off_at = snapshot.now
-        elif observation.level is ServiceLevel.NOT_SERVING and snapshot.now - self._cut_off_at < LEASE_TTL_S:
+        elif observation.level is ServingLevel.NOT_SERVING and snapshot.now - self._cut_off_at < LEASE_TTL_S:
             # After a cut, the other nodes register again one after another.
-            observation = Observation(ServiceLevel.UNKNOWN, cause=CUT_OFF)
+            observation = Observation(ServingLevel.UNKNOWN, cause=CUT_OFF)
         self.recorder.add_observation(observation, snapshot)
 
     async def close(self) -> None:

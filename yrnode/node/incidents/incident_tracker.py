@@ -5,10 +5,11 @@ from __future__ import annotations
 from collections import deque
 from dataclasses import replace
 
-from yrnode.explain.incidents import history, open_incidents, service
+from yrnode.explain.incidents import history, open_incidents
 from yrnode.explain.incidents.culprit import describe_culprits
 from yrnode.explain.incidents.neighbours import is_needed_for_repetitions
 from yrnode.explain.incidents.repetition import find_repetitions
+from yrnode.explain.incidents.routers import list_unrouted_nodes
 from yrnode.explain.status import restart_timing
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.event import Event, EventType
@@ -52,7 +53,7 @@ class IncidentTracker:
         """Called on each reconcile. Return the phases of restarts that were reached since the previous one."""
         state = self._node_state
         state.component_incidents = open_incidents.update_component_incidents(snapshot, self._events.last_seq + 1)
-        unrouted = service.list_unrouted_nodes(snapshot)
+        unrouted = list_unrouted_nodes(snapshot)
         state.unrouted_since = {node: state.unrouted_since.get(node, snapshot.now) for node in unrouted}
         if state.component_incidents != snapshot.component_incidents:
             snapshot = replace(snapshot, component_incidents=state.component_incidents)

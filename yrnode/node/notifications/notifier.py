@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING
 
 from yrnode.config.cluster import Cluster
 from yrnode.explain.incidents import situation
+from yrnode.explain.incidents.headline import ServingState
 from yrnode.explain.incidents.overview import build_overview
-from yrnode.explain.incidents.service import ServiceState
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.errors import RequestRejected
 from yrnode.model.event import EventType
@@ -81,7 +81,7 @@ class Notifier:
         self._watch = situation.update_watch(self._watch, build_overview(snapshot), snapshot, self._file.log)
         self._sending = {name: task for name, task in self._sending.items() if not task.done()}
         present = self._watch.reportable
-        if present is not None and present.state != ServiceState.STARTING:
+        if present is not None and present.state != ServingState.STARTING:
             self._file.update_log(replace(self._file.log, has_served=True))
         is_active = self._update_claim(links, snapshot)
         if is_active and present is not None:

@@ -79,8 +79,8 @@ class WebhookClient:
     async def send_message(self, notification: Notification) -> None:
         """Raises DeliveryFailed."""
         destination = await self._load_destination()
-        service = WEBHOOK_FORMATS[self.receiver.kind]
-        request = service.build_request(notification, destination.secret, time.time())
+        provider = WEBHOOK_FORMATS[self.receiver.kind]
+        request = provider.build_request(notification, destination.secret, time.time())
         url = urlsplit(destination.url)
         query = "&".join(filter(None, (url.query, urlencode(request.query))))
         try:
@@ -98,7 +98,7 @@ class WebhookClient:
                 body = await read_at_most(response)
         except (aiohttp.ClientError, asyncio.TimeoutError, OSError, ValueError) as e:
             raise DeliveryFailed(destination.redact(_describe_error(e, destination))) from None
-        error, pause_s = _read_answer(service, response, body)
+        error, pause_s = _read_answer(provider, response, body)
         if error:
             raise DeliveryFailed(destination.redact(error), pause_s)
 
@@ -189,24 +189,24 @@ def _describe_error(error: Exception, destination: _Destination) -> str:
     return f"the request to {route} failed: {type(error).__name__}"
 
 
-def _read_answer(service: WebhookFormat, response: aiohttp.ClientResponse, body: bytes) -> tuple[str, float]:
-    """Return the error, or an empty string, and the pause that the service requires."""
+def _read_answer(provider: WebhookFormat, response: aiohttp.ClientResponse, body: bytes) -> tuple[str, float]:
+    """Return the error, or an empty string, and the pause that the provider requires."""
     answer = None
     with contextlib.suppress(ValueError):
         answer = parse_json(body)
     fields = answer if isinstance(answer, dict) else {}
-    results = ((fields.get(key), fields.get(other, "")) for key, other in service.result_keys.items())
+    results = ((fields.get(key), fields.get(other, "")) for key, other in provider.result_keys.items())
     code, message = next((result for result in results if result[0] is not None), (None, ""))
     pause_s = 0.0
-    if response.status == 429 or str(code) in map(str, service.rate_codes):
+    if response.status == 429 or str(code) in map(str, provider.rate_codes):
         seconds = response.headers.get("Retry-After", "")
-        pause_s = min(float(seconds), MAX_PAUSE_S) if re.fullmatch("[0-9]{1,9}", seconds) else service.rate_pause_s
+        pause_s = min(float(seconds), MAX_PAUSE_S) if re.fullmatch("[0-9]{1,9}", seconds) else provider.rate_pause_s
     if code not in (None, 0, "0"):
         return f"error {code}: {message}"[:MAX_FILE_BYTES], pause_s
     text = body[:MAX_FILE_BYTES].decode(errors="replace")
     if not 200 <= response.status < 300:
         return f"HTTP {response.status} {text}", pause_s
-    if service.result_keys and code is None:
+    if provider.result_keys and code is None:
         # For example the login page of a proxy.
-        return f"HTTP {response.status} without a result of the service: {text}", 0.0
+        return f"HTTP {response.status} without a result of the provider: {text}", 0.0
     return "", 0.0

@@ -1,4 +1,4 @@
-"""The request that each service accepts, and the errors that it returns with status 200."""
+"""The request that each chat provider accepts, and the errors that it returns with status 200."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ class WebhookRequest:
 class WebhookFormat:
     """`build_request`: gets the signing key, which may be empty, and the wall time. `result_keys`: for each key that
     may have the code of the result, that of its message. `rate_codes`: the results for too many messages.
-    `rate_pause_s`: how long the service then rejects messages, if it names no time."""
+    `rate_pause_s`: how long the provider then rejects messages, if it names no time."""
 
     build_request: Callable[[Notification, str, float], WebhookRequest]
     result_keys: Mapping[str, str] = field(default_factory=dict)
@@ -51,7 +51,7 @@ def _break_mentions(text: str) -> str:
 
 
 def _break_markup(text: str) -> str:
-    """These services read tags and links in plain text too, and have no escape that all their clients undo."""
+    """These providers read tags and links in plain text too, and have no escape that all their clients undo."""
     return _break_mentions(text).replace("<", "\N{FULLWIDTH LESS-THAN SIGN}").replace("](", "] (")
 
 

@@ -20,7 +20,7 @@ from yrnode.model.cause import Cause, Reason
 from yrnode.model.check_result import CheckName
 from yrnode.model.group import GroupState
 from yrnode.model.layout import find_cache
-from yrnode.model.lifecycle import IN_SERVICE, WITH_PROCESS, ComponentState
+from yrnode.model.lifecycle import PAST_STARTUP, WITH_PROCESS, ComponentState
 from yrnode.model.snapshot import ComponentView, Connection, GroupView, Snapshot
 from yrnode.policy.components import mounts
 
@@ -39,7 +39,7 @@ def find_failure(group: GroupView, snapshot: Snapshot) -> Cause | None:
     for name in group.members:
         worker = snapshot.components[name]
         history = worker.checks.get(RING_CHECK)
-        is_working = worker.state in IN_SERVICE and mounts.find_blocking_mount(worker, snapshot) is None
+        is_working = worker.state in PAST_STARTUP and mounts.find_blocking_mount(worker, snapshot) is None
         if is_working and history is not None and history.failing:
             return Cause(Reason.RING_LOST, "is missing in the workers' ring", history.last_result.detail, name)
     return None

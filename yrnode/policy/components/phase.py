@@ -8,7 +8,7 @@ from dataclasses import replace
 from yrnode.model.cause import HOST_PROBLEMS
 from yrnode.model.cluster import ClusterState
 from yrnode.model.group import GroupKind, GroupState, Phase, PhaseReport
-from yrnode.model.lifecycle import IN_SERVICE, WITH_PROCESS, ComponentState
+from yrnode.model.lifecycle import PAST_STARTUP, WITH_PROCESS, ComponentState
 from yrnode.model.snapshot import ComponentView, GroupView, Snapshot
 from yrnode.policy.components import component
 from yrnode.policy.ranks import wrong_answers
@@ -55,7 +55,7 @@ def _determine_phase(group: GroupView, snapshot: Snapshot) -> tuple[Phase, str]:
         if member.cleanup_blocker is not None and member.state is not ComponentState.STOPPED:
             return Phase.FAILED, str(replace(member.cleanup_blocker, component=member.name))
     if state is GroupState.RUNNING:
-        return (Phase.READY if all(member.state in IN_SERVICE for member in wanted) else Phase.STARTING), ""
+        return (Phase.READY if all(member.state in PAST_STARTUP for member in wanted) else Phase.STARTING), ""
     unready = {member.name: component.find_unready_dependencies(member, snapshot) for member in wanted}
     details = [f"{name} needs {', '.join(dependencies)}" for name, dependencies in unready.items() if dependencies]
     causes = {member.name: member.cause for member in wanted if member.cause and not member.is_clean}

@@ -12,7 +12,7 @@ from collections.abc import Mapping
 from dataclasses import replace
 
 from yrnode.model.cause import Cause, Reason
-from yrnode.model.lifecycle import IN_SERVICE, RUNNING, ComponentState
+from yrnode.model.lifecycle import PAST_STARTUP, RUNNING, ComponentState
 from yrnode.model.snapshot import ComponentView, Connection, GroupView, NodeAbsence, Snapshot
 from yrnode.policy.cluster import cluster_sync
 from yrnode.policy.components import component, memory, mounts
@@ -92,7 +92,7 @@ def _find_late_node(group: GroupView, snapshot: Snapshot) -> Cause | None:
 
 
 def _find_lost_node(group: GroupView, snapshot: Snapshot) -> Cause | None:
-    if any(member.state not in IN_SERVICE for member in snapshot.list_remaining_members(group)):
+    if any(member.state not in PAST_STARTUP for member in snapshot.list_remaining_members(group)):
         return None
     for node, absence in snapshot.absent_nodes.items():
         # A node that was added to the cluster file later does not run this generation.
@@ -136,7 +136,7 @@ def find_restart_cause(group: GroupView, snapshot: Snapshot) -> Cause | None:
 
 def _find_restarted_worker(worker: ComponentView, group: GroupView, snapshot: Snapshot) -> Cause | None:
     """Return a cause if a member was started before the present worker, and the cluster file couples the two."""
-    if not worker.spec.restarts_groups or worker.state not in IN_SERVICE:
+    if not worker.spec.restarts_groups or worker.state not in PAST_STARTUP:
         return None
     running = (member for member in snapshot.list_members(group) if member.state in RUNNING)
     if all(member.started_ticks >= worker.started_ticks for member in running):

@@ -26,7 +26,7 @@ from yrnode.model.cause import Cause, Reason
 from yrnode.model.check_result import CheckStatus
 from yrnode.model.engine_recovery import EnginePoll, EngineRecovery, EngineState, EngineStatus, RankLoss
 from yrnode.model.group import GroupState
-from yrnode.model.lifecycle import FAILURE_RESET_S, IN_SERVICE
+from yrnode.model.lifecycle import FAILURE_RESET_S, PAST_STARTUP
 from yrnode.model.snapshot import GroupView, Snapshot
 
 MAX_CONSECUTIVE = 5
@@ -78,7 +78,7 @@ def list_polled_ranks(group: GroupView, snapshot: Snapshot) -> list[str]:
         return list(get_remaining_ranks(group, snapshot))
     # A service of the group has no engine.
     own = (member for member in snapshot.list_remaining_members(group) if member.name in ranks)
-    return [rank.name for rank in own if rank.state in IN_SERVICE and not group.must_stop(rank)]
+    return [rank.name for rank in own if rank.state in PAST_STARTUP and not group.must_stop(rank)]
 
 
 def list_recipients(group: GroupView, snapshot: Snapshot) -> list[str]:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from yrnode.model.cause import Cause, Reason
-from yrnode.model.lifecycle import IN_SERVICE, ComponentState
+from yrnode.model.lifecycle import PAST_STARTUP, ComponentState
 from yrnode.model.snapshot import Snapshot
 
 
@@ -19,7 +19,7 @@ def list_rank_faults(group: str, snapshot: Snapshot) -> list[Cause]:
 def has_sleeping_rank(group: str, snapshot: Snapshot) -> bool:
     """The cause of a rank on this node may be older than its sleep, so its check counts."""
     members = snapshot.list_members(snapshot.groups[group]) if group in snapshot.groups else []
-    if any("asleep" in rank.get_result("sleep").measurements for rank in members if rank.state in IN_SERVICE):
+    if any("asleep" in rank.get_result("sleep").measurements for rank in members if rank.state in PAST_STARTUP):
         return True
     others = (cause for cause in list_rank_faults(group, snapshot) if cause.node not in ("", snapshot.node_name))
     return any(cause.reason is Reason.ASLEEP for cause in others)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 
 from yrnode.model.group import GroupState
-from yrnode.model.lifecycle import IN_SERVICE
+from yrnode.model.lifecycle import PAST_STARTUP
 from yrnode.model.memory import MemoryRequirement, MemoryStatus
 from yrnode.model.snapshot import GroupView, Snapshot
 from yrnode.model.spec import Account
@@ -43,7 +43,7 @@ def list_weight_uses(snapshot: Snapshot) -> dict[WeightSource, WeightUse]:
 def _is_start_due(group: GroupView, snapshot: Snapshot) -> bool:
     if not group.should_run or group.record.state is GroupState.FAILED:
         return False
-    return any(m.state not in IN_SERVICE or group.must_stop(m) for m in snapshot.list_remaining_members(group))
+    return any(m.state not in PAST_STARTUP or group.must_stop(m) for m in snapshot.list_remaining_members(group))
 
 
 def compute_budget(memory: MemoryStatus, worker: MemoryRequirement | None, touched_bytes: int) -> int:

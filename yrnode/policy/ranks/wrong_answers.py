@@ -10,7 +10,7 @@ from dataclasses import replace
 
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.check_result import CheckName
-from yrnode.model.lifecycle import FAILURE_RESET_S, IN_SERVICE
+from yrnode.model.lifecycle import FAILURE_RESET_S, PAST_STARTUP
 from yrnode.model.snapshot import ComponentView, GroupView, Snapshot
 from yrnode.model.spec import CheckSpec
 
@@ -63,4 +63,4 @@ def awaits_probes(group: GroupView, snapshot: Snapshot) -> bool:
 
 def _list_ranks_on_trial(group: GroupView, snapshot: Snapshot) -> list[ComponentView]:
     members = snapshot.list_remaining_members(group) if group.record.rollout.may_return else ()
-    return [member for member in members if member.state in IN_SERVICE and not group.must_stop(member)]
+    return [member for member in members if member.state in PAST_STARTUP and not group.must_stop(member)]

@@ -13,7 +13,7 @@ from enum import Enum
 
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.group import GroupRecord, GroupState, Phase
-from yrnode.model.lifecycle import IN_SERVICE, ComponentState
+from yrnode.model.lifecycle import PAST_STARTUP, ComponentState
 from yrnode.model.routing import Backend, BackendStatus, Desired, DesiredBackend, DrainStatus
 from yrnode.model.snapshot import ComponentView, Connection, Snapshot
 from yrnode.policy.cluster import operator_requests
@@ -163,7 +163,7 @@ def _find_stop_reason(group: str, nodes: Iterable[str], snapshot: Snapshot) -> s
 def _find_rank_reason(rank: ComponentView, snapshot: Snapshot) -> str:
     if rank.exit_cause is not None:
         return rank.exit_cause.describe(rank.name)
-    if rank.state not in IN_SERVICE:
+    if rank.state not in PAST_STARTUP:
         cause = None if rank.state is ComponentState.STARTING else rank.stop_cause or rank.cause
         return f"{rank.state.value}: {cause.describe(rank.name)}" if cause is not None else rank.state.value
     return "" if component.should_run(rank, snapshot) and rank.restart_request is None else "about to stop"

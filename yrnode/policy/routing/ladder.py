@@ -19,7 +19,7 @@ from yrnode.model.cause import Cause, Reason
 from yrnode.model.check_result import CheckHistory, CheckName, CheckStatus, Measurements
 from yrnode.model.event import EventType
 from yrnode.model.layout import CACHE_GROUP, ROUTER
-from yrnode.model.remedy import Ladder, Remedy, ServiceRoute, Step
+from yrnode.model.remedy import Ladder, Remedy, RequestRoute, Step
 from yrnode.model.snapshot import Snapshot
 from yrnode.model.spec import CheckSpec
 from yrnode.model.versions import SECOND_VERSION, is_before
@@ -99,7 +99,7 @@ def _record_success(snapshot: Snapshot, is_queued: bool) -> Change:
     return Change(replace(ladder, helped=old.steps[-1].remedy), (EventType.REMEDY_HELPED, cause))
 
 
-def _climb(route: ServiceRoute, test: Measurements, snapshot: Snapshot) -> Change | None:
+def _climb(route: RequestRoute, test: Measurements, snapshot: Snapshot) -> Change | None:
     """The test has failed with the present processes."""
     ladder = snapshot.ladder
     if not test.get("narrowed") or route.clients_succeed or _must_wait(route.groups, snapshot):
@@ -131,7 +131,7 @@ def _is_left_to_ranks(group: str, test: Measurements, snapshot: Snapshot) -> boo
     return may_work_long or snapshot.now - _get_history(snapshot).failing_since < RANK_RULES_S
 
 
-def _list_remedies(route: ServiceRoute, test: Measurements, snapshot: Snapshot) -> dict[Remedy, tuple[str, ...]]:
+def _list_remedies(route: RequestRoute, test: Measurements, snapshot: Snapshot) -> dict[Remedy, tuple[str, ...]]:
     """Return the remedies that the direct test has not ruled out, cheapest first, each with its groups."""
     remedies: dict[Remedy, tuple[str, ...]] = {} if test.get("ranks_fail") else {Remedy.ROUTER: ()}
     if test.get("ranks_answer"):

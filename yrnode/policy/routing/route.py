@@ -9,7 +9,7 @@ from yrnode.model.group import GroupState, Phase
 from yrnode.model.incident import Problem
 from yrnode.model.layout import CACHE_GROUP, ROUTER
 from yrnode.model.lifecycle import ComponentState
-from yrnode.model.remedy import Remedy, ServiceRoute
+from yrnode.model.remedy import Remedy, RequestRoute
 from yrnode.model.routing import Desired
 from yrnode.model.snapshot import Snapshot
 from yrnode.policy.cluster.operator_requests import get_group_record
@@ -17,13 +17,13 @@ from yrnode.policy.components import routers
 from yrnode.policy.ranks.rank_faults import list_rank_faults
 
 
-def find_route(snapshot: Snapshot) -> ServiceRoute | None:
+def find_route(snapshot: Snapshot) -> RequestRoute | None:
     """For the router's node. None while a request cannot succeed for a known reason: it is not tested then, because
     each request that fails at decode holds blocks of prefill. Of several models, it is for the first that serves."""
     return next(iter(list_routes(snapshot)), None)
 
 
-def list_routes(snapshot: Snapshot) -> list[ServiceRoute]:
+def list_routes(snapshot: Snapshot) -> list[RequestRoute]:
     """Return one for each model that this node's router can serve."""
     router = snapshot.components.get(ROUTER)
     if router is None or router.state is not ComponentState.READY:
@@ -35,12 +35,12 @@ def list_routes(snapshot: Snapshot) -> list[ServiceRoute]:
     return [_create_route(tuple(name for name in model.groups if name in routed), snapshot) for model in serving]
 
 
-def _create_route(groups: tuple[str, ...], snapshot: Snapshot) -> ServiceRoute:
+def _create_route(groups: tuple[str, ...], snapshot: Snapshot) -> RequestRoute:
     answering = _list_answering(groups, snapshot)
     generation = sum(get_generations(groups, snapshot).values()) + has_restarted_cache(snapshot)
     others = (node for name, node in snapshot.cluster.nodes.items() if name != snapshot.node_name)
     answered = {*list_answering_groups(snapshot), *(name for node in others for name in node.ladder.answering_groups)}
-    return ServiceRoute(groups, answering, generation, not answered.isdisjoint(answering))
+    return RequestRoute(groups, answering, generation, not answered.isdisjoint(answering))
 
 
 def lacks_group(snapshot: Snapshot) -> bool:

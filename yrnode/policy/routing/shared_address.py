@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from yrnode.model.layout import ROUTER
-from yrnode.model.lifecycle import IN_SERVICE
+from yrnode.model.lifecycle import PAST_STARTUP
 from yrnode.model.snapshot import Connection, Snapshot
 from yrnode.policy.components.routers import list_other_serving_routers
 
@@ -20,7 +20,7 @@ def find_router_problem(snapshot: Snapshot) -> str:
         return f"another machine holds the name {snapshot.node_name}"
     if router.exit_cause is not None:
         return "the router has exited"
-    return "" if router.state in IN_SERVICE else f"the router is {router.state.value}"
+    return "" if router.state in PAST_STARTUP else f"the router is {router.state.value}"
 
 
 def find_unserved_reason(routed: tuple[str, ...] | None, snapshot: Snapshot) -> str:

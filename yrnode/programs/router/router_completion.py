@@ -13,7 +13,7 @@ from dataclasses import dataclass, replace
 import aiohttp
 
 from yrnode.model.check_result import CheckResult, CheckStatus, fail, ok, unknown
-from yrnode.model.remedy import ServiceRoute
+from yrnode.model.remedy import RequestRoute
 from yrnode.model.spec import CheckSpec
 from yrnode.policy.routing.ladder import CLIENT_WINDOW_S
 from yrnode.programs.base.checks.check_context import Check, CheckContext, CheckSubject
@@ -42,7 +42,7 @@ FAILING_PERIODS = 3
 
 @dataclass(frozen=True)
 class RouterContext:
-    list_routes: Callable[[], Sequence[ServiceRoute]] = tuple
+    list_routes: Callable[[], Sequence[RequestRoute]] = tuple
     """What a request through this node's router can reach, for each model that serves."""
     lacks_group: Callable[[], bool] = lambda: False
     """Whether a group behind the router is not ready."""
@@ -59,7 +59,7 @@ class RouterCompletionCheck(Check):
         super().__init__(spec, context)
         self._ranks = context.get_shared(RankContext)
         self._router = completion.create_server(self.params)
-        self._route: ServiceRoute | None = None
+        self._route: RequestRoute | None = None
         self._request: asyncio.Task[CheckResult] | None = None
         self._reset()
 
@@ -83,7 +83,7 @@ class RouterCompletionCheck(Check):
         routes = self.context.get_shared(RouterContext).list_routes()
         return await self.test_route(routes[0] if routes else None)
 
-    async def test_route(self, route: ServiceRoute | None) -> CheckResult:
+    async def test_route(self, route: RequestRoute | None) -> CheckResult:
         if route != self._route:
             self._route = route
             self._select_model(route)
@@ -96,7 +96,7 @@ class RouterCompletionCheck(Check):
             return unknown(f"{self._last.detail}; testing again")
         return self._build_result(route)
 
-    def _select_model(self, route: ServiceRoute | None) -> None:
+    def _select_model(self, route: RequestRoute | None) -> None:
         params = self.params.get("groups", {}).get(route.answering[0]) if route and route.answering else None
         if params is not None and (server := completion.create_server(params)) != self._router:
             self._router = server
@@ -105,7 +105,7 @@ class RouterCompletionCheck(Check):
     def _is_confirmed(self) -> bool:
         return self._failures >= self.spec.failure_threshold
 
-    async def _test_service(self, route: ServiceRoute) -> bool:
+    async def _test_service(self, route: RequestRoute) -> bool:
         """Take the next step of the test. Return whether there is a new result."""
         if self._is_confirmed and self._direct is None and not route.clients_succeed:
             self._direct = await self._test_ranks(route)
@@ -130,7 +130,7 @@ class RouterCompletionCheck(Check):
             self._save_result(result, route)
         return result is not None
 
-    async def _evaluate_answer(self, result: CheckResult, route: ServiceRoute) -> CheckResult | None:
+    async def _evaluate_answer(self, result: CheckResult, route: RequestRoute) -> CheckResult | None:
         """A router or a rank with a full queue answers with an error. None while that is not decided."""
         if result.status is CheckStatus.FAIL and await self._works_for_clients(await self._find_busy_rank(route)):
             return self._excuse(f"the test got no place ({result.detail})")
@@ -143,7 +143,7 @@ class RouterCompletionCheck(Check):
         is_lasting = self.get_time() - self._working_since >= self.params["answer_s"]
         return ok(f"the ranks work for clients; {detail}", queued=1) if is_lasting else None
 
-    async def _evaluate_wait(self, route: ServiceRoute) -> CheckResult | None:
+    async def _evaluate_wait(self, route: RequestRoute) -> CheckResult | None:
         """None while the wait shows nothing new."""
         busy = await self._find_busy_rank(route)
         now = self.get_time()
@@ -166,7 +166,7 @@ class RouterCompletionCheck(Check):
             return None
         return unknown(f"the test has waited for {waited_s:.0f} s, while {busy.url} has requests")
 
-    def _save_result(self, result: CheckResult, route: ServiceRoute) -> None:
+    def _save_result(self, result: CheckResult, route: RequestRoute) -> None:
         if result.status is CheckStatus.FAIL:
             self._failures += 1
             if self._direct is not None and "unavailable" in self._direct.measurements:
@@ -185,7 +185,7 @@ class RouterCompletionCheck(Check):
         else:
             self._due_at = 0.0 if self._failures else self._sent_at + interval_s
 
-    def _build_result(self, route: ServiceRoute) -> CheckResult:
+    def _build_result(self, route: RequestRoute) -> CheckResult:
         measurements = self._last.measurements.copy()
         detail = self._last.detail
         measurements["route"] = route.generation
@@ -199,7 +199,7 @@ class RouterCompletionCheck(Check):
             detail = f"{detail}; {self._direct.detail}"
         return replace(self._last, detail=detail, measurements=measurements)
 
-    async def _find_busy_rank(self, route: ServiceRoute) -> ModelServer | None:
+    async def _find_busy_rank(self, route: RequestRoute) -> ModelServer | None:
         """The first one that has a request, or may have one. Those that give the answers come first."""
         for group in dict.fromkeys((*route.answering, *route.groups)):
             for server in self._ranks.list_servers(group):
@@ -221,7 +221,7 @@ class RouterCompletionCheck(Check):
         generates = after.tokens - before.tokens > after.successes - before.successes
         return generates or (has_queue and after.has_computed_since(before))
 
-    async def _test_ranks(self, route: ServiceRoute) -> CheckResult:
+    async def _test_ranks(self, route: RequestRoute) -> CheckResult:
         """Send a request past the router to one rank of each group that answers. Decode gets it through prefill."""
         results = await asyncio.gather(*map(self._test_group, route.answering))
         found = ", ".join(f"{name}: {result.detail}" for name, result in zip(route.answering, results, strict=True))

@@ -1,0 +1,144 @@
+"""Determine the condition of each group, and of the cache."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping, Sequence
+
+from yrnode.explain.incidents.parts import Condition, Part, create_unknown_part, find_requested_stop
+from yrnode.model.cause import Reason
+from yrnode.model.group import GroupRecord, GroupState, Phase
+from yrnode.model.incident import IncidentSummary, Problem
+from yrnode.model.snapshot import Snapshot
+from yrnode.policy.cluster import operator_requests
+from yrnode.policy.components import phase
+from yrnode.policy.routing.route import find_service_failure
+
+
+def list_phases(group: str, snapshot: Snapshot, problems: Sequence[Problem]) -> dict[str, str]:
+    """By node: its phase in the present generation, `unhealthy` if a rank does not work, or `unknown`."""
+    record = operator_requests.get_group_record(group, snapshot)
+    view = snapshot.groups.get(group)
+    reports = dict(snapshot.cluster.phase_reports(group)) if snapshot.cluster_synced else {}
+    if view is not None:
+        # This node's phase may not be published yet.
+        reports[snapshot.node_name] = phase.build_report(view, snapshot)
+    # A node publishes `stopping` only after a delay.
+    phases = {
+        n: (r.phase if record and r.generation == record.generation else Phase.STOPPING).value
+        for n, r in reports.items()
+    }
+    unhealthy = {problem.cause.node: Condition.UNHEALTHY.value for problem in problems if problem.interrupts == group}
+    nodes = (view or snapshot.group_layouts[group]).nodes or (snapshot.node_name,)
+    return {node: unhealthy.get(node) or phases.get(node, Condition.UNKNOWN.value) for node in nodes}
+
+
+def evaluate_group(
+    name: str, snapshot: Snapshot, problems: Sequence[Problem], incident: IncidentSummary | None
+) -> Part:
+    record = operator_requests.get_group_record(name, snapshot)
+    phases = list_phases(name, snapshot, problems)
+    if record is not None and record.recovery.vacated_nodes:
+        phases = {node: phases[node] for node in record.recovery.list_remaining_nodes(phases)}
+    if requested := find_requested_stop(name, tuple(phases), snapshot):
+        return requested
+    is_readable = snapshot.cluster_synced or name in snapshot.groups
+    if not is_readable or (record is None and not snapshot.records_restored):
+        return create_unknown_part("", snapshot)
+    if record is None:
+        return _evaluate_missing_record(phases, snapshot)
+    may_be_over = _may_be_over(name, record, phases, snapshot, problems)
+    since = snapshot.now - incident.duration_s if incident else None
+    if record.recovery.is_active or (record.recovery.count and record.incident and not may_be_over):
+        return Part(Condition.RECOVERING, since)
+    if record.state is GroupState.FAILED:
+        return Part(Condition.FAILED, since)
+    if incident is not None and not may_be_over:
+        return Part(Condition.RESTARTING, since)
+    return _evaluate_phases(name, record, phases, snapshot, problems)
+
+
+def _evaluate_missing_record(nodes: Collection[str], snapshot: Snapshot) -> Part:
+    """After a loss of etcd's data, only the group's own nodes could restore it."""
+    fenced = snapshot.cluster.fences.keys() & nodes
+    off = [absence.since for node, absence in snapshot.absent_nodes.items() if node in fenced]
+    return Part(Condition.UNREACHABLE, min(off)) if off else Part(Condition.STARTING)
+
+
+def _may_be_over(
+    name: str, record: GroupRecord, phases: Mapping[str, str], snapshot: Snapshot, problems: Sequence[Problem]
+) -> bool:
+    """Whether the group may serve again although the incident of its record is still open."""
+    values = set(phases.values())
+    if not record.incident or values - {Condition.UNKNOWN.value} != {Phase.READY.value}:
+        return False
+    # Its nodes cannot close it until they follow the replacement of a node.
+    if snapshot.cluster.replacements.count > record.replacements:
+        return True
+    # While it waits for etcd, a node's report, a coupled group or the router's test, an incident stays open.
+    is_unreported = not snapshot.cluster_synced or Condition.UNKNOWN.value in values
+    coupled_groups = (snapshot.groups.get(name) or snapshot.group_layouts[name]).coupled_groups
+    return bool(is_unreported or coupled_groups or find_service_failure(problems))
+
+
+def _evaluate_phases(
+    name: str, record: GroupRecord, phases: Mapping[str, str], snapshot: Snapshot, problems: Sequence[Problem]
+) -> Part:
+    """For a group that no incident interrupts."""
+    unknown = [node for node, value in phases.items() if value == Condition.UNKNOWN.value]
+    absences = [snapshot.absent_nodes[node] for node in unknown if node in snapshot.absent_nodes]
+    lost = [absence.since for absence in absences if name in absence.unreachable_groups]
+    # A lost node also stalls the other ranks.
+    if not lost and (faults := [problem for problem in problems if problem.interrupts == name]):
+        return _evaluate_faults(faults, snapshot)
+    transient = set(phases.values()) - {Phase.READY.value, Condition.UNHEALTHY.value, Condition.UNKNOWN.value}
+    if record.state is GroupState.STOPPING or transient:
+        return _evaluate_start(record, phases, snapshot)
+    if lost:
+        return Part(Condition.UNREACHABLE, min(lost))
+    return create_unknown_part(unknown[0], snapshot) if unknown else _evaluate_lost_ranks(name, record, snapshot)
+
+
+def _evaluate_faults(faults: Sequence[Problem], snapshot: Snapshot) -> Part:
+    since = min(snapshot.to_monotonic(problem.since) for problem in faults)
+    if any(problem.cause.reason is Reason.ASLEEP for problem in faults):
+        return Part(Condition.STOPPED, since, "asleep")
+    return Part(Condition.UNHEALTHY, since)
+
+
+def _evaluate_lost_ranks(name: str, record: GroupRecord, snapshot: Snapshot) -> Part:
+    if not record.recovery.losses:
+        return Part(Condition.READY)
+    count = snapshot.group_layouts[name].rank_count
+    since = snapshot.to_monotonic(record.recovery.losses[0].at)
+    return Part(Condition.READY, since, f"with {count - len(record.recovery.lost_ranks)} of {count} ranks")
+
+
+def _evaluate_start(record: GroupRecord, phases: Mapping[str, str], snapshot: Snapshot) -> Part:
+    """A group without an incident starts, or restarts on request."""
+    since = snapshot.to_monotonic(record.began_at) if record.began_at else None
+    reason = record.cause.reason
+    is_incomplete = any(n in snapshot.absent_nodes or value == Phase.STOPPED.value for n, value in phases.items())
+    if reason is Reason.SHUTDOWN and (is_incomplete or snapshot.shutting_down):
+        return Part(Condition.STOPPED, since, f"yrnode was shut down on {record.written_by}")
+    if reason in (Reason.START, Reason.SHUTDOWN):
+        return Part(Condition.STARTING)
+    if reason in (Reason.OPERATOR, Reason.COUPLED):
+        return Part(Condition.RESTARTING, since, record.cause.message)
+    # The cause of an incident that is over does not explain this start.
+    return Part(Condition.RESTARTING)
+
+
+def evaluate_cache(name: str, snapshot: Snapshot, incident: IncidentSummary | None) -> Part:
+    """Workers also stop and start alone, so the phases of the nodes count."""
+    record = operator_requests.get_group_record(name, snapshot)
+    phases = list_phases(name, snapshot, ())
+    if record is not None and record.state is GroupState.FAILED:
+        return Part(Condition.FAILED)
+    if incident is not None:
+        return Part(Condition.RESTARTING)
+    values = {value for node, value in phases.items() if node not in snapshot.cluster.fences}
+    if values & {Phase.STARTING.value, Phase.STOPPING.value, Phase.CLEAN.value}:
+        return Part(Condition.STARTING)
+    if Condition.UNKNOWN.value in values:
+        return Part(Condition.UNKNOWN)
+    return Part(Condition(values.pop()) if len(values) == 1 else Condition.UNHEALTHY)

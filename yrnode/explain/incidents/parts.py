@@ -1,0 +1,63 @@
+"""The condition of a group or a router, as the requests of users experience it."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from enum import Enum
+
+from yrnode.model.incident import NodeTime
+from yrnode.model.snapshot import Snapshot
+from yrnode.policy.cluster import operator_requests
+
+
+class Condition(str, Enum):
+    """Of a group or of the router."""
+
+    READY = "ready"
+    STARTING = "starting"  # for the first time, or after a shutdown
+    RESTARTING = "restarting"
+    RECOVERING = "recovering"  # inside its engines
+    DRAINING = "draining"
+    UNHEALTHY = "unhealthy"  # does not work, and does not restart now
+    UNANSWERED = "unanswered"  # requests through the router fail, and the faulty part is not known
+    UNREACHABLE = "unreachable"
+    FAILED = "failed"
+    STOPPED = "stopped"
+    UNKNOWN = "unknown"
+
+
+WORKING = (Condition.READY, Condition.UNKNOWN)
+"""A part with one of these conditions may serve requests. The better one is first."""
+
+
+@dataclass(frozen=True)
+class Part:
+    """A group or the router. `since`: monotonic seconds, if it is not ready. `detail`: for stopped and unknown.
+    A ready group has both if it has lost ranks."""
+
+    condition: Condition
+    since: float | None = None
+    detail: str = ""
+
+
+def find_requested_stop(name: str, nodes: Sequence[str], snapshot: Snapshot) -> Part | None:
+    requests = snapshot.operator_requests
+    for request in (requests[target] for target in (name, *nodes) if target in requests):
+        if request.stops_target:
+            since = snapshot.to_monotonic(NodeTime(request.requested_by, request.requested_at))
+            condition = Condition.DRAINING if request.should_run else Condition.STOPPED
+            return Part(condition, since, request.reason)
+    for group, restart in operator_requests.find_pending_restarts(snapshot).items():
+        if name in (group, *restart.coupled_groups):
+            return Part(Condition.DRAINING, None, restart.reason)
+    return None
+
+
+def create_unknown_part(node: str, snapshot: Snapshot) -> Part:
+    if not snapshot.etcd_available:
+        return Part(Condition.UNKNOWN, snapshot.etcd_status_since, "etcd unreachable")
+    if not snapshot.cluster_synced or not node:
+        return Part(Condition.UNKNOWN, None, "no updates from etcd")
+    absence = snapshot.absent_nodes.get(node)
+    return Part(Condition.UNKNOWN, absence.since if absence else None, f"no report from node {node}")
