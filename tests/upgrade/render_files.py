@@ -14,8 +14,8 @@ from yrnode.model.revision import Revision
 from yrnode.node.revisions.rendering import LoadedRevision, render_layouts
 
 try:
-    from yrnode.programs.base.spec.host import Host
-    from yrnode.programs.specs import build_specs
+    # The module of Host differs between the releases.
+    from yrnode.programs.specs import Host, build_specs
 except ModuleNotFoundError:  # 750b868
     from yrnode.components.host import Host
     from yrnode.components.specs import build_specs
