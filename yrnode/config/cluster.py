@@ -7,6 +7,7 @@ from typing import Annotated, Literal
 from pydantic import AfterValidator, Field
 
 from yrnode.config.datasystem import Datasystem, DatasystemOrBoolean
+from yrnode.config.declarations import AddedIn
 from yrnode.config.etcd import Etcd
 from yrnode.config.fields import Address, Argv, Env, FilePath, Model, Name, Port, PositiveDuration, Seq
 from yrnode.config.group import Group
@@ -16,9 +17,12 @@ from yrnode.config.restarts import Network, Restarts
 from yrnode.config.router import Router
 from yrnode.config.service import Service
 from yrnode.config.spares import Spares, SparesOrList
+from yrnode.model.revision import Effect
+from yrnode.model.versions import SECOND_VERSION
 
 CHECK_PATTERN = r"^[a-z]+\.[a-z0-9_-]+$"
 """Only the form. The programs know which checks exist."""
+_CheckName = Annotated[str, Field(pattern=CHECK_PATTERN)]
 NIC_PATTERN = r"^[^\s/:]{1,15}$"
 
 
@@ -34,7 +38,7 @@ class Api(Model):
 
     listen: Annotated[str, AfterValidator(_check_listen)] = "127.0.0.1:8470"
     """Address and port of status, metrics and the web page."""
-    peer_port: Port = 8471
+    peer_port: Annotated[Port, AddedIn(SECOND_VERSION)] = 8471
     """Port on the node's address for `yrnode logs`, `collect --all` and `verify --all` of other nodes. It is open
     only with `etcd.tls`, and only to the certificates of the nodes. A component with the default port keeps it."""
 
@@ -52,19 +56,19 @@ class Api(Model):
 class Node(Model):
     """One machine."""
 
-    address: Address
+    address: Annotated[Address, Effect.CLUSTER_STOP]
     """Its IPv4 address, at which the other nodes reach it."""
     nic: Annotated[str, Field(pattern=NIC_PATTERN)] | None = None
     """Its network interface. The interface that has the address when left out."""
     env: Env = Field(default={})
     """Environment variables of the ranks on this node."""
-    api: Api | None = None
+    api: Annotated[Api | None, Effect.DAEMON_RESTART] = None
     """`api` of this node only, if several nodes share one host."""
-    state_dir: FilePath | None = None
+    state_dir: Annotated[FilePath | None, Effect.NEVER] = None
     """`state_dir` of this node only."""
-    run_dir: FilePath | None = None
+    run_dir: Annotated[FilePath | None, Effect.NEVER] = None
     """`run_dir` of this node only."""
-    log_dir: FilePath | None = None
+    log_dir: Annotated[FilePath | None, Effect.CLUSTER_STOP] = None
     """`log_dir` of this node only."""
 
 
@@ -82,9 +86,9 @@ class Programs(Model):
     environment has the sample proxy's packages or the Python of `vllm` is not known."""
     vllm_router: Argv = ("vllm-router",)
     """vLLM's router."""
-    keepalived: Argv = ("keepalived",)
+    keepalived: Annotated[Argv, AddedIn(SECOND_VERSION)] = ("keepalived",)
     """For `router.address`. Also searched in /usr/sbin and /sbin."""
-    nft: Argv = ("nft",)
+    nft: Annotated[Argv, AddedIn(SECOND_VERSION)] = ("nft",)
     """The command of nftables, for `router.address`. Also searched in /usr/sbin and /sbin."""
 
 
@@ -102,7 +106,7 @@ class CheckSettings(Model):
     stall_timeout: PositiveDuration | None = None
     """For rank.progress: how long an engine that uses CPU may make no progress. After a stall the limit grows, up
     to four times this value."""
-    mode: Literal["act", "observe", "off"] = "act"
+    mode: Annotated[Literal["act", "observe", "off"], AddedIn(SECOND_VERSION, "off")] = "act"
     """act: restart what has failed. observe: only report it. off: send no test requests, for the checks that send
     some. Without this key, rank.answers only reports."""
 
@@ -110,7 +114,7 @@ class CheckSettings(Model):
 class Cluster(Model):
     """The whole file."""
 
-    cluster: Name
+    cluster: Annotated[Name, Effect.NEVER]
     """The name of the cluster. It is part of the keys in etcd."""
     nodes: dict[Name, Node] = Field(min_length=1)
     """The machines, by name."""
@@ -128,25 +132,25 @@ class Cluster(Model):
     """The groups of vLLM ranks, by name."""
     router: Router | None = None
     """The router. None when left out."""
-    services: dict[Name, Service] = Field(default={})
+    services: Annotated[dict[Name, Service], AddedIn(SECOND_VERSION)] = Field(default={})
     """Programs of your own that yrnode runs too, by name. A name has no dot."""
-    spares: SparesOrList = Spares()
+    spares: Annotated[SparesOrList, AddedIn(SECOND_VERSION), Effect.CUSTOM] = Spares()
     """Spare nodes, and when one replaces a lost node."""
-    restarts: Restarts = Restarts()
+    restarts: Annotated[Restarts, Effect.NOW] = Restarts()
     """Restarts after failures."""
-    network: Network = Network()
+    network: Annotated[Network, Effect.NOW] = Network()
     """Interruptions of the network, and duplicate addresses."""
-    checks: dict[Annotated[str, Field(pattern=CHECK_PATTERN)], CheckSettings] = Field(default={})
+    checks: Annotated[dict[_CheckName, CheckSettings], Effect.NOW] = Field(default={})
     """Settings of health checks, by kind of component and name, such as rank.canary."""
-    notify: Notify | None = None
+    notify: Annotated[Notify | None, AddedIn(SECOND_VERSION), Effect.NOW] = None
     """Messages to chats and programs. None when left out."""
-    api: Api = Api()
+    api: Annotated[Api, Effect.DAEMON_RESTART] = Api()
     """The HTTP interface of yrnode."""
-    state_dir: FilePath = Path("/var/lib/yrnode")
+    state_dir: Annotated[FilePath, Effect.NEVER] = Path("/var/lib/yrnode")
     """Directory for state that must survive a reboot."""
-    run_dir: FilePath = DEFAULT_RUN_DIR
+    run_dir: Annotated[FilePath, Effect.NEVER] = DEFAULT_RUN_DIR
     """Directory for the control socket and for records of processes, which a reboot may delete."""
-    log_dir: FilePath = Path("/var/log/yrnode")
+    log_dir: Annotated[FilePath, Effect.CLUSTER_STOP] = Path("/var/log/yrnode")
     """Directory for the output of the components."""
 
     @property

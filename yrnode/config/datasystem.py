@@ -5,6 +5,7 @@ from typing import Annotated, Literal
 from pydantic import BeforeValidator, Field
 
 from yrnode.config.fields import Devices, Duration, Flags, Model, Port, Size, Text, require
+from yrnode.model.revision import Effect
 from yrnode.model.units import MB
 
 ETCD_TABLES = (
@@ -44,9 +45,9 @@ class Numa(Model):
 class Datasystem(Model):
     """The KV cache: one worker of the openYuanrong datasystem on every node."""
 
-    enabled: bool = True
+    enabled: Annotated[bool, Effect.CLUSTER_STOP] = True
     """Whether the nodes run workers. `datasystem: false` is short for `datasystem: {enabled: false}`."""
-    port: Port = 18481
+    port: Annotated[Port, Effect.CLUSTER_STOP] = 18481
     """Port of each worker."""
     shared_memory: WholeMegabytes = Field(default="1024MB", validate_default=True)
     """Shared memory of each worker, in whole MB of 1024 * 1024 bytes."""
@@ -64,7 +65,7 @@ class Datasystem(Model):
     """NPU IDs for Remote H2D. Needs `huge_pages`."""
     numa: Numa = Numa()
     """Placement of memory and threads."""
-    cluster_name: str = Field(default="", pattern=r"^[A-Za-z0-9._-]*$", max_length=63)
+    cluster_name: Annotated[str, Effect.CLUSTER_STOP] = Field(default="", pattern=r"^[A-Za-z0-9._-]*$", max_length=63)
     """Prefix of the datasystem's keys, if several datasystems share one etcd."""
     on_worker_restart: Literal["keep", "group"] = "keep"
     """What happens to the groups of a node when its worker restarts. keep: they keep running. group: they restart."""

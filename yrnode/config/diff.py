@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 from yrnode.config.cluster import Cluster
+from yrnode.config.declarations import walk_keys
 from yrnode.model.redaction import Redactor, redact_service
-from yrnode.model.revision import ConfigChange
+from yrnode.model.revision import ConfigChange, Effect
 from yrnode.model.secrets import REDACTED, is_secret_name, redact_argv
 from yrnode.model.webhook_secrets import redact_notify
 
@@ -17,7 +19,16 @@ if TYPE_CHECKING:
 
 def diff_clusters(old: Cluster, new: Cluster) -> list[ConfigChange]:
     """List the changes in the order of the file's keys. A key that is left out has its default."""
-    return diff_settings(old.model_dump(mode="json"), new.model_dump(mode="json"))
+    effects = {".".join(key.path): key.declared.effect for key in walk_keys(new)}
+    changes = diff_settings(old.model_dump(mode="json"), new.model_dump(mode="json"))
+    return [replace(change, effect=_find_effect(change.key, effects)) for change in changes]
+
+
+def _find_effect(key: str, effects: Mapping[str, Effect | None]) -> Effect | None:
+    """That of the key, or of the nearest one above it."""
+    while key and not effects.get(key):
+        key = key.rpartition(".")[0]
+    return effects.get(key)
 
 
 def diff_settings(old: Mapping[str, Any], new: Mapping[str, Any]) -> list[ConfigChange]:

@@ -7,6 +7,7 @@ from typing import Annotated, Any, Literal
 from pydantic import AfterValidator, BeforeValidator, Field, ValidationInfo
 
 from yrnode.config.fields import FilePath, Flags, Model, Name, Port, Seq, User, resolve_path
+from yrnode.model.revision import Effect
 
 CERTS_DIR = Path("/etc/yrnode/certs")
 """The directory in the example files and the documentation."""
@@ -57,6 +58,9 @@ def _expand_directory(value: Any, info: ValidationInfo) -> Any:
     return {"ca": directory / CA, "cert": directory / CERT, "key": directory / KEY}
 
 
+_TlsOrDirectory = Annotated[Tls, BeforeValidator(_expand_directory, json_schema_input_type=FilePath | Tls)]
+
+
 class Auth(Model):
     """The user of etcd for yrnode. Create users and roles, and enable authentication, with etcdctl.
 
@@ -75,25 +79,25 @@ class Auth(Model):
 class Etcd(Model):
     """etcd on nodes of this cluster, or an external etcd."""
 
-    nodes: Seq[Name] = ()
+    nodes: Annotated[Seq[Name], Effect.NOW] = ()
     """1, 3 or 5 nodes that run etcd. The first node of the file when left out. 3 nodes tolerate the loss of one."""
-    external: Seq[Annotated[str, AfterValidator(_check_endpoint)]] = ()
+    external: Annotated[Seq[Annotated[str, AfterValidator(_check_endpoint)]], Effect.CLUSTER_STOP] = ()
     """Endpoints of an etcd that yrnode does not start."""
-    client_port: Port = 2379
+    client_port: Annotated[Port, Effect.CLUSTER_STOP] = 2379
     """Port for clients."""
-    peer_port: Port = 2380
+    peer_port: Annotated[Port, Effect.CLUSTER_STOP] = 2380
     """Port between members."""
-    data_dir: FilePath | None = None
+    data_dir: Annotated[FilePath | None, Effect.CLUSTER_STOP] = None
     """etcd's data directory. `etcd` in `state_dir` when left out."""
-    tls: Annotated[Tls, BeforeValidator(_expand_directory, json_schema_input_type=FilePath | Tls)] | None = None
+    tls: Annotated[_TlsOrDirectory | None, Effect.CLUSTER_STOP] = None
     """Certificates: the directory of `yrnode certs`, or PEM files. When left out, etcd uses plain HTTP, and every
     host that reaches its port can change the configuration, and so run programs as root."""
-    auth: Auth | None = None
+    auth: Annotated[Auth | None, Effect.CLUSTER_STOP] = None
     """User and password. None when left out."""
-    client: Literal["gateway", "etcd3"] = "gateway"
+    client: Annotated[Literal["gateway", "etcd3"], Effect.CLUSTER_STOP] = "gateway"
     """gateway: the JSON gateway of etcd. etcd3: gRPC with the package etcd3 (extra `etcd3`), for an external etcd
     whose gateway is disabled. yrnode always uses the gateway to replace members on its own nodes."""
-    user: User | None = None
+    user: Annotated[User | None, Effect.CLUSTER_STOP] = None
     """The user that etcd runs as. When left out: `yrnode-etcd` if that user exists and yrnode runs as root, otherwise
     the user that runs yrnode."""
     args: Flags = Field(default={})

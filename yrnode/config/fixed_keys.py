@@ -2,21 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
 from typing import Any
+
+from pydantic_core import to_jsonable_python
 
 from yrnode.config import layout
 from yrnode.config.cluster import Cluster
+from yrnode.config.declarations import copy_current_keys, walk_keys
 from yrnode.config.diff import diff_settings
-from yrnode.config.fields import Model
 from yrnode.config.router import Router
-
-LIVE_KEYS = ("checks", "restarts", "network", "notify")
-"""They take effect at once, and so do `restart_with` of a group and `etcd.nodes`."""
-IDENTITY_KEYS = ("cluster", "state_dir", "run_dir")
-"""With other values, it is another cluster."""
-_DATASYSTEM_KEYS = ("enabled", "port", "cluster_name")
-_NODE_KEYS = ("address", "state_dir", "run_dir", "log_dir")
+from yrnode.model.revision import Effect
 
 
 class _ShrunkCluster(Cluster):
@@ -29,35 +24,32 @@ class _ShrunkCluster(Cluster):
 
 def list_fixed_changes(old: Cluster, new: Cluster) -> list[str]:
     """List the changed keys whose values running processes hold."""
-    staying = [node for node in old.nodes if node in new.nodes]
-    keys = [change.key for change in diff_settings(_select_fixed(old, staying), _select_fixed(new, staying))]
-    members = [node for node in layout.list_etcd_nodes(old) if node in staying]
+    keys = list_changed_keys(old, new, Effect.CLUSTER_STOP, Effect.NEVER)
+    members = [node for node in layout.list_etcd_nodes(old) if node in new.nodes]
     has_moved = any(layout.get_etcd_client_url(old, n) != layout.get_etcd_client_url(new, n) for n in members)
     return keys or (["the address of etcd, which is loopback for a single node"] if has_moved else [])
 
 
-def _select_fixed(cluster: Cluster, nodes: Iterable[str]) -> dict[str, Any]:
-    return {
-        **_select(cluster, (*IDENTITY_KEYS, "log_dir")),
-        "etcd": cluster.etcd.model_dump(mode="json", exclude={"args", "nodes"}),
-        "datasystem": _select(cluster.datasystem, _DATASYSTEM_KEYS),
-        "nodes": {node: _select(cluster.nodes[node], _NODE_KEYS) for node in nodes},
-    }
+def list_changed_keys(old: Cluster, new: Cluster, *effects: Effect) -> list[str]:
+    """List those with one of these effects, the outer ones first. A node that joins or leaves changes none."""
+    before = _select_values(old, effects)
+    after = _select_values(new, effects)
+    shared = sorted((path for path in before if path in after), key=len)
+    changes = diff_settings({".".join(p): before[p] for p in shared}, {".".join(p): after[p] for p in shared})
+    return [change.key for change in changes]
+
+
+def _select_values(cluster: Cluster, effects: tuple[Effect, ...]) -> dict[tuple[str, ...], Any]:
+    return {key.path: to_jsonable_python(key.value) for key in walk_keys(cluster) if key.declared.effect in effects}
 
 
 def merge_current_keys(cluster: Cluster, current: Cluster) -> Cluster:
     """Return a revision with the fixed and live keys of the current one. It has the nodes of both."""
-    nodes = {
-        name: node.model_copy(update=_select(current.nodes.get(name, node), (*_NODE_KEYS, "api")))
-        for name, node in cluster.nodes.items()
-    }
+    merged = copy_current_keys(cluster, current)
     values = {
-        **dict(cluster),
-        **_select(current, (*LIVE_KEYS, *IDENTITY_KEYS, "log_dir", "api")),
-        "nodes": current.nodes | nodes,
-        "router": _match_router_form(cluster.router, current.router),
-        "etcd": current.etcd.model_copy(update={"args": cluster.etcd.args}),
-        "datasystem": cluster.datasystem.model_copy(update=_select(current.datasystem, _DATASYSTEM_KEYS)),
+        **dict(merged),
+        "nodes": current.nodes | merged.nodes,
+        "router": _match_router_form(merged.router, current.router),
     }
     return (_ShrunkCluster if current.has_one_node else Cluster).model_construct(**values)
 
@@ -67,7 +59,3 @@ def _match_router_form(router: Router | None, current: Router | None) -> Router 
     if router is None or current is None or not current.nodes:
         return router
     return router.model_copy(update={"node": None, "nodes": router.all_nodes})
-
-
-def _select(part: Model, keys: Iterable[str]) -> dict[str, Any]:
-    return {key: getattr(part, key) for key in keys}

@@ -5,6 +5,7 @@ from typing import Annotated, Any, Literal
 
 from pydantic import Field
 
+from yrnode.config.declarations import AddedIn
 from yrnode.config.fields import (
     Args,
     Devices,
@@ -20,6 +21,8 @@ from yrnode.config.fields import (
     is_first_reading,
     require,
 )
+from yrnode.model.revision import Effect
+from yrnode.model.versions import SECOND_VERSION, THIRD_VERSION
 
 FAULT_TOLERANCE_FLAGS = ("enable-fault-tolerance", "fault-tolerance-config")
 """In vLLM, each of them alone enables fault tolerance."""
@@ -31,7 +34,7 @@ FIRST_MOONCAKE = "MooncakeConnectorV1"
 class Mooncake(Model):
     """Mooncake transfers KV blocks from prefill to decode ranks."""
 
-    connector: Text = FIRST_MOONCAKE
+    connector: Annotated[Text, AddedIn(THIRD_VERSION)] = FIRST_MOONCAKE
     """The connector's name in vllm-ascend. The guides of 0.35 use `MooncakeConnectorV2`."""
     kv_port: Port = 30000
     """First port of the transfer. Each NPU uses this port plus its number in the group. With another connector than
@@ -55,7 +58,7 @@ class AscendStore(Model):
     """The storage backend."""
     extra: dict[str, Any] = Field(default={})
     """More keys of `kv_connector_extra_config`."""
-    client: dict[str, Any] = Field(default={})
+    client: Annotated[dict[str, Any], AddedIn(THIRD_VERSION)] = Field(default={})
     """More keys of the file that `YR_CONFIG_PATH` names, such as `request_timeout_ms`."""
 
 
@@ -102,12 +105,12 @@ class Group(Model):
     """Directory of the model (absolute, or `./` relative to this file), or its name."""
     tensor_parallel: int = Field(default=1, ge=1)
     """Number of NPUs of one rank."""
-    nodes_per_rank: int = Field(default=1, ge=1)
+    nodes_per_rank: Annotated[int, AddedIn(SECOND_VERSION)] = Field(default=1, ge=1)
     """Number of nodes that share the NPUs of one rank. Each of them has 1 in `ranks`, and the first one of a rank
     runs its engine."""
     devices: dict[str, Devices] = Field(default={})
     """NPU IDs on each node, in rank order. 0, 1, … when left out. Each server gets its own in ascending order."""
-    mode: Literal["external", "headless", "hybrid"] = "external"
+    mode: Annotated[Literal["external", "headless", "hybrid"], AddedIn(SECOND_VERSION, "hybrid")] = "external"
     """external: one server for each rank. headless: one server for each node, and the first one distributes the
     requests. hybrid: one server for each node, which distributes requests to its own ranks."""
     role: Literal["both", "producer", "consumer"] = "both"
@@ -135,11 +138,11 @@ class Group(Model):
     """The longest time that the group may take to become ready."""
     standby: bool = False
     """Keep a process with vLLM already imported for the next start of each rank. Each needs up to 1 GB of memory."""
-    restart_with: Seq[str] = ()
+    restart_with: Annotated[Seq[str], Effect.NOW] = ()
     """Groups that restart together with this one, and this one with them."""
     nodes: dict[str, GroupNode] = Field(default={})
     """Settings for single nodes."""
-    per_rank: dict[_RankNumber, RankSettings] = Field(default={})
+    per_rank: Annotated[dict[_RankNumber, RankSettings], AddedIn(SECOND_VERSION)] = Field(default={})
     """Settings for single ranks, by their number in the group, from 0. A server with several ranks has the number of
     its first one."""
 

@@ -9,6 +9,7 @@ from yrnode.compat.deprecated.cluster_file import translate_file_keys
 from yrnode.config import hccl
 from yrnode.config.characters import has_look_alikes
 from yrnode.config.cluster import Cluster
+from yrnode.config.declarations import walk_keys
 from yrnode.config.decoding import clean_text
 from yrnode.config.fields import ValueKind
 from yrnode.config.kv_connectors import KV_TRANSFER_KEY, has_mixed_roles
@@ -35,27 +36,8 @@ def _list_second_version(cluster: Cluster, text: str) -> Iterator[str]:
         yield f"a file with more than {_FIRST_MAX_VALUES:,} values"
     if hccl.reuses_ranges(cluster):
         yield "this number of groups that share nodes"
-    if "services" in cluster.model_fields_set:
-        yield "services"
-    router_keys = cluster.router.model_fields_set if cluster.router else set()
-    yield from (f"router.{key}" for key in ("nodes", "address") if key in router_keys)
-    yield from (f"bin.{key}" for key in ("keepalived", "nft") if key in cluster.bin.model_fields_set)
-    if cluster.notify:
-        yield "notify"
-    if "trusted" in cluster.network.model_fields_set:
-        yield "network.trusted"
-    apis = (cluster.api, *(node.api for node in cluster.nodes.values()))
-    if any(api and "peer_port" in api.model_fields_set for api in apis):
-        yield "api.peer_port"
-    if "spares" in cluster.model_fields_set:
-        yield "spares"
     if "local" in (*cluster.nodes, *cluster.groups):
         yield "the name local"
-    yield from (f"checks.{name}.mode: off" for name, check in cluster.checks.items() if check.mode == "off")
-    for name, group in cluster.groups.items():
-        yield from (f"groups.{name}.{key}" for key in ("nodes_per_rank", "per_rank") if key in group.model_fields_set)
-        if group.mode == "hybrid":
-            yield f"groups.{name}.mode: hybrid"
     yield from _list_newer_routing(cluster, document)
     connectors = {name: g.kv_connector.mooncake for name, g in cluster.groups.items() if g.kv_connector.mooncake}
     for name, own in connectors.items():
@@ -78,8 +60,6 @@ def _list_newer_routing(cluster: Cluster, document: Document) -> Iterator[str]:
         return
     lists = (key for key in ("prefill", "decode") if isinstance(document.data.get("router", {}).get(key), list))
     yield from (f"router.{key} as a list" for key in lists)
-    if router.kind == "layerwise-proxy":
-        yield "router.kind: layerwise-proxy"
     if router.prefill and router.groups:
         yield "router.groups beside prefill and decode"
     elif len(divide_by_model(cluster, router.groups)) > 1:
@@ -103,18 +83,23 @@ def _list_third_version(cluster: Cluster, text: str) -> Iterator[str]:
     for kind, path, words in list_values(parse_yaml(text.encode(), "", is_stored=True).data):
         if kind is ValueKind.COMMAND and not all(isinstance(word, str) for word in words):
             yield f"a number or boolean without quotes in {format_key_path(path)}"
-    for name, group in cluster.groups.items():
-        if group.kv_connector.mooncake and "connector" in group.kv_connector.mooncake.model_fields_set:
-            yield f"groups.{name}.kv_connector.mooncake.connector"
-        if group.kv_connector.ascend_store and "client" in group.kv_connector.ascend_store.model_fields_set:
-            yield f"groups.{name}.kv_connector.ascend_store.client"
 
 
 _ADDED: Mapping[str, Callable[[Cluster, str], Iterator[str]]] = {
     SECOND_VERSION: _list_second_version,
     THIRD_VERSION: _list_third_version,
 }
-"""By the version that accepts them first."""
+"""By the version that accepts them first: the settings that no single key or value stands for."""
+
+
+def _list_declared(cluster: Cluster) -> Iterator[tuple[str, str]]:
+    """The written keys and values that declare a first version, each with that version."""
+    for key in walk_keys(cluster):
+        for added in key.declared.additions:
+            if added.value is None and key.declared.name in key.part.model_fields_set:
+                yield format_key_path(key.path), added.version
+            elif added.value is not None and key.value == added.value:
+                yield f"{format_key_path(key.path)}: {added.value}", added.version
 
 
 def find_newer_settings(
@@ -127,4 +112,5 @@ def find_newer_settings(
     later = (added for added in _ADDED if is_before(version, added))
     settings = {setting: added for added in later for setting in _ADDED[added](cluster, text)}
     checks = {f"checks.{name}": added for name, added in check_versions.items() if name in cluster.checks}
-    return settings | {key: added for key, added in checks.items() if is_before(version, added)}
+    declared = dict(_list_declared(cluster)) | checks
+    return settings | {key: added for key, added in declared.items() if is_before(version, added)}

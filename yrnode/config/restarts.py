@@ -4,8 +4,10 @@ from typing import Annotated
 
 from pydantic import Field
 
+from yrnode.config.declarations import AddedIn
 from yrnode.config.fields import FilePath, Model, PositiveDuration, require
 from yrnode.model.limits import DAY_S
+from yrnode.model.versions import SECOND_VERSION
 
 MaxDelay = Annotated[PositiveDuration, require(lambda s: s <= DAY_S, "it is longer than a day; write 24h or less")]
 
@@ -39,6 +41,6 @@ class Network(Model):
     check_addresses: bool = True
     """Look for other machines with this node's address, and for addresses of other nodes on this machine. Write false
     if nodes share a machine, or if the network answers ARP requests in their place."""
-    trusted: bool = False
+    trusted: Annotated[bool, AddedIn(SECOND_VERSION)] = False
     """Write true to state that every host and user in the network may run programs as root on all nodes. It ends the
     warnings about an etcd without `tls`, and protects nothing."""

@@ -4,7 +4,10 @@ from typing import Annotated, Literal
 
 from pydantic import Field, PlainSerializer, PlainValidator, WithJsonSchema
 
+from yrnode.config.declarations import AddedIn
 from yrnode.config.fields import Address, Args, Argv, Env, FilePath, Model, Port, Seq, User
+from yrnode.model.revision import Effect
+from yrnode.model.versions import SECOND_VERSION
 
 URL_PATH_PATTERN = r"^/[!-~]*$"
 
@@ -35,14 +38,17 @@ class Router(Model):
 
     node: str | None = None
     """The node that runs it. Write this or `nodes`."""
-    nodes: Seq[str] = ()
+    nodes: Annotated[Seq[str], AddedIn(SECOND_VERSION), Effect.CUSTOM] = ()
     """The nodes that each run a complete router. Any one of them is enough."""
-    address: Address | None = None
+    address: Annotated[Address | None, AddedIn(SECOND_VERSION), Effect.CUSTOM] = None
     """With `nodes`: one IPv4 address for all clients, unused and in the subnet of these nodes. keepalived keeps it
     on a node whose router serves."""
     port: Port = 8000
     """Port for requests."""
-    kind: Literal["ascend-proxy", "layerwise-proxy", "vllm-router", "command"] = "ascend-proxy"
+    kind: Annotated[
+        Literal["ascend-proxy", "layerwise-proxy", "vllm-router", "command"],
+        AddedIn(SECOND_VERSION, "layerwise-proxy"),
+    ] = "ascend-proxy"
     """ascend-proxy: the sample proxy of vllm-ascend. layerwise-proxy: its proxy for MooncakeLayerwiseConnector.
     vllm-router: the router of vLLM. command: the program in `argv`."""
     script: FilePath | None = None

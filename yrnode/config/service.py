@@ -8,6 +8,7 @@ from urllib.parse import urlsplit
 from pydantic import AfterValidator, Field
 
 from yrnode.config.fields import Argv, Env, Model, PositiveDuration, Seq, User, ValueKind, require
+from yrnode.model.revision import Effect
 
 ADDRESS_PLACEHOLDER = "<address>"
 HEAD_PLACEHOLDER = "<head_address>"
@@ -42,9 +43,9 @@ class Service(Model):
     check: Annotated[str, AfterValidator(_validate_check)] | None = None
     """`tcp://<address>:PORT` must accept a connection, `http://<address>:PORT/PATH` must answer with status 200.
     When left out, the service is ready as long as its process runs."""
-    needed_by: Seq[str] = ()
+    needed_by: Annotated[Seq[str], Effect.CUSTOM] = ()
     """The groups that start only when it is ready on all its nodes."""
-    part_of: str | None = None
+    part_of: Annotated[str | None, Effect.CUSTOM] = None
     """The group with which it starts, stops and restarts, as Ray's daemons must. It gets the variables and the NPUs
     that the group has on its node. `<head_address>` stands for the address of the group's first node."""
     start_timeout: PositiveDuration = Field(default="60s", validate_default=True)

@@ -9,6 +9,7 @@ import hashlib
 import re
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
+from enum import Enum, auto
 from typing import Any
 
 from yrnode.model.flag_check import FlagCheck
@@ -80,6 +81,19 @@ class CurrentRevision(Extensible):
     mod_revision: int = 0
 
 
+class Effect(Enum):
+    """When the change of a key takes effect, if not with a rollout."""
+
+    NOW = auto()
+    DAEMON_RESTART = auto()
+    CLUSTER_STOP = auto()
+    """Running processes hold its value."""
+    NEVER = auto()
+    """With another value, it is another cluster."""
+    CUSTOM = auto()
+    """The code that reads it has the rule. Only with this effect does an earlier revision keep its own value."""
+
+
 @dataclass(frozen=True)
 class ConfigChange:
     """`key` as in the file, such as groups.serve.args.dtype. The values are redacted JSON, None if not set."""
@@ -87,6 +101,7 @@ class ConfigChange:
     key: str
     old_value: Any
     new_value: Any
+    effect: Effect | None = None
 
 
 @dataclass(frozen=True)

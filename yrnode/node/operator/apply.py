@@ -14,7 +14,7 @@ from yrnode import __version__
 from yrnode.config.cluster import Cluster
 from yrnode.config.diff import diff_clusters, format_config_change
 from yrnode.config.etcd_access import describe_opening
-from yrnode.config.fixed_keys import IDENTITY_KEYS, list_fixed_changes
+from yrnode.config.fixed_keys import list_changed_keys, list_fixed_changes
 from yrnode.config.newer_settings import find_newer_settings
 from yrnode.interface.doc import Doc
 from yrnode.model.cause import Cause, Reason
@@ -25,7 +25,7 @@ from yrnode.model.identity import Requester
 from yrnode.model.limits import Count, Name, Text
 from yrnode.model.redaction import find_secret_values
 from yrnode.model.replacement import find_successors
-from yrnode.model.revision import CurrentRevision, Revision, get_number, name_revision
+from yrnode.model.revision import CurrentRevision, Effect, Revision, get_number, name_revision
 from yrnode.model.secrets import REDACTED
 from yrnode.model.snapshot import Snapshot
 from yrnode.model.versions import FIRST_VERSION, READINGS, is_before
@@ -242,10 +242,9 @@ def _reject_newer_settings(new: LoadedRevision, current: LoadedRevision, file: s
 
 def reject_fixed_changes(old: Cluster, new: Cluster, file: str, *, is_stopped: bool = False) -> None:
     """`is_stopped`: nothing runs on this node."""
+    if never := list_changed_keys(old, new, Effect.NEVER):
+        raise UsageError(f"{file}: {never[0]} can never change: that would be another cluster")
     keys = list_fixed_changes(old, new)
-    for key in keys:
-        if key.rpartition(".")[2] in IDENTITY_KEYS:
-            raise UsageError(f"{file}: {key} can never change: that would be another cluster")
     if keys and not is_stopped:
         advice = "; ".join(filter(None, (STOP_ADVICE, describe_opening(old, new))))
         raise UsageError(f"{file}: {', '.join(keys)} cannot change while the cluster runs; {advice}")

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Sequence
 
 from yrnode.model.layout import KEEPALIVED, ROUTER, find_cache, name_service
 from yrnode.model.lifecycle import Tier
-from yrnode.model.revision import ConfigChange
+from yrnode.model.revision import ConfigChange, Effect
 from yrnode.model.rollout_target import StatePlace
 from yrnode.model.snapshot import Snapshot
 from yrnode.model.units import format_time_span
@@ -17,6 +17,11 @@ from yrnode.policy.revisions.current import list_component_rollouts
 from yrnode.policy.revisions.joined_groups import describe_block_change, list_active_groups, list_groups_on
 from yrnode.policy.revisions.report import list_target_statuses
 from yrnode.policy.revisions.rollout_plan import RolloutPlan, plan_rollout
+
+_DECLARED_EFFECTS: dict[Effect | None, str] = {
+    Effect.NOW: "takes effect now",
+    Effect.DAEMON_RESTART: "takes effect when yrnode restarts, which stops nothing else",
+}
 
 
 def describe_effects(
@@ -170,8 +175,6 @@ def _describe_other(change: ConfigChange, compared: str, snapshot: Snapshot) -> 
             return "takes effect now; a stricter limit when the check has passed with it"
         case ["services", _, "needed_by"]:
             return "takes effect now; a service that has never been ready delays no restart"
-        case ["groups", _, "restart_with"] | ["spares" | "restarts" | "network" | "notify", *_]:
+        case ["spares", *_]:
             return "takes effect now"
-        case ["api", *_] | ["nodes", _, "api", *_]:
-            return "takes effect when yrnode restarts, which stops nothing else"
-    return "changes no running process"
+    return _DECLARED_EFFECTS.get(change.effect, "changes no running process")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from yrnode.config.cluster import Cluster
+from yrnode.config.declarations import dump_for_digest
 from yrnode.config.service import Service
 from yrnode.model.layout import name_service
 from yrnode.model.lifecycle import Tier
@@ -25,7 +26,7 @@ def _describe_service(key: str, service: Service) -> TargetSettings:
         uses_scripts=True,
         needed_by=service.needed_by,
     )
-    values = service.model_dump(mode="json", exclude={"needed_by", "part_of"})
+    values = dump_for_digest(service)
     # Its process on one node does not depend on the other nodes.
     return TargetSettings(target, {f"services.{key}": values}, resolved={f"services.{key}": values | {"nodes": None}})
 

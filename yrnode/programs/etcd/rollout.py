@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from yrnode.config.cluster import Cluster
+from yrnode.config.declarations import dump_for_digest
 from yrnode.config.layout import list_etcd_nodes
 from yrnode.model.layout import ETCD_COMPONENT
 from yrnode.model.lifecycle import Tier
@@ -18,7 +19,8 @@ def _describe_targets(cluster: Cluster, nodes: tuple[str, ...]) -> dict[str, Tar
         is_node_by_node=True,
         needs_quorum=True,
     )
-    values = {} if cluster.etcd.external else {"etcd.args": cluster.etcd.args, "bin.etcd": cluster.bin.etcd}
+    own = {f"etcd.{key}": value for key, value in dump_for_digest(cluster.etcd).items()}
+    values = {} if cluster.etcd.external else {**own, "bin.etcd": cluster.bin.etcd}
     return {ETCD_COMPONENT: TargetSettings(target, values)}
 
 

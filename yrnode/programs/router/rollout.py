@@ -9,6 +9,7 @@ from __future__ import annotations
 from yrnode.config import layout
 from yrnode.config.arguments import merge_node_args, merge_node_env
 from yrnode.config.cluster import Cluster
+from yrnode.config.declarations import dump_for_digest
 from yrnode.config.routed_groups import build_router_layout
 from yrnode.config.router import Router
 from yrnode.model.layout import KEEPALIVED, ROUTER
@@ -75,9 +76,8 @@ def _select_router(cluster: Cluster, router: Router) -> Settings:
         str(merge_node_args(*head).get("api-key") or merge_node_env(cluster, *head).get("VLLM_API_KEY"))
         for head in heads
     }
-    own = router.model_dump(mode="json", exclude={"nodes", "address"})
     return {
-        **{f"router.{key}": value for key, value in own.items()},
+        **{f"router.{key}": value for key, value in dump_for_digest(router).items()},
         **programs.get(router.kind, {}),
         "router.groups": list(router.groups if router.prefill else groups),
         "models behind the router": sorted({str(g.args.get("served-model-name", g.model)) for g in groups.values()}),

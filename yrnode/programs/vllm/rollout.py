@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 from yrnode.config import hccl, layout
 from yrnode.config.arguments import merge_node_args, merge_node_env, merge_rank_args
 from yrnode.config.cluster import Cluster
+from yrnode.config.declarations import dump_for_digest
 from yrnode.config.group import Group
 from yrnode.config.peers import find_peer, list_peers
 from yrnode.config.ports import list_group_port_usages
@@ -22,8 +21,6 @@ from yrnode.programs.vllm.spec.block_format import (
     get_key_name,
     stores_in_workers,
 )
-
-_LATER_KEYS = ("nodes_per_rank", "per_rank", "kv_connector.mooncake.connector", "kv_connector.ascend_store.client")
 
 
 def _describe_targets(cluster: Cluster, nodes: tuple[str, ...]) -> dict[str, TargetSettings]:
@@ -48,7 +45,7 @@ def _select_group(cluster: Cluster, name: str) -> Settings:
     group = cluster.groups[name]
     nodes = layout.list_group_nodes(group)
     settings: dict[str, object] = {
-        f"groups.{name}": _dump_group(group),
+        f"groups.{name}": dump_for_digest(group),
         "env": cluster.env,
         "nodes": {node: {"env": cluster.nodes[node].env, "nic": cluster.nodes[node].nic} for node in nodes},
         "bin.vllm": cluster.bin.vllm,
@@ -56,7 +53,8 @@ def _select_group(cluster: Cluster, name: str) -> Settings:
         f"first HCCL port of {name}": hccl.get_derived_base(cluster, name),
     }
     for key, service in layout.list_group_services(cluster, name).items():
-        settings[f"services.{key}"] = service.model_dump(mode="json")
+        # Stored digests have these two keys.
+        settings[f"services.{key}"] = dump_for_digest(service) | {"needed_by": [], "part_of": name}
     if group.has_config_file and not group.overrides_config_file:
         settings[f"default flags of {name}"] = "left to its config file"
     if group.kv_connector.ascend_store is not None:
@@ -65,19 +63,6 @@ def _select_group(cluster: Cluster, name: str) -> Settings:
         peer = cluster.groups[find_peer(cluster, name) or ""]
         settings[f"sizes of the peer of {name}"] = [layout.get_data_parallel_size(peer), peer.tensor_parallel]
     return settings
-
-
-def _dump_group(group: Group) -> dict[str, Any]:
-    """The digest of a group that uses no later key must stay the one that 0.1.0 computes."""
-    values = group.model_dump(mode="json", exclude={"restart_with"})
-    for path in _LATER_KEYS:
-        *parents, key = path.split(".")
-        part, table = group, values
-        for parent in parents:
-            part, table = getattr(part, parent), table[parent]
-        if part is not None and getattr(part, key) == type(part).model_fields[key].default:
-            del table[key]
-    return values
 
 
 def _resolve_group(cluster: Cluster, name: str, settings: Settings) -> Settings:
@@ -92,6 +77,7 @@ def _resolve_group(cluster: Cluster, name: str, settings: Settings) -> Settings:
             layout.list_node_devices(group, node),
             merge_node_args(group, node),
             merge_node_env(cluster, group, node),
+            *(item for item in settings[key]["nodes"].get(node, {}).items() if item[0] not in ("args", "env")),
         )
         for node in layout.list_group_nodes(group)
     ]
