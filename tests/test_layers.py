@@ -25,7 +25,7 @@ LEVELS = (
     {"programs.base.preflight"},
     {"programs.base.spec", "programs.base.checks", "process.cleanup", "saved_file"},
     {"process", "telemetry", "store"},
-    {"config", "threads", "timing"},
+    {"config", "scheduling", "threads", "timing"},
     {"interface"},
     {"explain"},
     {"policy"},

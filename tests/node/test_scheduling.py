@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import itertools
+from collections import Counter
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -16,9 +17,9 @@ from yrnode.model.check_result import CheckHistory, CheckResult, ok
 from yrnode.model.lifecycle import Tier
 from yrnode.model.spec import CheckSpec, ComponentSpec
 from yrnode.node.runner.prober import Prober
-from yrnode.node.scheduling import compute_delay, spread_offsets, wait_turn
 from yrnode.programs import health_checks
 from yrnode.programs.base.checks.check_context import CheckSubject
+from yrnode.scheduling import COMPONENTS_PER_OFFSET, compute_delay, spread_offsets, wait_turn
 
 PERIODS = st.sampled_from((0.1, 0.5, 1.0, 2.0, 5.0, 7.3, 30.0))
 OFFSETS = st.floats(0.0, 1.0)
@@ -44,23 +45,25 @@ def test_work_with_the_same_period_is_due_together(one: float, other: float, off
     assert apart / 2.0 == pytest.approx(round(apart / 2.0), abs=1e-6)
 
 
-def test_the_offsets_of_components_are_spread() -> None:
-    found = sorted(itertools.islice(spread_offsets(), 16))
+def test_few_components_share_an_offset_and_the_offsets_are_spread() -> None:
+    shared = Counter(itertools.islice(spread_offsets(), 16 * COMPONENTS_PER_OFFSET))
+    assert set(shared.values()) == {COMPONENTS_PER_OFFSET}
+    found = sorted(shared)
     assert min(b - a for a, b in itertools.pairwise([*found, found[0] + 1.0])) > 0.02
     assert all(0.0 <= offset < 1.0 for offset in found)
 
 
 async def test_tasks_that_are_due_together_continue_one_per_iteration_of_the_loop() -> None:
-    steps, done = asyncio.Lock(), list[int]()
+    done = list[int]()
     loop, counts = asyncio.get_running_loop(), list[int]()
 
     async def due(i: int) -> None:
-        await wait_turn(steps)
+        await wait_turn(0.05)
         done.append(i)
 
     def step() -> None:
         counts.append(len(done))
-        if len(counts) < 30:
+        if len(done) < 9:
             loop.call_soon(step)
 
     tasks = [asyncio.create_task(due(i)) for i in range(10)]
@@ -70,9 +73,14 @@ async def test_tasks_that_are_due_together_continue_one_per_iteration_of_the_loo
     await asyncio.gather(*tasks, return_exceptions=True)
     assert done == [0, 1, 2, 4, 5, 6, 7, 8, 9]
     assert max(b - a for a, b in itertools.pairwise(counts)) == 1
-    # a later task does not have to wait
-    await asyncio.wait_for(due(10), 1.0)
-    assert done[-1] == 10
+
+
+async def test_a_task_sleeps_through_the_turns_at_which_it_is_not_needed() -> None:
+    answers = [True, False, False]
+    await asyncio.wait_for(wait_turn(0.01, is_needed=answers.pop), 30)
+    assert not answers
+    with pytest.raises(IndexError):
+        await asyncio.wait_for(wait_turn(0.01, is_needed=answers.pop), 30)
 
 
 async def test_the_checks_of_a_component_begin_in_different_iterations_of_the_loop(
@@ -101,9 +109,8 @@ async def test_the_checks_of_a_component_begin_in_different_iterations_of_the_lo
     checks = tuple(CheckSpec(f"check{i}", period_s=0.1, timeout_s=1.0) for i in range(6))
     spec = ComponentSpec("c", "x", Tier.CACHE, (), {}, Path("/x"), Path("/x"), checks=checks)
     tallies = {c.name: CheckHistory(passed=True) for c in checks}
-    steps = asyncio.Lock()
     instance, context = SimpleNamespace(spec=spec, id="i1", pid=1), object()
-    prober = Prober(instance, context, lambda *_: None, lambda: tallies, steps, 0.0)  # type: ignore[arg-type]
+    prober = Prober(instance, context, lambda *_: None, lambda: tallies, 0.0)  # type: ignore[arg-type]
     try:
         loop.call_soon(count)
         await until(lambda: len(began) >= 4 * len(checks))

@@ -88,7 +88,7 @@ async def test_its_check_runs_with_the_settings_of_the_file_and_proves_a_hang(cr
 
     process = subprocess.Popen(spec.argv)
     instance = SimpleNamespace(spec=spec, id="i1", pid=process.pid)
-    prober = Prober(instance, create_context(), record, lambda: histories, asyncio.Lock(), 0.0)
+    prober = Prober(instance, create_context(), record, lambda: histories, 0.0)
     try:
         await until(lambda: histories["blink"].failing and histories["process"].passed, report=lambda: histories)
         assert judge() is None, "its process still runs"

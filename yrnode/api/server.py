@@ -9,7 +9,6 @@ import ipaddress
 import logging
 import os
 import socket
-import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -27,8 +26,8 @@ from yrnode.model.errors import UsageError
 from yrnode.model.event import EventType
 from yrnode.node import background
 from yrnode.node.daemon.node_service import LocalNodeService
-from yrnode.node.scheduling import compute_delay
 from yrnode.process.cleanup.ports import find_holder
+from yrnode.scheduling import wait_turn
 
 if TYPE_CHECKING:
     from yrnode.interface.control import DirectoriesJson
@@ -144,7 +143,7 @@ class ApiServer:
         """Create the socket again if it is removed, for example with run_dir. Without it, no command works."""
         last_error = ""
         while True:
-            await asyncio.sleep(compute_delay(time.monotonic(), SOCKET_CHECK_PERIOD_S))
+            await wait_turn(SOCKET_CHECK_PERIOD_S)
             try:
                 if await asyncio.to_thread(_get_inode, self._path) is None:
                     await self._open_control_socket(factory)

@@ -21,8 +21,8 @@ from yrnode.model.cause import Cause, Reason
 from yrnode.model.event import EventType
 from yrnode.model.limits import truncate_text
 from yrnode.model.snapshot import TaskFailure
-from yrnode.node.scheduling import DAEMON_OFFSET_S, compute_delay
 from yrnode.node.state import NodeState
+from yrnode.scheduling import DAEMON_OFFSET_S, wait_turn
 from yrnode.telemetry.events import EventLog
 from yrnode.timing import compute_backoff
 
@@ -181,14 +181,18 @@ def start_task(name: str, work: Work, *, may_end: bool = False, critical: bool =
 
 
 def start_periodic_task(
-    name: str, work: Work, period_s: float, offset_s: float = DAEMON_OFFSET_S
+    name: str,
+    work: Work,
+    period_s: float,
+    offset_s: float = DAEMON_OFFSET_S,
+    is_needed: Callable[[], object] = lambda: True,
 ) -> asyncio.Task[None]:
-    """Run `work` once per period until the task is cancelled. See `scheduling.compute_delay`."""
+    """Run `work` once per period until the task is cancelled. See `scheduling.wait_turn`."""
 
     async def repeat() -> None:
         while True:
             await work()
-            await asyncio.sleep(compute_delay(time.monotonic(), period_s, offset_s))
+            await wait_turn(period_s, offset_s, is_needed)
 
     return start_task(name, repeat)
 

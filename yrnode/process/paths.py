@@ -78,7 +78,8 @@ def walk_files(top: Path | str, max_entries: int = 100_000) -> Iterator[str]:
 def read_text(path: Path | str) -> str:
     """Empty if the file cannot be read."""
     try:
-        return Path(path).read_text("utf-8", "replace")
+        with open(path, encoding="utf-8", errors="replace") as file:
+            return file.read()
     except OSError:
         return ""
 

@@ -15,6 +15,7 @@ from yrnode.model.spec import CheckSpec
 from yrnode.programs.base.checks import loop_monitor
 from yrnode.programs.base.checks.check_context import Check, CheckSubject
 from yrnode.programs.base.checks.loop_monitor import RECOVERY_PERIOD_S, TICK_S, LoopMonitor
+from yrnode.scheduling import compute_delay
 
 
 def advance_clock(seconds: float, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -29,12 +30,12 @@ async def test_the_clock_excludes_stalls(monkeypatch: pytest.MonkeyPatch) -> Non
     monitor = LoopMonitor()
     monitor.start()
     clock.monotonic.return_value = 140.0
-    assert monitor.get_time() == 100.0 + TICK_S
-    assert monitor.get_stalled_s(100.0) == 40.0 - TICK_S
+    assert monitor.get_time() == 100.0 + compute_delay(100.0, TICK_S)
+    assert monitor.get_stalled_s(100.0) == pytest.approx(40.0 - compute_delay(100.0, TICK_S))
     # After the next tick the stall is over, and still known.
     await until(lambda: monitor.get_stalled_s(140.0 + RECOVERY_PERIOD_S + 1) == 0.0)
-    assert monitor.get_time() == 100.0 + TICK_S
-    assert monitor.get_stalled_s(100.0) == 40.0 - TICK_S
+    assert monitor.get_time() == 100.0 + compute_delay(100.0, TICK_S)
+    assert monitor.get_stalled_s(100.0) == pytest.approx(40.0 - compute_delay(100.0, TICK_S))
 
 
 class FailingCheck(Check):

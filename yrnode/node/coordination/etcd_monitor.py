@@ -13,9 +13,9 @@ from yrnode.model.cause import Cause, Reason
 from yrnode.model.event import EventType
 from yrnode.model.snapshot import Failure, WriteRejection
 from yrnode.node.rejected_writes import build_grant_commands
-from yrnode.node.scheduling import compute_delay
 from yrnode.node.state import NodeState
 from yrnode.programs.etcd.member_checks import build_alarm_commands, format_alarms
+from yrnode.scheduling import compute_delay
 from yrnode.store import codec
 from yrnode.store.errors import StoreError, StoreRejected
 from yrnode.store.etcd import Store

@@ -58,7 +58,6 @@ from yrnode.node.runner.directory_monitor import DirectoryMonitor
 from yrnode.node.runner.log_monitor import LogMonitor
 from yrnode.node.runner.runner_set import RunnerSet
 from yrnode.node.runner.start_times import START_TIMES_FILE, StartTimeHistory
-from yrnode.node.scheduling import DAEMON_OFFSET_S
 from yrnode.node.state import NodeState
 from yrnode.node.step_errors import StepErrors
 from yrnode.node.warning_events import WarningEvents
@@ -79,6 +78,7 @@ from yrnode.programs.router.router_completion import RouterContext
 from yrnode.programs.vllm.checks.answer_records import ANSWERS_FILE, AnswerRecords
 from yrnode.programs.vllm.checks.rank_check import RankContext
 from yrnode.programs.vllm.client.connector import ServerConnector
+from yrnode.scheduling import DAEMON_OFFSET_S
 from yrnode.store.availability import HistoryStore
 from yrnode.store.connect import connect, load_credentials
 from yrnode.store.credentials import Credentials

@@ -29,12 +29,12 @@ from yrnode.node.revisions.installation import follow_revisions
 from yrnode.node.revisions.revision_sync import RevisionSync
 from yrnode.node.routing.routing import Routing
 from yrnode.node.runner.runner_set import RunnerSet
-from yrnode.node.scheduling import compute_delay
 from yrnode.node.state import NodeState
 from yrnode.node.step_errors import StepErrors
 from yrnode.node.warning_events import WarningEvents
 from yrnode.policy.plan import get_next_deadline
 from yrnode.policy.published_health import build_health
+from yrnode.scheduling import compute_delay
 from yrnode.telemetry.events import EventLog
 from yrnode.telemetry.metrics import Metrics
 from yrnode.timing import wait_for_event

@@ -68,9 +68,13 @@ class Notifier:
         self._blocked_since: dict[str, float] = {}
         self._attempts: Counter[tuple[str, str]] = Counter()
         self._tasks = [
-            background.start_periodic_task("notifications", self._update, PERIOD_S),
-            background.start_periodic_task("receivers", self._check_setup, SETUP_PERIOD_S),
+            background.start_periodic_task("notifications", self._update, PERIOD_S, is_needed=self._is_used),
+            background.start_periodic_task("receivers", self._check_setup, SETUP_PERIOD_S, is_needed=self._is_used),
         ]
+
+    def _is_used(self) -> bool:
+        """Also until the settings of an earlier revision are forgotten."""
+        return bool(self._get_cluster().notify or self._clients or self._links or self._setup_problems)
 
     async def _update(self) -> None:
         links = await self._follow_settings()

@@ -39,7 +39,12 @@ class Standbys:
         self._standbys: dict[str, Standby] = {}
         self._attempted: dict[str, tuple[str, Mapping[str, str]]] = {}
         """By rank: the last instance during which a standby was started, and its environment."""
-        self._task = background.start_periodic_task("standbys", self._update_standbys, PERIOD_S)
+        self._task = background.start_periodic_task(
+            "standbys", self._update_standbys, PERIOD_S, is_needed=self._is_used
+        )
+
+    def _is_used(self) -> bool:
+        return bool(self._standbys) or any(view.spec.standby for view in self._node_state.components.values())
 
     def prepare_hand_over(self, spec: ComponentSpec) -> HandOver | None:
         """For the start of a component, which uses up its standby."""

@@ -65,10 +65,12 @@ class Draining:
     def __init__(self, access: RouterAccess, groups: GroupCoordinator) -> None:
         self._access = access
         self._groups = groups
-        self._node_state = groups.node_state
+        self._node_state = state = groups.node_state
         self._events = groups.events
         self._drains: dict[Drain, DrainStatus] = {}
-        self._task = background.start_periodic_task("draining", self._continue_drains, POLL_PERIOD_S)
+        self._task = background.start_periodic_task(
+            "draining", self._continue_drains, POLL_PERIOD_S, is_needed=lambda: state.operator_requests or state.drain
+        )
 
     @property
     def _local_groups(self) -> tuple[str, ...]:

@@ -35,7 +35,6 @@ from yrnode.model.spec import ComponentSpec
 from yrnode.node import background
 from yrnode.node.runner.prober import Prober
 from yrnode.node.runner.start_preparation import StartPreparation
-from yrnode.node.scheduling import spread_offsets
 from yrnode.node.state import NodeState
 from yrnode.policy.components import mounts, routers
 from yrnode.process import process_table, termination
@@ -52,6 +51,7 @@ from yrnode.programs.base.exit_causes import create_exit_cause
 from yrnode.programs.base.hooks import LifecycleHooks
 from yrnode.programs.base.program import UnexpectedExit
 from yrnode.programs.specs import explain_exit
+from yrnode.scheduling import spread_offsets
 
 RETRY_DELAY_S = 1.0
 EXPLAIN_TIMEOUT_S = 2.0
@@ -71,8 +71,6 @@ class RunnerContext:
     """Called before a running instance is stopped, with the component's name and whether it is killed at once."""
     prepare_hand_over: Callable[[ComponentSpec], HandOver | None]
     """Finds a waiting process that can become the next instance."""
-    turns: asyncio.Lock = field(default_factory=asyncio.Lock)
-    """See `scheduling.wait_turn`."""
     check_offsets: Iterator[float] = field(default_factory=spread_offsets)
 
 
@@ -205,7 +203,6 @@ class ComponentRunner:
             self._check_context,
             self._record_result,
             lambda: self.view.checks,
-            self._context.turns,
             self._check_offset_s,
         )
 

@@ -13,11 +13,11 @@ from functools import partial
 from yrnode.model.check_result import CheckHistory, CheckResult, fail, unknown
 from yrnode.model.spec import CheckSpec
 from yrnode.node import background
-from yrnode.node.scheduling import compute_delay, wait_turn
 from yrnode.process.instance import Instance
 from yrnode.programs import health_checks
 from yrnode.programs.base.checks.check_context import Check, CheckContext, CheckSubject
 from yrnode.programs.base.checks.cpu_starvation import CpuStarvationGuard
+from yrnode.scheduling import wait_turn
 
 if sys.version_info >= (3, 11):
     from asyncio import timeout
@@ -29,7 +29,7 @@ STALL_THRESHOLD_S = 0.5
 
 
 class Prober:
-    """`report`: receives (instance, check, result). `get_histories`: the present state of the checks. `turns`,
+    """`report`: receives (instance, check, result). `get_histories`: the present state of the checks.
     `offset_s`: see `scheduling`."""
 
     def __init__(
@@ -38,14 +38,12 @@ class Prober:
         context: CheckContext,
         report: Callable[[str, str, CheckResult], None],
         get_histories: Callable[[], Mapping[str, CheckHistory]],
-        turns: asyncio.Lock,
         offset_s: float,
     ) -> None:
         self._instance = instance
         self._context = context
         self._report = report
         self._get_histories = get_histories
-        self._turns = turns
         self._offset_s = offset_s
         self._closed = False
         self._running: dict[str, tuple[CheckSpec, asyncio.Task[None]]] = {}
@@ -77,9 +75,7 @@ class Prober:
                     return
                 # A gate delays the start, so it is repeated without waiting for the next common turn.
                 is_gate = spec.gate and not passed
-                delay_s = compute_delay(time.monotonic(), spec.period_s, self._offset_s)
-                await asyncio.sleep(spec.gate_period_s if is_gate else delay_s)
-                await wait_turn(self._turns)
+                await (asyncio.sleep(spec.gate_period_s) if is_gate else wait_turn(spec.period_s, self._offset_s))
         finally:
             with contextlib.suppress(Exception):
                 await check.close()

@@ -10,7 +10,6 @@ import contextlib
 import os
 from collections import defaultdict
 from collections.abc import Iterator
-from pathlib import Path
 
 from yrnode.model.memory import MemoryRequirement, RetainedMemory
 from yrnode.model.snapshot import ComponentView
@@ -31,11 +30,12 @@ WORKER = "datasystem_work"
 def read_touched_bytes(worker_pid: int) -> int:
     """How much of a running worker's shared memory takes memory already. 0 if that is not known."""
     sizes = {}
-    directory = Path(f"/proc/{worker_pid}/fd")
+    directory = f"/proc/{worker_pid}/fd"
     for name in list_directory(directory):
+        link = f"{directory}/{name}".encode()
         with contextlib.suppress(OSError):
-            if os.readlink(bytes(directory / name)).startswith(WORKER_MEMORY_NAME):
-                info = (directory / name).stat()
+            if os.readlink(link).startswith(WORKER_MEMORY_NAME):
+                info = os.stat(link)
                 sizes[info.st_ino] = info.st_blocks * 512
     return sum(sizes.values())
 

@@ -9,6 +9,8 @@ from __future__ import annotations
 import asyncio
 import time
 
+from yrnode.scheduling import compute_delay
+
 TICK_S = 0.5
 LATE_S = 2.0
 """A tick that is later than this counts as a stall."""
@@ -30,8 +32,10 @@ class LoopMonitor:
             self._schedule_tick()
 
     def _schedule_tick(self) -> None:
-        self._next_tick_at = time.monotonic() + TICK_S
-        asyncio.get_running_loop().call_later(TICK_S, self._tick)
+        now = time.monotonic()
+        delay_s = compute_delay(now, TICK_S)
+        self._next_tick_at = now + delay_s
+        asyncio.get_running_loop().call_later(delay_s, self._tick)
 
     def _tick(self) -> None:
         if stalled_s := self._get_current_stall_s():

@@ -11,6 +11,7 @@ from pathlib import Path
 
 from yrnode.model.check_result import CheckResult
 from yrnode.process.paths import parse_mounts, read_text
+from yrnode.scheduling import compute_delay
 from yrnode.threads import Lane
 
 PING_PERIOD_S = 0.5
@@ -62,7 +63,7 @@ class DirectoryWatcher:
             ping_mount(self.path, self._is_written)
             self.called_at = None
             count = count + 1
-            time.sleep(PING_PERIOD_S)
+            time.sleep(compute_delay(time.monotonic(), PING_PERIOD_S))
 
     def _update_result(self) -> None:
         self.result = self._check()
