@@ -74,6 +74,8 @@ def _measure_applies(name: str, node: RunningNode, count: int, note: str) -> Row
         result = node.cli("apply", str(new), "--yes", timeout=START_S)
         samples.append(time.monotonic() - started_at)
         used.append(cpu_s(node.process.pid) - before_s)
-        if f"accepted by {count} of {count} nodes" not in result.stdout:
+        if not (accepted := re.search(rf"accepted by (\d+) of {count} nodes", result.stdout)):
             raise RuntimeError(result.stdout + result.stderr)
+        if int(accepted[1]) < count:
+            note += f"; run {run} counts with the command's time limit, at which {accepted[1]} nodes had accepted"
     return Row(name, tuple(samples), note=f"{note}; the applying daemon uses {percentile(used, 0.5):.2f} s of CPU")

@@ -22,7 +22,7 @@ from yrnode.node.revisions import library as revision_library
 from yrnode.node.revisions import rendering, revision_sync, startup, validation
 from yrnode.node.revisions.installation import follow_revisions
 from yrnode.programs.known_secrets import KnownSecrets
-from yrnode.store import cluster
+from yrnode.store import cluster, wire
 from yrnode.store.gateway import GatewayStore
 from yrnode.store.revisions import RevisionStore
 
@@ -74,6 +74,7 @@ async def run_agents(url: str, file: Path, names: list[str]) -> None:
     share_results(revision_library, "list_fixed_changes", lambda *clusters: tuple(map(id, clusters)))
     share_results(revision_sync, "find_storage_problem", lambda revision, *_: revision.id)
     share_results(cluster, "decode_as", lambda kind, value: (kind, value))
+    share_results(wire, "_parse_event", lambda event: (event["kv"]["key"], event["kv"]["mod_revision"]))
     share_results(KnownSecrets, "add_secrets", lambda _, cluster, *rest: id(cluster))
     with patch.object(validation, "find_revision_problem", lambda *_: ""):
         agents = [RevisionAgent(name, url, file) for name in names]
