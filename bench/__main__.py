@@ -39,7 +39,7 @@ MEASURES: tuple[tuple[Measure, tuple[str, ...]], ...] = (
 def main(argv: Sequence[str] | None = None) -> int:
     """Return 0 if all rows were measured, 1 if some could not be, 2 for an unknown name."""
     parser = argparse.ArgumentParser(prog="make bench")
-    parser.add_argument("--only", default="", metavar="NAME")
+    parser.add_argument("--only", default="", metavar="NAME[,NAME…]")
     parser.add_argument("--out", type=Path, default=Path("bench.json"))
     args = parser.parse_args(argv)
     try:

@@ -24,39 +24,40 @@ class Line:
 
 
 CONTRACT = (
-    Line("child-death-seen", "child killed until detected by the reconcile loop, 3 children", "ms", 10, "p99"),
-    Line("adopted-death-seen", "adopted child killed until detected, 3 children", "ms", 10, "p99"),
-    Line("respawn", "child killed until its replacement runs, 3 children", "ms", 50, "p50"),
+    Line("child-death-seen", "child killed until detected by the reconcile loop, 3 children", "ms", None, "p99"),
+    Line("adopted-death-seen", "adopted child killed until detected, 3 children", "ms", None, "p99"),
+    Line("respawn", "child killed until its replacement runs, 3 children", "ms", None, "p50"),
     Line("worker-freeze-seen", "frozen worker detected", "s", 5),
     Line("engine-freeze-seen", "frozen engine detected", "s", 60),
     Line("false-alarms", "false alarms in an hour on a saturated host", "count", 0, inclusive=True),
-    Line("group-stop-8", "restart of a group until the last of 8 nodes stops its ranks", "ms", 50, "p99"),
-    Line("group-stop-256", "restart of a group until the last of 256 nodes stops its ranks", "ms", 500, "p99"),
-    Line("go-8", "all nodes clean until all start their ranks, 8 nodes", "ms", 200, "p99"),
+    Line("group-stop-8", "restart of a group until the last of 8 nodes stops its ranks", "ms", None, "p99"),
+    Line("group-stop-256", "restart of a group until the last of 256 nodes stops its ranks", "ms", None, "p99"),
+    Line("go-8", "all nodes clean until all start their ranks, 8 nodes", "ms", None, "p99"),
     Line("node-loss-seen", "node killed until detected by the others, lease 5 s", "s", 6, inclusive=True),
-    Line("livez", "GET /livez", "ms", 5, "p99"),
-    Line("metrics", "GET /metrics with 16 ranks", "ms", 20, "p99"),
-    Line("idle-rss", "resident memory of the daemon: etcd, worker, 2 ranks", "MiB", 60),
-    Line("idle-cpu", "CPU of the daemon: etcd, worker, 2 ranks, 1 s checks", "% of a core", 1),
-    Line("cold-start", "yrnode run until /livez returns 200", "s", 1),
+    Line("livez", "GET /livez", "ms", None, "p99"),
+    Line("metrics", "GET /metrics with 16 ranks", "ms", None, "p99"),
+    Line("idle-rss", "resident memory of the daemon: etcd, worker, 2 ranks", "MiB", None),
+    Line("idle-cpu", "CPU of the daemon: etcd, worker, 2 ranks, 1 s checks", "% of a core", None),
+    Line("cold-start", "yrnode run until /livez returns 200", "s", None, "p50"),
     Line("apply", "yrnode apply until all of 8 nodes have accepted the revision", "s", 3),
 )
-"""The rows with a target."""
+"""The main rows. Only a time that a user feels has a target. The others are compared with peers in the same run."""
 
 VARIANTS = (
-    Line("child-death-seen-100", "the same, 100 children", "ms", 10, "p99"),
-    Line("adopted-death-seen-100", "the same, 100 children", "ms", 10, "p99"),
-    Line("respawn-100", "the same, 100 children", "ms", 50, "p50"),
-    Line("respawn-adopted", "adopted child killed until its replacement runs, 3 children", "ms", 50, "p50"),
-    Line("respawn-adopted-100", "the same, 100 children", "ms", 50, "p50"),
+    Line("child-death-seen-100", "the same, 100 children", "ms", None, "p99"),
+    Line("adopted-death-seen-100", "the same, 100 children", "ms", None, "p99"),
+    Line("respawn-100", "the same, 100 children", "ms", None, "p50"),
+    Line("respawn-adopted", "adopted child killed until its replacement runs, 3 children", "ms", None, "p50"),
+    Line("respawn-adopted-100", "the same, 100 children", "ms", None, "p50"),
     Line("group-stop-64", "restart of a group until the last of 64 nodes stops its ranks", "ms", None, "p99"),
     Line("apply-256", "yrnode apply until all of 256 nodes have accepted the revision", "s", 10),
     Line("engine-freeze-seen-spinning", "spinning engine detected, after its stall_timeout", "s", None),
+    Line("metrics-cpu", "CPU of the daemon for each of these scrapes, with its other work", "ms", None),
     Line("help", "yrnode --help", "ms", 150, "p50"),
     Line("probe", "yrnode probe live", "ms", 300, "p50"),
-    Line("init-rss", "resident memory of the init of yrnode run --init", "MiB", 20),
+    Line("init-rss", "resident memory of the init of yrnode run --init", "MiB", None),
     Line("flood-status", "yrnode status while the API is flooded", "ms", 2000),
-    Line("flood-rss", "growth of the daemon's resident memory by that flood", "MiB", 40),
+    Line("flood-rss", "growth of the daemon's resident memory by that flood", "MiB", None),
 )
 """The same with more children or nodes, and secondary rows."""
 
@@ -68,12 +69,12 @@ SERVE_AGAIN = {
         ("serve-again-killed", "engine killed until both ranks answer", "x bare start", 1.1, "p50"),
         ("serve-again-standby", "the same with a standby interpreter", "x bare start", 0.85, "p50"),
         ("serve-again-hang", "hang detected until all processes of the group are gone", "s", 1, "worst"),
-        ("serve-again-weights", "loading 4 GB of weights that are not in the page cache", "s", 4, "p50"),
+        ("serve-again-weights", "loading 4 GB of weights that are not in the page cache", "s", None, "p50"),
         (
             "serve-again-weights-touched",
             "the same into memory that was written before, as on a device",
             "s",
-            4,
+            None,
             "p50",
         ),
         ("serve-again-compile", "compilations of the second start, in a new container", "count", 0, "worst"),
@@ -89,12 +90,7 @@ SERVE_AGAIN = {
 
 
 def select_rows(only: str) -> set[str]:
-    """All names, or the given one with its variants. KeyError for an unknown name."""
-    if not only:
-        return set(LINES)
-    if only not in LINES:
-        raise KeyError(only)
-    return {name for name in LINES if name == only or (name.startswith(f"{only}-") and name not in CONTRACT_NAMES)}
-
-
-CONTRACT_NAMES = tuple(line.name for line in CONTRACT)
+    """All names, or those between the commas with their variants. KeyError for an unknown name."""
+    names = {LINES[name].name for name in only.split(",")} if only else set(LINES)
+    prefixes = tuple(f"{name}-" for name in names)
+    return names | {line.name for line in VARIANTS if line.name.startswith(prefixes)}

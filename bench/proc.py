@@ -1,16 +1,14 @@
-"""Read the CPU time and memory of a process from /proc."""
+"""Read the CPU time and memory of a process."""
 
 from __future__ import annotations
 
-import os
+import time
 from pathlib import Path
-
-_TICKS = os.sysconf("SC_CLK_TCK")
 
 
 def cpu_s(pid: int) -> float:
-    fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
-    return (int(fields[11]) + int(fields[12])) / _TICKS
+    # The clock that clock_getcpuclockid(3) returns. The ticks of /proc/PID/stat are too coarse for an idle process.
+    return time.clock_gettime(~pid << 3 | 2)
 
 
 def rss_mib(pid: int) -> float:

@@ -3,6 +3,7 @@ detection."""
 
 from __future__ import annotations
 
+import compileall
 import contextlib
 import http.client
 import json
@@ -14,8 +15,9 @@ from typing import Any
 
 from bench import groups, guides, peers
 from bench.proc import cpu_s, rss_mib
-from bench.result import Peer, Row, peer
+from bench.result import Peer, Row, peer, percentile
 from tests.support.node import RunningNode, cluster_text, yrnode
+from tests.support.releases import VERSION_0_2_0, build_release
 
 IDLE = ("idle-rss", "idle-cpu", "livez")
 FREEZES = {
@@ -25,7 +27,7 @@ FREEZES = {
 }
 """The drill, its target and the number of repetitions."""
 NAMES = (*IDLE, *FREEZES, *groups.NAMES_LOSS)
-NAMES_METRICS = ("metrics",)
+NAMES_METRICS = ("metrics", "metrics-cpu")
 NAMES_COLD = ("cold-start",)
 SETTLE_S, IDLE_S = 12.0, 30.0
 """The engine processes of a rank are recorded for 10 s after it is ready."""
@@ -36,6 +38,19 @@ STALL_S = 8
 LIMIT_S = 90.0
 """A failure that is not detected by then counts with this time."""
 SLEEPERS = "with 3 sleeping children and no checks"
+RELEASE = VERSION_0_2_0
+"""It is a peer in the rows of idle costs, scrapes and starts."""
+
+
+@contextlib.contextmanager
+def _create_node(text: str, release: str = "") -> Iterator[RunningNode]:
+    """A node of this checkout or of a release, not started yet. Both have their bytecode, as an installation has."""
+    with yrnode(text, start=False) as node:
+        if release:
+            node.program = build_release(release) / "yrnode"
+        else:
+            compileall.compile_dir(groups.ROOT / "yrnode", quiet=1)
+        yield node
 
 
 def measure(wanted: Set[str]) -> Iterator[Row]:
@@ -44,12 +59,14 @@ def measure(wanted: Set[str]) -> Iterator[Row]:
     if wanted.isdisjoint({*IDLE, *FREEZES}):
         yield from groups.measure_node_loss(wanted)
         return
-    with yrnode(cluster_text(more=f"checks: {{rank.progress: {{stall_timeout: {STALL_S}s}}}}")) as node:
-        node.wait_ready(120)
+    checks = f"checks: {{rank.progress: {{stall_timeout: {STALL_S}s}}}}"
+    with _create_node(cluster_text(more=checks)) as node:
         idle: Row | None = None
-        if not wanted.isdisjoint(IDLE):
-            time.sleep(SETTLE_S)
-            idle, *rows = _idle(node)
+        if wanted.isdisjoint(IDLE):
+            node.start()
+        else:
+            with _create_node(cluster_text(more=checks), RELEASE) as earlier:
+                idle, *rows = _idle(node, earlier)
             yield from (idle, *rows)
         for name, (drill, target, times) in FREEZES.items():
             if name in wanted and name != "worker-freeze-seen":
@@ -69,10 +86,15 @@ def measure(wanted: Set[str]) -> Iterator[Row]:
         yield from groups.measure_node_loss(wanted)
 
 
-def _idle(node: RunningNode) -> list[Row]:
-    """Measure memory and CPU at the same time as those of other supervisors, and then the response times."""
-    assert node.process is not None
-    host, _, port = node.api.partition(":")
+def _idle(node: RunningNode, earlier: RunningNode) -> list[Row]:
+    """Start both nodes. Measure memory and CPU at the same time as those of other supervisors, and then the response
+    times."""
+    nodes = {"yrnode": node, RELEASE: earlier}
+    for each in nodes.values():
+        each.start()
+    for each in nodes.values():
+        each.wait_ready(120)
+    time.sleep(SETTLE_S)
     others: dict[str, tuple[int, int]] = {}
     reason = {name: "" if peers.is_installed(name) else peers.MISSING for name in peers.PACKAGES}
     with contextlib.ExitStack() as stack:
@@ -81,15 +103,17 @@ def _idle(node: RunningNode) -> list[Row]:
                 others[name] = stack.enter_context(peers.idle(name))
             except TimeoutError as e:
                 reason[name] = str(e)
-        pids = {"yrnode": node.process.pid, **{name: pid for name, (pid, _) in others.items()}}
+        pids = {name: _get_pid(each) for name, each in nodes.items()}
+        pids |= {name: pid for name, (pid, _) in others.items()}
         before, began = {name: cpu_s(pid) for name, pid in pids.items()}, time.monotonic()
         while time.monotonic() - began < IDLE_S:
             time.sleep(SCRAPE_S)
-            _get(host, int(port), "/metrics")
+            for each in nodes.values():
+                _get(each, "/metrics")
         took = time.monotonic() - began
         cpu = {name: (cpu_s(pid) - before[name]) / took * 100 for name, pid in pids.items()}
         rss = {name: rss_mib(pid) for name, pid in pids.items()}
-        mine = [_get(host, int(port), "/livez") for _ in range(REQUESTS)]
+        mine = [_get(node, "/livez") for _ in range(REQUESTS)]
         theirs = []
         if "supervisord" in others:
             theirs = [_rpc(others["supervisord"][1], "supervisor.getState") for _ in range(REQUESTS)]
@@ -107,20 +131,25 @@ def _idle(node: RunningNode) -> list[Row]:
 
 
 def _beside(values: Mapping[str, float], reason: Mapping[str, str]) -> tuple[Peer, ...]:
-    return tuple(Peer(n, values[n], 1, SLEEPERS) if n in values else Peer(n, reason=w) for n, w in reason.items())
+    others = (Peer(n, values[n], 1, SLEEPERS) if n in values else Peer(n, reason=w) for n, w in reason.items())
+    return Peer(RELEASE, values[RELEASE], 1), *others
+
+
+def _get_pid(node: RunningNode) -> int:
+    assert node.process is not None
+    return node.process.pid
 
 
 def _again(node: RunningNode, idle: Row) -> Row:
     """Add the memory after the drills."""
-    assert node.process is not None
-    samples = (*idle.samples, rss_mib(node.process.pid))
+    samples = (*idle.samples, rss_mib(_get_pid(node)))
     return replace(idle, samples=samples, note=f"{idle.note}, and again after the drills")
 
 
-def _get(host: str, port: int, path: str) -> float:
+def _get(node: RunningNode, path: str) -> float:
     """Milliseconds of one request with a new connection."""
     began = time.monotonic()
-    connection = http.client.HTTPConnection(host, port, timeout=10)
+    connection = http.client.HTTPConnection(node.api, timeout=10)
     try:
         connection.request("GET", path)
         answer = connection.getresponse()
@@ -168,35 +197,40 @@ def _drill(node: RunningNode, *words: str) -> float:
 
 
 def metrics(wanted: Set[str]) -> Iterator[Row]:
-    with yrnode(cluster_text(ranks=16)) as node:
-        node.wait_ready(150)
-        time.sleep(SETTLE_S)
-        host, _, port = node.api.partition(":")
-        took = [_get(host, int(port), "/metrics") for _ in range(REQUESTS)]
-    row = Row(
-        "metrics",
-        tuple(took),
-        (peer("supervisord", (), 0.99),),
-        f"one connection per request, {SETTLE_S:g} s after ready",
-    )
-    yield row
+    """One node after the other, because 32 fake ranks would saturate a small host."""
+    took, cpu_ms = _scrape()
+    earlier, earlier_cpu_ms = _scrape(RELEASE)
+    yield Row("metrics-cpu", (cpu_ms,), (Peer(RELEASE, earlier_cpu_ms, 1),))
     theirs: list[float] = []
     if peers.is_installed("supervisord"):
         with peers.idle("supervisord", 18) as (_, at):
             theirs = [_rpc(at, "supervisor.getAllProcessInfo") for _ in range(REQUESTS // 5)]
-    yield replace(row, peers=(peer("supervisord", theirs, 0.99, "" if theirs else peers.MISSING),))
+    beside = peer(RELEASE, earlier, 0.99), peer("supervisord", theirs, 0.99, "" if theirs else peers.MISSING)
+    note = f"one connection per request, {SETTLE_S:g} s after ready; p50 of {RELEASE}: {percentile(earlier, 0.5):.4g}"
+    yield Row("metrics", tuple(took), beside, note)
+
+
+def _scrape(release: str = "") -> tuple[list[float], float]:
+    """The milliseconds of each scrape, and the daemon's CPU time divided by their number."""
+    with _create_node(cluster_text(ranks=16), release) as node:
+        node.start()
+        node.wait_ready(150)
+        time.sleep(SETTLE_S)
+        before_s = cpu_s(_get_pid(node))
+        took = [_get(node, "/metrics") for _ in range(REQUESTS)]
+        return took, (cpu_s(_get_pid(node)) - before_s) / REQUESTS * 1000
 
 
 def cold(wanted: Set[str]) -> Iterator[Row]:
-    mine = [_cold() for _ in range(STARTS)]
-    row = Row("cold-start", tuple(mine), (peer("supervisord", (), 1.0),))
-    yield row
+    # In turns, so that a change of the machine's speed affects both.
+    mine, earlier = zip(*((_cold(), _cold(RELEASE)) for _ in range(STARTS)), strict=True)
     theirs = [_cold_supervisord() for _ in range(STARTS)] if peers.is_installed("supervisord") else []
-    yield replace(row, peers=(peer("supervisord", theirs, 1.0, "" if theirs else peers.MISSING),))
+    beside = peer(RELEASE, earlier, 0.5), peer("supervisord", theirs, 0.5, "" if theirs else peers.MISSING)
+    yield Row("cold-start", mine, beside)
 
 
-def _cold() -> float:
-    with yrnode(cluster_text(), start=False) as node:
+def _cold(release: str = "") -> float:
+    with _create_node(cluster_text(), release) as node:
         began = time.monotonic()
         node.start()
         node.wait("livez", lambda: node.get("/livez")[0] == 200, 30)

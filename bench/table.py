@@ -31,12 +31,15 @@ def _cells(row: Row) -> tuple[str, ...]:
         "-" if values["p99"] is None else f"{values['p99']:g}",
         "-" if row.line.target is None else f"{sign} {row.line.target:g}",
         {True: "yes", False: "NO", None: "-"}[row.met],
-        ", ".join(_peer(p) for p in row.peers) or "-",
+        ", ".join(_peer(p, row.value) for p in row.peers) or "-",
     )
 
 
-def _peer(p: Peer) -> str:
-    return f"{p.name} -" if p.value is None else f"{p.name} {p.json()['value']:g} (n {p.n})"
+def _peer(p: Peer, own: float | None) -> str:
+    if p.value is None:
+        return f"{p.name} -"
+    ratio = f", yrnode {own / p.value:.2f} x" if own and p.value else ""
+    return f"{p.name} {p.json()['value']:g} (n {p.n}{ratio})"
 
 
 def _notes(row: Row) -> Iterable[str]:

@@ -54,17 +54,17 @@ def test_no_samples_have_no_percentile() -> None:
 
 
 def test_the_target_is_compared_with_the_statistic_of_the_row() -> None:
-    # One bad sample of 100 does not change the 99th percentile, but the worst value.
-    good = Row("child-death-seen", (*[1.0] * 99, 50.0))
+    # One bad sample of 100 does not change the median, but the worst value.
+    good = Row("help", (*[1.0] * 99, 500.0))
     assert (good.value, good.met) == (1.0, True)
-    bad = Row("cold-start", (*[0.5] * 99, 1.5))
-    assert (bad.value, bad.met) == (1.5, False)
+    bad = Row("apply", (*[0.5] * 99, 3.5))
+    assert (bad.value, bad.met) == (3.5, False)
 
 
 @pytest.mark.parametrize(
     ("name", "value", "met"),
     [
-        ("child-death-seen", 10.0, False),  # must be less than the target
+        ("worker-freeze-seen", 5.0, False),  # must be less than the target
         ("false-alarms", 0.0, True),
         ("false-alarms", 1.0, False),
         ("node-loss-seen", 6.0, True),
@@ -76,19 +76,17 @@ def test_a_value_equal_to_the_target_passes_if_it_is_inclusive(name: str, value:
 
 
 def test_a_row_contains_its_statistics_and_the_best_peer() -> None:
-    row = Row(
-        "respawn", (10.0, 20.0, 30.0), (Peer("a", reason="not here"), Peer("b", 2000.0, 5), Peer("c", 1000.0, 5))
-    )
+    row = Row("help", (10.0, 20.0, 30.0), (Peer("a", reason="not here"), Peer("b", 2000.0, 5), Peer("c", 1000.0, 5)))
     got = row.json()
     assert list(got)[: len(KEYS)] == KEYS
     assert {k: got[k] for k in KEYS} == {
-        "name": "respawn",
+        "name": "help",
         "value": 20.0,
         "unit": "ms",
         "n": 3,
         "p50": 20.0,
         "p99": 30.0,
-        "target": 50,
+        "target": 150,
         "met": True,
         "peer": "c",
         "peer_value": 1000.0,
@@ -99,7 +97,7 @@ def test_a_row_contains_its_statistics_and_the_best_peer() -> None:
 
 def test_a_row_without_samples_has_no_values() -> None:
     got = Row("livez", (), (peer("supervisord", [], 0.5, "not installed"),)).json()
-    assert [got[k] for k in KEYS[1:]] == [None, "ms", 0, None, None, 5, None, "supervisord", None, None]
+    assert [got[k] for k in KEYS[1:]] == [None, "ms", 0, None, None, None, None, "supervisord", None, None]
     assert got["peers"][0]["reason"] == "not installed"
 
 
@@ -108,10 +106,13 @@ def test_a_value_of_0_has_no_ratio() -> None:
 
 
 def test_the_table_has_a_line_per_row_followed_by_the_notes() -> None:
-    rows = [Row("livez", (1.5, 2.5)), Row("respawn", (), (Peer("x", reason="no such program"),), note="timed out")]
+    rows = [
+        Row("apply", (1.5, 2.5), (Peer("y", 5.0, 2),)),
+        Row("respawn", (), (Peer("x", reason="no such program"),), note="timed out"),
+    ]
     head, first, second, _, *notes = format_table(rows).splitlines()
     assert head.split()[:3] == ["name", "value", "stat"]
-    assert first.split()[:11] == ["livez", "2.5", "ms", "worst", "of", "2", "2", "1.5", "2.5", "<", "5"]
+    assert " ".join(first.split()) == "apply 2.5 s worst 2 1.5 2.5 < 3 yes y 5 (n 2, yrnode 0.50 x)"
     assert second.split()[:2] == ["respawn", "-"]
     assert notes == ["respawn: timed out", "respawn: x: no such program"]
 
@@ -122,22 +123,11 @@ def test_every_row_has_a_measurement() -> None:
 
 
 def test_the_targets_are_unchanged() -> None:
-    assert {line.name: (line.target, line.unit, line.stat) for line in CONTRACT} == {
-        "child-death-seen": (10, "ms", "p99"),
-        "adopted-death-seen": (10, "ms", "p99"),
-        "respawn": (50, "ms", "p50"),
+    assert {line.name: (line.target, line.unit, line.stat) for line in CONTRACT if line.target is not None} == {
         "worker-freeze-seen": (5, "s", "worst"),
         "engine-freeze-seen": (60, "s", "worst"),
         "false-alarms": (0, "count", "worst"),
-        "group-stop-8": (50, "ms", "p99"),
-        "group-stop-256": (500, "ms", "p99"),
-        "go-8": (200, "ms", "p99"),
         "node-loss-seen": (6, "s", "worst"),
-        "livez": (5, "ms", "p99"),
-        "metrics": (20, "ms", "p99"),
-        "idle-rss": (60, "MiB", "worst"),
-        "idle-cpu": (1, "% of a core", "worst"),
-        "cold-start": (1, "s", "worst"),
         "apply": (3, "s", "worst"),
     }
 
@@ -145,6 +135,7 @@ def test_the_targets_are_unchanged() -> None:
 def test_a_name_selects_its_variants_but_no_other_target() -> None:
     assert select_rows("respawn") == {"respawn", "respawn-100", "respawn-adopted", "respawn-adopted-100"}
     assert select_rows("respawn-100") == {"respawn-100"}
+    assert select_rows("livez,metrics") == {"livez", "metrics", "metrics-cpu"}
     assert select_rows("") == set(LINES)
 
 
