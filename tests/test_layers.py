@@ -6,6 +6,7 @@ import ast
 import re
 from collections import defaultdict
 from collections.abc import Iterator, Mapping
+from functools import cache
 from graphlib import CycleError, TopologicalSorter
 from itertools import pairwise
 from pathlib import Path
@@ -59,9 +60,22 @@ def module_of(file: Path) -> str:
     return ".".join(file.relative_to(ROOT.parent).with_suffix("").parts).removesuffix(".__init__")
 
 
+@cache
+def list_declarations(source: str) -> list[ast.stmt]:
+    """Its imports and classes. Several tests read all sources."""
+    found = []
+    nodes: list[ast.AST] = [ast.parse(source)]
+    for node in nodes:
+        if isinstance(node, ast.Import | ast.ImportFrom | ast.ClassDef):
+            found.append(node)
+        # No expression contains a statement.
+        nodes += (child for child in ast.iter_child_nodes(node) if not isinstance(child, ast.expr))
+    return found
+
+
 def imports(source: str) -> Iterator[tuple[int, str]]:
     """(line, module) of every import, also of those inside functions and under TYPE_CHECKING."""
-    for node in ast.walk(ast.parse(source)):
+    for node in list_declarations(source):
         if isinstance(node, ast.Import):
             for alias in node.names:
                 yield node.lineno, alias.name
@@ -145,7 +159,7 @@ def test_violations_are_detected(module: str, source: str) -> None:
 def list_edges(sources: Mapping[str, str]) -> Iterator[tuple[str, str]]:
     """(importing module, imported module), of the modules in `sources`."""
     for module, source in sources.items():
-        for node in ast.walk(ast.parse(source)):
+        for node in list_declarations(source):
             names = []
             if isinstance(node, ast.Import):
                 names = [alias.name for alias in node.names]
@@ -222,7 +236,7 @@ def test_the_runner_and_the_revisions_import_from_no_folder_of_a_program() -> No
 def test_a_class_name_is_used_once() -> None:
     places = defaultdict(list)
     for file in FILES:
-        for node in ast.walk(ast.parse(file.read_text("utf-8"))):
+        for node in list_declarations(file.read_text("utf-8")):
             if isinstance(node, ast.ClassDef) and not node.name.startswith("_"):
                 places[node.name].append(module_of(file))
     assert {name: modules for name, modules in places.items() if len(modules) > 1} == {}

@@ -46,11 +46,9 @@ SERVERS = ("yrnode.api", "yrnode.extras.fake_vllm", "yrnode.store.etcd_member")
 
 def unlimited_reads(source: str) -> Iterator[int]:
     """The lines that read what another process sends: of an HTTP answer, a stream or a program's output."""
-    tree = ast.parse(source)
-    client = any(
-        isinstance(n, ast.Import) and n.names[0].name in ("http.client", "urllib.request") for n in ast.walk(tree)
-    )
-    for node in ast.walk(tree):
+    nodes = list(ast.walk(ast.parse(source)))
+    client = any(isinstance(n, ast.Import) and n.names[0].name in ("http.client", "urllib.request") for n in nodes)
+    for node in nodes:
         match node:
             case ast.Await(
                 value=ast.Call(func=ast.Attribute(attr="read" | "text" | "json" | "readline" | "readuntil"))

@@ -113,6 +113,7 @@ def test_each_simulated_cluster_needs_the_expected_operations(
 
 
 # The preview tests each prefill group with each decode group.
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("command", "shape"), [*product(["render --all"], SHAPES), *product(["apply --dry-run"], SHAPES[:2])]
 )

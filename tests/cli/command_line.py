@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import io
 import signal
 import subprocess
 import sys
@@ -12,7 +11,7 @@ from collections.abc import AsyncIterator
 from typing import Any
 
 from tests.api.fake_node_service import R0, snapshot, view
-from yrnode.cli.main import main
+from tests.support.commands import call_yrnode
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.cluster import KnownNames
 from yrnode.model.group import GroupRecord, GroupState
@@ -38,10 +37,8 @@ def create_restarting_snapshot() -> Snapshot:
 
 async def run_command(*args: object) -> tuple[int, str, str]:
     """Exit code, stdout and stderr, without the time that an interpreter takes to start."""
-    out, err = io.StringIO(), io.StringIO()
-    with contextlib.redirect_stdout(out), contextlib.redirect_stderr(err):
-        code = await asyncio.wait_for(asyncio.to_thread(main, [str(arg) for arg in args]), 30)
-    return code, out.getvalue(), err.getvalue()
+    done = await asyncio.wait_for(asyncio.to_thread(call_yrnode, *args), 30)
+    return done.returncode, done.stdout, done.stderr
 
 
 async def start_process(*args: object, **options: Any) -> asyncio.subprocess.Process:

@@ -79,7 +79,7 @@ async def test_a_file_with_errors_still_locates_the_daemon(file: Path, api: ApiS
 
 async def test_without_a_daemon_one_line_says_how_to_start_it(file: Path) -> None:
     for command in (("status",), ("events",), ("stop", "all", "--yes")):
-        code, out, err = await run_process(*command, "--config", file)
+        code, out, err = await run_command(*command, "--config", file)
         assert (code, out) == (1, "")
         assert len(err.splitlines()) == 1
         assert f"yrnode run --config {file}" in err
@@ -88,10 +88,10 @@ async def test_without_a_daemon_one_line_says_how_to_start_it(file: Path) -> Non
 async def test_a_daemon_without_its_socket_is_reported_as_running(file: Path, tmp_path: Path) -> None:
     with NodeLock(tmp_path / "state"):
         for command in (("status",), ("stop", "all", "--yes")):
-            code, out, err = await run_process(*command, "--config", file)
+            code, out, err = await run_command(*command, "--config", file)
             assert (code, out) == (1, "")
             assert f"runs on n0 (pid {os.getpid()})" in err
-    assert "does not run" in (await run_process("status", "--config", file))[2]
+    assert "does not run" in (await run_command("status", "--config", file))[2]
 
 
 async def test_a_daemon_that_hangs(file: Path, tmp_path: Path) -> None:
@@ -267,7 +267,7 @@ async def test_a_request_as_json_and_dry_run(file: Path, node: FakeNodeService, 
 async def test_no_request_is_sent_without_a_confirmation(
     file: Path, node: FakeNodeService, api: ApiServer, verb: str
 ) -> None:
-    code, out, err = await run_process(verb, "worker", "--config", file)
+    code, out, err = await run_command(verb, "worker", "--config", file)
     assert (code, node.asked) == (2, [])
     assert out.startswith(f"{verb} worker: ")
     assert "--yes" in err

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import os
 import shutil
-import subprocess
 import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
-from tests.support.node import BIN, cluster_text
+from tests.support.commands import call_yrnode
+from tests.support.node import cluster_text
 from yrnode.cli import daemon
 from yrnode.config import file_permissions
 from yrnode.config.load import load_cluster
@@ -40,8 +40,7 @@ def directory() -> Iterator[Path]:
 
 
 def check(directory: Path) -> tuple[int, str]:
-    argv = [str(BIN / "yrnode"), "render", "--config", str(directory / "cluster.yaml")]
-    done = subprocess.run(argv, capture_output=True, text=True, timeout=60, check=False)
+    done = call_yrnode("render", "--config", directory / "cluster.yaml")
     return done.returncode, done.stderr
 
 

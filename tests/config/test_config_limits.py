@@ -110,7 +110,11 @@ REFUSED: dict[str, tuple[Callable[[], str], str]] = {
 }
 
 
-@pytest.mark.parametrize("name", REFUSED)
+LARGE = ("commas", "nodes", "names")
+"""The YAML parser needs seconds to reach their limit."""
+
+
+@pytest.mark.parametrize("name", [pytest.param(n, marks=pytest.mark.long if n in LARGE else ()) for n in REFUSED])
 def test_a_file_above_a_limit_is_refused_in_one_line(name: str) -> None:
     create, expected = REFUSED[name]
     with pytest.raises(limits.AboveLimit) as caught:

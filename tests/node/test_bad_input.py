@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.commands import call_yrnode
 from tests.support.node import BIN, RunningNode, cluster_text, yrnode
 
 
@@ -119,7 +120,7 @@ def test_invalid_configurations_are_rejected(
 ) -> None:
     words = break_configuration(node)
     before = sorted(node.dir.rglob("*"))
-    done = node.cli("run")
+    done = call_yrnode("run", "--config", node.config)
     assert done.returncode == 2, done
     assert done.stdout == ""
     lines = done.stderr.strip().splitlines()

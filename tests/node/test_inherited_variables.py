@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.commands import call_yrnode
 from tests.support.etcd import ETCD_34, ETCD_35
 from tests.support.node import BIN, RunningNode, cluster_text, yrnode
 from yrnode.process import process_table
@@ -98,7 +99,7 @@ def test_an_invalid_variable_in_the_cluster_file_is_rejected_with_its_line(
     number = next(n for n, line in enumerate(text.splitlines(), 1) if entry in line)
     name = entry.partition(":")[0]
     for verb in ("check", "run"):
-        done = node.cli(verb)
+        done = call_yrnode(verb, "--config", node.config)
         assert done.returncode == 2, done
         (line,) = done.stderr.strip().splitlines()
         assert line.startswith(f"{node.config}:{number}: {key}.{name}: "), line

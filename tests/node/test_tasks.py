@@ -163,6 +163,7 @@ def test_a_critical_task_restarts_the_daemon_which_adopts_all_components(node: N
     assert node.stop() == 0
 
 
+@pytest.mark.long
 def test_another_task_restarts_alone_and_is_listed(node: Node) -> None:
     node.run("--init")
     before = node.status()["started_at"]

@@ -164,6 +164,7 @@ def create_state_with_two_revisions(file: Path) -> state.NodeState:
     return found
 
 
+@pytest.mark.long
 def test_damaged_values_in_etcd(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level("ERROR")
     rng, now = random.Random(SEED), time.monotonic()

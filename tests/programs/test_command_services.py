@@ -13,6 +13,7 @@ from types import SimpleNamespace
 import pytest
 
 from tests.programs.conftest import ROOT, by_name
+from tests.support.commands import call_yrnode
 from tests.support.node import cluster_text, yrnode
 from yrnode.cli import daemon
 from yrnode.cli.render import render_node
@@ -96,7 +97,7 @@ def test_a_bad_service_gets_one_line(create_host, keys, expected):
 )
 def test_run_rejects_a_service_before_it_starts_anything(keys, expected):
     with yrnode(cluster_text(more=f"services: {{kv: {{{keys}}}}}"), start=False) as node:
-        done = node.cli("run", timeout=120)
+        done = call_yrnode("run", "--config", node.config)
         assert not node.left()
     assert done.returncode == 2
     (line,) = done.stderr.splitlines()

@@ -58,6 +58,7 @@ def run_seed(seed):
     return cluster, run_faults(cluster, FaultInjection(cluster, FAULTS_S, ALL_FAULTS), 2 + seed % 5)
 
 
+@pytest.mark.long
 def test_nothing_of_a_later_version_is_lost():
     results = [run_seed(seed) for seed in range(40)]
     states = [state for _, final in results for state in final.values()]

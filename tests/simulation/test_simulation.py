@@ -8,6 +8,7 @@ from __future__ import annotations
 import os
 from collections import Counter
 from collections.abc import Callable, Iterator
+from itertools import pairwise
 
 import pytest
 
@@ -15,6 +16,7 @@ from tests.simulation.faults import ALL_FAULTS, WITHOUT_OPERATORS, simulate
 from tests.simulation.invariants import InvariantViolation
 from tests.simulation.mutants import MUTANTS, Mutant
 from tests.simulation.scenarios import SCENARIOS, Scenario, miss_a_pause, start_second_ring, use_outdated_fence
+from tests.simulation.seeds import with_seeds
 from tests.simulation.simulated_cluster import SyncRules
 
 FIRST_SEED = int(os.environ.get("YRNODE_SIM_FIRST_SEED", "0"))
@@ -47,13 +49,13 @@ def run_seeds(seeds: range, nodes: int) -> Counter[str]:
 
 def split_seeds(long_from: int, slow_from: int) -> Iterator[object]:
     """A range of seeds for each test. The arguments count the seeds before the first test with that mark."""
-    for count in range(0, SEED_COUNT, SEEDS_PER_TEST):
-        seeds = range(FIRST_SEED + count, FIRST_SEED + min(count + SEEDS_PER_TEST, SEED_COUNT))
+    for count, end in pairwise(sorted({*range(0, SEED_COUNT, SEEDS_PER_TEST), long_from, SEED_COUNT})):
+        seeds = range(FIRST_SEED + count, FIRST_SEED + end)
         marks = pytest.mark.slow if count >= slow_from else pytest.mark.long if count >= long_from else ()
         yield pytest.param(seeds, marks=marks, id=str(seeds.start))
 
 
-@pytest.mark.parametrize("seeds", list(split_seeds(long_from=50, slow_from=500)))
+@pytest.mark.parametrize("seeds", list(split_seeds(long_from=12, slow_from=500)))
 def test_eight_nodes(seeds: range) -> None:
     final_states = run_seeds(seeds, 8)
     # A protocol that fails or waits after every fault would violate no invariant.
@@ -72,10 +74,11 @@ def test_256_nodes(seed: int) -> None:
     run_seeds(range(seed, seed + 1), 256)
 
 
+@with_seeds(25, fast=3)
 @pytest.mark.parametrize("name", SCENARIOS)
-def test_faults_that_broke_weaker_protocols(name: str) -> None:
+def test_faults_that_broke_weaker_protocols(name: str, seeds: range) -> None:
     scenario: Scenario = SCENARIOS[name]
-    for seed in range(25):
+    for seed in seeds:
         try:
             options = {"early": scenario.early, "coupled": scenario.coupled}
             simulate(seed, scenario.nodes, scenario.kinds, scenario.count, **options)
@@ -89,6 +92,7 @@ def test_faults_at_a_critical_moment(scenario: Callable[[int], None]) -> None:
         scenario(seed)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("mutant", MUTANTS, ids=lambda mutant: mutant.name)
 def test_every_mutant_is_detected(mutant: Mutant, monkeypatch: pytest.MonkeyPatch) -> None:
     mutant.apply(monkeypatch)

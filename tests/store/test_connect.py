@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 
 from tests.support.certs import Certs
+from tests.support.commands import call_yrnode
 from tests.support.etcd import Etcd, free_port
-from tests.support.node import BIN
 from tests.support.users import PASSWORD, enable_auth
 from yrnode.config.cluster import Cluster
 from yrnode.config.load import load_cluster
@@ -126,7 +126,6 @@ def test_password_files_that_cannot_be_used_are_named(
 def test_the_command_line_prints_one_line(write_cluster: ClusterWriter, verb: str) -> None:
     write_cluster.password.unlink()
     write_cluster(f"{write_cluster.tls}, {write_cluster.auth}")
-    words = [str(BIN / "yrnode"), verb, "--config", str(write_cluster.file)]
-    done = subprocess.run(words, capture_output=True, text=True, timeout=30, check=False)
+    done = call_yrnode(verb, "--config", write_cluster.file)
     assert done.returncode == 2
     assert re.fullmatch(r"etcd\.auth\.password_file: \S+: No such file or directory; .*\n", done.stderr)

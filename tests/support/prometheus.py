@@ -9,6 +9,7 @@ import subprocess
 import tempfile
 import urllib.request
 from collections.abc import Iterator, Mapping
+from functools import cache
 from pathlib import Path
 from typing import Any
 
@@ -40,6 +41,7 @@ needs_promtool = pytest.mark.skipif(not PROMTOOL, reason="promtool is not instal
 needs_prometheus = pytest.mark.skipif(not PROMETHEUS, reason="prometheus is not installed (Debian: prometheus)")
 
 
+@cache
 def alerts() -> dict[str, dict[str, Any]]:
     """The rules by the alert's name."""
     rules = [r for g in load(ALERTS)["groups"] for r in g["rules"]]

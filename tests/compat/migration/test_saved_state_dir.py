@@ -8,6 +8,7 @@ import tarfile
 
 import pytest
 
+from tests.support.commands import call_yrnode
 from tests.support.earlier_stack import DATA, PAUSE_REASON
 from tests.support.killed_migration import create_owner
 from tests.support.node import BIN
@@ -66,8 +67,7 @@ def load_group(persisted, name):
 
 
 def run_command(state_dir, *words):
-    argv = [BIN / "yrnode", *words, "--config", state_dir.parent / "cluster.yaml"]
-    return subprocess.run(argv, capture_output=True, text=True, timeout=100, check=False, stdin=subprocess.DEVNULL)
+    return call_yrnode(*words, "--config", state_dir.parent / "cluster.yaml")
 
 
 @pytest.mark.parametrize("commit", [FORMAT_1, *VERSIONS])
@@ -298,7 +298,8 @@ def test_a_later_format_is_still_collected(tmp_path):
     state_dir = copy_node(tmp_path, FORMAT_2)
     (state_dir / "format.json").write_text('{"format": 3}')
     before = read_tree(state_dir)
-    assert run_command(state_dir, "collect", str(tmp_path / "node.tar.gz")).returncode == 0
+    argv = [BIN / "yrnode", "collect", tmp_path / "node.tar.gz", "--config", tmp_path / "cluster.yaml"]
+    subprocess.run(argv, timeout=100, check=True)
     with tarfile.open(tmp_path / "node.tar.gz") as archive:
         assert any(name.endswith("state/format.json") for name in archive.getnames())
     assert read_tree(state_dir) == before

@@ -16,6 +16,7 @@ from urllib.request import ProxyHandler, build_opener
 
 import pytest
 
+from tests.support.commands import call_yrnode
 from tests.support.node import BIN
 from tests.support.waiting import wait_until
 from yrnode.process import process_table
@@ -81,7 +82,7 @@ def test_once_with_two_nodes() -> None:
 )
 def test_a_wrong_number_of_nodes_is_rejected(args: tuple[str, ...], message: str) -> None:
     before = list_demo_directories()
-    done = subprocess.run([str(BIN / "yrnode"), "demo", *args], capture_output=True, text=True, check=False)
+    done = call_yrnode("demo", *args)
     assert done.returncode == 2
     assert message in done.stderr
     assert list_demo_directories() == before
@@ -141,8 +142,6 @@ def test_the_demo_ends_with_all_processes_if_its_daemon_dies() -> None:
 
 
 def test_flags_without_a_model_are_rejected() -> None:
-    done = subprocess.run(
-        [str(BIN / "yrnode"), "demo", "--", "--max-model-len", "512"], capture_output=True, text=True, check=False
-    )
+    done = call_yrnode("demo", "--", "--max-model-len", "512")
     assert done.returncode == 2
     assert "--model" in done.stderr

@@ -17,6 +17,8 @@ from tests.extras.fake_vllm.servers import Background, unique
 from tests.support.etcd import free_port
 from tests.support.waiting import wait_until
 
+pytestmark = pytest.mark.long
+
 CONFIG = {
     "kv_connector": "MultiConnector",
     "kv_role": "kv_both",

@@ -28,6 +28,7 @@ from yrnode.programs.vllm.client.engine_metrics import parse_engine_metrics
 from yrnode.programs.vllm.logs.engine_errors import find_fatal_exception
 from yrnode.programs.vllm.logs.start_log import find_start_markers
 
+FAKE = pytest.param("fake", marks=pytest.mark.long)
 ON_CPU = pytest.param("vllm", marks=[pytest.mark.vllm, pytest.mark.timeout(900)])
 ASCEND = [pytest.param(release, marks=[pytest.mark.ascend, pytest.mark.timeout(900)]) for release in RELEASES]
 
@@ -36,9 +37,10 @@ def pytest_generate_tests(metafunc):
     for name, scope in (("vllm_lab", None), ("shared_engine", "module")):
         if name in metafunc.fixturenames:
             # Only the fake one and the Ascend lab have faults on demand, and Mooncake.
-            engines = ["fake", *ASCEND] if "needs_faults" in metafunc.fixturenames else ["fake", ON_CPU, *ASCEND]
+            engines = [FAKE, *ASCEND] if "needs_faults" in metafunc.fixturenames else [FAKE, ON_CPU, *ASCEND]
             if name == "shared_engine":
-                engines = [*engines[:2], *(pytest.param(*e.values, marks=[*e.marks, pytest.mark.ci]) for e in ASCEND)]
+                in_ci = (pytest.param(*e.values, marks=[*e.marks, pytest.mark.ci]) for e in ASCEND)
+                engines = ["fake", ON_CPU, *in_ci]
             metafunc.parametrize(name, engines, indirect=True, scope=scope)
 
 

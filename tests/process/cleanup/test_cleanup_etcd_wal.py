@@ -12,6 +12,7 @@ from yrnode.programs.etcd import etcd_wal
 each_version = pytest.mark.parametrize("binary", [pytest.param(ETCD_35, id="3.5"), pytest.param(ETCD_34, id="3.4")])
 
 
+@pytest.mark.long
 @each_version
 def test_the_log_of_a_real_etcd_names_its_member(binary: Path, tmp_path: Path) -> None:
     if not binary.exists():

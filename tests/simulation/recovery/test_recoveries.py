@@ -13,6 +13,7 @@ from tests.simulation.invariants import InvariantViolation
 from tests.simulation.mutants import Mutant
 from tests.simulation.processes import GROUP
 from tests.simulation.recovery.cluster import EngineFaults, TolerantCluster
+from tests.simulation.seeds import with_seeds
 from tests.simulation.test_simulation import describe, find_violation
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.check_result import ok
@@ -59,17 +60,19 @@ def test_random_faults(first: int) -> None:
     assert min(completed["retry"], completed["scale_down"]) > SEEDS_PER_TEST / 4
 
 
+@with_seeds(15, fast=3)
 @pytest.mark.parametrize(
     ("kind", "instruction"), [("engines_raise", "retry"), ("rank_exits", "scale_down"), ("rank_hangs", "scale_down")]
 )
-def test_a_single_fault_restarts_nothing(kind: str, instruction: str) -> None:
-    for seed in range(15):
+def test_a_single_fault_restarts_nothing(kind: str, instruction: str, seeds: range) -> None:
+    for seed in seeds:
         expect_one_recovery(seed, kind, instruction)
 
 
+@with_seeds(15, fast=3)
 @pytest.mark.parametrize(("kind", "can_scale_down"), [("recovery_fails", True), ("rank_exits", False)])
-def test_a_fault_without_a_recovery_causes_one_restart(kind: str, can_scale_down: bool) -> None:
-    for seed in range(15):
+def test_a_fault_without_a_recovery_causes_one_restart(kind: str, can_scale_down: bool, seeds: range) -> None:
+    for seed in seeds:
         cluster = simulate(seed, [kind], 1, can_scale_down=can_scale_down)
         assert (cluster.record.generation, cluster.completed) == (2, [])
 
