@@ -91,7 +91,7 @@ def test_what_a_node_observes(s: Snapshot, expected: tuple[object, ...], text: s
 def test_without_etcd_a_lost_router_is_an_outage_only_if_another_node_answers() -> None:
     s = replace(add_router(cluster(**NO_ETCD), "serve"), router_connections={"r": Connection.NO_ANSWER})
     assert observe_serving(build_overview(s), s).level is UNKNOWN
-    found = observe_serving(build_overview(s), s, routers_lost_at=90.0)
+    found = observe_serving(build_overview(s), replace(s, routers_lost_at=90.0))
     assert (found.level, found.evidence, found.began_at) == (DOWN, SUSPECTED, 90.0)
 
 

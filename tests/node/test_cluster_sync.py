@@ -25,8 +25,8 @@ from yrnode.model.group import GroupOperation, GroupState
 from yrnode.model.incident import NodeHealth, NodeTime, Problem
 from yrnode.model.snapshot import Connection, WriteRejection
 from yrnode.node import background
-from yrnode.node.coordination.absent_nodes import probe_port
 from yrnode.node.coordination.cluster_sync import WriteConflict
+from yrnode.node.coordination.node_prober import probe_port
 from yrnode.policy.cluster import cluster_sync, writes
 from yrnode.store import cluster, codec
 from yrnode.store.datasystem import DatasystemKeys

@@ -10,7 +10,7 @@ from yrnode.config.newer_settings import find_newer_settings
 from yrnode.config.ports import list_group_port_usages
 from yrnode.model.errors import UsageError
 from yrnode.model.versions import FIRST_VERSION, SECOND_VERSION
-from yrnode.node.coordination.absent_nodes import list_group_ports
+from yrnode.node.coordination.node_prober import list_group_ports
 from yrnode.programs.rollout_targets import select_revision_settings
 from yrnode.programs.vllm.client.completion import create_server
 from yrnode.programs.vllm.spec.decode_ranks import is_decode_group

@@ -17,8 +17,8 @@ if __name__ == "__main__" and not sys.flags.isolated:
 
 from yrnode.cli.main import main
 from yrnode.node import background
-from yrnode.node.coordination import absent_nodes
 from yrnode.node.coordination.cluster_sync import ClusterSync
+from yrnode.node.coordination.node_prober import NodeProber
 from yrnode.process import python_command
 
 
@@ -43,7 +43,7 @@ def failing(work: Callable[..., Awaitable[None]], name: str) -> Callable[..., Aw
 if __name__ == "__main__":
     # the init process restarts this program
     python_command._MAIN = Path(__file__).resolve()
-    absent_nodes.probe_absent_nodes = failing(absent_nodes.probe_absent_nodes, "absent-nodes")
+    NodeProber.probe_absent_nodes = failing(NodeProber.probe_absent_nodes, "absent-nodes")
     ClusterSync._read = failing(ClusterSync._read, "cluster-state")  # type: ignore[method-assign, assignment]
     background.MIN_UPTIME_S = 0.0
     sys.exit(main())

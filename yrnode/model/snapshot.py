@@ -336,12 +336,14 @@ class NodeView:
     clock_offsets: Mapping[str, float] = field(default_factory=dict)
     """By node: how many seconds its wall clock is ahead of this node's, if known."""
 
-    # ClusterSync, and `probe_absent_nodes`
+    # ClusterSync, and NodeProber
     absent_nodes: Mapping[str, NodeAbsence] = field(default_factory=dict)
     network_failed_at: float | None = None
     """When a node last did not answer that was not lost yet."""
     router_connections: Mapping[str, Connection] = field(default_factory=dict)
     """By node of a router. Only probed while that node does not report."""
+    routers_lost_at: float | None = None
+    """Without etcd: since when no router has answered, although another node does."""
 
     # NodeState.accept_request
     operator_requests: Mapping[str, OperatorRequest] = field(default_factory=dict)

@@ -183,7 +183,7 @@ class NodeState(NodeView):
             restart = group.restart_request if cause is None else None
             self._set_group(replace(group, should_run=cause is None, stop_cause=cause, restart_request=restart))
 
-    # groups and other nodes: GroupCoordinator, ClusterSync and `probe_absent_nodes`
+    # groups and other nodes: GroupCoordinator, ClusterSync and NodeProber
 
     def restore_group(self, view: GroupView) -> None:
         """Set what an earlier daemon has saved of a group."""

@@ -8,7 +8,7 @@ import pytest
 
 from yrnode.config import layout
 from yrnode.config.load import load_cluster
-from yrnode.node.coordination.absent_nodes import list_group_ports
+from yrnode.node.coordination.node_prober import list_group_ports
 from yrnode.programs.base.preflight.finding import PreflightContext, Severity
 from yrnode.programs.specs import create_host
 from yrnode.programs.vllm.preflight.rank_servers import check_listen_addresses, check_metrics

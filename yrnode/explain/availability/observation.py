@@ -29,11 +29,10 @@ MAX_AFFECTED = 8
 Parts = Mapping[str, Part]
 
 
-def observe_serving(overview: Overview, snapshot: Snapshot, routers_lost_at: float | None = None) -> Observation:
-    """`routers_lost_at`: without etcd, since when no router has answered, although another node does."""
+def observe_serving(overview: Overview, snapshot: Snapshot) -> Observation:
     headline = overview.headline
     if headline.state is ServingState.UNKNOWN:
-        return _observe_router(overview, snapshot, routers_lost_at) or _create_unknown(headline)
+        return _observe_router(overview, snapshot) or _create_unknown(headline)
     evidence = AGREED if snapshot.cluster_synced else WITNESSED
     if headline.state in (ServingState.SERVING, ServingState.REDUCED):
         # A group whose daemon does not report keeps serving.
@@ -52,11 +51,11 @@ def _create_unknown(headline: Headline) -> Observation:
     return Observation(ServingLevel.UNKNOWN, cause=IntervalCause("no-report", shorten_text(text, MAX_CAUSE_LENGTH)))
 
 
-def _observe_router(overview: Overview, snapshot: Snapshot, routers_lost_at: float | None) -> Observation | None:
+def _observe_router(overview: Overview, snapshot: Snapshot) -> Observation | None:
     """While reports are missing, the probes and the test of a router's node show whether requests are answered."""
-    if routers_lost_at is not None:
+    if (lost_at := snapshot.routers_lost_at) is not None:
         cause = IntervalCause(Reason.NODE_LOST.value, "no router answers, and etcd does not either", (ROUTER,))
-        return Observation(ServingLevel.NOT_SERVING, SUSPECTED, routers_lost_at, cause=cause, may_follow=True)
+        return Observation(ServingLevel.NOT_SERVING, SUSPECTED, lost_at, cause=cause, may_follow=True)
     layout = snapshot.router_layout
     failed = {failure.group for failure in snapshot.replica_failures if failure.has_answered}
     failed |= {name for name in layout.groups if overview.groups[name].condition not in WORKING}

@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
 
-from yrnode.config.cluster import Cluster
 from yrnode.explain.availability.journal import CUT_OFF, Observation
 from yrnode.explain.availability.observation import observe_serving
 from yrnode.explain.incidents.overview import build_overview
@@ -13,35 +11,23 @@ from yrnode.model.availability import ServingLevel
 from yrnode.model.snapshot import Snapshot
 from yrnode.node import background
 from yrnode.node.availability.headline_events import HeadlineEvents
-from yrnode.node.availability.lost_routers import PROBE_PERIOD_S, LostRouters
 from yrnode.node.availability.recorder import PERIOD_S, AvailabilityRecorder
-from yrnode.node.state import NodeState
 from yrnode.policy.cluster.cluster_sync import LEASE_TTL_S
 from yrnode.telemetry.events import EventLog
 
 
 class ServiceObserver:
-    def __init__(
-        self,
-        node_state: NodeState,
-        events: EventLog,
-        recorder: AvailabilityRecorder,
-        get_cluster: Callable[[], Cluster],
-    ) -> None:
+    def __init__(self, events: EventLog, recorder: AvailabilityRecorder) -> None:
         self.recorder = recorder
         self._headlines = HeadlineEvents(events)
-        self._routers = LostRouters(node_state, get_cluster)
         self._cut_off_at = -math.inf
-        self._tasks = (
-            background.start_periodic_task("availability", recorder.synchronize, PERIOD_S),
-            background.start_periodic_task("lost routers", self._routers.probe_nodes, PROBE_PERIOD_S),
-        )
+        self._task = background.start_periodic_task("availability", recorder.synchronize, PERIOD_S)
 
     def record_headline(self, snapshot: Snapshot) -> None:
         """Called on each reconcile."""
         overview = build_overview(snapshot)
         self._headlines.emit_change(overview.headline)
-        observation = observe_serving(overview, snapshot, self._routers.lost_at)
+        observation = observe_serving(overview, snapshot)
         if observation.cause == CUT_OFF:
             self._cut_off_at = snapshot.now
         elif observation.level is ServingLevel.NOT_SERVING and snapshot.now - self._cut_off_at < LEASE_TTL_S:
@@ -50,5 +36,5 @@ class ServiceObserver:
         self.recorder.add_observation(observation, snapshot)
 
     async def close(self) -> None:
-        await background.cancel_tasks(*self._tasks)
+        await background.cancel_tasks(self._task)
         await self.recorder.close()

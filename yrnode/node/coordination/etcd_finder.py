@@ -19,8 +19,8 @@ from yrnode.model.event import EventType
 from yrnode.model.layout import ETCD_COMPONENT
 from yrnode.model.revision import get_number, name_revision
 from yrnode.model.snapshot import Connection
-from yrnode.node.coordination.absent_nodes import probe_port
 from yrnode.node.coordination.etcd_monitor import HARMLESS_OUTAGE_S
+from yrnode.node.coordination.node_prober import probe_port
 from yrnode.node.state import NodeState
 from yrnode.policy.revisions import etcd_recovery as policy
 from yrnode.store.credentials import NO_CREDENTIALS, Credentials

@@ -26,7 +26,7 @@ from yrnode.node import background
 from yrnode.node.availability.recorder import AVAILABILITY_FILE, AvailabilityRecorder
 from yrnode.node.availability.service_observer import ServiceObserver
 from yrnode.node.clock_monitor import ClockMonitor
-from yrnode.node.coordination import absent_nodes, etcd_finder, silent_workers
+from yrnode.node.coordination import etcd_finder, node_prober, silent_workers
 from yrnode.node.coordination.address_monitor import AddressMonitor
 from yrnode.node.coordination.cluster_sync import ClusterSync
 from yrnode.node.coordination.engine_recovery import EngineMonitors
@@ -231,17 +231,15 @@ def _start_cluster_monitors(node: _Node, finder: etcd_finder.EtcdFinder) -> Etcd
         prefixes,
         partial(migrate_etcd, node.store, keys),
     )
+    prober = node_prober.NodeProber(node.state, node.get_running_cluster)
     workers = silent_workers.SilentWorkers(node.store, node.state, node.get_running_cluster)
     node.add_tasks(
         background.start_task("etcd availability", monitor.run),
         background.start_periodic_task("silent workers", workers.revoke_leases, silent_workers.PERIOD_S),
         background.start_periodic_task("etcd endpoints", finder.follow_cluster, etcd_finder.PERIOD_S),
         background.start_periodic_task("etcd alarms", monitor.check_alarms, ALARM_PERIOD_S),
-        background.start_periodic_task(
-            "absent nodes",
-            lambda: absent_nodes.probe_absent_nodes(node.state, node.get_running_cluster()),
-            absent_nodes.PERIOD_S,
-        ),
+        background.start_periodic_task("absent nodes", prober.probe_absent_nodes, node_prober.PERIOD_S),
+        background.start_periodic_task("lost routers", prober.probe_other_nodes, node_prober.PERIOD_S),
     )
     return monitor
 
@@ -407,4 +405,4 @@ def _start_host_checks(node: _Node, validator: RevisionValidator, registrar: Nod
 def _build_observer(node: _Node) -> ServiceObserver:
     history = HistoryStore(node.store, node.keys.availability)
     recorder = AvailabilityRecorder(node.state, history, node.directories.state_dir / AVAILABILITY_FILE)
-    return node.add_part(ServiceObserver(node.state, node.events, recorder, node.get_running_cluster))
+    return node.add_part(ServiceObserver(node.events, recorder))

@@ -18,7 +18,7 @@ from yrnode.model.layout import KEEPALIVED
 from yrnode.model.lifecycle import ComponentState
 from yrnode.model.snapshot import Connection, Snapshot
 from yrnode.model.spec import ComponentSpec
-from yrnode.node.coordination.absent_nodes import probe_port
+from yrnode.node.coordination.node_prober import probe_port
 from yrnode.node.state import NodeState
 from yrnode.policy.components.routers import list_other_serving_routers
 from yrnode.policy.published_health import list_routed_groups
