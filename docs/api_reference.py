@@ -9,13 +9,17 @@ from functools import cache
 from typing import Any
 
 from docs.markdown_table import format_table
-from yrnode.api.openapi import CONTROL_ROUTES, ERRORS, READ_ROUTES, Route
+from yrnode.api import control, routes
+from yrnode.api.openapi import ERRORS, resolve_types
+from yrnode.api.request_types import Route
 from yrnode.interface.control import ImpactJson
 from yrnode.interface.incidents import IncidentFactsJson
 from yrnode.interface.outputs import COMMAND_OUTPUTS
 from yrnode.interface.schemas import REFERENCE, build_schemas
 
 Schema = dict[str, Any]
+READ_ROUTES = resolve_types(routes.READ_ROUTES)
+CONTROL_ROUTES = resolve_types(control.CONTROL_ROUTES)
 SHARED_PARTS = (ImpactJson, IncidentFactsJson)
 """No answer has only these keys, but several have all of them."""
 MIN_SHARED_KEYS = 3

@@ -4,13 +4,15 @@ from functools import cache
 
 import jsonschema_rs
 
-from yrnode.api.openapi import CONTROL_ROUTES, READ_ROUTES
+from yrnode.api.control import CONTROL_ROUTES
+from yrnode.api.openapi import resolve_types
+from yrnode.api.routes import READ_ROUTES
 from yrnode.compat.deprecated import reload
 from yrnode.compat.deprecated.json_keys import add_deprecated_keys
 from yrnode.interface.outputs import COMMAND_OUTPUTS
 from yrnode.interface.schemas import REFERENCE, build_schemas
 
-ROUTES = READ_ROUTES | CONTROL_ROUTES
+ROUTES = resolve_types(READ_ROUTES | CONTROL_ROUTES)
 _EXAMPLES = {"string": "", "boolean": True, "integer": 1, "number": 1.0, "null": None}
 _DOCUMENTS = {
     **dict.fromkeys(("GET /status", "GET /stream status", "status --watch"), ("status",)),

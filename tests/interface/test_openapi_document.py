@@ -15,7 +15,7 @@ from tests.interface.described_json import ROUTES, build_all_schemas, list_viola
 from tests.interface.full_scrape import list_snapshots
 from tests.interface.present_surface import list_served_routes
 from tests.interface.real_answers import SocketConnection, fetch_document
-from yrnode.api.openapi import READ_ROUTES
+from yrnode.api.routes import READ_ROUTES
 from yrnode.cli.main import COMMANDS
 from yrnode.interface.outputs import COMMAND_OUTPUTS
 from yrnode.model.event import EventType

@@ -62,7 +62,7 @@ def test_the_event_loop_uses_no_file_in_the_life_of_a_node(request: pytest.Fixtu
     prefix = guarded_daemon.build_prefix(node.dir / "guard")
     node.start(prefix=prefix)
     node.wait_ready()
-    for path in routes._ROUTES.keys() - {"/stream"}:
+    for path in {name.removeprefix("GET ") for name in routes.READ_ROUTES} - {"/stream"}:
         assert node.get("/logs?name=worker" if path == "/logs" else path)[0] == 200, path
     assert node.get("/nothing")[0] == 404
     socket = next(node.dir.glob("**/yrnode.sock"))

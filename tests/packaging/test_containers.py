@@ -13,7 +13,7 @@ import pytest
 from ruamel.yaml import YAML
 
 from tests.support.node_state import create_node_state
-from yrnode.api.routes import _ROUTES
+from yrnode.api.routes import READ_ROUTES
 from yrnode.cli import probe, run
 from yrnode.cli.daemon import estimate_stop_time
 from yrnode.cli.main import CommandParser, add_common_options
@@ -215,7 +215,7 @@ def test_the_probes_use_existing_endpoints_and_cannot_restart_an_engine(file: Pa
     for name, path in (("startupProbe", "/livez"), ("readinessProbe", "/readyz")):
         asked = found[name]["httpGet"]
         assert asked["path"] == path
-        assert path in _ROUTES
+        assert f"GET {path}" in READ_ROUTES
         for node in cluster.nodes:
             own = get_api_settings(cluster, node)
             assert (asked["host"], asked["port"]) == (own.host, own.port)

@@ -5,21 +5,31 @@ from __future__ import annotations
 import asyncio
 import json
 import os
-from dataclasses import astuple
-from typing import TYPE_CHECKING, Any, TypeVar, get_type_hints
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import TYPE_CHECKING, Any, get_type_hints
 
 from aiohttp import web
 
 from yrnode.api.config_status import build_config_status
 from yrnode.api.request_limits import Handler, create_error_response
-from yrnode.api.request_types import CONTROL_VERBS, DRILLS, TIMED_REQUESTS, ControlRequest, NotifyRequest
-from yrnode.api.routes import NODE, READ_METHODS, REJECTION_LOG, create_app, get_full_name
+from yrnode.api.request_types import (
+    CONTROL_VERBS,
+    DRILLS,
+    ControlRequest,
+    DrainedRestartRequest,
+    DrainRequest,
+    NotifyRequest,
+    Route,
+)
+from yrnode.api.routes import NODE, READ_METHODS, READ_ROUTES, REJECTION_LOG, create_app, get_full_name
 from yrnode.api.socket_peer import get_socket_peer
 from yrnode.compat.deprecated import reload
 from yrnode.compat.deprecated.json_keys import add_deprecated_keys, translate_body, translate_request
 from yrnode.config.limits import MAX_BYTES
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.event import EventType
+from yrnode.model.identity import Requester
 from yrnode.node.daemon.etcd_recovery import RecoveryRequest
 from yrnode.node.daemon.node_service import LocalNodeService
 from yrnode.node.operator.apply import ApplyRequest
@@ -29,30 +39,26 @@ from yrnode.node.revisions.history import HistoryRequest
 from yrnode.store import codec
 
 if TYPE_CHECKING:
-    from yrnode.interface.control import DirectoriesJson, ImpactJson, LocationJson, RecordedJson
+    from yrnode.interface.control import DirectoriesJson, LocationJson, RecordedJson
+    from yrnode.interface.notify import NotifyJson
+    from yrnode.interface.revisions import ConfigJson, RevisionJson
 
-REVISION_REQUESTS = ("apply", "rollout", "replace", "revisions", "config", "recover-etcd")
-REQUESTS = (*CONTROL_VERBS, "drain", *REVISION_REQUESTS, "cleaned", "notify", *(f"drill-{drill}" for drill in DRILLS))
 BODY_TIMEOUT_S = 5.0
 
 MAX_APPLY_BYTES = 4 * MAX_BYTES
 """The longest cluster file, escaped for JSON."""
-T = TypeVar("T")
 
-
+_LOCATION: web.AppKey[LocationJson] = web.AppKey("location")
+_ANY_BODY = dict[str, Any]
 _FIELDS = get_type_hints(ControlRequest)
 
 
 def create_control_app(node: LocalNodeService, location: DirectoriesJson | None = None) -> web.Application:
     """The read-only routes, `POST /control/REQUEST`, and `location` for commands without the cluster file."""
-
-    async def get_location(_: web.Request) -> web.Response:
-        directories: DirectoriesJson = location or {}
-        answer: LocationJson = {"cluster": node.identity.cluster, "node": node.identity.node, **directories}
-        return web.json_response(answer)
-
-    app = create_app(node, _require_owner)
-    app.router.add_get("/location", get_location)
+    app = create_app(node, _require_owner, READ_ROUTES | CONTROL_ROUTES)
+    directories: DirectoriesJson = location or {}
+    answer: LocationJson = {"cluster": node.identity.cluster, "node": node.identity.node, **directories}
+    app[_LOCATION] = answer
     app.router.add_post("/control/{request}", _handle_control)
     return app
 
@@ -79,53 +85,18 @@ async def _handle_control(request: web.Request) -> web.Response:
         return create_error_response(f"this is {get_full_name(node)}; check --config and --node", 409)
     if name == reload.REQUEST:
         return web.json_response(await reload.compare_file(node.supervisor.revisions.library))
-    if name in REVISION_REQUESTS:
-        return web.json_response(await _handle_revisions(name, request))
-    if name == "notify":
-        is_test = _parse_body(NotifyRequest, await _read_body(request)).test
-        return web.json_response(await node.notifier.describe_receivers(test=is_test))
     if name not in REQUESTS:
         raise web.HTTPNotFound(text=f'there is no request "{name[:40]}"; use one of {", ".join(REQUESTS)}')
-    requester = await get_socket_peer(request).identify()
-    body = translate_body(await _read_body(request))
-    timeout_s = body.pop("timeout_s", TIMED_REQUESTS[name].timeout_s) if name in TIMED_REQUESTS else 0.0
-    if isinstance(timeout_s, bool) or not isinstance(timeout_s, int | float):
-        raise web.HTTPBadRequest(text="timeout_s must be a number of seconds")
-    _validate_body(body)
-    target, reason, dry_run = astuple(ControlRequest(**body))
-    if name == "cleaned":
-        cause = Cause(Reason.OPERATOR, f"clean by {requester.identity}: {reason}")
-        recorded: RecordedJson = {"seq": node.events.emit(target, EventType.OPERATOR_CLEAN, cause).seq}
-        return web.json_response(recorded)
-    response: ImpactJson
-    if name == "drain":
-        response = await node.request_drain(target, requester, reason, timeout_s, dry_run)
-    elif name in CONTROL_VERBS:
-        response = await node.request_control(name, target, requester, reason, dry_run, timeout_s)
-    else:
-        response = await node.request_drill(name.removeprefix("drill-"), target, requester, reason, dry_run)
-    return web.json_response(add_deprecated_keys("control", response))
+    route = REQUESTS[name]
+    body = await _read_body(request.clone(client_max_size=route.max_body_bytes))
+    return web.json_response(await route.handler(request, _parse_body(route.body, body)))
 
 
-async def _handle_revisions(name: str, request: web.Request) -> object:
-    node = request.app[NODE]
-    body = await _read_body(request.clone(client_max_size=MAX_APPLY_BYTES))
-    if name == "config":
-        await node.compare_own_file()
-        return build_config_status(node.create_snapshot())
-    if name == "revisions":
-        return await node.describe_revisions(_parse_body(HistoryRequest, body))
-    requester = await get_socket_peer(request).identify()
-    if name == "recover-etcd":
-        return await node.request_etcd_recovery(_parse_body(RecoveryRequest, body), requester)
-    if name == "replace":
-        return await node.request_replacement(_parse_body(ReplaceRequest, body), requester)
-    if name == "apply":
-        return await node.request_apply(_parse_body(ApplyRequest, body), requester)
-    return await node.request_rollout(_parse_body(RolloutStep, body), requester)
-
-
-def _parse_body(kind: type[T], body: dict[str, Any]) -> T:
+def _parse_body(kind: Any, body: dict[str, Any]) -> Any:
+    if kind == _ANY_BODY:
+        return body
+    if issubclass(kind, ControlRequest):
+        return _parse_control_request(kind, translate_body(body))
     # A misspelled `dry_run` must not be ignored.
     if unknown := body.keys() - kind.__annotations__.keys():
         raise web.HTTPBadRequest(text=f"unknown field {ascii(min(unknown))[:40]}")
@@ -148,8 +119,13 @@ async def _read_body(request: web.Request) -> dict[str, Any]:
     return body
 
 
-def _validate_body(body: dict[str, Any]) -> None:
-    for key, value in body.items():
+def _parse_control_request(kind: type[ControlRequest], body: dict[str, Any]) -> ControlRequest:
+    """These requests convert no value, and their errors have other texts than those of the later ones."""
+    others = dict(body)
+    timeout_s = others.pop("timeout_s", 0) if hasattr(kind, "timeout_s") else 0
+    if isinstance(timeout_s, bool) or not isinstance(timeout_s, int | float):
+        raise web.HTTPBadRequest(text="timeout_s must be a number of seconds")
+    for key, value in others.items():
         if key not in _FIELDS:
             raise web.HTTPBadRequest(text=f"unknown field {ascii(key)[:40]}; there are {', '.join(_FIELDS)}")
         if not isinstance(value, _FIELDS[key]):
@@ -161,3 +137,130 @@ def _validate_body(body: dict[str, Any]) -> None:
             raise web.HTTPBadRequest(text=f"{key} is not UTF-8") from None
     if not body.get("target"):
         raise web.HTTPBadRequest(text="target is missing: a component, a group, or all")
+    return kind(**body)
+
+
+def _with_requester(
+    act: Callable[[LocalNodeService, Any, Requester], Awaitable[Any]],
+) -> Callable[..., Awaitable[Any]]:
+    """A handler for a request whose event names who has sent it."""
+
+    async def handle(request: web.Request, body: object) -> object:
+        return await act(request.app[NODE], body, await get_socket_peer(request).identify())
+
+    return handle
+
+
+async def _get_location(request: web.Request) -> web.Response:
+    return web.json_response(request.app[_LOCATION])
+
+
+async def _request_verb(verb: str, node: LocalNodeService, body: ControlRequest, requester: Requester) -> object:
+    drain_s = getattr(body, "timeout_s", 0.0)
+    impact = await node.request_control(verb, body.target, requester, body.reason, body.dry_run, drain_s)
+    return add_deprecated_keys("control", impact)
+
+
+async def _request_drain(node: LocalNodeService, body: DrainRequest, requester: Requester) -> object:
+    impact = await node.request_drain(body.target, requester, body.reason, body.timeout_s, body.dry_run)
+    return add_deprecated_keys("control", impact)
+
+
+async def _request_drill(drill: str, node: LocalNodeService, body: ControlRequest, requester: Requester) -> object:
+    impact = await node.request_drill(drill, body.target, requester, body.reason, body.dry_run)
+    return add_deprecated_keys("control", impact)
+
+
+async def _record_clean(node: LocalNodeService, body: ControlRequest, requester: Requester) -> RecordedJson:
+    cause = Cause(Reason.OPERATOR, f"clean by {requester.identity}: {body.reason}")
+    return {"seq": node.events.emit(body.target, EventType.OPERATOR_CLEAN, cause).seq}
+
+
+async def _list_revisions(request: web.Request, body: HistoryRequest) -> list[RevisionJson]:
+    return await request.app[NODE].describe_revisions(body)
+
+
+async def _compare_config(request: web.Request, _: object) -> ConfigJson:
+    node = request.app[NODE]
+    await node.compare_own_file()
+    return build_config_status(node.create_snapshot())
+
+
+async def _describe_receivers(request: web.Request, body: NotifyRequest) -> NotifyJson:
+    return await request.app[NODE].notifier.describe_receivers(test=body.test)
+
+
+_revision_route = partial(Route, max_body_bytes=MAX_APPLY_BYTES)
+
+REQUESTS = {
+    **{
+        verb: Route(
+            "as the command of this name",
+            _with_requester(partial(_request_verb, verb)),
+            "control.ControlImpactJson",
+            body=DrainedRestartRequest if verb == "restart" else ControlRequest,
+        )
+        for verb in CONTROL_VERBS
+    },
+    "drain": Route(
+        "begin the drain of this node", _with_requester(_request_drain), "control.DrainImpactJson", body=DrainRequest
+    ),
+    "apply": _revision_route(
+        "make a text the current revision",
+        _with_requester(LocalNodeService.request_apply),
+        "revisions.AppliedJson | revisions.ComparisonJson",
+        body=ApplyRequest,
+    ),
+    "rollout": _revision_route(
+        "begin the rollout of one target",
+        _with_requester(LocalNodeService.request_rollout),
+        "revisions.RolloutPlanJson",
+        body=RolloutStep,
+    ),
+    "replace": _revision_route(
+        "give the roles of a node to a spare, or begin its drain",
+        _with_requester(LocalNodeService.request_replacement),
+        "spares.ReplacementPlanJson",
+        body=ReplaceRequest,
+    ),
+    "revisions": _revision_route(
+        "earlier revisions", _list_revisions, "list[revisions.RevisionJson]", body=HistoryRequest
+    ),
+    "config": _revision_route(
+        "compare this node's cluster file with the revisions now",
+        _compare_config,
+        "revisions.ConfigJson",
+        body=_ANY_BODY,
+    ),
+    "recover-etcd": _revision_route(
+        "start a new etcd on this node, or follow one",
+        _with_requester(LocalNodeService.request_etcd_recovery),
+        "etcd_recovery.EtcdRecoveryJson",
+        body=RecoveryRequest,
+    ),
+    "cleaned": Route(
+        "record what `yrnode clean` has removed, also with `dry_run`",
+        _with_requester(_record_clean),
+        "control.RecordedJson",
+        body=ControlRequest,
+    ),
+    "notify": Route(
+        "the senders and receivers of notifications", _describe_receivers, "notify.NotifyJson", body=NotifyRequest
+    ),
+    **{
+        f"drill-{drill}": Route(
+            "inject the fault; `daemon-kill` only records its event",
+            _with_requester(partial(_request_drill, drill)),
+            "control.DrillImpactJson",
+            body=ControlRequest,
+        )
+        for drill in DRILLS
+    },
+}
+"""`POST /control/NAME`, by name."""
+CONTROL_ROUTES = {
+    "GET /location": Route(
+        "the cluster file and the directories of the daemon", _get_location, "control.LocationJson"
+    ),
+    **{f"POST /control/{name}": route for name, route in REQUESTS.items()},
+}

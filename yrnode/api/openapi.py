@@ -2,35 +2,19 @@
 
 from __future__ import annotations
 
+import importlib
 import json
+import pkgutil
 from collections.abc import Mapping
-from dataclasses import dataclass, field
-from functools import cache
-from typing import Annotated, Any
+from dataclasses import replace
+from typing import Any
 
-from annotated_types import Ge, Le
-
-from yrnode import __version__
-from yrnode.api import request_types
-from yrnode.api.request_types import CONTROL_VERBS, DRILLS, TIMED_REQUESTS, ControlRequest, DrainRequest
-from yrnode.explain.status.cache_stats import DEFAULT_WINDOW_S, MAX_WINDOW_S, MIN_WINDOW_S
-from yrnode.interface import control, outputs, revisions, status
-from yrnode.interface.availability import AvailabilityJson
-from yrnode.interface.cache import CacheJson, CacheSeriesJson
-from yrnode.interface.doc import Doc
-from yrnode.interface.etcd_recovery import EtcdRecoveryJson
-from yrnode.interface.notify import NotifyJson
+from yrnode import __version__, interface
+from yrnode.api.request_types import STREAM, Route
+from yrnode.interface import status
 from yrnode.interface.schemas import build_schemas
-from yrnode.interface.spares import ReplacementPlanJson
-from yrnode.model.event import Event
-from yrnode.node.daemon.etcd_recovery import RecoveryRequest
-from yrnode.node.operator.apply import ApplyRequest
-from yrnode.node.operator.replace import ReplaceRequest
-from yrnode.node.operator.rollout import RolloutStep
-from yrnode.node.revisions.history import HistoryRequest
 
 JSON = "application/json"
-STREAM = "text/event-stream"
 ERRORS = {
     400: "a parameter or the body is wrong, or a name is unknown",
     403: "the user may not change anything",
@@ -45,119 +29,26 @@ ERRORS = {
 _ONLY_FOR_POST = (403, 408, 413)
 
 
-@dataclass(frozen=True)
-class Route:
-    """The description of one route in the document."""
+def resolve_types(routes: Mapping[str, Route]) -> dict[str, Route]:
+    """Return the routes with the types that their texts name."""
+    names = (module.name for module in pkgutil.iter_modules(interface.__path__))
+    modules = {name: importlib.import_module(f"yrnode.interface.{name}") for name in names}
 
-    summary: str
-    answer: Any = None
-    """The type of the JSON."""
-    query: Mapping[str, Any] = field(default_factory=dict)
-    required: tuple[str, ...] = ()
-    body: Any = None
-    text_type: str = ""
-    messages: Mapping[str, Any] = field(default_factory=dict)
-    """The types of its server-sent events, by name."""
-    is_probe: bool = False
-    """It returns the answer with status 503 too."""
+    def resolve(kind: Any) -> Any:
+        return eval(kind, {}, modules) if isinstance(kind, str) else kind  # noqa: S307  a text of the source
+
+    resolved = {}
+    for name, route in routes.items():
+        messages = {key: resolve(kind) for key, kind in route.messages.items()}
+        resolved[name] = replace(route, answer=resolve(route.answer), messages=messages)
+    return resolved
 
 
-_Number = Annotated[int, Ge(0), Le(10**request_types.MAX_DIGITS - 1)]
-_Window = Annotated[int, Ge(int(MIN_WINDOW_S)), Le(int(MAX_WINDOW_S))]
-_Since = Annotated[_Number, Doc("only events with a higher `seq`")]
-_WAIT = Doc(f"if there is none, wait so many seconds for one, at most {request_types.MAX_EVENT_WAIT_S:g}")
-_WINDOW = Doc(f"seconds, from {MIN_WINDOW_S:g} to {MAX_WINDOW_S:g} (default: {DEFAULT_WINDOW_S:g})")
-
-READ_ROUTES = {
-    "GET /livez": Route("whether the daemon supervises; 503 if not", status.LivenessJson, is_probe=True),
-    "GET /readyz": Route("whether this node is ready; 503 if not", status.ReadinessJson, is_probe=True),
-    "GET /routerz": Route("whether this node's router serves; 503 if not", status.RouterProbeJson, is_probe=True),
-    "GET /status": Route("the state of the cluster, and what runs on this node", status.StatusJson),
-    "GET /incidents": Route(
-        "the open incidents, then the past ones, newest first",
-        outputs.Incidents | outputs.History | outputs.Timeline,
-        {
-            "name": Annotated[str, Doc("only this incident, with its timeline")],
-            "cards": Annotated[_Number, Doc("1 adds to the list the cards that the web page shows")],
-        },
-    ),
-    "GET /availability": Route(
-        "when the cluster did not serve or was reduced, and why",
-        AvailabilityJson,
-        {
-            "since": Annotated[_Number, Doc("the beginning, in seconds since 1970 (default: 7 days before the end)")],
-            "until": Annotated[_Number, Doc("the end, in seconds since 1970 (default: now)")],
-        },
-    ),
-    "GET /starts": Route("the starts of this node's ranks", outputs.Starts),
-    "GET /cache": Route("the hit rates of this node's ranks", CacheJson, {"window": Annotated[_Window, _WINDOW]}),
-    "GET /metrics": Route("the metrics, for Prometheus", text_type="text/plain"),
-    "GET /events": Route(
-        f"the events of this node, oldest first; a stream with `Accept: {STREAM}`",
-        list[Event],
-        {"since": _Since, "wait": Annotated[_Number, _WAIT]},
-        messages={"message": Event},
-    ),
-    "GET /stream": Route(
-        "events, status and hit rates whenever they change",
-        query={"since": _Since},
-        messages={"message": Event, "status": status.PageStatusJson, "cache": CacheSeriesJson},
-    ),
-    "GET /logs": Route(
-        "the paths of a component's log files",
-        status.LogFilesJson,
-        {"name": Annotated[str, Doc("the component")]},
-        required=("name",),
-    ),
-    "GET /": Route("the web page", text_type="text/html"),
-    "GET /openapi.json": Route("the OpenAPI document of the port or the socket", dict[str, Any]),
-}
-CONTROL_ROUTES = {
-    "GET /location": Route("the cluster file and the directories of the daemon", control.LocationJson),
-    **{
-        f"POST /control/{verb}": Route(
-            "as the command of this name",
-            control.ControlImpactJson,
-            body=TIMED_REQUESTS.get(verb, ControlRequest),
-        )
-        for verb in CONTROL_VERBS
-    },
-    "POST /control/drain": Route("begin the drain of this node", control.DrainImpactJson, body=DrainRequest),
-    **{
-        f"POST /control/drill-{drill}": Route(
-            "inject the fault; `daemon-kill` only records its event", control.DrillImpactJson, body=ControlRequest
-        )
-        for drill in DRILLS
-    },
-    "POST /control/cleaned": Route(
-        "record what `yrnode clean` has removed, also with `dry_run`", control.RecordedJson, body=ControlRequest
-    ),
-    "POST /control/notify": Route(
-        "the senders and receivers of notifications", NotifyJson, body=request_types.NotifyRequest
-    ),
-    "POST /control/apply": Route(
-        "make a text the current revision", revisions.AppliedJson | revisions.ComparisonJson, body=ApplyRequest
-    ),
-    "POST /control/replace": Route(
-        "give the roles of a node to a spare, or begin its drain", ReplacementPlanJson, body=ReplaceRequest
-    ),
-    "POST /control/rollout": Route("begin the rollout of one target", revisions.RolloutPlanJson, body=RolloutStep),
-    "POST /control/recover-etcd": Route(
-        "start a new etcd on this node, or follow one", EtcdRecoveryJson, body=RecoveryRequest
-    ),
-    "POST /control/revisions": Route("earlier revisions", list[revisions.RevisionJson], body=HistoryRequest),
-    "POST /control/config": Route(
-        "compare this node's cluster file with the revisions now", revisions.ConfigJson, body=dict[str, Any]
-    ),
-}
+def encode_document(routes: Mapping[str, Route]) -> bytes:
+    return json.dumps(_build_document(resolve_types(routes))).encode()
 
 
-@cache
-def encode_document(has_control: bool) -> bytes:
-    return json.dumps(build_document(READ_ROUTES | CONTROL_ROUTES if has_control else READ_ROUTES)).encode()
-
-
-def build_document(routes: Mapping[str, Route]) -> dict[str, Any]:
+def _build_document(routes: Mapping[str, Route]) -> dict[str, Any]:
     types: dict[Any, Any] = {"error": status.ErrorJson}
     for name, route in routes.items():
         types |= {(name, part): kind for part, kind in (("answer", route.answer), ("body", route.body)) if kind}

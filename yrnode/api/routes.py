@@ -6,17 +6,19 @@ import asyncio
 import logging
 import math
 import time
-from collections.abc import Callable
-from typing import TYPE_CHECKING, TypeVar
+from collections.abc import Callable, Mapping
+from functools import cache, partial
+from typing import TYPE_CHECKING, Annotated, Any, TypeVar
 
 from aiohttp import web
+from annotated_types import Ge, Le
 
 from yrnode.api import availability, cache_stats, event_streams, request_limits, web_page
 from yrnode.api.hostnames import HostNames
 from yrnode.api.incidents import list_incidents
 from yrnode.api.rejected_requests import RejectionLog
 from yrnode.api.request_limits import Handler, create_error_response
-from yrnode.api.request_types import MAX_DIGITS, MAX_EVENT_WAIT_S
+from yrnode.api.request_types import MAX_BODY_BYTES, MAX_DIGITS, MAX_EVENT_WAIT_S, STREAM, Route
 from yrnode.api.starts import build_rank_starts
 from yrnode.api.status import build_status, list_unready_reasons
 from yrnode.api.timestamps import WallClock
@@ -24,7 +26,9 @@ from yrnode.compat.deprecated.json_keys import add_deprecated_keys
 from yrnode.explain.incidents.history import build_timeline
 from yrnode.explain.incidents.overview import build_overview, list_unserved_reasons
 from yrnode.explain.status.cache_stats import DEFAULT_WINDOW_S, MAX_WINDOW_S, MIN_WINDOW_S
+from yrnode.interface.doc import Doc
 from yrnode.model.errors import RequestRejected, UsageError
+from yrnode.model.event import Event
 from yrnode.node.daemon.node_service import LocalNodeService
 from yrnode.policy.published_health import list_routed_groups
 from yrnode.policy.routing.shared_address import find_unserved_reason
@@ -41,7 +45,6 @@ T = TypeVar("T")
 
 LOG_LISTING_TIMEOUT_S = 3.0
 DOCUMENT_TIMEOUT_S = 10.0
-MAX_BODY_BYTES = 64 * 1024
 STATUS_PERIOD_S = 0.25
 CACHE_PERIOD_S = 5.0
 """How often these two messages of `/stream` are built at most."""
@@ -56,12 +59,13 @@ LIMITS = web.AppKey("limits", request_limits.RequestLimits)
 _SHARED_MESSAGES = web.AppKey("shared messages", list[event_streams.SharedMessage])
 _LOG_LISTING = web.AppKey("log listing", tuple[asyncio.Lock, Lane])
 _DOCUMENT_BUILDER = web.AppKey("document builder", tuple[asyncio.Lock, Lane])
+_GET_DOCUMENT = web.AppKey[Callable[[], bytes]]("get document")
 _HOST_NAMES = web.AppKey("host names", HostNames)
 
 
 def create_read_app(node: LocalNodeService) -> web.Application:
     """The application of the TCP port, which cannot change anything."""
-    app = create_app(node, _require_read_request)
+    app = create_app(node, _require_read_request, READ_ROUTES)
     app[_HOST_NAMES] = HostNames(node.identity.node, *node.create_snapshot().other_nodes)
     return app
 
@@ -77,13 +81,15 @@ def create_empty_app(node: LocalNodeService, authorization: Middleware) -> web.A
     return app
 
 
-def create_app(node: LocalNodeService, authorization: Middleware) -> web.Application:
-    """The read-only routes."""
+def create_app(node: LocalNodeService, authorization: Middleware, routes: Mapping[str, Route]) -> web.Application:
+    """Serve the GET routes, and describe all of them in `/openapi.json`."""
     app = create_empty_app(node, authorization)
     app[REJECTION_LOG] = RejectionLog(node.events)
     app[event_streams.STREAMS] = {}
     app[_LOG_LISTING] = asyncio.Lock(), Lane()
     app[_DOCUMENT_BUILDER] = asyncio.Lock(), Lane()
+    get_document: Callable[[], bytes] = cache(partial(_build_document, routes))
+    app[_GET_DOCUMENT] = get_document
     web_page.load_assets()
     app[_SHARED_MESSAGES] = [
         event_streams.SharedMessage("status", STATUS_PERIOD_S, lambda: web_page.add_cards(get_current_status(node))),
@@ -91,8 +97,10 @@ def create_app(node: LocalNodeService, authorization: Middleware) -> web.Applica
     ]
     app.on_shutdown.append(event_streams.close_streams)
     app.on_cleanup.append(_close_rejection_log)
-    for path, handler in _ROUTES.items():
-        app.router.add_get(path, handler)
+    for name, route in routes.items():
+        method, path = name.split()
+        if method == "GET":
+            app.router.add_get(path, route.handler)
     return app
 
 
@@ -277,19 +285,18 @@ async def _get_logs(request: web.Request) -> web.Response:
 
 
 async def _get_document(request: web.Request) -> web.Response:
-    has_control = _HOST_NAMES not in request.app
     try:
-        body = await _run_alone(request.app[_DOCUMENT_BUILDER], DOCUMENT_TIMEOUT_S, _build_document, has_control)
+        body = await _run_alone(request.app[_DOCUMENT_BUILDER], DOCUMENT_TIMEOUT_S, request.app[_GET_DOCUMENT])
     except asyncio.TimeoutError:
         return request_limits.create_overload_response("the document is still being built")
     return web.Response(body=body, content_type="application/json")
 
 
-def _build_document(has_control: bool) -> bytes:
+def _build_document(routes: Mapping[str, Route]) -> bytes:
     # Imported here, because most daemons never need the types.
     from yrnode.api.openapi import encode_document
 
-    return encode_document(has_control)
+    return encode_document(routes)
 
 
 async def _run_alone(
@@ -308,7 +315,7 @@ async def _run_alone(
 async def _get_events(request: web.Request) -> web.StreamResponse:
     """The events after `since`, as JSON or as a stream. With `wait`, wait for the next one if there are none."""
     events = request.app[NODE].events
-    if "text/event-stream" in request.headers.get("Accept", ""):
+    if STREAM in request.headers.get("Accept", ""):
         return await event_streams.stream_events(request, events, _get_stream_start(request, None))
     since = min(parse_number(request, "since"), events.last_seq)
     wait_s = parse_number(request, "wait")
@@ -349,19 +356,71 @@ def _is_number(text: str) -> bool:
     return text.isascii() and text.isdigit() and len(text) <= MAX_DIGITS
 
 
-_ROUTES = {
-    "/livez": _get_livez,
-    "/readyz": _get_readyz,
-    "/routerz": _get_routerz,
-    "/status": _in_turn(_get_status),
-    "/incidents": _in_turn(_get_incidents),
-    "/availability": _get_availability,
-    "/starts": _in_turn(_get_starts),
-    "/cache": _in_turn(_get_cache),
-    "/metrics": _in_turn(_get_metrics),
-    "/events": _get_events,
-    "/stream": _get_stream,
-    "/logs": _get_logs,
-    "/openapi.json": _get_document,
-    "/": _in_turn(_get_page),
+_Number = Annotated[int, Ge(0), Le(10**MAX_DIGITS - 1)]
+_Window = Annotated[int, Ge(int(MIN_WINDOW_S)), Le(int(MAX_WINDOW_S))]
+_Since = Annotated[_Number, Doc("only events with a higher `seq`")]
+_WAIT = Doc(f"if there is none, wait so many seconds for one, at most {MAX_EVENT_WAIT_S:g}")
+_WINDOW = Doc(f"seconds, from {MIN_WINDOW_S:g} to {MAX_WINDOW_S:g} (default: {DEFAULT_WINDOW_S:g})")
+
+READ_ROUTES = {
+    "GET /livez": Route(
+        "whether the daemon supervises; 503 if not", _get_livez, "status.LivenessJson", is_probe=True
+    ),
+    "GET /readyz": Route(
+        "whether this node is ready; 503 if not", _get_readyz, "status.ReadinessJson", is_probe=True
+    ),
+    "GET /routerz": Route(
+        "whether this node's router serves; 503 if not", _get_routerz, "status.RouterProbeJson", is_probe=True
+    ),
+    "GET /status": Route(
+        "the state of the cluster, and what runs on this node", _in_turn(_get_status), "status.StatusJson"
+    ),
+    "GET /incidents": Route(
+        "the open incidents, then the past ones, newest first",
+        _in_turn(_get_incidents),
+        "outputs.Incidents | outputs.History | outputs.Timeline",
+        {
+            "name": Annotated[str, Doc("only this incident, with its timeline")],
+            "cards": Annotated[_Number, Doc("1 adds to the list the cards that the web page shows")],
+        },
+    ),
+    "GET /availability": Route(
+        "when the cluster did not serve or was reduced, and why",
+        _get_availability,
+        "availability.AvailabilityJson",
+        {
+            "since": Annotated[_Number, Doc("the beginning, in seconds since 1970 (default: 7 days before the end)")],
+            "until": Annotated[_Number, Doc("the end, in seconds since 1970 (default: now)")],
+        },
+    ),
+    "GET /starts": Route("the starts of this node's ranks", _in_turn(_get_starts), "outputs.Starts"),
+    "GET /cache": Route(
+        "the hit rates of this node's ranks",
+        _in_turn(_get_cache),
+        "cache.CacheJson",
+        {"window": Annotated[_Window, _WINDOW]},
+    ),
+    "GET /metrics": Route("the metrics, for Prometheus", _in_turn(_get_metrics), text_type="text/plain"),
+    "GET /events": Route(
+        f"the events of this node, oldest first; a stream with `Accept: {STREAM}`",
+        _get_events,
+        list[Event],
+        {"since": _Since, "wait": Annotated[_Number, _WAIT]},
+        messages={"message": Event},
+    ),
+    "GET /stream": Route(
+        "events, status and hit rates whenever they change",
+        _get_stream,
+        query={"since": _Since},
+        messages={"message": Event, "status": "status.PageStatusJson", "cache": "cache.CacheSeriesJson"},
+    ),
+    "GET /logs": Route(
+        "the paths of a component's log files",
+        _get_logs,
+        "status.LogFilesJson",
+        {"name": Annotated[str, Doc("the component")]},
+        required=("name",),
+    ),
+    "GET /": Route("the web page", _in_turn(_get_page), text_type="text/html"),
+    "GET /openapi.json": Route("the OpenAPI document of the port or the socket", _get_document, dict[str, Any]),
 }
