@@ -4,7 +4,7 @@ from typing import Annotated
 
 from typing_extensions import TypedDict
 
-from yrnode.explain.availability.single_points import Effect, Risk
+from yrnode.explain.availability.single_points import Risk, RiskEffect
 from yrnode.interface.doc import Doc
 from yrnode.model.availability import ServingLevel
 
@@ -49,7 +49,7 @@ class AvailabilityJson(TypedDict):
 class SinglePointJson(TypedDict):
     kind: Annotated[str, Doc("what exists only once", Risk)]
     nodes: Annotated[list[str], Doc("the loss of any one of these nodes has the effect")]
-    effect: Annotated[str, Doc("what that loss causes", Effect)]
+    effect: Annotated[str, Doc("what that loss causes", RiskEffect)]
     text: Annotated[str, Doc("the whole in one line")]
     cure: Annotated[str, Doc("how to remove it")]
     values: Annotated[dict[str, str], Doc("the names in the texts, for translations")]

@@ -7,7 +7,7 @@ from dataclasses import replace
 
 from yrnode.explain.availability.journal import CUT_OFF, Observation
 from yrnode.explain.availability.present_roles import collect_roles
-from yrnode.explain.availability.single_points import Effect, find_single_points
+from yrnode.explain.availability.single_points import RiskEffect, find_single_points
 from yrnode.explain.incidents.culprit import describe_culprits
 from yrnode.explain.incidents.headline import Headline, ServingState, describe_parts
 from yrnode.explain.incidents.overview import Overview
@@ -118,7 +118,7 @@ def _is_needed(snapshot: Snapshot) -> bool:
     """Whether no request is served without this node."""
     points = find_single_points(collect_roles(snapshot))
     return not snapshot.other_nodes or any(
-        p.effect is Effect.OUTAGE and snapshot.node_name in p.nodes for p in points
+        p.effect is RiskEffect.OUTAGE and snapshot.node_name in p.nodes for p in points
     )
 
 

@@ -27,7 +27,7 @@ class Risk(str, Enum):
     LAST_SERVICE = "last-service"
 
 
-class Effect(str, Enum):
+class RiskEffect(str, Enum):
     OUTAGE = "outage"
     SOME_CLIENTS = "some-clients"
     NO_HEALING = "no-healing"
@@ -37,41 +37,49 @@ class Effect(str, Enum):
 class RiskText:
     """`{name}`: the groups or the service. `{down}`: what does not work now."""
 
-    effect: Effect
+    effect: RiskEffect
     reason: str
     cure: str
 
 
 RISK_TEXTS = {
-    Risk.ONLY_ETCD: RiskText(Effect.NO_HEALING, "etcd has no other member", "list three nodes in etcd.nodes"),
-    Risk.LAST_QUORUM: RiskText(Effect.NO_HEALING, "etcd is down on {down}", "bring it back, or replace the node"),
-    Risk.ONLY_ROUTER: RiskText(Effect.OUTAGE, "there is no other router", "set router.nodes and router.address"),
-    Risk.LAST_ROUTER: RiskText(Effect.OUTAGE, "the router is down on {down}", "bring it back, or replace the node"),
+    Risk.ONLY_ETCD: RiskText(RiskEffect.NO_HEALING, "etcd has no other member", "list three nodes in etcd.nodes"),
+    Risk.LAST_QUORUM: RiskText(RiskEffect.NO_HEALING, "etcd is down on {down}", "bring it back, or replace the node"),
+    Risk.ONLY_ROUTER: RiskText(RiskEffect.OUTAGE, "there is no other router", "set router.nodes and router.address"),
+    Risk.LAST_ROUTER: RiskText(
+        RiskEffect.OUTAGE, "the router is down on {down}", "bring it back, or replace the node"
+    ),
     Risk.NO_ADDRESS: RiskText(
-        Effect.SOME_CLIENTS,
+        RiskEffect.SOME_CLIENTS,
         "the routers share no address",
         "set router.address, unless a load balancer of yours is in front",
     ),
     Risk.ONLY_REPLICA: RiskText(
-        Effect.OUTAGE, "there is no replica of {name}", "add a group on other nodes, and list both in router.groups"
+        RiskEffect.OUTAGE,
+        "there is no replica of {name}",
+        "add a group on other nodes, and list both in router.groups",
     ),
     Risk.PREFILL_DECODE: RiskText(
-        Effect.OUTAGE,
+        RiskEffect.OUTAGE,
         "requests need {name}",
         "list a second group of each role in router.prefill and router.decode; "
         "behind layerwise-proxy, only spares help",
     ),
-    Risk.SHARED_NODE: RiskText(Effect.OUTAGE, "all replicas need it", "move one of {name} to nodes of its own"),
-    Risk.LAST_REPLICA: RiskText(Effect.OUTAGE, "no replica serves but {name}", "wait for {down}, or bring it back"),
-    Risk.ONLY_SERVICE: RiskText(
-        Effect.NO_HEALING, "groups need {name}, which runs nowhere else", "list a second node for the service"
+    Risk.SHARED_NODE: RiskText(RiskEffect.OUTAGE, "all replicas need it", "move one of {name} to nodes of its own"),
+    Risk.LAST_REPLICA: RiskText(
+        RiskEffect.OUTAGE, "no replica serves but {name}", "wait for {down}, or bring it back"
     ),
-    Risk.LAST_SERVICE: RiskText(Effect.NO_HEALING, "{name} is down on {down}", "bring it back, or replace the node"),
+    Risk.ONLY_SERVICE: RiskText(
+        RiskEffect.NO_HEALING, "groups need {name}, which runs nowhere else", "list a second node for the service"
+    ),
+    Risk.LAST_SERVICE: RiskText(
+        RiskEffect.NO_HEALING, "{name} is down on {down}", "bring it back, or replace the node"
+    ),
 }
 EFFECT_TEXTS = {
-    Effect.OUTAGE: "is an outage",
-    Effect.SOME_CLIENTS: "cuts off the clients of its router",
-    Effect.NO_HEALING: "ends healing",
+    RiskEffect.OUTAGE: "is an outage",
+    RiskEffect.SOME_CLIENTS: "cuts off the clients of its router",
+    RiskEffect.NO_HEALING: "ends healing",
 }
 _STOPPED_BY_DRAIN = (Risk.ONLY_REPLICA, Risk.PREFILL_DECODE, Risk.SHARED_NODE, Risk.LAST_REPLICA)
 
@@ -86,7 +94,7 @@ class SinglePoint:
     down: tuple[str, ...] = ()
 
     @property
-    def effect(self) -> Effect:
+    def effect(self) -> RiskEffect:
         return RISK_TEXTS[self.risk].effect
 
     @property
