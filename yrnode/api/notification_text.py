@@ -96,8 +96,8 @@ def _list_chinese_card_lines(card: CardJson, now: str) -> Iterator[str]:
             label = f"在 {line['label']} 上执行" if line["label"] else "命令"
             yield from (f"{label}：{command}" for command in line["details"])
         elif line["role"] == "field":
-            yield f"{line['label']}：{line['text']}" + (
-                f"（{'; '.join(line['details'])}）" if line["details"] else ""
-            )
+            details = "; ".join(line["details"])
+            yield f"{line['label']}：{line['text']}{details and f'（{details}）'}"
         elif card["kind"] != "notice":
+            # A notice's count of omitted details is not shown.
             yield line["text"]

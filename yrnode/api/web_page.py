@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from yrnode.interface.incidents import IncidentFactsJson
     from yrnode.interface.status import PageStatusJson, StatusJson
 
-Json = Mapping[str, Any]
+Row = Mapping[str, Any]
 INITIAL_EVENTS = 60
 MAX_LISTED_NODES = 8
 MAX_PAST_INCIDENTS = 20
@@ -146,9 +146,8 @@ def _render_card(card: CardJson) -> str:
     if patterns := select_lines(card, "pattern"):
         texts += [f"{line['label']} since {_format_value(line)}: {line['text']}" for line in patterns]
     else:
-        texts.append(
-            "; ".join(f"{line['label']} {_format_value(line)}" for line in select_lines(card, "since", "fact"))
-        )
+        facts = select_lines(card, "since", "fact")
+        texts.append("; ".join(f"{line['label']} {_format_value(line)}" for line in facts))
     for line in select_lines(card, "field"):
         texts += [f"{line['label']}: {line['text']}", *line["details"]]
     texts += [line["text"] for line in select_lines(card, "estimate", "more")]
@@ -174,7 +173,7 @@ def _render_advice(line: CardLineJson) -> str:
     return place + "".join(f"<code>{escape(command)}</code>" for command in line["details"])
 
 
-def _group_nodes(nodes: Mapping[str, Json]) -> Mapping[str, Json]:
+def _group_nodes(nodes: Mapping[str, Row]) -> Mapping[str, Row]:
     """In a large cluster, equal nodes share a row. Only the largest row does not name them."""
     if len(nodes) <= MAX_LISTED_NODES:
         return nodes
@@ -185,7 +184,7 @@ def _group_nodes(nodes: Mapping[str, Json]) -> Mapping[str, Json]:
     return {" ".join(names): nodes[names[0]] for names in rare} | {f"{len(rest)} nodes": nodes[rest[0]]}
 
 
-def _render_table(title: str, rows: Mapping[str, Json], state: str, *keys: str) -> str:
+def _render_table(title: str, rows: Mapping[str, Row], state: str, *keys: str) -> str:
     """`rows`: by name. `state` and `keys`: the columns after the name."""
     head = "".join(f'<th scope="col">{key.replace("_", " ")}</th>' for key in ("name", state, *keys))
     body = ""
