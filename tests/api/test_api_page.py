@@ -118,6 +118,11 @@ def test_the_script_creates_no_html_from_texts():
     assert "</script" not in script
 
 
+def test_no_function_of_the_scripts_replaces_another():
+    names = re.findall(r"function (\w+)", web_page._build_script())
+    assert [name for name in names if names.count(name) > 1] == []
+
+
 def list_texts_of_the_page():
     """The English texts that the scripts translate."""
     source = "".join(

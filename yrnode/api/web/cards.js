@@ -7,7 +7,7 @@ function drawField(label, ...content) {
   return content[0] ? [h("dt", {}, label), h("dd", {}, content)] : null;
 }
 
-function drawLine({role, label, text, at, details}, now) {
+function drawCardLine({role, label, text, at, details}, now) {
   switch (role) {
     case "detail": return drawDetail(text);
     case "pattern": return h("p", {}, label + colon() + text);
@@ -23,7 +23,7 @@ function drawLine({role, label, text, at, details}, now) {
 
 /* All but the title. `fields`: further ones. */
 function drawCardBody(card, now, ...fields) {
-  const draw = (...roles) => selectLines(card, ...roles).map((line) => drawLine(line, now));
+  const draw = (...roles) => selectLines(card, ...roles).map((line) => drawCardLine(line, now));
   const facts = [...draw("since", "fact", "field", "estimate"), ...fields];
   const advice = draw("more", "advice", "commands", "runbook");
   const hasAdvice = selectLines(card, "advice").length > 0;
