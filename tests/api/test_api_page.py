@@ -118,9 +118,12 @@ def test_the_script_creates_no_html_from_texts():
     assert "</script" not in script
 
 
-def test_no_function_of_the_scripts_replaces_another():
-    names = re.findall(r"function (\w+)", web_page._build_script())
-    assert [name for name in names if names.count(name) > 1] == []
+def test_each_function_that_the_scripts_use_is_defined_once():
+    script = web_page._build_script()
+    used = set(re.findall(r"(?<![.\w])[a-z]+[A-Z]\w*(?=\()", script))
+    defined = re.findall(r"(?:function|const) (\w+)", script)
+    of_browser = {"setTimeout", "clearTimeout", "setInterval", "encodeURIComponent"}
+    assert {name for name in used if defined.count(name) != 1} == of_browser
 
 
 def list_texts_of_the_page():

@@ -285,7 +285,7 @@ async def test_an_incident_in_a_large_cluster_from_its_beginning_to_the_history(
         await tab.call("Emulation.setTimezoneOverride", timezoneId="Asia/Kolkata")
         await tab.go(url)
         await tab.until(has_headline("not-serving"))
-        titles = ["Open incidents", "Groups", "Nodes", "Components of this node", "History", "Events"]
+        titles = ["Open incidents", "Groups", "Nodes", "Availability", "Components of this node", "History", "Events"]
         assert await list_texts(tab, "h2") == titles
         (text,) = await list_texts(tab, ".incident")
         assert re.search(r"on n1 was killed.*\d{4}-\d\d-\d\d [\d:]{8} UTC\+5:30.*1 min 30 s.*no action needed", text)

@@ -39,9 +39,12 @@ function describeIntervalState({state, planned}) {
 
 function describeIntervalCause({cause}) {
   if (!cause) return "";
-  const affected = describeAffected(cause);
-  if (lang !== "zh") return [cause.incident, cause.text].filter(Boolean).join(": ");
-  return [cause.incident, cause.node || cause.component ? "" : affected, translateCause(cause)].filter(Boolean).join("：");
+  const {incident, text, node, component, affected, kind} = cause;
+  if (lang !== "zh") return [incident, text].filter(Boolean).join(": ");
+  // The text is in English, so the Chinese one is made of the place and the kind.
+  const place = node && component ? `${node} 上的 ${component}` : component || (node && `节点 ${node}`);
+  const groups = affected.map((name) => name.replace(/(.+) on (.+)/, "$2 上的 $1")).join("、");
+  return [incident, place || groups, t(kind)].filter(Boolean).join("：");
 }
 
 function drawTimeline({since, until, intervals}) {
