@@ -11,7 +11,7 @@ from yrnode.explain.availability.single_points import RiskEffect, find_single_po
 from yrnode.explain.incidents.culprit import describe_culprits
 from yrnode.explain.incidents.headline import Headline, ServingState, describe_parts
 from yrnode.explain.incidents.overview import Overview
-from yrnode.explain.incidents.parts import WORKING, Condition, Part
+from yrnode.explain.incidents.parts import WORKING, Condition, HeadlinePart
 from yrnode.model.availability import AGREED, SUSPECTED, WITNESSED, IntervalCause, ServingLevel
 from yrnode.model.cause import Reason
 from yrnode.model.check_result import CheckStatus
@@ -26,7 +26,7 @@ from yrnode.policy.routing.route import find_route
 
 MAX_CAUSE_LENGTH = 200
 MAX_AFFECTED = 8
-Parts = Mapping[str, Part]
+Parts = Mapping[str, HeadlinePart]
 
 
 def observe_serving(overview: Overview, snapshot: Snapshot) -> Observation:
@@ -164,7 +164,7 @@ def _concerns(problem: Problem, name: str, snapshot: Snapshot) -> bool:
     return name in (problem.interrupts, *problem.blocks)
 
 
-def _is_fault(name: str, part: Part, has_incident: bool, snapshot: Snapshot) -> bool:
+def _is_fault(name: str, part: HeadlinePart, has_incident: bool, snapshot: Snapshot) -> bool:
     if part.condition in (Condition.STOPPED, Condition.DRAINING):
         return False
     if part.condition is Condition.STARTING:
@@ -177,14 +177,14 @@ def _is_fault(name: str, part: Part, has_incident: bool, snapshot: Snapshot) -> 
     return not (part.condition is Condition.UNREACHABLE and is_taken_out)
 
 
-def _may_follow(name: str, part: Part, snapshot: Snapshot) -> bool:
+def _may_follow(name: str, part: HeadlinePart, snapshot: Snapshot) -> bool:
     """A router stops before its machine does, if that is shut down."""
     is_unexplained = part.condition is Condition.RESTARTING and part.since is None
     is_lost_router = part.condition is Condition.UNREACHABLE and bool(_list_router_nodes(name, snapshot))
     return part.condition is Condition.STARTING or is_unexplained or is_lost_router
 
 
-def _find_beginning(part: Part) -> float | None:
+def _find_beginning(part: HeadlinePart) -> float | None:
     """A node is absent only when its lease has expired."""
     if part.since is not None and part.condition is Condition.UNREACHABLE:
         return part.since - LEASE_TTL_S

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
 
-from yrnode.explain.incidents.parts import Condition, Part, create_unknown_part, find_requested_stop
+from yrnode.explain.incidents.parts import Condition, HeadlinePart, create_unknown_part, find_requested_stop
 from yrnode.model.cause import Reason
 from yrnode.model.group import GroupRecord, GroupState, Phase
 from yrnode.model.incident import IncidentSummary, Problem
@@ -34,7 +34,7 @@ def list_phases(group: str, snapshot: Snapshot, problems: Sequence[Problem]) -> 
 
 def evaluate_group(
     name: str, snapshot: Snapshot, problems: Sequence[Problem], incident: IncidentSummary | None
-) -> Part:
+) -> HeadlinePart:
     record = operator_requests.get_group_record(name, snapshot)
     phases = list_phases(name, snapshot, problems)
     if record is not None and record.recovery.vacated_nodes:
@@ -49,19 +49,19 @@ def evaluate_group(
     may_be_over = _may_be_over(name, record, phases, snapshot, problems)
     since = snapshot.now - incident.duration_s if incident else None
     if record.recovery.is_active or (record.recovery.count and record.incident and not may_be_over):
-        return Part(Condition.RECOVERING, since)
+        return HeadlinePart(Condition.RECOVERING, since)
     if record.state is GroupState.FAILED:
-        return Part(Condition.FAILED, since)
+        return HeadlinePart(Condition.FAILED, since)
     if incident is not None and not may_be_over:
-        return Part(Condition.RESTARTING, since)
+        return HeadlinePart(Condition.RESTARTING, since)
     return _evaluate_phases(name, record, phases, snapshot, problems)
 
 
-def _evaluate_missing_record(nodes: Collection[str], snapshot: Snapshot) -> Part:
+def _evaluate_missing_record(nodes: Collection[str], snapshot: Snapshot) -> HeadlinePart:
     """After a loss of etcd's data, only the group's own nodes could restore it."""
     fenced = snapshot.cluster.fences.keys() & nodes
     off = [absence.since for node, absence in snapshot.absent_nodes.items() if node in fenced]
-    return Part(Condition.UNREACHABLE, min(off)) if off else Part(Condition.STARTING)
+    return HeadlinePart(Condition.UNREACHABLE, min(off)) if off else HeadlinePart(Condition.STARTING)
 
 
 def _may_be_over(
@@ -82,7 +82,7 @@ def _may_be_over(
 
 def _evaluate_phases(
     name: str, record: GroupRecord, phases: Mapping[str, str], snapshot: Snapshot, problems: Sequence[Problem]
-) -> Part:
+) -> HeadlinePart:
     """For a group that no incident interrupts."""
     unknown = [node for node, value in phases.items() if value == Condition.UNKNOWN.value]
     absences = [snapshot.absent_nodes[node] for node in unknown if node in snapshot.absent_nodes]
@@ -94,51 +94,51 @@ def _evaluate_phases(
     if record.state is GroupState.STOPPING or transient:
         return _evaluate_start(record, phases, snapshot)
     if lost:
-        return Part(Condition.UNREACHABLE, min(lost))
+        return HeadlinePart(Condition.UNREACHABLE, min(lost))
     return create_unknown_part(unknown[0], snapshot) if unknown else _evaluate_lost_ranks(name, record, snapshot)
 
 
-def _evaluate_faults(faults: Sequence[Problem], snapshot: Snapshot) -> Part:
+def _evaluate_faults(faults: Sequence[Problem], snapshot: Snapshot) -> HeadlinePart:
     since = min(snapshot.to_monotonic(problem.since) for problem in faults)
     if any(problem.cause.reason is Reason.ASLEEP for problem in faults):
-        return Part(Condition.STOPPED, since, "asleep")
-    return Part(Condition.UNHEALTHY, since)
+        return HeadlinePart(Condition.STOPPED, since, "asleep")
+    return HeadlinePart(Condition.UNHEALTHY, since)
 
 
-def _evaluate_lost_ranks(name: str, record: GroupRecord, snapshot: Snapshot) -> Part:
+def _evaluate_lost_ranks(name: str, record: GroupRecord, snapshot: Snapshot) -> HeadlinePart:
     if not record.recovery.losses:
-        return Part(Condition.READY)
+        return HeadlinePart(Condition.READY)
     count = snapshot.group_layouts[name].rank_count
     since = snapshot.to_monotonic(record.recovery.losses[0].at)
-    return Part(Condition.READY, since, f"with {count - len(record.recovery.lost_ranks)} of {count} ranks")
+    return HeadlinePart(Condition.READY, since, f"with {count - len(record.recovery.lost_ranks)} of {count} ranks")
 
 
-def _evaluate_start(record: GroupRecord, phases: Mapping[str, str], snapshot: Snapshot) -> Part:
+def _evaluate_start(record: GroupRecord, phases: Mapping[str, str], snapshot: Snapshot) -> HeadlinePart:
     """A group without an incident starts, or restarts on request."""
     since = snapshot.to_monotonic(record.began_at) if record.began_at else None
     reason = record.cause.reason
     is_incomplete = any(n in snapshot.absent_nodes or value == Phase.STOPPED.value for n, value in phases.items())
     if reason is Reason.SHUTDOWN and (is_incomplete or snapshot.shutting_down):
-        return Part(Condition.STOPPED, since, f"yrnode was shut down on {record.written_by}")
+        return HeadlinePart(Condition.STOPPED, since, f"yrnode was shut down on {record.written_by}")
     if reason in (Reason.START, Reason.SHUTDOWN):
-        return Part(Condition.STARTING)
+        return HeadlinePart(Condition.STARTING)
     if reason in (Reason.OPERATOR, Reason.COUPLED):
-        return Part(Condition.RESTARTING, since, record.cause.message)
+        return HeadlinePart(Condition.RESTARTING, since, record.cause.message)
     # The cause of an incident that is over does not explain this start.
-    return Part(Condition.RESTARTING)
+    return HeadlinePart(Condition.RESTARTING)
 
 
-def evaluate_cache(name: str, snapshot: Snapshot, incident: IncidentSummary | None) -> Part:
+def evaluate_cache(name: str, snapshot: Snapshot, incident: IncidentSummary | None) -> HeadlinePart:
     """Workers also stop and start alone, so the phases of the nodes count."""
     record = operator_requests.get_group_record(name, snapshot)
     phases = list_phases(name, snapshot, ())
     if record is not None and record.state is GroupState.FAILED:
-        return Part(Condition.FAILED)
+        return HeadlinePart(Condition.FAILED)
     if incident is not None:
-        return Part(Condition.RESTARTING)
+        return HeadlinePart(Condition.RESTARTING)
     values = {value for node, value in phases.items() if node not in snapshot.cluster.fences}
     if values & {Phase.STARTING.value, Phase.STOPPING.value, Phase.CLEAN.value}:
-        return Part(Condition.STARTING)
+        return HeadlinePart(Condition.STARTING)
     if Condition.UNKNOWN.value in values:
-        return Part(Condition.UNKNOWN)
-    return Part(Condition(values.pop()) if len(values) == 1 else Condition.UNHEALTHY)
+        return HeadlinePart(Condition.UNKNOWN)
+    return HeadlinePart(Condition(values.pop()) if len(values) == 1 else Condition.UNHEALTHY)

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from enum import Enum
 
-from yrnode.explain.incidents.parts import WORKING, Condition, Part
+from yrnode.explain.incidents.parts import WORKING, Condition, HeadlinePart
 from yrnode.model.layout import ROUTER, RouterLayout
 from yrnode.model.snapshot import Snapshot
 from yrnode.model.units import format_time_span
@@ -43,11 +43,11 @@ class Headline:
     """`parts`: those that are the reason for the state. `since`: monotonic seconds, if its beginning is known."""
 
     state: ServingState
-    parts: Mapping[str, Part]
+    parts: Mapping[str, HeadlinePart]
     since: float | None = None
 
 
-def list_required_groups(groups: Mapping[str, Part], layout: RouterLayout) -> tuple[str, ...]:
+def list_required_groups(groups: Mapping[str, HeadlinePart], layout: RouterLayout) -> tuple[str, ...]:
     """Return the groups behind the router that requests depend on now: of each pool the working ones, or else all."""
     required: list[str] = []
     for pool in layout.pools:
@@ -56,7 +56,7 @@ def list_required_groups(groups: Mapping[str, Part], layout: RouterLayout) -> tu
     return tuple(required)
 
 
-def evaluate_headline(parts: Mapping[str, Part], snapshot: Snapshot) -> Headline:
+def evaluate_headline(parts: Mapping[str, HeadlinePart], snapshot: Snapshot) -> Headline:
     """`parts`: the serving groups and the router. Without a router, every group is required."""
     layout = snapshot.router_layout
     required = (*list_required_groups(parts, layout), ROUTER) if layout.nodes else tuple(parts)
@@ -70,7 +70,7 @@ def evaluate_headline(parts: Mapping[str, Part], snapshot: Snapshot) -> Headline
     return Headline(ServingState.REDUCED if unready else ServingState.SERVING, unready, since)
 
 
-def _find_last_loss(name: str, parts: Mapping[str, Part], layout: RouterLayout) -> float | None:
+def _find_last_loss(name: str, parts: Mapping[str, HeadlinePart], layout: RouterLayout) -> float | None:
     """Requests were served until the last replica of this group, or the last router, was lost."""
     is_router = name == ROUTER
     names = [other for other in parts if other.partition(" on ")[0] == ROUTER] if is_router else layout.get_pool(name)

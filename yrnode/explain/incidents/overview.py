@@ -9,7 +9,7 @@ from yrnode.explain.incidents import node_health
 from yrnode.explain.incidents.groups import evaluate_cache, evaluate_group
 from yrnode.explain.incidents.headline import Headline, ServingState, evaluate_headline, list_required_groups
 from yrnode.explain.incidents.open_incidents import list_open_incidents
-from yrnode.explain.incidents.parts import WORKING, Condition, Part
+from yrnode.explain.incidents.parts import WORKING, Condition, HeadlinePart
 from yrnode.explain.incidents.problems import list_problems
 from yrnode.explain.incidents.routers import evaluate_routers
 from yrnode.model.cause import Reason
@@ -28,11 +28,11 @@ class Overview:
     """`groups`: with the cache. `routers`: by node. `router`: the best of them, None if there is none."""
 
     headline: Headline
-    groups: Mapping[str, Part]
-    router: Part | None
+    groups: Mapping[str, HeadlinePart]
+    router: HeadlinePart | None
     incidents: Sequence[IncidentSummary]
     problems: Sequence[Problem]
-    routers: Mapping[str, Part]
+    routers: Mapping[str, HeadlinePart]
 
 
 def build_overview(snapshot: Snapshot) -> Overview:
@@ -64,14 +64,14 @@ def _is_expected_at_start(problem: Problem, snapshot: Snapshot) -> bool:
     return problem.cause.reason in _EXPECTED_AT_START and age_s < START_GRACE_S
 
 
-def _list_unusable_routers(overview: Overview, snapshot: Snapshot) -> dict[str, Part]:
+def _list_unusable_routers(overview: Overview, snapshot: Snapshot) -> dict[str, HeadlinePart]:
     """All routers, if none of them may serve."""
     parts = {}
     for node, part in overview.routers.items():
         is_silent = (
             part.condition is Condition.UNKNOWN and snapshot.router_connections.get(node) is Connection.NO_ANSWER
         )
-        parts[f"{ROUTER} on {node}"] = Part(Condition.UNREACHABLE) if is_silent else part
+        parts[f"{ROUTER} on {node}"] = HeadlinePart(Condition.UNREACHABLE) if is_silent else part
     return {} if any(part.condition in WORKING for part in parts.values()) else parts
 
 

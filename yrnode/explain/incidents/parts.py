@@ -32,7 +32,7 @@ WORKING = (Condition.READY, Condition.UNKNOWN)
 
 
 @dataclass(frozen=True)
-class Part:
+class HeadlinePart:
     """A group or the router. `since`: monotonic seconds, if it is not ready. `detail`: for stopped and unknown.
     A ready group has both if it has lost ranks."""
 
@@ -41,23 +41,23 @@ class Part:
     detail: str = ""
 
 
-def find_requested_stop(name: str, nodes: Sequence[str], snapshot: Snapshot) -> Part | None:
+def find_requested_stop(name: str, nodes: Sequence[str], snapshot: Snapshot) -> HeadlinePart | None:
     requests = snapshot.operator_requests
     for request in (requests[target] for target in (name, *nodes) if target in requests):
         if request.stops_target:
             since = snapshot.to_monotonic(NodeTime(request.requested_by, request.requested_at))
             condition = Condition.DRAINING if request.should_run else Condition.STOPPED
-            return Part(condition, since, request.reason)
+            return HeadlinePart(condition, since, request.reason)
     for group, restart in operator_requests.find_pending_restarts(snapshot).items():
         if name in (group, *restart.coupled_groups):
-            return Part(Condition.DRAINING, None, restart.reason)
+            return HeadlinePart(Condition.DRAINING, None, restart.reason)
     return None
 
 
-def create_unknown_part(node: str, snapshot: Snapshot) -> Part:
+def create_unknown_part(node: str, snapshot: Snapshot) -> HeadlinePart:
     if not snapshot.etcd_available:
-        return Part(Condition.UNKNOWN, snapshot.etcd_status_since, "etcd unreachable")
+        return HeadlinePart(Condition.UNKNOWN, snapshot.etcd_status_since, "etcd unreachable")
     if not snapshot.cluster_synced or not node:
-        return Part(Condition.UNKNOWN, None, "no updates from etcd")
+        return HeadlinePart(Condition.UNKNOWN, None, "no updates from etcd")
     absence = snapshot.absent_nodes.get(node)
-    return Part(Condition.UNKNOWN, absence.since if absence else None, f"no report from node {node}")
+    return HeadlinePart(Condition.UNKNOWN, absence.since if absence else None, f"no report from node {node}")

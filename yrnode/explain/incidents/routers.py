@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
-from yrnode.explain.incidents.parts import WORKING, Condition, Part, create_unknown_part, find_requested_stop
+from yrnode.explain.incidents.parts import WORKING, Condition, HeadlinePart, create_unknown_part, find_requested_stop
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.group import Phase
 from yrnode.model.incident import IncidentSummary, NodeHealth, Problem
@@ -35,12 +35,12 @@ _FAILURE_RANK = 3
 class Routers:
     """`unrouted`: the ready replicas that even the best router lacks. `problems`: those that no node reports."""
 
-    by_node: Mapping[str, Part]
-    best: Part | None
-    unrouted: Mapping[str, Part]
+    by_node: Mapping[str, HeadlinePart]
+    best: HeadlinePart | None
+    unrouted: Mapping[str, HeadlinePart]
     problems: Sequence[Problem]
 
-    def list_parts(self) -> dict[str, Part]:
+    def list_parts(self) -> dict[str, HeadlinePart]:
         """The best router decides whether the cluster serves. The others can only make it reduced."""
         if self.best is None:
             return {}
@@ -51,7 +51,7 @@ class Routers:
 def evaluate_routers(
     snapshot: Snapshot,
     health: Mapping[str, NodeHealth],
-    groups: Mapping[str, Part],
+    groups: Mapping[str, HeadlinePart],
     incidents: Sequence[IncidentSummary],
     problems: Sequence[Problem],
 ) -> Routers:
@@ -76,9 +76,9 @@ def _evaluate_router(
     node: str,
     snapshot: Snapshot,
     health: NodeHealth | None,
-    groups: Mapping[str, Part],
+    groups: Mapping[str, HeadlinePart],
     incident: IncidentSummary | None,
-) -> Part:
+) -> HeadlinePart:
     """`health`: of the router's node. A router counts as ready if it passes requests to the groups that are."""
     layout = snapshot.router_layout
     if health is None or health.routed_groups is None:
@@ -88,23 +88,23 @@ def _evaluate_router(
         return stop
     failure = find_service_failure(health.problems)
     if failure is not None and set(layout.groups) <= set(failure.blocks):
-        return Part(Condition.UNANSWERED, snapshot.to_monotonic(failure.since))
+        return HeadlinePart(Condition.UNANSWERED, snapshot.to_monotonic(failure.since))
     if incident is not None and not (failure and health.routed_groups):
-        return Part(Condition.RESTARTING, snapshot.now - incident.duration_s)
+        return HeadlinePart(Condition.RESTARTING, snapshot.now - incident.duration_s)
     own_problems = [problem for problem in health.problems if problem.cause.component == ROUTER]
     if own_problems and not health.routed_groups:
         return _evaluate_problem(own_problems[0], snapshot)
     ready = [name for name in layout.groups if groups[name].condition is Condition.READY]
     if set(ready) <= set(health.routed_groups):
-        return Part(Condition.READY)
+        return HeadlinePart(Condition.READY)
     since = snapshot.unrouted_since.get(node, snapshot.now)
     is_late = snapshot.now - since >= ROUTER_START_S
-    return Part(Condition.UNHEALTHY, since) if is_late else Part(Condition.STARTING)
+    return HeadlinePart(Condition.UNHEALTHY, since) if is_late else HeadlinePart(Condition.STARTING)
 
 
 def _evaluate_unreported_router(
-    node: str, snapshot: Snapshot, health: NodeHealth | None, groups: Mapping[str, Part]
-) -> Part:
+    node: str, snapshot: Snapshot, health: NodeHealth | None, groups: Mapping[str, HeadlinePart]
+) -> HeadlinePart:
     layout = snapshot.router_layout
     connection = snapshot.router_connections.get(node)
     unknown = create_unknown_part(node, snapshot)
@@ -115,17 +115,17 @@ def _evaluate_unreported_router(
     )
     # The router may have outlived etcd for a long time.
     lost_at = unknown.since if snapshot.cluster_synced else None
-    return Part(Condition.UNREACHABLE, lost_at) if is_lost and is_needed and not health else unknown
+    return HeadlinePart(Condition.UNREACHABLE, lost_at) if is_lost and is_needed and not health else unknown
 
 
-def _evaluate_problem(problem: Problem, snapshot: Snapshot) -> Part:
+def _evaluate_problem(problem: Problem, snapshot: Snapshot) -> HeadlinePart:
     """For a router that has this problem, and passes no requests."""
     since = snapshot.to_monotonic(problem.since)
     if problem.cause.reason is Reason.OPERATOR:
-        return Part(Condition.STOPPED, since, problem.cause.detail)
+        return HeadlinePart(Condition.STOPPED, since, problem.cause.detail)
     if _is_first_start(snapshot) and problem.cause.reason is Reason.REVISION_BLOCKED:
-        return Part(Condition.STARTING)
-    return Part(Condition.UNHEALTHY, since)
+        return HeadlinePart(Condition.STARTING)
+    return HeadlinePart(Condition.UNHEALTHY, since)
 
 
 def _is_first_start(snapshot: Snapshot) -> bool:
@@ -134,8 +134,8 @@ def _is_first_start(snapshot: Snapshot) -> bool:
 
 
 def _find_unrouted_replicas(
-    router: Part, health: NodeHealth | None, groups: Mapping[str, Part], layout: RouterLayout
-) -> dict[str, Part]:
+    router: HeadlinePart, health: NodeHealth | None, groups: Mapping[str, HeadlinePart], layout: RouterLayout
+) -> dict[str, HeadlinePart]:
     """Return the ready groups that the router lacks while it serves with others.
 
     They get its condition, unless they fail its probes. That is the first sign of a lost node.
@@ -149,7 +149,9 @@ def _find_unrouted_replicas(
     ready = (name for name in layout.groups if groups[name].condition is Condition.READY)
     conditions = dict.fromkeys(health.unreachable_replicas, Condition.UNREACHABLE)
     unrouted = (name for name in ready if name not in routed)
-    return {name: Part(conditions.get(name, router.condition), router.since, NOT_IN_ROUTER) for name in unrouted}
+    return {
+        name: HeadlinePart(conditions.get(name, router.condition), router.since, NOT_IN_ROUTER) for name in unrouted
+    }
 
 
 def list_unrouted_nodes(snapshot: Snapshot) -> list[str]:
@@ -176,7 +178,7 @@ def _is_ready_for_requests(group: str, snapshot: Snapshot) -> bool:
 
 
 def _find_routing_problem(
-    node: str, router: Part, unrouted_replicas: Sequence[str], snapshot: Snapshot, problems: Sequence[Problem]
+    node: str, router: HeadlinePart, unrouted_replicas: Sequence[str], snapshot: Snapshot, problems: Sequence[Problem]
 ) -> Problem | None:
     """Return a problem for a router that does not work, unless another one explains that."""
     is_explained = any(p.cause.component == ROUTER and p.cause.node in ("", node) for p in problems)
@@ -194,11 +196,11 @@ def holds_address(node: str, snapshot: Snapshot) -> bool:
     return snapshot.cluster_synced and found is not None and found.health.holds_router_address
 
 
-def _evaluate_keepalived(health: NodeHealth) -> Part:
+def _evaluate_keepalived(health: NodeHealth) -> HeadlinePart:
     """For a router that serves. Without keepalived, the clients of `router.address` do not reach it."""
     reported = health.revisions.components.get(KEEPALIVED)
     if reported is not None and not reported.should_run:
-        return Part(Condition.STOPPED, None, f"{KEEPALIVED} is stopped")
+        return HeadlinePart(Condition.STOPPED, None, f"{KEEPALIVED} is stopped")
     if reported is not None and reported.state in (ComponentState.BACKOFF, ComponentState.FAILED):
-        return Part(Condition.UNREACHABLE, None, f"{KEEPALIVED} does not run")
-    return Part(Condition.READY)
+        return HeadlinePart(Condition.UNREACHABLE, None, f"{KEEPALIVED} does not run")
+    return HeadlinePart(Condition.READY)
