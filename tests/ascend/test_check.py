@@ -72,7 +72,7 @@ def test_check_rejects_what_the_lab_rejects(lab, tmp_path):
     assert code == 1
     assert errors.startswith("waiting for vLLM to check external, headless")
     accepted = {"headless", "external", "stale-p", "stale-d"} if lab.release == "0.18.0" else {"headless"}
-    assert {name for name, cause in causes.items() if not cause} == accepted
+    assert {name for name, cause in causes.items() if not cause} == accepted, causes
 
     # The backend is one finding for all groups.
     (backend,) = (f for name, f in found.items() if name.startswith("vllm-ascend") and f["severity"] == "blocker")

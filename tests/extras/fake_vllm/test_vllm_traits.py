@@ -22,6 +22,7 @@ from tests.support.exits import explain_exit
 from tests.support.waiting import wait_until
 from yrnode.model.cause import Reason
 from yrnode.model.rank_start import StartPhase
+from yrnode.programs.base.preflight.versions import is_at_least
 from yrnode.process.exit import ProcessExit
 from yrnode.programs.vllm.client.cache_counters import parse_cache_counters
 from yrnode.programs.vllm.client.engine_metrics import parse_engine_metrics
@@ -115,7 +116,8 @@ def test_endpoints_without_completions(shared_engine):
     assert (model["id"], model["max_model_len"], model["object"]) == ("tiny", 2048, "model")
     assert json.loads(shared_engine.get("/load")[1]) == {"server_load": 0}
     assert shared_engine.get("/pause")[0] in (404, 405)
-    assert shared_engine.get("/health_generate")[0] == 404
+    has_route = is_at_least(shared_engine.lab.version, "0.35.0")
+    assert shared_engine.get("/health_generate")[0] == (200 if has_route else 404)
     assert shared_engine.get("/nothing")[0] == 404
 
 

@@ -19,6 +19,8 @@ from yrnode.programs.health_checks import create_check
         (503, {"reason": "probe_timeout", "engine_ranks": [2, 5]}, "fail", "2, 5"),
         (503, {"reason": "engine_dead"}, "fail", "engine_dead"),
         (503, {"reason": "sleeping", "engine_ranks": [0]}, "unknown", "sleeping"),
+        (503, {"reason": "probe_failed", "error": "RuntimeError('507011')"}, "fail", "probe_failed"),
+        (503, {"reason": "probe_failed", "error": "NPUWorker does not implement probe_forward"}, "ok", "not used"),
         (503, [], "unknown", "503"),
         (401, {}, "unknown", "401"),
     ],

@@ -46,5 +46,7 @@ def _evaluate_answer(status: int, body: bytes) -> CheckResult:
     except (ValueError, KeyError, TypeError):
         return unknown(f"{PATH}: HTTP {status}")
     detail = shorten_text(f"{PATH}: {reason}{ranks and f' at engine {ranks}'}", 160)
+    if b"does not implement" in body:
+        return ok(f"not used: the workers of this vLLM do not implement {PATH}")
     # An engine sleeps only on request.
     return unknown(detail) if reason == "sleeping" else fail(detail)
