@@ -18,7 +18,7 @@ from yrnode.programs import specs as components
 from yrnode.programs.base.spec_secrets import list_spec_secrets
 from yrnode.programs.router.router_spec import find_prompt_hazard, list_completion_params
 from yrnode.programs.vllm.client import verification
-from yrnode.programs.vllm.client.completion import ModelServer
+from yrnode.programs.vllm.client.completion import ModelServer, create_server
 from yrnode.programs.vllm.client.verification import NOT_CONFIGURED, RankTester, VerificationReport
 from yrnode.programs.vllm.spec.verified_rank import describe_block_sharing, describe_rank
 
@@ -74,7 +74,7 @@ def _create_router_servers(running: RunningConfig, url: str) -> list[ModelServer
     )
     node = running.location.node if running.location.node in cluster.nodes else next(iter(cluster.nodes))
     by_group = list_completion_params(components.create_host(cluster, node, os.environ), url)
-    return list({params["model"]: ModelServer(**params) for params in by_group.values()}.values())
+    return list({params["model"]: create_server(params) for params in by_group.values()}.values())
 
 
 def format_text(report: VerificationReport) -> list[str]:

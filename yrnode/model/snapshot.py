@@ -6,7 +6,6 @@ from collections.abc import Iterator, Mapping
 from dataclasses import FrozenInstanceError, dataclass, field, fields
 from enum import Enum
 from functools import cached_property
-from typing import Any
 
 from yrnode.model.cause import Cause
 from yrnode.model.check_result import CheckHistory, CheckName, CheckResult, CheckStatus
@@ -116,9 +115,6 @@ class ComponentView:
     def get_result(self, check: CheckName) -> CheckResult:
         """The last one. It is unknown if the component has no such check."""
         return self.checks.get(check, _NO_HISTORY).last_result
-
-    def get_params(self, check: CheckName) -> Mapping[str, Any]:
-        return next((spec.params for spec in self.spec.checks if spec.name == check), {})
 
     def fails_now(self, check: CheckName) -> bool:
         return self.get_result(check).status is CheckStatus.FAIL

@@ -5,12 +5,15 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import KW_ONLY, dataclass, field, replace
 from pathlib import Path
-from typing import Any
+from typing import TypeVar, cast
 
+from yrnode.model.check_result import CheckName
 from yrnode.model.lifecycle import Tier
 from yrnode.model.memory import MemoryRequirement
 from yrnode.model.versions import is_before
 from yrnode.model.weights import WeightSource
+
+P = TypeVar("P")
 
 RPC_PORT_PLACEHOLDER = "<rpc_port>"
 """Replaced in a command line by the port that is chosen for each generation."""
@@ -60,7 +63,8 @@ class CheckSpec:
     """Checks of the component that must pass before this one runs."""
     off_reason: str | None = None
     """Why it must send no test request. It then passes without a test."""
-    params: Mapping[str, Any] = field(default_factory=dict)
+    params: Mapping[str, object] = field(default_factory=dict)
+    """One of the types in `check_params.py`."""
     postponed: CheckLimits | None = None
     """Stricter limits of the current revision, which the check has not passed yet."""
 
@@ -68,6 +72,10 @@ class CheckSpec:
     def needs_corroboration(self) -> bool:
         """Whether it triggers a restart only together with another check."""
         return self.is_signal or bool(self.confirmed_by)
+
+    def get_params(self, _: type[P]) -> P:
+        """Return them as this type, so that mypy checks their keys."""
+        return cast(P, self.params)
 
 
 @dataclass(frozen=True)
@@ -196,6 +204,10 @@ class ComponentSpec:
     def arguments(self) -> tuple[str, ...]:
         """For a rank: `serve`, the model and the flags."""
         return self.argv[self.program_length :]
+
+    def get_params(self, check: CheckName, kind: type[P]) -> P:
+        """Those of this check, or none if the component does not have it."""
+        return next((spec.get_params(kind) for spec in self.checks if spec.name == check), cast(P, {}))
 
     @property
     def gates(self) -> tuple[CheckSpec, ...]:

@@ -14,6 +14,7 @@ import aiohttp
 from yrnode.config.arguments import merge_node_args
 from yrnode.config.cluster import Cluster
 from yrnode.config.layout import list_group_backends
+from yrnode.model.check_params import PromptParams
 from yrnode.model.check_result import CheckResult, CheckStatus
 from yrnode.model.engine_recovery import EnginePoll, EngineState, EngineStatus
 from yrnode.model.group import GroupRecord
@@ -66,7 +67,7 @@ class EngineMonitor:
     def _create_server(self, backend: Backend) -> ModelServer:
         """A key from a script of `env_from` is known only on this node, and is probably the same on all."""
         server = create_model_server(self._cluster, backend)
-        own = create_server(self._canary.params)
+        own = create_server(self._canary.get_params(PromptParams))
         return replace(server, key=server.key or own.key, is_decode=own.is_decode)
 
     def follow_record(self, record: GroupRecord) -> None:

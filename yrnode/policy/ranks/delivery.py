@@ -12,6 +12,7 @@ import math
 from dataclasses import dataclass, replace
 
 from yrnode.model.cause import Cause, Reason
+from yrnode.model.check_params import ProgressParams
 from yrnode.model.check_result import CheckName, CheckStatus, Measurements
 from yrnode.model.lifecycle import Tier
 from yrnode.model.limits import DAY_S
@@ -146,7 +147,7 @@ def _explain_silence(rank: ComponentView, test: str, is_idle: bool, snapshot: Sn
     if frozen := [f"{m.name}: {m.get_result('engine').detail}" for m in members if m.fails_now("engine")]:
         return replace(cause, detail="; ".join([*frozen, test]))
     limit_s = progress["stall_limit_s"]
-    next_s = compute_limit(rank.get_params("progress")["stall_timeout_s"], limit_s)
+    next_s = compute_limit(rank.spec.get_params("progress", ProgressParams)["stall_timeout_s"], limit_s)
     advice = f"the next limit is {next_s:.0f} s" if next_s > limit_s else "raise stall_timeout"
     detail = f"in case of a long prompt or a compilation, {advice}; {test}"
     return replace(cause, detail=detail, stalled_s=min(limit_s, DAY_S))

@@ -8,6 +8,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from yrnode.model.cause import Reason
+from yrnode.model.check_params import ProgressParams
 from yrnode.model.group import GroupState, Phase
 from yrnode.model.incident import NodeTime
 from yrnode.model.lifecycle import ComponentState, Tier
@@ -32,7 +33,7 @@ class Excuse:
 
 def find_excuse(rank: ComponentView, snapshot: Snapshot) -> Excuse | None:
     """Return the excuse with the latest deadline, if any applies."""
-    params = rank.get_params("progress")
+    params = rank.spec.get_params("progress", ProgressParams)
     if not params:
         return None
     found = []

@@ -6,6 +6,7 @@ import asyncio
 from dataclasses import replace
 from urllib.parse import urlsplit
 
+from yrnode.model.check_params import HttpParams
 from yrnode.model.check_result import CheckResult, ok, unknown
 from yrnode.model.spec import CheckSpec
 from yrnode.programs.base.checks.check_context import Check, CheckContext, CheckSubject
@@ -19,7 +20,7 @@ FROZEN_PROBES = 10
 
 def build_checks(url: str) -> tuple[CheckSpec, ...]:
     """`url`: empty for a service without `check`."""
-    health = CheckSpec("health", period_s=2.0, timeout_s=5.0, gate=True, params={"url": url})
+    health = CheckSpec("health", period_s=2.0, timeout_s=5.0, gate=True, params=HttpParams(url=url))
     if url.startswith("http"):
         return build_process_check(confirmed_by=(health.name,)), health
     # The kernel accepts connections for a frozen process, so `health` cannot confirm a hang.
@@ -27,14 +28,16 @@ def build_checks(url: str) -> tuple[CheckSpec, ...]:
 
 
 def create_health_check(spec: CheckSpec, context: CheckContext) -> Check:
-    url = spec.params["url"]
+    url = spec.get_params(HttpParams)["url"]
     if not url:
         return UptimeCheck(spec, context)
     return TcpCheck(spec, context) if url.startswith("tcp:") else HttpCheck(spec, context)
 
 
 class TcpCheck(Check):
-    """Opens a connection and closes it. params: `url`."""
+    """Opens a connection and closes it."""
+
+    params: HttpParams
 
     async def probe(self, subject: CheckSubject) -> CheckResult:
         url = urlsplit(self.params["url"])

@@ -11,6 +11,7 @@ import time
 from dataclasses import replace
 from pathlib import Path
 
+from yrnode.model.check_params import LivenessParams
 from yrnode.model.check_result import CheckResult, fail, ok, unknown
 from yrnode.model.spec import CheckSpec
 from yrnode.programs.base.checks.check_context import Check, CheckContext, CheckSubject
@@ -21,14 +22,16 @@ READ_INTERVAL_S = 0.02
 
 
 class WorkerLivenessCheck(Check):
-    """params: `path`. The file is stale if it has not changed within the check's timeout.
+    """The file is stale if it has not changed within the check's timeout.
 
     measurements: `stale_s`, unless the disk is the reason.
     """
 
+    params: LivenessParams
+
     def __init__(self, spec: CheckSpec, context: CheckContext) -> None:
         super().__init__(spec, context)
-        self._path = Path(spec.params.get("path", ""))
+        self._path = Path(self.params["path"])
         self._version: tuple[int, int] | None = None
         self._changed_at = self._filled_at = self.get_time()
 

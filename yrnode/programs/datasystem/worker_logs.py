@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
+from yrnode.model.check_params import SdkParams
 from yrnode.model.spec import ComponentSpec
 from yrnode.process.instance_output import read_end
 
@@ -37,9 +38,10 @@ def find_log_line(worker: ComponentSpec, text: str, pid: int | None) -> str:
 
 def list_client_logs(spec: ComponentSpec) -> list[Path]:
     """The logs of the SDK, which runs in the ranks and in the worker's checks."""
-    envs = [spec.env, *(check.params.get("env", {}) for check in spec.checks)]
+    client = spec.get_params("kv", SdkParams)
+    envs = [spec.env, client["env"]] if client else [spec.env]
     directories = {Path(env["DATASYSTEM_CLIENT_LOG_DIR"]) for env in envs if "DATASYSTEM_CLIENT_LOG_DIR" in env}
     # A user may have set another directory, whose files are not ours.
     own = sorted(path for path in directories if path.parent in (spec.working_dir, spec.log_file.parent))
-    logs = {Path(check.params["log"]) for check in spec.checks if "log" in check.params}
-    return [*sorted(logs), *(log for directory in own for log in sorted(directory.glob("*.log")))]
+    logs = [Path(client["log"])] if client else []
+    return [*logs, *(log for directory in own for log in sorted(directory.glob("*.log")))]

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import random
 
+from yrnode.model.check_params import PeersParams
 from yrnode.model.check_result import CheckResult, CheckStatus, fail, ok, unknown
 from yrnode.model.spec import CheckSpec
 from yrnode.programs.base.checks.check_context import CheckContext
@@ -21,8 +22,7 @@ MAX_PEERS = 8
 
 
 class WorkerPeersCheck(SdkCheck):
-    """params: also `cluster_name`, and `nodes`: the other nodes by the address of their worker."""
-
+    params: PeersParams
     request_share = 0.1
 
     def __init__(self, spec: CheckSpec, context: CheckContext) -> None:

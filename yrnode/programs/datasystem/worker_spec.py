@@ -17,6 +17,7 @@ from yrnode.config.cluster import Cluster
 from yrnode.config.etcd import CERTIFICATE_DNS_NAME, Tls
 from yrnode.config.layout import get_worker_address, list_etcd_endpoints, list_node_groups
 from yrnode.model.cause import Cause, Reason
+from yrnode.model.check_params import LivenessParams, PeersParams, RingParams, SdkParams
 from yrnode.model.derived import derive_once
 from yrnode.model.layout import CACHE_GROUP
 from yrnode.model.lifecycle import Tier
@@ -110,8 +111,8 @@ def _build_checks(host: Host, python: str, env: dict[str, str], liveness_file: P
     settings = host.cluster.datasystem
     logs = host.directories.log_dir
     address = get_worker_address(host.cluster, host.node)
-    ring = {"address": address, "cluster_name": settings.cluster_name}
-    client = {
+    ring: RingParams = {"address": address, "cluster_name": settings.cluster_name}
+    client: SdkParams = {
         "python": python,
         "address": address,
         "env": {**env, "DATASYSTEM_CLIENT_LOG_DIR": str(logs / "datasystem-probe")},
@@ -130,7 +131,7 @@ def _build_checks(host: Host, python: str, env: dict[str, str], liveness_file: P
         # If the file cannot be written, the worker is not to blame.
         hang_measurement="stale_s",
         depends_on=("kv",),
-        params={"path": str(liveness_file)},
+        params=LivenessParams(path=str(liveness_file)),
     )
     # A worker that has not been registered as ready for 30 s is restarted alone. That does not help one that is
     # missing in the ring: the ring check only observes, and the cache group decides.
@@ -159,7 +160,7 @@ def _build_checks(host: Host, python: str, env: dict[str, str], liveness_file: P
             failure_threshold=2,
             triggers_restart=False,
             depends_on=("kv",),
-            params={**client, **ring, "nodes": others},
+            params=PeersParams(**client, cluster_name=settings.cluster_name, nodes=others),
         )
 
 

@@ -10,6 +10,7 @@ import time
 from collections import defaultdict
 from collections.abc import Sequence
 
+from yrnode.model.check_params import AlarmParams, EtcdKeyParams, QuorumParams
 from yrnode.model.check_result import CheckResult, fail, ok, unknown
 from yrnode.policy.components.etcd_member import get_quorum_size
 from yrnode.programs.base.checks.check_context import Check, CheckSubject
@@ -32,10 +33,9 @@ class _EtcdCheck(Check):
 
 
 class EtcdReadCheck(_EtcdCheck):
-    """params: `key`; `url`, this member's client URL, only if there are other members.
+    """A member that responds without a quorum or a leader has not failed: a restart brings no other one back."""
 
-    A member that responds without a quorum or a leader has not failed: its restart would not bring the others back.
-    """
+    params: EtcdKeyParams
 
     async def probe(self, subject: CheckSubject) -> CheckResult:
         url = self.params.get("url")
@@ -56,7 +56,9 @@ class EtcdReadCheck(_EtcdCheck):
 
 
 class EtcdQuorumCheck(Check):
-    """Whether enough members are available. params: `peer`, this member's peer URL; `others`, peer URLs by node."""
+    """Whether enough members are available."""
+
+    params: QuorumParams
 
     async def probe(self, subject: CheckSubject) -> CheckResult:
         client = self.context.member_client
@@ -92,7 +94,7 @@ class EtcdQuorumCheck(Check):
 
 
 class EtcdWriteCheck(_EtcdCheck):
-    """params: `key`, which only this check writes."""
+    params: EtcdKeyParams
 
     async def probe(self, subject: CheckSubject) -> CheckResult:
         key = self.params["key"]
@@ -117,10 +119,9 @@ class EtcdWriteCheck(_EtcdCheck):
 
 
 class EtcdAlarmCheck(_EtcdCheck):
-    """Alarms of all members and the database size. params: `quota` in bytes, used if etcd does not report its own.
+    """Alarms of all members and the database size. A restart does not help: an alarm remains until it is disarmed."""
 
-    A restart does not help: an alarm remains until an operator disarms it.
-    """
+    params: AlarmParams
 
     async def probe(self, subject: CheckSubject) -> CheckResult:
         try:

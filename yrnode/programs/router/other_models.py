@@ -15,8 +15,7 @@ _WORST_FIRST = (CheckStatus.FAIL, CheckStatus.UNKNOWN, CheckStatus.OK)
 
 
 class OtherModelsCheck(Check):
-    """It only reports, because a restart of the router would interrupt the models that work. params: those of
-    `completion`."""
+    """It only reports, because a restart of the router would interrupt the models that work."""
 
     def __init__(self, spec: CheckSpec, context: CheckContext) -> None:
         super().__init__(spec, context)

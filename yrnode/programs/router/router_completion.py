@@ -12,6 +12,7 @@ from dataclasses import dataclass, replace
 
 import aiohttp
 
+from yrnode.model.check_params import RouterTestParams
 from yrnode.model.check_result import CheckResult, CheckStatus, fail, ok, unknown
 from yrnode.model.remedy import RequestRoute
 from yrnode.model.spec import CheckSpec
@@ -49,11 +50,9 @@ class RouterContext:
 
 
 class RouterCompletionCheck(Check):
-    """params: `url`, `model`, `key`, `groups` (the same three for each group that gives answers), `idle_s`
-    (interval), `answer_s` (timeout).
+    """measurements: those of `completion` in `Measurements`, and `refused`."""
 
-    measurements: those of `completion` in `Measurements`, and `refused`.
-    """
+    params: RouterTestParams
 
     def __init__(self, spec: CheckSpec, context: CheckContext) -> None:
         super().__init__(spec, context)

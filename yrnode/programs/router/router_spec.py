@@ -20,6 +20,7 @@ from yrnode.config.layout import get_head_node, get_router_health, get_router_ur
 from yrnode.config.routed_groups import build_router_layout, list_roles
 from yrnode.config.router import Router
 from yrnode.config.vllm_arguments import is_encoder_group
+from yrnode.model.check_params import HttpParams, RouterTestParams, ServerParams
 from yrnode.model.errors import UsageError
 from yrnode.model.layout import ROUTER, RouterLayout
 from yrnode.model.lifecycle import Tier
@@ -113,7 +114,7 @@ def build_spec(host: Host) -> ComponentSpec:
 
 
 def _build_checks(host: Host, router: Router, url: str) -> tuple[CheckSpec, ...]:
-    params: dict[str, Any] = {"url": url + get_router_health(router)}
+    params = HttpParams(url=url + get_router_health(router))
     if router.kind == "vllm-router":
         params["headers"] = build_headers(_find_key(host.cluster, host.engine_env))
     health = CheckSpec("health", period_s=2.0, timeout_s=5.0, gate=True, params=params)
@@ -126,7 +127,7 @@ def _build_checks(host: Host, router: Router, url: str) -> tuple[CheckSpec, ...]
         is_signal=True,
         depends_on=("health",),
         off_reason=find_prompt_hazard(host.cluster) or None,
-        params={**next(iter(by_group.values())), "groups": by_group},
+        params=RouterTestParams(**next(iter(by_group.values())), groups=by_group),
     )
     checks = build_process_check(confirmed_by=("health",)), health, completion
     if not build_router_layout(host.cluster).models:
@@ -234,12 +235,12 @@ def create_client(
     return VllmRouter(http, url, models if _needs_gateway(layout) else {}, count_engines(router), key)
 
 
-def list_completion_params(host: Host, url: str) -> dict[str, dict[str, Any]]:
+def list_completion_params(host: Host, url: str) -> dict[str, ServerParams]:
     """The parameters of a completion through the router, for each group that gives answers."""
     params = {}
     for name in list_roles(host.cluster)[-1]:
         group = host.cluster.groups[name]
         model, key = rank_spec.get_request_settings(host, group)
         key = key or _find_key(host.cluster, host.engine_env)
-        params[name] = {"url": url, "model": model, "key": key, "is_encoder": is_encoder_group(group)}
+        params[name] = ServerParams(url=url, model=model, key=key, is_encoder=is_encoder_group(group))
     return params

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from abc import ABC, abstractmethod
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Any, TypeVar, cast
 
@@ -59,6 +59,8 @@ class CheckContext:
 class Check(ABC):
     """The caller limits the time of `run`. A check that raises counts as unknown, one that times out as failed."""
 
+    params: Mapping[str, object]
+    """A check that reads them declares their type, from `model/check_params.py`."""
     helper_pid: int | None = None
     """The helper process that sends the requests, if the check has one."""
 

@@ -11,6 +11,7 @@ from urllib.parse import unquote
 
 import aiohttp
 
+from yrnode.model.check_params import HttpParams
 from yrnode.model.check_result import CheckResult, fail, ok, unknown
 from yrnode.model.redaction import shorten_text
 from yrnode.programs.base.checks.check_context import Check, CheckSubject
@@ -22,7 +23,7 @@ _LOCAL_ERRORS = frozenset(
 
 
 class HttpCheck(Check):
-    """params: `url`, and optionally `headers`."""
+    params: HttpParams
 
     async def probe(self, subject: CheckSubject) -> CheckResult:
         url = self.params["url"]

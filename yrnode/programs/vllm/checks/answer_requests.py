@@ -11,6 +11,7 @@ from typing import Any
 
 import aiohttp
 
+from yrnode.model.check_params import ProbingParams
 from yrnode.policy.ranks.calibration import Outcome
 from yrnode.programs.base.checks.check_context import CheckSubject
 from yrnode.programs.vllm.checks.answer_probes import AnswerProbe, is_paraphrase_closer
@@ -48,7 +49,7 @@ class Answer:
 
 
 class ProbingCheck(PromptCheck):
-    """params: those of `PromptCheck`, `is_prefill`."""
+    params: ProbingParams
 
     def may_send(self, subject: CheckSubject) -> bool:
         """Not while the group is incomplete: after the death of one vLLM rank, the next request kills the others."""

@@ -11,6 +11,7 @@ import contextlib
 from collections.abc import Mapping, Sequence
 from random import Random
 
+from yrnode.model.check_params import AnswersParams
 from yrnode.model.check_result import CheckResult, fail, ok, unknown
 from yrnode.model.spec import CheckSpec
 from yrnode.policy.ranks import calibration
@@ -41,11 +42,9 @@ class _Senders(dict[str, dict[ProbingCheck, CheckSubject]]):
 
 
 class AnswersCheck(ProbingCheck):
-    """params: those of `ProbingCheck`, `weights` (under which the calibration is saved), `nodes` (how many calibrate
-    the group), `uses_external_cache`, `shares_cache`.
+    """measurements: `broken`, `collapsed`."""
 
-    measurements: `broken`, `collapsed`.
-    """
+    params: AnswersParams
 
     def __init__(self, spec: CheckSpec, context: CheckContext) -> None:
         super().__init__(spec, context)

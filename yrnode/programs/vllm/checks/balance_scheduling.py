@@ -4,9 +4,8 @@ rank of the group is full. Its requests are then queued, although its own metric
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping
-from typing import Any
 
+from yrnode.model.check_params import ProgressParams
 from yrnode.policy.ranks.stall_limit import FULL_CACHE
 from yrnode.programs.base.checks.check_context import CheckContext
 from yrnode.programs.vllm.checks.engine_activity import EngineActivity
@@ -27,10 +26,7 @@ def may_wait_for_full_rank(activity: EngineActivity, now: float) -> bool:
 
 
 class FullRanks:
-    """params: `group`, `ranks` (of a head), `seats` (with so many running requests, a rank counts as full),
-    `url` and `balances_by_variable` (a variable that only earlier releases read is set)."""
-
-    def __init__(self, context: CheckContext, params: Mapping[str, Any]) -> None:
+    def __init__(self, context: CheckContext, params: ProgressParams) -> None:
         self._context = context
         self._params = params
         self._full: dict[str, list[EngineReading]] = {}
@@ -56,7 +52,7 @@ class FullRanks:
         is_set = self._params.get("balances_by_variable")
         if is_set and await may_be_before(self._context.http, self._params["url"], VARIABLE_IGNORED_SINCE):
             return 1
-        return int(self._params["seats"])
+        return self._params["seats"]
 
     async def _read(self, url: str) -> list[EngineReading]:
         try:

@@ -64,9 +64,7 @@ class _PromptsByGroup(defaultdict[str, _GroupPrompts]):
 
 
 class CacheRetrievalCheck(PeriodicCompletionCheck):
-    """params: those of `PromptCheck`.
-
-    measurements: `lost`, the number of consecutive long prompts without an answer while short ones were answered.
+    """measurements: `lost`, the number of consecutive long prompts without an answer while short ones were answered.
     A prompt that the cache no longer holds is not a failure.
     """
 
@@ -133,7 +131,7 @@ class CacheRetrievalCheck(PeriodicCompletionCheck):
         return next((stored for stored in new if words in (0, stored.words)), None)
 
     def _is_stored(self, stored: _StoredPrompt) -> bool:
-        idle_s: float = self.params["idle_s"]
+        idle_s = self.params["idle_s"]
         return self.get_time() - stored.stored_at >= min(STORE_DELAY_S, idle_s / 4)
 
     async def _store_prompt(

@@ -41,9 +41,7 @@ LATE_ANSWER_S = 720.0
 
 
 class CanaryCheck(PeriodicCompletionCheck):
-    """params: those of `PromptCheck`, `stack_dir` (may be empty), `is_split` (the rank has several nodes).
-
-    measurements: `missed`, the number of consecutive timeouts. `refused`: the server rejects canaries. `errors_s`
+    """measurements: `missed`, the number of consecutive timeouts. `refused`: the server rejects canaries. `errors_s`
     and `clients_succeed`: once the errors in a row have reached the threshold of the check.
     """
 
@@ -120,7 +118,7 @@ class CanaryCheck(PeriodicCompletionCheck):
         return self.save_result(await self._send_prompt(subject, activity, create_short_prompt()))
 
     async def _send_prompt(self, subject: CheckSubject, activity: EngineActivity, prompt: Prompt) -> CheckResult:
-        timeout_s: float = self.params["answer_s"]
+        timeout_s = self.params["answer_s"]
         if activity.process_stopped:
             timeout_s *= STOPPED_TIMEOUT_FACTOR
         elif not self._has_passed:

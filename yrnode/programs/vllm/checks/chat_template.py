@@ -25,8 +25,6 @@ _CHAT = (
 
 
 class ChatTemplateCheck(PromptCheck):
-    """params: those of `PromptCheck`."""
-
     async def probe(self, subject: CheckSubject) -> CheckResult:
         is_due = self.is_due(self.params["idle_s"])
         return self.save_result(await self._compare_tokens()) if is_due else self._last

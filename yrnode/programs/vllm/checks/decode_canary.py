@@ -17,7 +17,7 @@ MAX_RETRY_DELAY_S = 30.0
 
 
 class DecodeCanaryCheck(CanaryCheck):
-    """params and measurements: those of `CanaryCheck`. A rank that is not tested counts as `refused`."""
+    """measurements: those of `CanaryCheck`. A rank that is not tested counts as `refused`."""
 
     def __init__(self, spec: CheckSpec, context: CheckContext) -> None:
         super().__init__(spec, context)

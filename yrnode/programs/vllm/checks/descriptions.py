@@ -6,6 +6,7 @@ from dataclasses import replace
 from functools import partial
 
 from yrnode.config.cluster import CheckSettings
+from yrnode.model.check_params import PromptParams
 from yrnode.model.spec import CheckSpec
 from yrnode.model.versions import SECOND_VERSION
 from yrnode.programs.base.checks.check_context import Check, CheckContext
@@ -35,12 +36,13 @@ from yrnode.programs.vllm.client import handshake
 
 
 def _create_canary(spec: CheckSpec, context: CheckContext) -> Check:
-    return create_for_each_engine(DecodeCanaryCheck if spec.params.get("is_decode") else CanaryCheck, spec, context)
+    is_decode = spec.get_params(PromptParams).get("is_decode")
+    return create_for_each_engine(DecodeCanaryCheck if is_decode else CanaryCheck, spec, context)
 
 
 def _configure_canary(check: CheckSpec, _: CheckSettings) -> CheckSpec:
     longest_s = max(check.timeout_s, FIRST_CANARY_TIMEOUT_S)
-    if check.params["is_decode"]:
+    if check.get_params(PromptParams)["is_decode"]:
         longest_s = handshake.ATTEMPTS * (check.timeout_s + longest_s)
     return schedule_prompts(check, longest_s)
 

@@ -6,6 +6,7 @@ import math
 from collections import deque
 from dataclasses import replace
 
+from yrnode.model.check_params import EngineParams
 from yrnode.model.check_result import CheckResult, Measurements, fail, ok, unknown
 from yrnode.model.spec import CheckSpec
 from yrnode.process import process_table
@@ -25,13 +26,12 @@ API_SERVER_TITLE = "VLLM::API"
 
 
 class EngineCheck(ProcessStateCheck, RankCheck):
-    """params: `alone`, whether all ranks of the group are on this node. `ranks`: as for `progress`.
-
-    measurements: `no_cpu`, 1 if the engine processes together have used no CPU time for ten periods. This is not a
+    """measurements: `no_cpu`, 1 if the engine processes together have used no CPU time for ten periods. This is not a
     failure, because an idle engine uses none. It is omitted if a rank on another node may be the one that computes,
     or with `server_busy`.
     """
 
+    params: EngineParams
     _cpu_ticks = -1
     _cpu_used_at = 0.0
     _busy_at = -math.inf

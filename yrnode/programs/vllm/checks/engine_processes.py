@@ -12,6 +12,7 @@ from collections.abc import Iterable
 from pathlib import Path
 
 from yrnode.model.cause import MAX_DETAIL_LENGTH
+from yrnode.model.check_params import ProcessesParams
 from yrnode.model.check_result import CheckResult, fail, ok, unknown
 from yrnode.model.redaction import shorten_text
 from yrnode.model.spec import CheckSpec
@@ -27,8 +28,7 @@ ROLE_LENGTH = len("VLLM::Eng")
 
 
 class EngineProcessesCheck(RankCheck):
-    """params: `log_file`, in which an engine that has exited may have left its exception."""
-
+    params: ProcessesParams
     _reading_log: asyncio.Task[str] | None = None
     _is_complete = False
 

@@ -7,6 +7,7 @@ import contextlib
 import math
 from dataclasses import replace
 
+from yrnode.model.check_params import ProgressParams
 from yrnode.model.check_result import CheckResult, Measurements, fail, ok, unknown
 from yrnode.model.spec import CheckSpec
 from yrnode.policy.ranks import stall_limit
@@ -40,12 +41,9 @@ WAIT_SHARE = 0.8
 
 
 class EngineProgressCheck(RankCheck):
-    """params: `url`, `group`, `load` (whether the server counts its load), `stall_timeout_s`, `seats` (see
-    `FullRanks`), `ranks` (only with several engines, which are then evaluated separately), `kv_sources` (only for
-    decode ranks: the prefill groups), `router_period_s` (only behind a router). The policy decides by its
-    measurements.
-    """
+    """Several engines are evaluated separately. The policy decides by its measurements."""
 
+    params: ProgressParams
     _reading: asyncio.Task[None] | None = None
     _metrics_read_at = -math.inf
     _was_busy = True
@@ -53,8 +51,8 @@ class EngineProgressCheck(RankCheck):
 
     def __init__(self, spec: CheckSpec, context: CheckContext) -> None:
         super().__init__(spec, context)
-        self._ranks: tuple[int, ...] = spec.params.get("ranks", ())
-        self._full_ranks = FullRanks(context, spec.params)
+        self._ranks = self.params.get("ranks", ())
+        self._full_ranks = FullRanks(context, self.params)
 
     async def probe(self, subject: CheckSubject) -> CheckResult:
         activities = [self.get_engine_activity(subject, rank) for rank in self._ranks or (None,)]

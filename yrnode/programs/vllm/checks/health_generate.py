@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import aiohttp
 
+from yrnode.model.check_params import HttpParams
 from yrnode.model.check_result import CheckResult, fail, ok, unknown
 from yrnode.model.redaction import shorten_text
 from yrnode.programs.base.checks.check_context import Check, CheckSubject
@@ -20,8 +21,7 @@ _NOT_AVAILABLE = ok(f"not used: this vLLM has no {PATH}")
 
 
 class HealthGenerateCheck(Check):
-    """params: `url` of the server."""
-
+    params: HttpParams
     _is_available = True
 
     async def probe(self, subject: CheckSubject) -> CheckResult:

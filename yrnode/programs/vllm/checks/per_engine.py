@@ -10,6 +10,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import cast
 
+from yrnode.model.check_params import EnginesParams
 from yrnode.model.check_result import CheckResult, CheckStatus
 from yrnode.model.spec import CheckSpec
 from yrnode.programs.base.checks.check_context import Check, CheckContext, CheckSubject
@@ -20,12 +21,10 @@ _WEIGHTS = ("missed", "lost", "collapsed")
 
 
 class PerEngineCheck(RankCheck):
-    """params: `ranks`, the engines' numbers. The check of each engine has its number as `rank`."""
-
     def __init__(self, spec: CheckSpec, context: CheckContext, check_class: type[Check]) -> None:
         super().__init__(spec, context)
-        params = ({**spec.params, "rank": rank} for rank in spec.params["ranks"])
-        self._checks = {p["rank"]: check_class(replace(spec, params=p), context) for p in params}
+        params = {rank: {**self.params, **EnginesParams(rank=rank)} for rank in self.params["ranks"]}
+        self._checks = {rank: check_class(replace(spec, params=own), context) for rank, own in params.items()}
 
     async def probe(self, subject: CheckSubject) -> CheckResult:
         stopped = self.get_activity(subject).process_stopped
@@ -41,7 +40,8 @@ class PerEngineCheck(RankCheck):
 
 
 def create_for_each_engine(check_class: type[Check], spec: CheckSpec, context: CheckContext) -> Check:
-    return PerEngineCheck(spec, context, check_class) if spec.params.get("ranks") else check_class(spec, context)
+    ranks = spec.get_params(EnginesParams).get("ranks")
+    return PerEngineCheck(spec, context, check_class) if ranks else check_class(spec, context)
 
 
 def select_worst_result(

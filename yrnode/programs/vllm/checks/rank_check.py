@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 from functools import cached_property
 
 from yrnode.explain.status.cache_stats import CacheCounts, CacheHistory
+from yrnode.model.check_params import EnginesParams, PromptParams
 from yrnode.model.check_result import CheckResult, unknown
 from yrnode.programs.base.checks.check_context import Check, CheckSubject
 from yrnode.programs.vllm.checks.answer_records import AnswerRecords
@@ -43,7 +44,7 @@ class RankContext:
 
 
 class RankCheck(Check):
-    """params: `rank`, only if the check is for one of several engines behind the server."""
+    params: EnginesParams
 
     @cached_property
     def shared(self) -> RankContext:
@@ -65,11 +66,9 @@ def _name_engine(subject: CheckSubject, engine: int | None) -> str:
 
 
 class PromptCheck(RankCheck):
-    """Sends requests as a client does, and repeats its last result in between.
+    """Sends requests as a client does, and repeats its last result in between."""
 
-    params: those of `create_server`, `group`, `idle_s` (period for an idle rank), `answer_s` (timeout of a request).
-    """
-
+    params: PromptParams
     _last = unknown("no request sent yet")
     _sent_at = -math.inf
 

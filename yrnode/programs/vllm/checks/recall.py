@@ -8,6 +8,7 @@ from collections import defaultdict
 from dataclasses import dataclass, field
 from random import Random
 
+from yrnode.model.check_params import AnswersParams
 from yrnode.policy.ranks.calibration import Outcome
 from yrnode.programs.base.checks.check_context import CheckSubject
 from yrnode.programs.vllm.checks.answer_probes import AnswerProbe, create_recall_probe
@@ -72,7 +73,8 @@ class Recall:
         rise = await read_rise(check.read_counts, before, tokens)
         # Without prefix caching, a rank finds its own prompt in the external cache. A connector that only
         # transfers blocks counts lookups too.
-        is_external = is_shared or (check.params["uses_external_cache"] and not (rise and rise.local_queries))
+        has_external = check.spec.get_params(AnswersParams)["uses_external_cache"]
+        is_external = is_shared or (has_external and not (rise and rise.local_queries))
         self.hit = find_external_hit(rise, tokens) if is_external else find_local_hit(rise, tokens)
         counts = self.length.record(words, tokens, self.hit)
         needs_no_proof = answer.outcome is Outcome.WRONG or (is_calibrated and words >= self.length.worked)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from yrnode.model.check_params import SleepParams
 from yrnode.model.check_result import CheckResult, ok, unknown
 from yrnode.programs.base.checks.check_context import CheckSubject
 from yrnode.programs.base.checks.http import describe_request_error
@@ -18,8 +19,9 @@ MAX_WAKE_UP_S = 180.0
 
 
 class SleepCheck(RankCheck):
-    """params: `url`, `group`, `ranks` (only with several engines). measurements: `asleep`. It never fails."""
+    """measurements: `asleep`. It never fails."""
 
+    params: SleepParams
     _state = ""
     _read_at = 0.0
 

@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import secrets
 
+from yrnode.model.check_params import SpeedParams
 from yrnode.model.check_result import CheckResult, fail, ok
 from yrnode.policy.ranks import speed
 from yrnode.policy.ranks.calibration import Outcome
@@ -25,8 +26,7 @@ HURRY_FACTOR = 6
 
 
 class SpeedCheck(ProbingCheck):
-    """params: those of `ProbingCheck`, `command` (a hash; another command has another speed), `replicas` (groups)."""
-
+    params: SpeedParams
     _last = ok("not measured yet")
     _slow_count = 0
     _is_hurried = True

@@ -13,6 +13,7 @@ from typing import Any
 
 import aiohttp
 
+from yrnode.model.check_params import ServerParams
 from yrnode.model.check_result import CheckResult, CheckStatus, fail, ok, unknown
 from yrnode.model.redaction import shorten_text
 from yrnode.programs.base.checks.http import classify_request_error, decode_body, describe_request_error, send_request
@@ -92,8 +93,7 @@ class Prompt:
     fields: Mapping[str, Any] = field(default_factory=dict)
 
 
-def create_server(params: Mapping[str, Any]) -> ModelServer:
-    """`params`: `url` (with root path), `model`, `key`, and optionally the other fields of `ModelServer`."""
+def create_server(params: ServerParams) -> ModelServer:
     server = ModelServer(params["url"], params["model"], params["key"], params.get("rank"))
     server = replace(server, first_rank=params.get("first_rank", 0))
     return replace(server, is_decode=params.get("is_decode", False), is_encoder=params.get("is_encoder", False))

@@ -6,6 +6,7 @@ import math
 from collections.abc import Mapping
 
 from yrnode.config.local_node import Interfaces, list_interfaces
+from yrnode.model.check_params import StallParams
 from yrnode.model.spec import NIC_PLACEHOLDER
 from yrnode.programs.base.preflight.finding import Finding, PreflightContext
 from yrnode.programs.base.preflight.network import NAME, compare_timeout
@@ -43,5 +44,5 @@ def evaluate_network_variables(envs: Mapping[str, Mapping[str, str]], interfaces
 
 
 def check_stall_timeout(context: PreflightContext) -> list[Finding]:
-    stalls = (check.params.get("stall_timeout_s", math.inf) for spec in context.specs for check in spec.checks)
+    stalls = (spec.get_params("progress", StallParams).get("stall_timeout_s", math.inf) for spec in context.specs)
     return compare_timeout(context, "the stall_timeout of rank.progress", min(stalls, default=math.inf))

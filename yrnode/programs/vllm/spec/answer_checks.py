@@ -10,6 +10,7 @@ from yrnode.config import layout
 from yrnode.config.cluster import Cluster
 from yrnode.config.group import Group
 from yrnode.config.routed_groups import build_router_layout
+from yrnode.model.check_params import AnswersParams, EnginesParams, ProbingParams, PromptParams, SpeedParams
 from yrnode.model.derived import derive_once
 from yrnode.model.spec import CheckSpec, ComponentSpec
 from yrnode.programs.vllm.spec.decode_ranks import is_prefill_group
@@ -20,24 +21,27 @@ TIMEOUT_S = 30.0
 
 def build_answer_checks(cluster: Cluster, spec: ComponentSpec, canary: CheckSpec) -> Iterator[CheckSpec]:
     """`canary`: it has the address of the rank."""
-    name = canary.params["group"]
+    prompts = canary.get_params(PromptParams)
+    name = prompts["group"]
     group = cluster.groups[name]
     size = layout.get_data_parallel_size(group)
     has_own_servers = group.mode != "headless"
     is_prefill = is_prefill_group(group)
-    params = {**canary.params, "is_prefill": is_prefill}
+    params = ProbingParams(**prompts, is_prefill=is_prefill)
     role = " (decode)" if params["is_decode"] else " (prefill)" if is_prefill else ""
     node = _index_servers(group, name)[spec.name]
-    answers = {
-        "weights": group.model + role,
-        "nodes": len(layout.list_group_nodes(group)) // group.nodes_per_rank if has_own_servers else 1,
-        "uses_external_cache": spec.uses_external_cache,
-        "shares_cache": spec.uses_external_cache and (group.ranks[node] if has_own_servers else size) > 1,
-    }
-    speed = {
-        "command": hashlib.sha256(repr(spec.argv).encode()).hexdigest()[:12],
-        "replicas": _list_other_replicas(cluster, name),
-    }
+    answers = AnswersParams(
+        **params,
+        weights=group.model + role,
+        nodes=len(layout.list_group_nodes(group)) // group.nodes_per_rank if has_own_servers else 1,
+        uses_external_cache=spec.uses_external_cache,
+        shares_cache=spec.uses_external_cache and (group.ranks[node] if has_own_servers else size) > 1,
+    )
+    speed = SpeedParams(
+        **params,
+        command=hashlib.sha256(repr(spec.argv).encode()).hexdigest()[:12],
+        replicas=_list_other_replicas(cluster, name),
+    )
     report = CheckSpec(
         "answers",
         # In lockstep each probe delays all ranks, so a large group gets one a second.
@@ -48,9 +52,9 @@ def build_answer_checks(cluster: Cluster, spec: ComponentSpec, canary: CheckSpec
         depends_on=("canary",),
         off_reason=canary.off_reason or ("an encoder gives no answers" if params["is_encoder"] else None),
     )
-    yield replace(report, is_signal=True, params=params | answers)
-    yield replace(report, name="speed", params=params | speed)
-    yield replace(report, name="template", params=params | {"ranks": ()})
+    yield replace(report, is_signal=True, params=answers)
+    yield replace(report, name="speed", params=speed)
+    yield replace(report, name="template", params={**params, **EnginesParams(ranks=())})
 
 
 @derive_once

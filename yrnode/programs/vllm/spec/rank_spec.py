@@ -20,6 +20,15 @@ from yrnode.config.peers import find_peer
 from yrnode.config.vllm_arguments import is_encoder_group, parse_flags
 from yrnode.config.yaml import format_key_path
 from yrnode.model.cause import Cause, Reason
+from yrnode.model.check_params import (
+    EngineParams,
+    EnginesParams,
+    HttpParams,
+    ProcessesParams,
+    ProgressParams,
+    PromptParams,
+    SleepParams,
+)
 from yrnode.model.lifecycle import Tier
 from yrnode.model.routing import Backend
 from yrnode.model.spec import CheckSpec, ComponentSpec, EarlierCommand, RequiredPort
@@ -229,42 +238,55 @@ def _build_checks(
     own_settings = get_served_name(group, args), get_api_key(args, spec.env)
     model, key = own_settings if is_head else get_request_settings(host, group, layout.find_api_server(group, server))
     ranks = list_engine_ranks(server, group)
-    by_rank = {"ranks": ranks} if ranks else {}
-    # A headless server sends canaries to its engines, through the head, only while it starts and when one of them
-    # seems to have stopped.
-    prompts = {"url": url, "model": model, "key": key, "group": server.group, "idle": is_head, **by_rank}
+    by_rank = EnginesParams(ranks=ranks) if ranks else EnginesParams()
+    is_decode = decode_ranks.is_decode_group(group)
+    prompts = PromptParams(
+        url=url,
+        model=model,
+        key=key,
+        group=server.group,
+        # A headless server sends canaries to its engines, through the head, only while it starts and when one of
+        # them seems to have stopped.
+        idle=is_head,
+        stack_dir=str(spec.stack_dir or ""),
+        is_decode=is_decode,
+        is_encoder=is_encoder_group(group),
+    )
     if ranks and group.mode == "hybrid":
         prompts["first_rank"] = server.first_rank
     if group.nodes_per_rank > 1:
         prompts["is_split"] = True
-    prompts["stack_dir"] = str(spec.stack_dir or "")
-    is_decode = decode_ranks.is_decode_group(group)
-    prompts |= {"is_decode": is_decode, "is_encoder": is_encoder_group(group)}
-    # Several API servers count their requests separately.
-    tracks_load = not _has_several_api_servers(server, group, args) and "enable-server-load-tracking" in args
-    load = {"url": url, "load": tracks_load, "stall_timeout_s": STALL_TIMEOUT_S, **by_rank}
-    load |= {"group": server.group, "kv_sources": decode_ranks.list_prefill_groups(host.cluster, server.group)}
-    load["kv_targets"] = decode_ranks.list_decode_groups(host.cluster, server.group)
+    load = ProgressParams(
+        url=url,
+        group=server.group,
+        # Several API servers count their requests separately.
+        load=not _has_several_api_servers(server, group, args) and "enable-server-load-tracking" in args,
+        stall_timeout_s=STALL_TIMEOUT_S,
+        kv_sources=decode_ranks.list_prefill_groups(host.cluster, server.group),
+        kv_targets=decode_ranks.list_decode_groups(host.cluster, server.group),
+        seats=_get_seats(args),
+        balances_by_variable=spec.env.get("VLLM_ASCEND_BALANCE_SCHEDULING", "0") != "0",
+        abort_timeout_s=_get_number(spec.env, "VLLM_MOONCAKE_ABORT_REQUEST_TIMEOUT", 0) or ABORT_TIMEOUT_S,
+    )
+    if ranks:
+        prompts["ranks"] = load["ranks"] = ranks
     # Each request to a prefill rank has a single token, as the router's test has.
     if server.group in layout.list_router_groups(host.cluster) and not load["kv_targets"]:
         load["router_period_s"] = _get_router_test_period_s(host.cluster)
-    load["seats"] = _get_seats(args)
-    load["balances_by_variable"] = spec.env.get("VLLM_ASCEND_BALANCE_SCHEDULING", "0") != "0"
-    load["abort_timeout_s"] = _get_number(spec.env, "VLLM_MOONCAKE_ABORT_REQUEST_TIMEOUT", 0) or ABORT_TIMEOUT_S
     # All ranks of a group wait for the slowest one, which may run on another node.
     size = layout.get_data_parallel_size(group)
     alone = layout.list_group_nodes(group) == (host.node,)
     # None of these signals is reliable alone. `policy.ranks.delivery` combines them.
     signal = partial(CheckSpec, failure_threshold=1, is_signal=True)
     test = partial(CheckSpec, period_s=30.0, timeout_s=10.0, failure_threshold=2, gate=True, is_signal=True)
-    log = {"log_file": str(spec.log_file)}
+    log = ProcessesParams(log_file=str(spec.log_file))
     yield build_process_check(confirmed_by=("health",))
     yield CheckSpec("processes", period_s=0.5, timeout_s=1.0, failure_threshold=1, host_only=True, params=log)
-    health = {"url": f"{url}/health"}
+    health = HttpParams(url=f"{url}/health")
     yield signal(
         "health", period_s=5.0, timeout_s=5.0, failure_threshold=3, gate=True, runs_when_ready=is_head, params=health
     )
-    yield signal("engine", period_s=1.0, timeout_s=1.0, host_only=True, params={"alone": alone, **by_rank})
+    yield signal("engine", period_s=1.0, timeout_s=1.0, host_only=True, params=EngineParams(**by_rank, alone=alone))
     if is_head:
         yield signal("progress", period_s=2.0, timeout_s=5.0, depends_on=("health",), params=load)
         yield signal(
@@ -273,10 +295,10 @@ def _build_checks(
             timeout_s=25.0,
             failure_threshold=2,
             depends_on=("canary",),
-            params={"url": url},
+            params=HttpParams(url=url),
         )
     if "enable-sleep-mode" in args or spec.env.get("VLLM_SERVER_DEV_MODE", "0") != "0":
-        sleep = {"url": url, "group": server.group, **by_rank}
+        sleep = SleepParams(**by_rank, url=url, group=server.group)
         yield CheckSpec(
             "sleep", period_s=1.0, timeout_s=5.0, triggers_restart=False, depends_on=("health",), params=sleep
         )
@@ -318,8 +340,7 @@ def _has_several_api_servers(server: Server, group: Group, args: Mapping[str, An
 
 def create_rank_to_verify(spec: ComponentSpec) -> RankToVerify:
     """The rank as the functional checks need it."""
-    canary = next(check.params for check in spec.checks if check.name == "canary")
-    server = create_server(canary)
+    server = create_server(spec.get_params("canary", PromptParams))
     return RankToVerify(spec.name, spec.group or "", server, spec.uses_external_cache, not_tested=spec.not_tested)
 
 

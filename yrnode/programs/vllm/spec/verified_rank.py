@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 from yrnode.config.cluster import Cluster
+from yrnode.model.check_params import PromptParams
 from yrnode.model.spec import ComponentSpec
 from yrnode.programs.vllm.client.verification import BlockSharing, RankToVerify
 from yrnode.programs.vllm.spec.block_format import compute_block_format, stores_in_workers
@@ -16,7 +17,7 @@ from yrnode.programs.vllm.spec.rank_spec import create_model_server, create_rank
 def describe_rank(cluster: Cluster, spec: ComponentSpec) -> RankToVerify:
     """A server of a headless group is tested by its first engine: the head's load balancer might choose any node."""
     rank = create_rank_to_verify(spec)
-    if engines := next(check.params.get("ranks") for check in spec.checks if check.name == "canary"):
+    if engines := spec.get_params("canary", PromptParams).get("ranks"):
         rank = replace(rank, server=replace(rank.server, rank=engines[0]))
     backends = list_prefill_backends(cluster, rank.group)
     return replace(rank, prefill_servers=tuple(create_model_server(cluster, backend) for backend in backends))

@@ -10,6 +10,7 @@ import contextlib
 import math
 
 from yrnode.config.fields import to_json
+from yrnode.model.check_params import PromptParams
 from yrnode.model.spec import ComponentSpec
 from yrnode.process.user_rights import use_rights_of
 from yrnode.programs.vllm.logs.stack_dumps import list_dumps
@@ -35,7 +36,7 @@ def choose_watchdog_arguments(spec: ComponentSpec) -> tuple[str, ...]:
     if spec.stack_dir is None or not _has_watchdog(spec):
         return ()
     # The dump exists before a second canary is missed, which is the earliest that a running engine counts as hung.
-    timeout_s = next(check.params["answer_s"] for check in spec.checks if check.name == "canary")
+    timeout_s = spec.get_params("canary", PromptParams)["answer_s"]
     config = {"timeout": math.ceil(1.5 * timeout_s), "check_interval": 1, "dump_dir": str(spec.stack_dir)}
     return FLAG, to_json(config)
 

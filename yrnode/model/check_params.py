@@ -1,0 +1,134 @@
+"""The `params` of the checks. A spec builds one of these types, and its check declares the same as `params`.
+
+Times are seconds. `idle_s` and `answer_s` are added with the settings of the cluster file, by `schedule_prompts`.
+"""
+
+from collections.abc import Mapping
+
+from typing_extensions import NotRequired, TypedDict
+
+
+class HttpParams(TypedDict):
+    url: str
+    headers: NotRequired[Mapping[str, str]]
+
+
+class PromptTiming(TypedDict, total=False):
+    idle: bool  # whether an idle rank gets prompts at all
+    idle_s: float  # their period
+    answer_s: float  # the timeout of one prompt
+
+
+class StallParams(TypedDict, total=False):
+    stall_timeout_s: float
+
+
+# etcd
+
+
+class EtcdKeyParams(TypedDict):
+    key: str  # only this member's checks write it
+    url: NotRequired[str]  # for clients of this member, only if there are others
+
+
+class QuorumParams(TypedDict):
+    peer: str  # this member's peer URL
+    others: Mapping[str, str]  # peer URLs by node
+
+
+class AlarmParams(TypedDict):
+    quota: int  # in bytes, used if etcd does not report its own
+
+
+# The datasystem's worker
+
+
+class LivenessParams(TypedDict):
+    path: str
+
+
+class RingParams(TypedDict):
+    address: str
+    cluster_name: str
+
+
+class SdkParams(TypedDict):
+    python: str  # an interpreter with the SDK
+    address: str
+    env: Mapping[str, str]
+    log: str
+
+
+class PeersParams(SdkParams):
+    cluster_name: str
+    nodes: Mapping[str, str]  # the other nodes, by the address of their worker
+
+
+# Ranks and routers
+
+
+class EnginesParams(TypedDict, total=False):
+    ranks: tuple[int, ...]  # the engines, only if there are several behind the server
+    rank: int  # the one that this check is for, set by `PerEngineCheck`
+
+
+class ServerParams(EnginesParams, PromptTiming):
+    """The fields of `ModelServer`."""
+
+    url: str  # with the root path
+    model: str
+    key: str
+    first_rank: NotRequired[int]
+    is_decode: NotRequired[bool]
+    is_encoder: NotRequired[bool]
+
+
+class RouterTestParams(ServerParams):
+    groups: Mapping[str, ServerParams]  # for each group that gives answers
+
+
+class PromptParams(ServerParams):
+    group: str
+    stack_dir: str  # may be empty
+    is_split: NotRequired[bool]  # the rank has several nodes
+
+
+class ProbingParams(PromptParams):
+    is_prefill: bool
+
+
+class AnswersParams(ProbingParams):
+    weights: str  # under which the calibration is saved
+    nodes: int  # how many calibrate the group
+    uses_external_cache: bool
+    shares_cache: bool
+
+
+class SpeedParams(ProbingParams):
+    command: str  # a hash, because another command has another speed
+    replicas: tuple[str, ...]  # the other groups
+
+
+class ProcessesParams(EnginesParams):
+    log_file: str  # an engine that has exited may have left its exception there
+
+
+class EngineParams(EnginesParams):
+    alone: bool  # all ranks of the group are on this node
+
+
+class SleepParams(EnginesParams):
+    url: str
+    group: str
+
+
+class ProgressParams(EnginesParams, StallParams):
+    url: str
+    group: str
+    load: bool  # the server counts its load
+    kv_sources: tuple[str, ...]  # of a decode rank: the prefill groups
+    kv_targets: tuple[str, ...]  # of a prefill rank: the decode groups
+    abort_timeout_s: float  # how long a prefill rank keeps blocks that were not fetched
+    router_period_s: NotRequired[float]  # of the router's test request, only behind a router
+    seats: int  # with so many running requests, a rank counts as full
+    balances_by_variable: bool  # a variable is set that only earlier releases of vllm-ascend read
