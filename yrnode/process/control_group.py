@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -10,6 +11,7 @@ from yrnode.process.paths import read_text
 
 _UNLIMITED = 2**62
 """Instead of "max", version 1 shows a number above this one."""
+_NUMBER_LINE = re.compile(r"^([^\s:]+)[: \t]+(\d+)(?!\S)", re.MULTILINE)
 _LIMIT_FILES = {
     "memory": (
         ("memory.max", "memory.current", "memory.peak"),
@@ -89,5 +91,4 @@ def _read_number(path: Path) -> int | None:
 
 def read_numbers(path: Path) -> dict[str, int]:
     """Lines such as `MemFree: 12 kB` and `active_file 12`."""
-    words = [line.replace(":", " ").split() for line in read_text(path).splitlines()]
-    return {w[0]: int(w[1]) for w in words if len(w) > 1 and w[1].isdigit()}
+    return {name: int(number) for name, number in _NUMBER_LINE.findall(read_text(path))}

@@ -53,6 +53,12 @@ class NodeProber:
         self._get_cluster = get_cluster
         self._router_answered_at = time.monotonic()
 
+    def is_needed(self) -> bool:
+        """Not while all nodes report, and no result of an earlier probe is left."""
+        state = self._state
+        has_results = state.router_connections or state.routers_lost_at is not None
+        return bool(state.absent_nodes or not state.cluster_synced or has_results)
+
     async def probe_absent_nodes(self) -> None:
         cluster = self._get_cluster()
         probes = [self._probe_node(node, cluster) for node in self._state.absent_nodes if node in cluster.nodes]

@@ -29,6 +29,9 @@ class SilentWorkers:
         self._get_cluster = get_cluster
         self._revoked: set[str] = set()
 
+    def is_needed(self) -> bool:
+        return bool(self._node_state.absent_nodes or self._revoked)
+
     async def revoke_leases(self) -> None:
         state = self._node_state
         self._revoked = {node for node in self._revoked if node not in state.cluster.nodes}

@@ -232,14 +232,17 @@ def _start_cluster_monitors(node: _Node, finder: etcd_finder.EtcdFinder) -> Etcd
         partial(migrate_etcd, node.store, keys),
     )
     prober = node_prober.NodeProber(node.state, node.get_running_cluster)
+    start_probes = partial(background.start_periodic_task, period_s=node_prober.PERIOD_S, is_needed=prober.is_needed)
     workers = silent_workers.SilentWorkers(node.store, node.state, node.get_running_cluster)
     node.add_tasks(
         background.start_task("etcd availability", monitor.run),
-        background.start_periodic_task("silent workers", workers.revoke_leases, silent_workers.PERIOD_S),
+        background.start_periodic_task(
+            "silent workers", workers.revoke_leases, silent_workers.PERIOD_S, is_needed=workers.is_needed
+        ),
         background.start_periodic_task("etcd endpoints", finder.follow_cluster, etcd_finder.PERIOD_S),
         background.start_periodic_task("etcd alarms", monitor.check_alarms, ALARM_PERIOD_S),
-        background.start_periodic_task("absent nodes", prober.probe_absent_nodes, node_prober.PERIOD_S),
-        background.start_periodic_task("lost routers", prober.probe_other_nodes, node_prober.PERIOD_S),
+        start_probes("absent nodes", prober.probe_absent_nodes),
+        start_probes("lost routers", prober.probe_other_nodes),
     )
     return monitor
 
