@@ -28,7 +28,7 @@ ACCEPTED = "accepted"
 REJECTED = "rejected"
 NOT_CHECKED = "not-checked"
 SERVE_MODULE = "vllm.entrypoints.cli.serve"
-FAKE_OPTIONS_MODULE = "yrnode.extras.fake_vllm.options"
+FAKE_PACKAGE = "yrnode.extras.fake_vllm"
 HOST_PACKAGES = {"torch_npu", "torchair", "acl", "triton", "huggingface_hub", "modelscope", "ray"}
 """They need a device or the network, so their errors say nothing about a real start."""
 STORE = "AscendStoreConnector"
@@ -65,7 +65,7 @@ def check_commands(module: str, commands: list[dict[str, Any]], uid: int) -> lis
     `uid`: of the ranks. The sandbox may have replaced that user. `SWITCHES`: the flags that are on, or may be.
     """
     try:
-        importlib.import_module(SERVE_MODULE if module.startswith("vllm.") else FAKE_OPTIONS_MODULE)
+        importlib.import_module(SERVE_MODULE if module.startswith("vllm.") else FAKE_PACKAGE)
     except Exception as e:
         return [[NOT_CHECKED, FLAGS, f"cannot import vLLM: {type(e).__name__}: {e}"]] * len(commands)
     return [check_in_fork(module, command["words"], command["env"], uid) for command in commands]
@@ -95,7 +95,7 @@ def check_command(module: str, words: list[str], uid: int, switches: list[str]) 
     stage = FLAGS
     try:
         if not module.startswith("vllm."):
-            parse_words(importlib.import_module(FAKE_OPTIONS_MODULE).parse_options, words)
+            parse_words(importlib.import_module(f"{FAKE_PACKAGE}.options").parse_options, words)
             return [ACCEPTED, stage, ""]
         parser, serve_parser, command = create_parser()
         args = parse_words(parser.parse_args, words)
