@@ -18,11 +18,11 @@ from bench.contract import SERVE_AGAIN
 from bench.result import Row
 from bench.serve_again import ascend, compilation, restarts, weights
 from bench.serve_again.engine_recovery import RETRY, SCALE_DOWN, measure_retry, measure_scale_down
-from bench.serve_again.lab import Lab
+from bench.serve_again.lab import Measurements
 from tests.support import vllm
 
 ALL, LEFTOVERS = "serve-again", "serve-again-shm"
-Measure = Callable[[Lab, Set[str]], Iterator[Row]]
+Measure = Callable[[Measurements, Set[str]], Iterator[Row]]
 MEASURES: tuple[tuple[Measure, tuple[str, ...]], ...] = (
     (restarts.measure, restarts.NAMES),
     (weights.measure_loading, tuple(weights.VARIABLES)),
@@ -47,12 +47,12 @@ def main(argv: Sequence[str] | None = None) -> int:
     needs_cpu_vllm = not selected <= sets[ascend.ALL]
     if needs_cpu_vllm and not vllm.LAB:
         parser.error("YRNODE_VLLM_LAB is not set; use make")
-    lab = Lab(vllm.lab_env() if needs_cpu_vllm else {}, args.pairs)
+    lab = Measurements(vllm.lab_env() if needs_cpu_vllm else {}, args.pairs)
     code = report_rows(_measure_rows(lab, selected), args.out)
     return 1 if any(lab.leftovers) else code
 
 
-def _measure_rows(lab: Lab, names: Set[str]) -> Iterator[Row]:
+def _measure_rows(lab: Measurements, names: Set[str]) -> Iterator[Row]:
     yield from run_measurements([(partial(measure, lab), provided) for measure, provided in MEASURES], names)
     paths = sorted(path for left in lab.leftovers for path in left)
     yield Row(LEFTOVERS, tuple(map(len, lab.leftovers)), note=", ".join(paths))

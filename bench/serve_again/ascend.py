@@ -12,7 +12,7 @@ from collections.abc import Iterator, Set
 from pathlib import Path
 
 from bench.result import Row
-from bench.serve_again.lab import Lab
+from bench.serve_again.lab import Measurements
 from bench.serve_again.restarts import compare_starts
 from tests.ci.parts import RELEASES
 from tests.support import ascend
@@ -23,7 +23,7 @@ NAMES = KILLED, STANDBY, FORK = f"{ALL}-killed", f"{ALL}-standby", f"{ALL}-fork"
 FLAGS = "served-model-name: tiny, quantization: ascend, max-model-len: 8192"
 
 
-def measure(lab: Lab, names: Set[str]) -> Iterator[Row]:
+def measure(lab: Measurements, names: Set[str]) -> Iterator[Row]:
     with tempfile.TemporaryDirectory(dir="/var/tmp") as directory:
         release = ascend.create_lab(RELEASES[-1], Path(directory))
         standbys = {
@@ -34,7 +34,7 @@ def measure(lab: Lab, names: Set[str]) -> Iterator[Row]:
             yield from compare_starts(lab, names, (KILLED, node), standbys)
 
 
-def build_cluster(release: ascend.Lab, *, standby: bool = False, **variables: str) -> str:
+def build_cluster(release: ascend.AscendLab, *, standby: bool = False, **variables: str) -> str:
     text = cluster_text(ranks=1, more=f"restarts: {{compile_dir: {release.dir / 'compiled'}}}")
     text = text.replace("[python, -m, yrnode.fake_vllm]", str(release.vllm))
     text = text.replace("served-model-name: demo", FLAGS).replace("model: demo", f"model: {release.get_model()}")

@@ -16,7 +16,7 @@ from collections.abc import Iterator, Set
 from pathlib import Path
 
 from bench.result import Peer, Row
-from bench.serve_again.lab import Lab
+from bench.serve_again.lab import Measurements
 from tests.support import vllm
 from tests.support.accounts import ROOT
 
@@ -26,7 +26,7 @@ CPU_VARIABLES = {"VLLM_USE_AOT_COMPILE": "0", "TORCHINDUCTOR_CPP_CACHE_PRECOMPIL
 """On a CPU, vLLM 0.32 fails to load its own AOT file, and PyTorch keeps C++ headers in /tmp whatever is set."""
 
 
-def measure_compilation(lab: Lab, names: Set[str]) -> Iterator[Row]:
+def measure_compilation(lab: Measurements, names: Set[str]) -> Iterator[Row]:
     with tempfile.TemporaryDirectory(dir="/var/tmp") as volume:
         first, first_s = _start_container(lab, Path(volume))
         assert first.keys() >= {"kernels", "graphs", "modules"}, f"the first start compiled only {first}"
@@ -39,7 +39,7 @@ def _describe_start(compiled: Counter[str], ready_s: float) -> str:
     return ", ".join((f"ready after {ready_s:.0f} s", *(f"{count} {kind}" for kind, count in compiled.items())))
 
 
-def _start_container(lab: Lab, volume: Path) -> tuple[Counter[str], float]:
+def _start_container(lab: Measurements, volume: Path) -> tuple[Counter[str], float]:
     """Return the numbers of files that were compiled until the first answer, and the seconds until then."""
     env = {
         name: value for name, value in lab.env.items() if name not in ("VLLM_CACHE_ROOT", "TORCHINDUCTOR_CACHE_DIR")

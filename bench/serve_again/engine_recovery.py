@@ -8,7 +8,7 @@ from collections.abc import Iterator, Set
 from pathlib import Path
 
 from bench.result import Row
-from bench.serve_again.lab import Lab
+from bench.serve_again.lab import Measurements
 from tests.support import fault_tolerance, vllm
 from tests.support.fault_tolerance import API_SERVER, ENGINE, TolerantCluster, is_answering
 from yrnode.policy.ranks.engine_recovery import MAX_CONSECUTIVE
@@ -19,7 +19,7 @@ LOSSES = ((3, ENGINE, (0, 1, 2)), (0, API_SERVER, (1, 2)))
 """The rank, its process that is killed, and the remaining ranks."""
 
 
-def measure_retry(lab: Lab, names: Set[str]) -> Iterator[Row]:
+def measure_retry(lab: Measurements, names: Set[str]) -> Iterator[Row]:
     with tempfile.TemporaryDirectory() as directory:
         trigger, count = Path(directory, "fault"), min(lab.pairs, MAX_CONSECUTIVE)
         with lab.run_node(fault_tolerance.build_real_cluster(lab.env, trigger)) as node:
@@ -27,7 +27,7 @@ def measure_retry(lab: Lab, names: Set[str]) -> Iterator[Row]:
     yield Row(RETRY, samples)
 
 
-def measure_scale_down(lab: Lab, names: Set[str]) -> Iterator[Row]:
+def measure_scale_down(lab: Measurements, names: Set[str]) -> Iterator[Row]:
     samples, notes = list[float](), list[str]()
     for engine_s in SCALE_DOWN_TIMES_S:
         with fault_tolerance.run_tolerant_cluster("0.35.0", f", fake-scale-down-time: {engine_s}") as cluster:

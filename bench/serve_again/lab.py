@@ -11,7 +11,7 @@ from tests.support import vllm
 
 
 @dataclass(frozen=True)
-class Lab:
+class Measurements:
     """`env`: of the vLLM on CPU. `pairs`: repetitions of a comparison. `leftovers`: the files in /dev/shm that each
     check has found."""
 

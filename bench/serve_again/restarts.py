@@ -17,7 +17,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 from bench.result import Row
 from bench.serve_again.bare_start import Times, measure_bare_start, wait_for_answers
-from bench.serve_again.lab import Lab
+from bench.serve_again.lab import Measurements
 from tests.support import vllm
 from tests.support.keys import reset_failures
 from yrnode.cli.table import format_table
@@ -30,7 +30,7 @@ BARE = "bare start"
 PHASES = ("detect", "stop", "clean", *(phase.value for phase in StartPhase), "total")
 
 
-def measure(lab: Lab, names: Set[str]) -> Iterator[Row]:
+def measure(lab: Measurements, names: Set[str]) -> Iterator[Row]:
     with lab.run_node(vllm.real(lab.env, model="tiny-moe", ranks=2)) as node:
         if names & {KILLED, STANDBY}:
             text = vllm.real(lab.env, model="tiny-moe", ranks=2, more="    standby: true\n")
@@ -40,7 +40,7 @@ def measure(lab: Lab, names: Set[str]) -> Iterator[Row]:
 
 
 def compare_starts(
-    lab: Lab, names: Set[str], plain: tuple[str, vllm.RealNode], standbys: Mapping[str, str]
+    lab: Measurements, names: Set[str], plain: tuple[str, vllm.RealNode], standbys: Mapping[str, str]
 ) -> Iterator[Row]:
     """`plain`: the row and the node whose ranks the bare start copies. `standbys`: cluster files by row."""
     nodes = dict([plain])

@@ -19,7 +19,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from bench.result import Peer, Row
-from bench.serve_again.lab import Lab
+from bench.serve_again.lab import Measurements
 from tests.support import vllm
 from tests.support.etcd import free_port
 from tests.support.page_cache import evict_file, read_share
@@ -36,7 +36,7 @@ ARGS = {"max-model-len": "64", "max-num-batched-tokens": "64", "max-num-seqs": "
 _LOADED = re.compile(r"Loading weights took ([\d.]+)")
 
 
-def measure_loading(lab: Lab, names: Set[str]) -> Iterator[Row]:
+def measure_loading(lab: Measurements, names: Set[str]) -> Iterator[Row]:
     # /tmp may be in memory.
     with tempfile.TemporaryDirectory(dir="/var/tmp") as models:
         model = Path(models, "large")
@@ -45,7 +45,7 @@ def measure_loading(lab: Lab, names: Set[str]) -> Iterator[Row]:
             yield _compare_loading(name, replace(lab, env={**lab.env, **VARIABLES[name], "MODELS": models}), model)
 
 
-def _compare_loading(name: str, lab: Lab, model: Path) -> Row:
+def _compare_loading(name: str, lab: Measurements, model: Path) -> Row:
     size = sum(file.stat().st_size for file in model.glob("*.safetensors"))
     floor = "" if VARIABLES[name] else f"; writing as much new memory alone takes {_time_first_write(size):.1f} s"
     _evict_model(model)
@@ -59,7 +59,7 @@ def _compare_loading(name: str, lab: Lab, model: Path) -> Row:
     return Row(name, (loaded_s,), (by_hand, control), note)
 
 
-def _load_by_yrnode(lab: Lab, model: Path, more: str = "") -> float:
+def _load_by_yrnode(lab: Measurements, model: Path, more: str = "") -> float:
     with lab.run_node(f"{vllm.real(lab.env, model=model.name, args=ARGS)}\n{more}\n") as node:
         (loaded_s,) = map(float, _LOADED.findall((node.dir / "log/rank-serve-0.log").read_text()))
     return loaded_s
@@ -89,7 +89,7 @@ def _wait_until_resident(model: Path) -> float:
     return time.monotonic() - began_at
 
 
-def _load_by_hand(lab: Lab, model: Path) -> float:
+def _load_by_hand(lab: Measurements, model: Path) -> float:
     args = format_arguments({**vllm.ARGS, **ARGS, "host": "127.0.0.1", "port": str(free_port())})
     argv, env = ["vllm", "serve", str(model), *args], {**lab.env, "TMPDIR": str(model.parent)}
     with subprocess.Popen(

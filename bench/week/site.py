@@ -99,7 +99,7 @@ class Site(RunningCluster):
             self._boot(node)
 
     def _boot(self, node: str) -> None:
-        self[node].inside = self.switch.nodes[node].prefix
+        self[node].namespace = self.switch.nodes[node]
         self[node].boot()
 
     def power_off(self, node: str) -> None:

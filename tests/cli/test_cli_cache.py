@@ -34,7 +34,7 @@ def create_rank() -> ComponentView:
     return replace(rank, spec=spec, checks={**rank.checks, "progress": CheckHistory()})
 
 
-class Lab:
+class ThreeApis:
     """API servers of n0, n1 and n2. `api`: the address that each has registered."""
 
     def __init__(self, where: Path) -> None:
@@ -82,15 +82,15 @@ class Lab:
 
 
 @pytest.fixture
-def lab(tmp_path: Path) -> Lab:
-    return Lab(tmp_path)
+def lab(tmp_path: Path) -> ThreeApis:
+    return ThreeApis(tmp_path)
 
 
 SMALL = (CacheCounts(0, 0, 0, 0), CacheCounts(1000, 500, 500, 250))
 LARGE = (CacheCounts(0, 0, 0, 0), CacheCounts(9000, 9000, 0, 0))
 
 
-async def test_hit_rates_of_this_node(lab: Lab) -> None:
+async def test_hit_rates_of_this_node(lab: ThreeApis) -> None:
     async with lab.daemon("n0", *SMALL):
         code, out, err = await lab.cache()
         assert (code, err) == (0, "")
@@ -102,20 +102,20 @@ async def test_hit_rates_of_this_node(lab: Lab) -> None:
 
 
 @pytest.mark.parametrize("window", ["5s", "1h", "60", "soon"])
-async def test_an_invalid_window(lab: Lab, window: str) -> None:
+async def test_an_invalid_window(lab: ThreeApis, window: str) -> None:
     code, _, err = await lab.cache("--window", window)
     assert code == 2
     assert "--window" in err
 
 
-async def test_an_inactive_connector_is_a_failure(lab: Lab) -> None:
+async def test_an_inactive_connector_is_a_failure(lab: ThreeApis) -> None:
     async with lab.daemon("n0", CacheCounts(), CacheCounts(1000, 0, 0, 0)):
         code, out, _ = await lab.cache()
         assert code == 1
         assert "connector-inactive" in out
 
 
-async def test_all_nodes_are_summed_by_tokens(lab: Lab) -> None:
+async def test_all_nodes_are_summed_by_tokens(lab: ThreeApis) -> None:
     async with lab.daemon("n0", *SMALL), lab.daemon("n1", *LARGE), lab.daemon("n2"):
         code, out, _ = await lab.cache("--all", "-o", "json")
         found = json.loads(out)
@@ -126,7 +126,7 @@ async def test_all_nodes_are_summed_by_tokens(lab: Lab) -> None:
         assert "97.5%" in next(x for x in out.splitlines() if x.split()[:2] == ["-", "all"])
 
 
-async def test_nodes_without_an_answer_are_named(lab: Lab) -> None:
+async def test_nodes_without_an_answer_are_named(lab: ThreeApis) -> None:
     lab.api["n1"] = ""
     async with lab.daemon("n0", *SMALL):
         code, out, _ = await lab.cache("--all", "-o", "json")
@@ -136,7 +136,7 @@ async def test_nodes_without_an_answer_are_named(lab: Lab) -> None:
         assert nodes["n2"]["error"] == f"{lab.api['n2']}: Connection refused"
 
 
-async def test_the_answer_of_another_node_is_not_accepted(lab: Lab) -> None:
+async def test_the_answer_of_another_node_is_not_accepted(lab: ThreeApis) -> None:
     lab.api["n1"] = lab.api["n0"]
     async with lab.daemon("n0", *SMALL), lab.daemon("n2", *SMALL):
         code, out, _ = await lab.cache("--all")

@@ -12,6 +12,7 @@ import pytest
 from tests.support.etcd import encoded, post
 from tests.support.keys import etcd_url
 from tests.support.node import RunningNode, cluster_text, yrnode
+from tests.support.revisions import edit_file
 from yrnode.cli.check import format_findings
 from yrnode.process.lock import is_node_locked
 from yrnode.programs.base.preflight.finding import Finding
@@ -21,12 +22,6 @@ from yrnode.programs.base.preflight.finding import Finding
 def node() -> Iterator[RunningNode]:
     with yrnode(cluster_text(ranks=1), start=False) as node:
         yield node
-
-
-def edit(node: RunningNode, old: str, new: str) -> None:
-    text = node.config.read_text()
-    assert old in text
-    node.config.write_text(text.replace(old, new))
 
 
 def as_json(node: RunningNode, code: int) -> dict[str, Any]:
@@ -69,8 +64,8 @@ def test_this_machine_can_run_the_fake_vllm(node: RunningNode) -> None:
 
 
 def test_a_blocker_is_exit_1_with_its_line(node: RunningNode) -> None:
-    edit(node, "shared_memory: 256MB", "shared_memory: 900TB")
-    edit(node, "yrnode.fake_vllm]", "yrnode.fake_vllm], dscli: /nowhere/dscli")
+    edit_file(node, "shared_memory: 256MB", "shared_memory: 900TB")
+    edit_file(node, "yrnode.fake_vllm]", "yrnode.fake_vllm], dscli: /nowhere/dscli")
     found = as_json(node, 1)
     checks = by_name(found)
     assert [checks[name]["severity"] for name in ("memory", "programs")] == ["blocker", "blocker"]
@@ -85,7 +80,7 @@ def test_a_program_that_hangs_does_not_delay_the_check(node: RunningNode) -> Non
     slow = node.dir / "slow"
     slow.write_text("#!/bin/sh\nsleep 77\n")
     slow.chmod(0o755)
-    edit(node, "yrnode.fake_vllm]", f"yrnode.fake_vllm], dscli: {slow}")
+    edit_file(node, "yrnode.fake_vllm]", f"yrnode.fake_vllm], dscli: {slow}")
     checks = by_name(as_json(node, 0))
     assert checks["dscli version"]["message"] == "no answer within 5 s"
     assert checks["yr.datasystem"]["severity"] == "good"
@@ -111,7 +106,7 @@ def own_key(node: RunningNode) -> dict[str, Any]:
 
 
 def test_run_logs_each_warning_once(node: RunningNode) -> None:
-    edit(node, "model: demo", "model: demo\n    env: {PYTHONHASHSEED: random}")
+    edit_file(node, "model: demo", "model: demo\n    env: {PYTHONHASHSEED: random}")
     assert by_name(as_json(node, 1))["hash seed"]["severity"] == "blocker"
     # It affects only the hit rate.
     node.start()

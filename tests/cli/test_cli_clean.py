@@ -45,8 +45,7 @@ def exclude_foreign_memory(found: dict[str, Any]) -> list[dict[str, Any]]:
 
 @pytest.fixture(scope="module")
 def node() -> Iterator[RunningNode]:
-    with yrnode(cluster_text(ranks=1)) as found:
-        found.wait_ready()
+    with yrnode(cluster_text(ranks=1), ready=True) as found:
         yield found
 
 

@@ -47,7 +47,7 @@ RANK = "rank/serve/1"
 SECRET = "hush-of-the-group"
 
 
-class Lab:
+class PeerApis:
     """The APIs of n0 and n1, whose state is fixed. n2 is dead."""
 
     def __init__(self, where: Path) -> None:
@@ -103,7 +103,7 @@ class Lab:
 
 @pytest.fixture
 async def stopped(tmp_path):
-    lab = Lab(tmp_path)
+    lab = PeerApis(tmp_path)
     yield lab
     for server in lab.servers.values():
         await server.close()

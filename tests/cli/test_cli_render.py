@@ -31,8 +31,7 @@ def test_the_text_has_what_is_added_at_the_start_and_nothing_is_created() -> Non
 
 @pytest.mark.long
 def test_a_running_rank_has_exactly_what_is_rendered() -> None:
-    with yrnode(create_text()) as node:
-        node.wait_ready()
+    with yrnode(create_text(), ready=True) as node:
         process = psutil.Process(node.pids()[RANK])
         shown = next(
             c for c in json.loads(node.cli("render", "-o", "json").stdout)["components"] if c["name"] == RANK

@@ -27,8 +27,7 @@ EDITS = {
 def pending_node() -> Iterator[RunningNode]:
     """Runs two ranks of revision 1. Revision 2 has one rank, another model name, and no API key."""
     text = remove_datasystem(cluster_text(extra_args=f", api-key: {SECRET}"))
-    with yrnode(text) as node:
-        node.wait_ready()
+    with yrnode(text, ready=True) as node:
         node.config.write_text(text.replace("{n0: 2}", "{n0: 1}").replace(f"demo, api-key: {SECRET}", "other"))
         run_command(node, "apply")
         with (node.dir / "log/rank-serve-1.log").open("a") as log:

@@ -35,8 +35,7 @@ def faults(tmp_path_factory):
 def node(faults):
     first = free_everywhere(1, 6)
     text = cluster_of(1, groups=GROUP.format(port=first + 4, faults=faults), more=CHECKS, first=first)
-    with cluster(text, 1) as nodes:
-        nodes.wait_ready()
+    with cluster(text, 1, ready=True) as nodes:
         yield nodes["n0"]
 
 

@@ -18,8 +18,7 @@ def list_closed_incidents(nodes: RunningCluster) -> list[Any]:
 
 
 def test_the_rank_with_its_own_exception_is_the_culprit(tmp_path: Path) -> None:
-    with cluster(cluster_of(1, ranks=2, args=f", fake-faults: {tmp_path}"), 1) as nodes:
-        nodes.wait_ready()
+    with cluster(cluster_of(1, ranks=2, args=f", fake-faults: {tmp_path}"), 1, ready=True) as nodes:
         (tmp_path / "1.engine").write_text("raise a planted fault")
         (first,) = nodes.wait("the first incident", lambda: list_closed_incidents(nodes), 180)
         (culprit,) = first["culprits"]

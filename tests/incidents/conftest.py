@@ -9,24 +9,24 @@ import pytest
 
 pytest.register_assert_rewrite("tests.incidents.lab")
 
-from tests.incidents.lab import Lab  # noqa: E402
+from tests.incidents.lab import ObservedMachines  # noqa: E402
 
 
 @pytest.fixture(scope="module")
-def running() -> Iterator[list[Lab]]:
-    labs: list[Lab] = []
+def running() -> Iterator[list[ObservedMachines]]:
+    labs: list[ObservedMachines] = []
     yield labs
     for lab in labs:
         lab.close()
 
 
 @pytest.fixture
-def lab(request: pytest.FixtureRequest, running: list[Lab]) -> Lab:
+def lab(request: pytest.FixtureRequest, running: list[ObservedMachines]) -> ObservedMachines:
     settings = replace(request.module.SETTINGS, **request.param)
     if running and not (running[0].is_reusable and running[0].settings == settings):
         running.pop().close()
     if not running:
-        running.append(Lab(settings))
+        running.append(ObservedMachines(settings))
     running[0].timeout_s = 400.0 if request.node.get_closest_marker("slow") else 120.0
     running[0].begin_test()
     return running[0]

@@ -87,7 +87,7 @@ class Problem:
         return problem
 
 
-class Lab(Machines):
+class ObservedMachines(Machines):
     is_reusable, timeout_s = False, 120.0
 
     def begin_test(self) -> None:
@@ -104,7 +104,7 @@ class Lab(Machines):
         """Otherwise the faults of several tests are reported as repeated failures."""
         for name, group in (("n0", "prefill"), ("n1", "decode")):
             if self[name].status()["groups"][group]["failures"]:
-                with self[name].enter_network():
+                with self[name].namespace.entered():
                     reset_failures(self[name], group)
         for name in NODES:
             for component, old in self[name].status()["components"].items():
@@ -172,7 +172,7 @@ class Lab(Machines):
             if program == "yrnode":
                 self.run(name, *words)
             else:
-                subprocess.run([*self[name].inside, BIN / program, *words], check=True, timeout=60)
+                subprocess.run([*self[name].namespace.prefix, BIN / program, *words], check=True, timeout=60)
 
     def expect_recovery(self, *restarted: str) -> None:
         """Wait until requests are served. No other component may have restarted, and the history of each node may

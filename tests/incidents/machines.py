@@ -10,7 +10,6 @@ So each group has a node that is not its member.
 from __future__ import annotations
 
 import contextlib
-import ctypes
 import json
 import os
 import shutil
@@ -25,7 +24,7 @@ from pathlib import Path
 import yaml
 
 from tests.support import netns
-from tests.support.cluster import RunningCluster, cluster_of
+from tests.support.cluster import cluster_of
 from tests.support.freezable_mount import FreezableMount
 from tests.support.node import BIN
 from tests.support.routed_node import FAKE_PROXY
@@ -114,39 +113,11 @@ class Machine(netns.NetNode):
             pid = next(p.pid for p in process_table.list_processes() if p.session_id == pid and title in p.comm)
         os.kill(pid, number)
 
-    def signal_components(self, number: int) -> None:
-        home = str(self.home)
-        for pid in [p.pid for p in process_table.list_processes() if process_table.read_marks(p.pid)[1] == home]:
-            with contextlib.suppress(ProcessLookupError):
-                os.kill(pid, number)
-
-    def kill_everything(self) -> None:
-        self.kill()
-        self.process = None
-
-        def kill_components() -> bool:
-            # A component may have forked since the processes were listed.
-            self.signal_components(signal.SIGKILL)
-            return not self.left()
-
-        self.wait("the end of all processes", kill_components)
-
-    @contextlib.contextmanager
-    def enter_network(self) -> Iterator[None]:
-        """Sockets and processes that this thread creates in the block are on this machine."""
-        setns = ctypes.CDLL(None).setns
-        with open("/proc/thread-self/ns/net") as own, open(self.inside[1].removeprefix("--net=")) as other:
-            assert setns(other.fileno(), 0) == 0
-            try:
-                yield
-            finally:
-                assert setns(own.fileno(), 0) == 0
-
     def send_request(self, prompt: str, port: int = RANK_PORT) -> contextlib.closing[HTTPConnection]:
         """The request is in flight until it is answered or the connection is closed."""
         connection = HTTPConnection(netns.address(int(self.name.removeprefix("n"))), port, timeout=60)
         body = json.dumps({"model": "demo", "prompt": prompt, "max_tokens": 1})
-        with self.enter_network():
+        with self.namespace.entered():
             connection.request("POST", "/v1/completions", body, {"Content-Type": "application/json"})
         return contextlib.closing(connection)
 
@@ -155,9 +126,40 @@ class Machine(netns.NetNode):
             assert json.load(connection.getresponse())["usage"]["completion_tokens"] == 1
 
 
-class Machines(RunningCluster):
+class MachineCluster(netns.NetCluster):
+    def __init__(self, text: str, names: Sequence[str]) -> None:
+        super().__init__(text, names, Machine)
+
+    def __getitem__(self, name: str) -> Machine:
+        machine = self.nodes[name]
+        assert isinstance(machine, Machine)
+        return machine
+
+    def start(self) -> None:
+        for name in self.nodes:
+            self[name].boot()
+
+    def power_off(self, name: str) -> None:
+        self.switch.cut(name)
+        self[name].kill_everything()
+
+    def power_on(self, name: str) -> None:
+        """With the network of a new boot."""
+        self[name].namespace = self.switch.reset_host(name, netns.address(int(name.removeprefix("n"))))
+        self[name].boot()
+
+    def close(self) -> None:
+        self._kill_machines()
+        super().close()
+
+    def _kill_machines(self) -> None:
+        for machine in self.nodes.values():
+            if machine.process is not None:
+                machine.kill_everything()
+
+
+class Machines(MachineCluster):
     def __init__(self, settings: Settings) -> None:
-        netns.require_namespaces()
         keys = yaml.safe_load(settings.short_times) or {}
         keys["checks"] = settings.checks | keys.get("checks", {})
         more = "\n".join(f"{key}: {json.dumps(value)}" for key, value in keys.items())
@@ -167,21 +169,14 @@ class Machines(RunningCluster):
         for old, new in ((", node_timeout: 5s, node_dead_timeout: 10s", ""), *settings.changes):
             assert old in text
             text = text.replace(old, new)
-        super().__init__(text, NODES, Machine)
-        self.settings, self.switch = settings, netns.Switch(NODES)
+        super().__init__(text, NODES)
+        self.settings = settings
         (self.dir / "gates").mkdir()
         for name, argv in _PROGRAMS.items():
             _write_program(self.dir / "gates" / name, _GATE.format(python=sys.executable, argv=argv))
         self["n2"].root.mkdir()
         self.log_mount = FreezableMount(self["n2"].root / "log", "fsfreeze") if settings.log_mount else None
-        for name in NODES:
-            self[name].inside = self.switch.nodes[name].prefix
-            self[name].boot()
-
-    def __getitem__(self, name: str) -> Machine:
-        machine = self.nodes[name]
-        assert isinstance(machine, Machine)
-        return machine
+        self.start()
 
     @contextlib.contextmanager
     def hold_starts(self, program: str) -> Iterator[None]:
@@ -195,11 +190,8 @@ class Machines(RunningCluster):
         done = self[name].cli(*words, "--yes", timeout=120)
         assert done.returncode == 0, done.stdout + done.stderr
 
-    def power_off(self, name: str) -> None:
-        self.switch.cut(name)
-        self[name].kill_everything()
-
     def power_on(self, name: str) -> None:
+        """With the network that it had."""
         self.switch.mend(name)
         self[name].boot()
 
@@ -210,13 +202,10 @@ class Machines(RunningCluster):
         )
 
     def close(self) -> None:
-        for name in NODES:
-            if self[name].process is not None:
-                self[name].kill_everything()
+        self._kill_machines()
         if self.log_mount is not None:
             self.log_mount.close()
         super().close()
-        self.switch.close()
 
 
 def _write_program(path: Path, text: str) -> None:

@@ -16,9 +16,9 @@ import shutil
 import subprocess
 from collections.abc import Iterator
 
-from tests.incidents.machines import ETCD_PORT, NO_PROBES, RANK_PORT, ROUTER_PORT, Machine
+from tests.incidents.machines import ETCD_PORT, NO_PROBES, RANK_PORT, ROUTER_PORT, MachineCluster
 from tests.support import netns
-from tests.support.cluster import RunningCluster, cluster_of
+from tests.support.cluster import cluster_of
 from tests.support.node import BIN
 from tests.support.revisions import remove_datasystem
 from tests.support.routed_node import FAKE_PROXY
@@ -36,48 +36,31 @@ _GROUPS = f"\n  blue:\n    ranks: {{n0: 1, n1: 1}}{_GROUP}\n  green:\n    ranks:
 _MORE = f"router: {{node: n3, {_KIND}, port: {ROUTER_PORT}, groups: [blue, green]}}\nchecks: {json.dumps(NO_PROBES)}"
 
 
-class ReplicaMachines(RunningCluster):
+class ReplicaMachines(MachineCluster):
     """With the real vllm-router if YRNODE_VLLM_ROUTER names it, else with a fake of the sample proxy."""
 
     def __init__(self, members: str, *, datasystem: bool) -> None:
-        netns.require_namespaces()
         text = cluster_of(len(NODES), groups=_GROUPS, more=_MORE, at=netns.address, first=ETCD_PORT)
         text = text.replace(", node_timeout: 5s, node_dead_timeout: 10s", ", node_timeout: 55s")
         text = text.replace("nodes: [n0]", f"nodes: [{members}], tls: ./certs")
         text = text.replace("bin: {", f"bin: {{vllm_router: {VLLM_ROUTER}, " if VLLM_ROUTER else "bin: {")
-        super().__init__(text if datasystem else remove_datasystem(text), NODES, Machine)
-        self.switch = netns.Switch(NODES)
+        super().__init__(text if datasystem else remove_datasystem(text), NODES)
 
     def start(self) -> None:
         assert self["n0"].cli("certs", "--shared").returncode == 0
         shutil.copytree(next((self.dir / "ca").glob("*/certs")), self.dir / "certs")
-        for name in NODES:
-            self[name].inside = self.switch.nodes[name].prefix
-            self[name].boot()
-
-    def __getitem__(self, name: str) -> Machine:
-        machine = self.nodes[name]
-        assert isinstance(machine, Machine)
-        return machine
-
-    def power_off(self, name: str) -> None:
-        self.switch.cut(name)
-        self[name].kill_everything()
-
-    def power_on(self, name: str) -> None:
-        self[name].inside = self.switch.reset_host(name, netns.address(NODES.index(name))).prefix
-        self[name].boot()
+        super().start()
 
     def run_etcdctl(self, member: str, *words: str) -> str:
         files = {"cacert": "ca.crt", "cert": "node.crt", "key": "node.key"}
         flags = [f"--{flag}={self.dir / 'certs' / name}" for flag, name in files.items()]
         flags.append(f"--endpoints=https://{netns.address(NODES.index(member))}:{ETCD_PORT}")
-        argv = [*self["n3"].inside, str(BIN / "etcdctl"), *flags, *words]
+        argv = [*self["n3"].namespace.prefix, str(BIN / "etcdctl"), *flags, *words]
         return subprocess.run(argv, check=True, capture_output=True, text=True, timeout=60).stdout
 
     def list_worker_members(self, name: str) -> list[str]:
         """The member of etcd at the other end of each connection of this node's worker."""
-        argv = [*self[name].inside, "ss", "-tnpH", "state", "established", f"dport = :{ETCD_PORT}"]
+        argv = [*self[name].namespace.prefix, "ss", "-tnpH", "state", "established", f"dport = :{ETCD_PORT}"]
         lines = subprocess.run(argv, check=True, capture_output=True, text=True, timeout=60).stdout.splitlines()
         peers = [line.split()[3] for line in lines if f"pid={self[name].pids()['worker']}," in line]
         return [member for peer in peers for at, member in enumerate(NODES) if netns.address(at) in peer]
@@ -99,13 +82,6 @@ class ReplicaMachines(RunningCluster):
         ranks = {f"{group}/{rank}" for group in groups for rank in (0, 1)}
         self.wait(f"router with {groups}", lambda: self.list_routed() == ranks, 180)
 
-    def close(self) -> None:
-        for name in NODES:
-            if self[name].process is not None:
-                self[name].kill_everything()
-        super().close()
-        self.switch.close()
-
 
 @contextlib.contextmanager
 def replica_machines(members: str, *, datasystem: bool) -> Iterator[ReplicaMachines]:
@@ -117,5 +93,5 @@ def replica_machines(members: str, *, datasystem: bool) -> Iterator[ReplicaMachi
         machines.wait_for_routed("blue", "green")
         yield machines
     finally:
-        print(*(f"--- {log.name}\n{log.read_text()}" for log in sorted(machines.dir.glob("out*.log"))), sep="\n")
+        machines.print_output()
         machines.close()

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 
-from tests.incidents.lab import Incident, Lab, Problem, row
+from tests.incidents.lab import Incident, ObservedMachines, Problem, row
 from tests.incidents.machines import ETCD_URL, Settings
 from tests.support.etcd import post
 
@@ -13,7 +13,7 @@ MEMBER = "etcd on n2"
 
 
 @row("etcd, or one of its members, exits or hangs")
-def test_a_killed_member(lab: Lab) -> None:
+def test_a_killed_member(lab: ObservedMachines) -> None:
     with lab.hold_starts("etcd"):
         lab["n2"].send_signal("etcd")
         lab.expect("serving", Incident("killed", MEMBER, MEMBER))
@@ -21,7 +21,7 @@ def test_a_killed_member(lab: Lab) -> None:
 
 
 @row("the quorum is lost")
-def test_a_lost_quorum(lab: Lab) -> None:
+def test_a_lost_quorum(lab: ObservedMachines) -> None:
     for name in ("n1", "n2"):
         lab.run(name, "stop", "etcd")
     lab.expect("unknown", Problem("etcd-unavailable"))
@@ -31,7 +31,7 @@ def test_a_lost_quorum(lab: Lab) -> None:
 
 
 @row("a member has lost its data, or was removed from the cluster")
-def test_a_removed_member(lab: Lab) -> None:
+def test_a_removed_member(lab: ObservedMachines) -> None:
     def remove_member() -> bool:
         ids = [m["ID"] for m in post(ETCD_URL, "cluster/member/list", {})["members"] if m.get("name") == "n2"]
         if ids:
@@ -40,7 +40,7 @@ def test_a_removed_member(lab: Lab) -> None:
                 post(ETCD_URL, "cluster/member/remove", {"ID": ids[0]})
         return not ids
 
-    with lab.hold_starts("etcd"), lab["n0"].enter_network():
+    with lab.hold_starts("etcd"), lab["n0"].namespace.entered():
         lab.wait("the removal", remove_member)
         lab.expect("serving", Incident("etcd-membership", MEMBER, MEMBER))
     lab.expect_recovery("n2 etcd")

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.incidents.lab import DECODE, WORKERS, Incident, Lab, Problem, row
+from tests.incidents.lab import DECODE, WORKERS, Incident, ObservedMachines, Problem, row
 from tests.incidents.machines import ETCD_URL, NODES, Settings
 from tests.support.etcd import encoded, post
 from tests.support.etcd_restore import copy_store, put_back
@@ -20,14 +20,14 @@ SETTINGS = Settings(changes=(("[n0],", "[n0], args: {quota-backend-bytes: 167772
 ETCD = "etcd on n0"
 
 
-def expect_outage(lab: Lab, incident: Incident) -> None:
+def expect_outage(lab: ObservedMachines, incident: Incident) -> None:
     lab.expect("unknown", incident, on=("n0",))
     lab.expect("unknown", Problem("etcd-unavailable"), on=("n1", "n2"))
 
 
 @row("etcd, or one of its members, exits or hangs")
 @pytest.mark.parametrize(("number", "kind"), [(signal.SIGKILL, "killed"), (signal.SIGSTOP, "hung")])
-def test_a_failed_etcd(lab: Lab, number: int, kind: str) -> None:
+def test_a_failed_etcd(lab: ObservedMachines, number: int, kind: str) -> None:
     with lab.hold_starts("etcd"):
         lab["n0"].send_signal("etcd", number)
         expect_outage(lab, Incident(kind, ETCD, ETCD))
@@ -35,7 +35,7 @@ def test_a_failed_etcd(lab: Lab, number: int, kind: str) -> None:
 
 
 @row("etcd is unreachable or slow")
-def test_a_rank_that_is_killed_during_an_outage_is_one_incident(lab: Lab) -> None:
+def test_a_rank_that_is_killed_during_an_outage_is_one_incident(lab: ObservedMachines) -> None:
     lab.run("n0", "stop", "etcd")
     lab.expect("unknown", Problem("etcd-unavailable"))
     with lab.hold_starts("vllm"):
@@ -51,7 +51,7 @@ def test_a_rank_that_is_killed_during_an_outage_is_one_incident(lab: Lab) -> Non
 
 
 @row("the machine of the only member is dead")
-def test_a_dead_machine(lab: Lab) -> None:
+def test_a_dead_machine(lab: ObservedMachines) -> None:
     survivors = ("n1", "n2")
     before = lab.pids()
 
@@ -78,9 +78,9 @@ def test_a_dead_machine(lab: Lab) -> None:
 
 
 @row("etcd rejects writes (database full)")
-def test_a_full_database(lab: Lab) -> None:
+def test_a_full_database(lab: ObservedMachines) -> None:
     value = {"key": encoded("/fill"), "value": encoded(os.urandom(500_000))}
-    with lab["n0"].enter_network(), pytest.raises(OSError, match="database space exceeded"):
+    with lab["n0"].namespace.entered(), pytest.raises(OSError, match="database space exceeded"):
         lab.wait("a full database", lambda: not post(ETCD_URL, "kv/put", value))
     lab.expect("serving", Problem("etcd-full", action_needed=True))
     lab.run_advice("n1", "etcdctl")
@@ -88,8 +88,8 @@ def test_a_full_database(lab: Lab) -> None:
 
 
 @row("etcd was restored from an older backup")
-def test_an_older_backup(lab: Lab, tmp_path: Path) -> None:
-    with lab["n0"].enter_network():
+def test_an_older_backup(lab: ObservedMachines, tmp_path: Path) -> None:
+    with lab["n0"].namespace.entered():
         copy_store(lab["n0"], tmp_path / "backup")
         for _ in range(100):
             post(ETCD_URL, "kv/put", {"key": encoded("/newer"), "value": encoded("x")})
@@ -102,7 +102,7 @@ def test_an_older_backup(lab: Lab, tmp_path: Path) -> None:
 
 
 @row("the data of a single etcd is lost")
-def test_lost_data(lab: Lab) -> None:
+def test_lost_data(lab: ObservedMachines) -> None:
     lab.run("n0", "stop", "etcd")
     lab.wait("its stop", lambda: lab["n0"].component("etcd")["state"] == "stopped")
     shutil.rmtree(lab["n0"].home / "etcd")
@@ -113,7 +113,7 @@ def test_lost_data(lab: Lab) -> None:
 
 
 @row("the data is locked or read-only")
-def test_read_only_data(lab: Lab) -> None:
+def test_read_only_data(lab: ObservedMachines) -> None:
     assert lab["n0"].process is not None
     path, inside = lab["n0"].home / "etcd/member/snap", ("nsenter", "--mount", f"--target={lab['n0'].process.pid}")
     subprocess.run([*inside, "mount", "-o", "bind,ro", path, path], check=True)
@@ -126,7 +126,7 @@ def test_read_only_data(lab: Lab) -> None:
 
 
 @row("the data is damaged")
-def test_damaged_data(lab: Lab) -> None:
+def test_damaged_data(lab: ObservedMachines) -> None:
     data = lab["n0"].home / "etcd"
     lab.wait("a snapshot", lambda: list(data.rglob("*.snap")))
     (data / "member/snap/db").unlink()

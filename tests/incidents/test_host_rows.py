@@ -11,7 +11,7 @@ import time
 
 import pytest
 
-from tests.incidents.lab import DECODE, Incident, Lab, Problem, row
+from tests.incidents.lab import DECODE, Incident, ObservedMachines, Problem, row
 from tests.incidents.machines import ETCD_URL, RANK_PORT, Settings
 from tests.support import failing_daemon
 from tests.support.etcd import encoded, post
@@ -23,7 +23,7 @@ CULPRIT = "rank/decode/0 on n1"
 
 
 @row("yrnode on a node exits")
-def test_an_absent_daemon(lab: Lab) -> None:
+def test_an_absent_daemon(lab: ObservedMachines) -> None:
     lab["n2"].kill()
     lab.expect("unknown", Problem("daemon-absent", "n2", action_needed=True), on=OTHERS)
     lab["n2"].start()
@@ -31,11 +31,11 @@ def test_an_absent_daemon(lab: Lab) -> None:
 
 
 @row("a second machine has the address or name of a node")
-def test_a_duplicate_address(lab: Lab) -> None:
+def test_a_duplicate_address(lab: ObservedMachines) -> None:
     with contextlib.closing(
         NetNode(lab["n2"].config.read_text().replace("./gates", f"{lab.dir}/gates"), "n2")
     ) as twin:
-        twin.inside = lab.switch.add_host("twin", address(2)).prefix
+        twin.namespace = lab.switch.add_host("twin", address(2))
         twin.start()
         lab.expect("serving", Problem("node-conflict", "n2", action_needed=True, text=get_mac("twin")))
         assert not twin.left()
@@ -44,7 +44,7 @@ def test_a_duplicate_address(lab: Lab) -> None:
 
 
 @row("the machine was suspended, or its clock was changed")
-def test_a_suspended_machine(lab: Lab) -> None:
+def test_a_suspended_machine(lab: ObservedMachines) -> None:
     node = lab["n2"]
     assert node.process is not None
     node.process.send_signal(signal.SIGSTOP)
@@ -57,11 +57,11 @@ def test_a_suspended_machine(lab: Lab) -> None:
 
 
 @row("a needed port is in use, also by a client's connection")
-def test_a_port_in_use(lab: Lab) -> None:
+def test_a_port_in_use(lab: ObservedMachines) -> None:
     with lab.hold_starts("vllm"):
         lab["n1"].send_signal("rank/decode/0")
         lab.wait("the start", lambda: lab["n2"].component("rank/decode/1")["state"] == "starting")
-        with lab["n2"].enter_network():
+        with lab["n2"].namespace.entered():
             listener = socket.create_server((address(2), RANK_PORT))
     with listener:
         pid = f"pid {os.getpid()}"
@@ -70,7 +70,7 @@ def test_a_port_in_use(lab: Lab) -> None:
 
 
 @row("a disk is full")
-def test_a_full_disk(lab: Lab) -> None:
+def test_a_full_disk(lab: ObservedMachines) -> None:
     ballast = lab["n2"].root / "log/ballast"
     with open(ballast, "wb") as file, pytest.raises(OSError, match="No space"):
         os.posix_fallocate(file.fileno(), 0, 1 << 30)
@@ -82,7 +82,7 @@ def test_a_full_disk(lab: Lab) -> None:
 
 
 @row("a mount does not answer")
-def test_a_frozen_mount(lab: Lab) -> None:
+def test_a_frozen_mount(lab: ObservedMachines) -> None:
     assert lab.log_mount is not None
     with lab.log_mount.frozen():
         lab.expect("serving", Problem("mount-unresponsive", "n2", action_needed=True, text=str(lab.log_mount.path)))
@@ -90,17 +90,17 @@ def test_a_frozen_mount(lab: Lab) -> None:
 
 
 @row("a value in etcd is invalid")
-def test_invalid_values(lab: Lab) -> None:
+def test_invalid_values(lab: ObservedMachines) -> None:
     for name in ("groups/decode/record", "groups/decode/phases/n2"):
         key = f"/yrnode/{lab['n0'].status()['cluster']}/{name}"
-        with lab["n0"].enter_network():
+        with lab["n0"].namespace.entered():
             post(ETCD_URL, "kv/put", {"key": encoded(key), "value": encoded('{"generation": 1e999}')})
         lab.wait("the report", lambda key=key: key in lab["n2"].output.read_text())
     lab.expect_recovery()
 
 
 @row("yrnode exits, is killed or is upgraded")
-def test_an_incident_outlasts_the_daemon(lab: Lab) -> None:
+def test_an_incident_outlasts_the_daemon(lab: ObservedMachines) -> None:
     """After the tests that kill: the signal that ends an adopted process is not known."""
     with lab.hold_starts("vllm"):
         lab["n1"].send_signal("rank/decode/0")
@@ -115,7 +115,7 @@ def test_an_incident_outlasts_the_daemon(lab: Lab) -> None:
 
 
 @row("the environment has a proxy")
-def test_a_proxy_that_does_not_exist(lab: Lab) -> None:
+def test_a_proxy_that_does_not_exist(lab: ObservedMachines) -> None:
     lab["n0"].kill()
     lab["n0"].start(dict.fromkeys(("http_proxy", "https_proxy", "grpc_proxy"), "http://127.0.0.1:9"))
     lab.expect("serving")
@@ -125,7 +125,7 @@ def test_a_proxy_that_does_not_exist(lab: Lab) -> None:
 
 
 @row("an internal task fails")
-def test_a_failed_task(lab: Lab) -> None:
+def test_a_failed_task(lab: ObservedMachines) -> None:
     lab["n2"].kill()
     # The shell drops the path of the real yrnode.
     lab["n2"].start(prefix=("sh", "-c", f'exec {sys.executable} {failing_daemon.__file__} "$@"'))

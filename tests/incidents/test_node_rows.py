@@ -7,7 +7,7 @@ import signal
 
 import pytest
 
-from tests.incidents.lab import DECODE, Incident, Lab, Problem, row
+from tests.incidents.lab import DECODE, Incident, ObservedMachines, Problem, row
 from tests.incidents.machines import RANK_PORT, ROUTER_PORT, Settings
 from tests.support.netns import address
 
@@ -17,7 +17,7 @@ LOST = Incident("node-lost", "n2", "decode", action_needed=True)
 
 
 @row("a machine runs neither yrnode nor its ranks (connection refused)")
-def test_a_machine_without_processes(lab: Lab) -> None:
+def test_a_machine_without_processes(lab: ObservedMachines) -> None:
     lab["n2"].kill_everything()
     lab.expect(
         "not-serving", Incident("host-killed", "n2", "decode", "daemon-absent on n2", action_needed=True), on=OTHERS
@@ -30,7 +30,7 @@ def test_a_machine_without_processes(lab: Lab) -> None:
 
 @row("all processes of a node are killed at once")
 @pytest.mark.parametrize("with_daemon", [True, False])
-def test_a_killed_control_group(lab: Lab, with_daemon: bool) -> None:
+def test_a_killed_control_group(lab: ObservedMachines, with_daemon: bool) -> None:
     with lab.hold_starts("dscli"):
         if with_daemon:
             lab["n2"].kill_everything()
@@ -42,7 +42,7 @@ def test_a_killed_control_group(lab: Lab, with_daemon: bool) -> None:
 
 
 @row("a machine fails, or its network is cut (no answer)", has_timeout=True)
-def test_a_power_failure(lab: Lab) -> None:
+def test_a_power_failure(lab: ObservedMachines) -> None:
     lab.power_off("n2")
     lab.expect("not-serving", LOST, on=OTHERS)
     assert not [problem for problem in lab["n0"].status()["problems"] if "peers" in problem["message"]]
@@ -53,7 +53,7 @@ def test_a_power_failure(lab: Lab) -> None:
 
 
 @row("a machine fails, or its network is cut (no answer)")
-def test_a_cut_network(lab: Lab) -> None:
+def test_a_cut_network(lab: ObservedMachines) -> None:
     lab.switch.cut("n2")
     lab.expect("not-serving", LOST, on=OTHERS)
     lab.expect("unknown", Problem("etcd-unavailable"), on=("n2",))
@@ -66,7 +66,7 @@ def test_a_cut_network(lab: Lab) -> None:
 
 
 @row("a machine loses its address, or gets that of another node")
-def test_a_lost_address(lab: Lab) -> None:
+def test_a_lost_address(lab: ObservedMachines) -> None:
     lab.switch.nodes["n2"].run("ip", "address", "del", f"{address(2)}/24", "dev", "eth0")
     lab.wait("the report", lambda: "node-conflict" in lab["n2"].status()["nodes"]["n2"]["problems"])
     lab.expect("not-serving", LOST, on=OTHERS)
@@ -77,7 +77,7 @@ def test_a_lost_address(lab: Lab) -> None:
 
 
 @row("a machine fails, or its network is cut (no answer)", has_timeout=True)
-def test_a_cut_that_also_ends_the_worker(lab: Lab) -> None:
+def test_a_cut_that_also_ends_the_worker(lab: ObservedMachines) -> None:
     lab.switch.cut("n2")
     lab.expect("not-serving", LOST, on=OTHERS)
     lab.wait_for_smaller_ring()
@@ -88,7 +88,7 @@ def test_a_cut_that_also_ends_the_worker(lab: Lab) -> None:
 
 
 @row("a machine fails, or its network is cut (no answer)")
-def test_no_node_is_ready_while_the_router_cannot_add_the_ranks(lab: Lab) -> None:
+def test_no_node_is_ready_while_the_router_cannot_add_the_ranks(lab: ObservedMachines) -> None:
     rule = ("ipproto", "tcp", "dport", str(RANK_PORT), "prohibit")
     lab.switch.nodes["n0"].run("ip", "rule", "add", *rule)
     lab.run("n1", "restart", "decode")
@@ -99,7 +99,7 @@ def test_no_node_is_ready_while_the_router_cannot_add_the_ranks(lab: Lab) -> Non
 
 
 @row("a machine fails, or its network is cut (no answer)")
-def test_a_machine_that_stays_off_is_fenced_and_removed(lab: Lab) -> None:
+def test_a_machine_that_stays_off_is_fenced_and_removed(lab: ObservedMachines) -> None:
     lab.power_off("n2")
     lab.expect("not-serving", LOST, on=OTHERS)
     lab.run_advice("n0", "yrnode fence")
@@ -113,7 +113,7 @@ def test_a_machine_that_stays_off_is_fenced_and_removed(lab: Lab) -> None:
 
 
 @row("a machine fails, or its network is cut (no answer)", changes=(("[n0],", "[n1],"),))
-def test_no_node_is_ready_without_the_node_of_the_router(lab: Lab) -> None:
+def test_no_node_is_ready_without_the_node_of_the_router(lab: ObservedMachines) -> None:
     lab.power_off("n0")
     # Only a member of a group can restart it, so the incident is opened when the node is back.
     lab.expect("not-serving", Problem("node-lost", "n0", action_needed=True), on=("n1", "n2"))

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.incidents.lab import DECODE, Incident, Lab, Problem, row
+from tests.incidents.lab import DECODE, Incident, ObservedMachines, Problem, row
 from tests.incidents.machines import NO_PROBES, Settings
 from tests.support.answers import wait_for_first_rounds
 from tests.support.revisions import edit_file
@@ -34,7 +34,7 @@ ROLES = (
 
 
 @row("a rank exits")
-def test_a_killed_rank(lab: Lab) -> None:
+def test_a_killed_rank(lab: ObservedMachines) -> None:
     with lab.hold_starts("vllm"):
         lab["n2"].send_signal(RANK)
         lab.expect("not-serving", Incident("killed", CULPRIT, "decode"))
@@ -42,14 +42,14 @@ def test_a_killed_rank(lab: Lab) -> None:
 
 
 @row("a rank exits")
-def test_an_exception_of_an_engine(lab: Lab) -> None:
+def test_an_exception_of_an_engine(lab: ObservedMachines) -> None:
     with lab.hold_starts("vllm"), lab["n0"].send_request("[fake:crash]"):
         lab.expect("not-serving", Incident("exited", "rank/prefill/0 on n0", "prefill", text="the device has failed"))
     lab.expect_recovery("n0 rank/prefill/0")
 
 
 @row("a rank exits")
-def test_a_dead_rank_under_a_pause_is_not_ready(lab: Lab) -> None:
+def test_a_dead_rank_under_a_pause_is_not_ready(lab: ObservedMachines) -> None:
     lab.run("n0", "pause")
     lab["n0"].send_signal("rank/prefill/0")
     lab.expect("not-serving", Problem("killed", "rank/prefill/0 on n0", action_needed=True))
@@ -60,7 +60,7 @@ def test_a_dead_rank_under_a_pause_is_not_ready(lab: Lab) -> None:
 
 
 @row("a rank hangs (its processes are frozen)", has_timeout=True)
-def test_a_frozen_rank(lab: Lab) -> None:
+def test_a_frozen_rank(lab: ObservedMachines) -> None:
     with lab.hold_starts("vllm"):
         lab["n2"].send_signal(RANK, signal.SIGSTOP, "EngineCor")
         lab.expect("not-serving", Incident("hung", CULPRIT, "decode"))
@@ -68,7 +68,7 @@ def test_a_frozen_rank(lab: Lab) -> None:
 
 
 @row("a rank uses CPU, but generates nothing", has_timeout=True)
-def test_a_busy_rank_without_progress(lab: Lab) -> None:
+def test_a_busy_rank_without_progress(lab: ObservedMachines) -> None:
     with lab.hold_starts("vllm"):
         lab["n0"].send_signal("rank/prefill/0", signal.SIGUSR2, "EngineCor")
         lab.expect("not-serving", Incident("hung", "rank/prefill/0 on n0", "prefill"))
@@ -76,14 +76,14 @@ def test_a_busy_rank_without_progress(lab: Lab) -> None:
 
 
 @row("one request never ends, as after a lost KV transfer", has_timeout=True)
-def test_a_stuck_request(lab: Lab) -> None:
+def test_a_stuck_request(lab: ObservedMachines) -> None:
     with lab["n0"].send_request("[fake:stuck]"):
         lab.expect("serving", Problem("check-warning", "rank/prefill/0 on n0", text="stuck"))
     lab.expect_recovery()
 
 
 @row("a rank loses its connection to the cache: only requests with cache hits hang", has_timeout=True)
-def test_a_lost_connection_to_the_cache(lab: Lab) -> None:
+def test_a_lost_connection_to_the_cache(lab: ObservedMachines) -> None:
     prompts = [" ".join(secrets.token_hex(3) for _ in range(200)) for _ in range(3)]
     for prompt in prompts:
         lab["n0"].complete(prompt)
@@ -99,7 +99,7 @@ def test_a_lost_connection_to_the_cache(lab: Lab) -> None:
 
 
 @row("the memory of an NPU is still in use")
-def test_a_busy_device(lab: Lab) -> None:
+def test_a_busy_device(lab: ObservedMachines) -> None:
     marker = lab["n1"].root / "bin/npu-smi.busy"
     marker.touch()
     time.sleep(READ_PERIOD_S)  # an earlier result of npu-smi is valid for so long
@@ -111,7 +111,7 @@ def test_a_busy_device(lab: Lab) -> None:
 
 @row("the router exits or hangs")
 @pytest.mark.parametrize(("number", "kind"), [(signal.SIGKILL, "killed"), (signal.SIGSTOP, "hung")])
-def test_a_failed_router(lab: Lab, number: int, kind: str) -> None:
+def test_a_failed_router(lab: ObservedMachines, number: int, kind: str) -> None:
     with lab.hold_starts("python"):
         lab["n0"].send_signal("router", number)
         lab.expect("not-serving", Incident(kind, "router on n0", "router on n0"))
@@ -119,7 +119,7 @@ def test_a_failed_router(lab: Lab, number: int, kind: str) -> None:
 
 
 @row("vLLM rejects its configuration")
-def test_a_rejected_flag(lab: Lab) -> None:
+def test_a_rejected_flag(lab: ObservedMachines) -> None:
     """After the tests that kill: the signal that ends an adopted process is not known."""
     # As after an upgrade of vLLM. After a rollout, the group would return to its previous revision.
     program = Path(load_cluster(lab["n2"].config).bin.vllm[0])
@@ -138,7 +138,7 @@ def test_a_rejected_flag(lab: Lab) -> None:
     changes=(("shutdown-timeout: 1}", "shutdown-timeout: 1, fake-faults: .}"),),
     checks={},
 )
-def test_wrong_answers(lab: Lab) -> None:
+def test_wrong_answers(lab: ObservedMachines) -> None:
     wait_for_first_rounds(lab["n0"], "rank/prefill/0")
     (lab["n0"].home / "rank-prefill-0/0.engine").write_text("garbage")
     lab.expect("not-serving", Problem("wrong-answers", "rank/prefill/0 on n0", action_needed=True, text="!!!"))
@@ -147,7 +147,7 @@ def test_wrong_answers(lab: Lab) -> None:
 
 
 @row("one request never ends, as after a lost KV transfer", has_timeout=True, changes=ROLES)
-def test_a_lost_transfer(lab: Lab) -> None:
+def test_a_lost_transfer(lab: ObservedMachines) -> None:
     with lab["n2"].send_request("[fake:stuck]"):
         lab.expect("serving", Problem("check-warning", CULPRIT, text="prefill"))
     lab.expect_recovery()

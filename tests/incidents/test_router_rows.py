@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import time
 from collections.abc import Iterator
 
@@ -14,11 +15,8 @@ pytestmark = pytest.mark.long
 
 @pytest.fixture
 def nodes() -> Iterator[SeveralRouters]:
-    cluster = SeveralRouters()
-    try:
+    with contextlib.closing(SeveralRouters()) as cluster:
         yield cluster
-    finally:
-        cluster.close()
 
 
 def test_another_node_takes_the_address(nodes: SeveralRouters) -> None:
@@ -42,7 +40,7 @@ def test_another_node_takes_the_address(nodes: SeveralRouters) -> None:
     assert nodes["n2"].status()["service"]["state"] == "reduced"
     # A drain does not wait for the dead router.
     assert "not finished" not in nodes["n2"].cli("restart", "green", "--yes", timeout=120).stderr
-    nodes.boot(second)
+    nodes.power_on(second)
     assert nodes.wait_serving() == first
 
 

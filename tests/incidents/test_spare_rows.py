@@ -15,7 +15,7 @@ from collections.abc import Iterator
 import pytest
 
 from tests.support import netns
-from tests.support.changing_cluster import get_config
+from tests.support.changing_cluster import get_config, supervise
 from tests.support.etcd import ETCD_35
 from tests.support.etcd_machines import TIMEOUT_S, EtcdMachines
 from tests.support.revisions import run_command
@@ -38,25 +38,17 @@ network: {{timeout: 10s}}
 
 @pytest.fixture
 def c() -> Iterator[EtcdMachines]:
-    netns.require_namespaces()
     router = {"vllm_router": VLLM_ROUTER} if VLLM_ROUTER else {"python": "python"}
     programs = "".join(f"{key}: {path}, " for key, path in (find_programs() | router).items())
-    cluster = EtcdMachines(4, {"blue": "n0", "green": "n1"}, tls=True, datasystem=True, etcd=ETCD_35)
-    try:
+    with supervise(
+        EtcdMachines(4, {"blue": "n0", "green": "n1"}, tls=True, datasystem=True, etcd=ETCD_35)
+    ) as cluster:
         cluster.set_members("n0", "n1", "n2")
         cluster.text = cluster.text.replace("bin: {", f"bin: {{{programs}") + MORE
         cluster.distribute_file()
         run_command(cluster["n0"], "certs", "--shared")
         cluster.start()
         yield cluster
-        assert not any("Traceback" in output.read_text() for output in cluster.dir.glob("out*.log"))
-    finally:
-        print(*(node.cli("status").stdout for node in cluster.list_running()), sep="\n")
-        print(*(f"--- {log.name}\n{log.read_text()}" for log in sorted(cluster.dir.glob("out*.log"))), sep="\n")
-        for node in cluster.list_running():
-            cluster.power_off(node.name)
-        cluster.close()
-        cluster.switch.close()
 
 
 def wait_for_roles(c: EtcdMachines, name: str) -> None:

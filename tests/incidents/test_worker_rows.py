@@ -9,7 +9,7 @@ import signal
 
 import pytest
 
-from tests.incidents.lab import DECODE, WORKERS, Incident, Lab, Problem, row
+from tests.incidents.lab import DECODE, WORKERS, Incident, ObservedMachines, Problem, row
 from tests.incidents.machines import ETCD_PORT, ETCD_URL, NODES, Settings
 from tests.support.etcd import encoded, post
 from tests.support.netns import address
@@ -22,7 +22,7 @@ KEEP_BLOCKS = (("max-num-seqs: 16", "fake-keep-read: true"), ("shutdown-", "fake
 
 @row("the worker exits or hangs")
 @pytest.mark.parametrize(("number", "kind"), [(signal.SIGKILL, "killed"), (signal.SIGSTOP, "hung")])
-def test_a_failed_worker(lab: Lab, number: int, kind: str) -> None:
+def test_a_failed_worker(lab: ObservedMachines, number: int, kind: str) -> None:
     with lab.hold_starts("dscli"):
         lab["n2"].send_signal("worker", number)
         lab.expect("serving", Incident(kind, WORKER, WORKER))
@@ -30,7 +30,7 @@ def test_a_failed_worker(lab: Lab, number: int, kind: str) -> None:
 
 
 @row("a socket file of the worker was removed, so new clients get no shared memory")
-def test_removed_sockets(lab: Lab) -> None:
+def test_removed_sockets(lab: ObservedMachines) -> None:
     with lab.hold_starts("dscli"):
         shutil.rmtree(lab["n1"].root / "run/worker")
         lab.expect("serving", Incident("check-failed", "worker on n1", "worker on n1", text="socket"))
@@ -38,7 +38,7 @@ def test_removed_sockets(lab: Lab) -> None:
 
 
 @row("the worker of another node hangs, and its keys fail")
-def test_a_frozen_worker_without_its_daemon(lab: Lab) -> None:
+def test_a_frozen_worker_without_its_daemon(lab: ObservedMachines) -> None:
     pid = lab["n1"].pids()["worker"]
     lab["n1"].kill()
     os.kill(pid, signal.SIGSTOP)
@@ -50,8 +50,8 @@ def test_a_frozen_worker_without_its_daemon(lab: Lab) -> None:
 
 
 @row("a worker is missing in the ring", has_timeout=True)
-def test_a_lost_ring(lab: Lab) -> None:
-    with lab.hold_starts("dscli"), lab["n0"].enter_network():
+def test_a_lost_ring(lab: ObservedMachines) -> None:
+    with lab.hold_starts("dscli"), lab["n0"].namespace.entered():
         # The installed worker ignores the topology of later versions, so it does not repair it.
         topology = encode_topology({f"{address(i)}:{ETCD_PORT + 2}": ACTIVE for i in (0, 1)})
         post(ETCD_URL, "kv/put", {"key": encoded("/datasystem/topology/"), "value": encoded(topology)})
@@ -60,7 +60,7 @@ def test_a_lost_ring(lab: Lab) -> None:
 
 
 @row("ranks still use memory of the dead worker, and there is not enough for a new one", changes=KEEP_BLOCKS)
-def test_retained_memory(lab: Lab) -> None:
+def test_retained_memory(lab: ObservedMachines) -> None:
     prompt = " ".join(secrets.token_hex(3) for _ in range(800))
     for name in NODES:
         lab[name].complete(prompt)

@@ -12,6 +12,7 @@ import pytest
 
 from tests.support.commands import call_yrnode
 from tests.support.node import BIN, RunningNode, cluster_text, yrnode
+from tests.support.revisions import edit_file
 
 
 @pytest.fixture
@@ -20,29 +21,23 @@ def node() -> Iterator[RunningNode]:
         yield node
 
 
-def edit(node: RunningNode, old: str, new: str) -> None:
-    text = node.config.read_text()
-    assert old in text
-    node.config.write_text(text.replace(old, new))
-
-
 def broken_yaml(node: RunningNode) -> tuple[str, ...]:
-    edit(node, "groups:", "groups: [")
+    edit_file(node, "groups:", "groups: [")
     return ("cluster.yaml:",)
 
 
 def unknown_key(node: RunningNode) -> tuple[str, ...]:
-    edit(node, "shared_memory: 256MB", "shared_memorry: 256MB")
+    edit_file(node, "shared_memory: 256MB", "shared_memorry: 256MB")
     return ("cluster.yaml:6", "shared_memorry", "shared_memory")
 
 
 def wrong_unit(node: RunningNode) -> tuple[str, ...]:
-    edit(node, "node_timeout: 5s", "node_timeout: 5")
+    edit_file(node, "node_timeout: 5s", "node_timeout: 5")
     return ("cluster.yaml:6", "node_timeout", "5s")
 
 
 def node_not_in_file(node: RunningNode) -> tuple[str, ...]:
-    edit(node, "nodes: [n0]", "nodes: [n1]")
+    edit_file(node, "nodes: [n0]", "nodes: [n1]")
     return ("cluster.yaml:5", "n1")
 
 
@@ -52,12 +47,12 @@ def no_such_file(node: RunningNode) -> tuple[str, ...]:
 
 
 def missing_binary(node: RunningNode) -> tuple[str, ...]:
-    edit(node, "yrnode.fake_vllm]", "yrnode.fake_vllm], dscli: /nowhere/dscli")
+    edit_file(node, "yrnode.fake_vllm]", "yrnode.fake_vllm], dscli: /nowhere/dscli")
     return ("/nowhere/dscli", "bin")
 
 
 def missing_model(node: RunningNode) -> tuple[str, ...]:
-    edit(node, "model: demo", "model: /nowhere/model")
+    edit_file(node, "model: demo", "model: /nowhere/model")
     return ("/nowhere/model", "groups.serve.model")
 
 
@@ -66,7 +61,7 @@ def incomplete_model(node: RunningNode) -> tuple[str, ...]:
     model.mkdir()
     (model / "config.json").write_text('{"model_type": "x"}')
     (model / "model.safetensors.index.json").write_text('{"weight_map": {"a": "model-1.safetensors"}}')
-    edit(node, "model: demo", "model: ./model")
+    edit_file(node, "model: demo", "model: ./model")
     return ("model-1.safetensors", "index")
 
 
@@ -88,12 +83,12 @@ def file_in_the_way(node: RunningNode) -> tuple[str, ...]:
 
 
 def run_dir_too_long(node: RunningNode) -> tuple[str, ...]:
-    edit(node, "run_dir: ./run", f"run_dir: ./{'r' * 60}")
+    edit_file(node, "run_dir: ./run", f"run_dir: ./{'r' * 60}")
     return ("run_dir", "shorter")
 
 
 def group_names_itself(node: RunningNode) -> tuple[str, ...]:
-    edit(node, "model: demo", "model: demo\n    restart_with: [serve]")
+    edit_file(node, "model: demo", "model: demo\n    restart_with: [serve]")
     return ("groups.serve.restart_with", "itself")
 
 
@@ -178,7 +173,7 @@ def test_a_full_disk_is_reported(node: RunningNode, full: Path) -> None:
 def test_a_program_that_is_removed_later_fails_the_start(node: RunningNode) -> None:
     link = node.dir / "etcd-link"
     link.symlink_to(BIN / "etcd")
-    edit(node, "yrnode.fake_vllm]", "yrnode.fake_vllm], etcd: ./etcd-link")
+    edit_file(node, "yrnode.fake_vllm]", "yrnode.fake_vllm], etcd: ./etcd-link")
     node.start()
     pid = node.wait("etcd", lambda: node.component("etcd").get("pid"))
     link.unlink()

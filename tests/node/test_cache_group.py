@@ -24,8 +24,7 @@ def delete_etcd_data(node: RunningNode) -> None:
 
 
 def test_an_empty_etcd_restarts_the_worker_but_no_rank() -> None:
-    with yrnode(cluster_text()) as node:
-        node.wait_ready()
+    with yrnode(cluster_text(), ready=True) as node:
         before, began = node.pids(), time.monotonic()
         delete_etcd_data(node)
         node.wait("generation 2 of the cache group", lambda: node.status()["groups"]["cache"]["generation"] == 2, 40)
@@ -42,8 +41,7 @@ def test_an_empty_etcd_restarts_the_worker_but_no_rank() -> None:
 
 def test_a_worker_that_stays_in_recovery_restarts_alone() -> None:
     more = "checks: {worker.registration: {period: 200ms, failures: 8}}"
-    with yrnode(cluster_text(ranks=1, more=more)) as node:
-        node.wait_ready()
+    with yrnode(cluster_text(ranks=1, more=more), ready=True) as node:
         before = node.pids()
         with hold_worker_state(node, "recover"):
             node.wait("the worker restarted", lambda: node.component("worker")["generation"] == 2, 40)
@@ -55,8 +53,7 @@ def test_a_worker_that_stays_in_recovery_restarts_alone() -> None:
 
 
 def test_a_restart_of_etcd_restarts_nothing_else() -> None:
-    with yrnode(cluster_text(ranks=1)) as node:
-        node.wait_ready()
+    with yrnode(cluster_text(ranks=1), ready=True) as node:
         before = node.pids()
         for number, reason in ((signal.SIGKILL, "killed"), (signal.SIGSTOP, "hung")):
             pid = node.pids()["etcd"]

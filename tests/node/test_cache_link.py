@@ -32,8 +32,7 @@ LOST = "short ones are answered"
 
 @pytest.fixture(scope="module")
 def node() -> Iterator[RunningNode]:
-    with yrnode(cluster_text(extra_args=", shutdown-timeout: 1", more=CHECKS)) as node:
-        node.wait_ready()
+    with yrnode(cluster_text(extra_args=", shutdown-timeout: 1", more=CHECKS), ready=True) as node:
         yield node
 
 

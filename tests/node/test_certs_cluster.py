@@ -112,8 +112,7 @@ def test_replaced_certificates_are_used_without_a_new_daemon(cluster: RunningClu
 
 @pytest.mark.timeout(300)
 def test_the_printed_steps_protect_a_cluster_that_has_run_before() -> None:
-    with yrnode(cluster_text(ranks=1)) as node:
-        node.wait_ready()
+    with yrnode(cluster_text(ranks=1), ready=True) as node:
         assert "yrnode apply --local" in run_command(node, "certs")
         shutil.copytree(node.dir / "ca/n0/certs", node.dir / "certs")
         assert node.stop() == 0

@@ -34,7 +34,7 @@ pytestmark = pytest.mark.long
 HOUR, YEAR = 3600.0, 365 * 86400.0
 
 
-class Lab:
+class SetClocks:
     """A clock monitor with clocks that the test sets."""
 
     def __init__(self, s: Snapshot | None = None) -> None:
@@ -59,7 +59,7 @@ class Lab:
     ("jump", "text"), [(-HOUR, "-3600 s"), (HOUR, "+3600 s"), (-YEAR, "-31536000 s"), (1.5, "+2 s")]
 )
 def test_each_jump_is_one_event_and_delays_nothing(jump: float, text: str) -> None:
-    clock = Lab()
+    clock = SetClocks()
     for jumped in (0.0, jump, 0.0, 0.0):
         assert clock.advance(jump=jumped)
     (message,) = clock.messages
@@ -67,7 +67,7 @@ def test_each_jump_is_one_event_and_delays_nothing(jump: float, text: str) -> No
 
 
 def test_a_slewed_clock_causes_no_event() -> None:
-    clock = Lab()
+    clock = SetClocks()
     for _ in range(5000):
         assert clock.advance(jump=0.0005)
     assert clock.messages == []
@@ -83,7 +83,7 @@ STALLS: list[tuple[dict[str, float], str]] = [
 def test_after_a_stall_nothing_is_decided_before_new_check_results(gap: dict[str, float], text: str) -> None:
     failing = replace(view("worker"), checks={**view("worker").checks, "acts": FAILING})
     starting = view(RANKS[0], ComponentState.STARTING, deadline=110.0)
-    clock = Lab(snapshot(failing, starting))
+    clock = SetClocks(snapshot(failing, starting))
     assert not clock.advance(**gap)
     (message,) = clock.messages
     assert text in message
@@ -98,7 +98,7 @@ def test_after_a_stall_nothing_is_decided_before_new_check_results(gap: dict[str
 
 
 def test_a_slow_reconcile_is_no_stall() -> None:
-    clock = Lab()
+    clock = SetClocks()
     assert clock.advance(4.9)
     assert clock.messages == []
 
@@ -121,7 +121,7 @@ MOMENTS: list[tuple[str, list[ComponentView], Any]] = [
 @pytest.mark.parametrize("jump", [-HOUR, HOUR, -YEAR])
 def test_a_jump_changes_no_decision(what: str, views: list[ComponentView], group: Any, jump: float) -> None:
     s = snapshot(*views, group=serve(group))
-    clock = Lab(s)
+    clock = SetClocks(s)
     before = decide_actions(s)
     assert clock.advance(jump=jump)
     after = clock.state.create_snapshot(s.now)
@@ -166,8 +166,7 @@ STALL_S = 8.0
 
 @pytest.fixture(scope="module")
 def node() -> Iterator[RunningNode]:
-    with yrnode(cluster_text(more=CHECKS)) as node:
-        node.wait_ready()
+    with yrnode(cluster_text(more=CHECKS), ready=True) as node:
         yield node
 
 

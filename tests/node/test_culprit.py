@@ -15,8 +15,7 @@ pytestmark = pytest.mark.timeout(300)
 
 
 def test_both_nodes_name_the_killed_rank() -> None:
-    with cluster(cluster_of(2, args=", fake-load-time: 8", more=RARE_TESTS), 2) as nodes:
-        nodes.wait_ready()
+    with cluster(cluster_of(2, args=", fake-load-time: 8", more=RARE_TESTS), 2, ready=True) as nodes:
         nodes.wait("idle engines", lambda: all(node.is_idle() for node in nodes.nodes.values()))
         os.kill(nodes["n1"].pids()["rank/serve/1"], signal.SIGKILL)
         nodes.wait("the restart", lambda: nodes["n0"].component("rank/serve/0")["generation"] == 2)

@@ -152,8 +152,7 @@ def test_a_drain_continues_after_a_restart_of_yrnode_until_an_operator_starts_th
 
 
 def test_without_a_router_the_ranks_are_only_stopped() -> None:
-    with yrnode(cluster_text(ranks=1)) as alone:
-        alone.wait_ready()
+    with yrnode(cluster_text(ranks=1), ready=True) as alone:
         found = alone.cli("drain", "--yes", timeout=200)
         assert found.returncode == 0, found.stdout + found.stderr
         assert "router" in found.stdout, "the operator has to remove them from another router"

@@ -20,8 +20,7 @@ RANKS = ["rank/serve/0", "rank/serve/1"]
 
 @pytest.fixture(scope="module")
 def node() -> Iterator[RunningNode]:
-    with yrnode(cluster_text()) as node:
-        node.wait_ready()
+    with yrnode(cluster_text(), ready=True) as node:
         yield node
 
 

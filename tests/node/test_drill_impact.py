@@ -141,7 +141,7 @@ class FakeInstance:
         self.child.wait(30)
 
 
-class Lab:
+class DrillTarget:
     """Drills on a node whose `rank/serve/0` runs a process named like a real engine core."""
 
     def __init__(self, node_state: NodeState, directory: Path) -> None:
@@ -171,14 +171,14 @@ class Lab:
 
 
 @pytest.fixture
-def lab(node_state: NodeState, tmp_path: Path) -> Iterator[Lab]:
-    found = Lab(node_state, tmp_path)
+def lab(node_state: NodeState, tmp_path: Path) -> Iterator[DrillTarget]:
+    found = DrillTarget(node_state, tmp_path)
     yield found
     found.injector.cancel()
     found.instance.close()
 
 
-async def test_an_injected_fault_emits_an_event_and_does_not_count(lab: Lab) -> None:
+async def test_an_injected_fault_emits_an_event_and_does_not_count(lab: DrillTarget) -> None:
     assert "seq" not in await lab.inject("kill", "rank/serve/0", dry_run=True)
     assert (lab.list_events(), lab.instance.child.poll()) == ([], None)
     answer = await lab.inject("kill", "rank/serve/0")
@@ -192,7 +192,7 @@ async def test_an_injected_fault_emits_an_event_and_does_not_count(lab: Lab) -> 
 
 @pytest.mark.parametrize("dry_run", [True, False])
 @pytest.mark.parametrize("target", ["rank/serve/0", "rank/serve/1"])
-async def test_after_a_rejected_drill_the_next_failure_counts(lab: Lab, target: str, dry_run: bool) -> None:
+async def test_after_a_rejected_drill_the_next_failure_counts(lab: DrillTarget, target: str, dry_run: bool) -> None:
     with pytest.raises((RequestRejected, UsageError)):
         await lab.inject("spin", target, dry_run)
     lab.node_state.apply_action(ComponentAction(ComponentOperation.STOP, target, DEATH), 100.0)
@@ -201,13 +201,13 @@ async def test_after_a_rejected_drill_the_next_failure_counts(lab: Lab, target: 
 
 
 @pytest.mark.parametrize(("name", "target"), [("etcd-down", "worker"), ("etcd-empty", "worker"), ("hang", "etcd")])
-async def test_a_drill_for_another_kind_of_component_is_rejected(lab: Lab, name: str, target: str) -> None:
+async def test_a_drill_for_another_kind_of_component_is_rejected(lab: DrillTarget, name: str, target: str) -> None:
     with pytest.raises(UsageError, match=target):
         await lab.inject(name, target)
     assert lab.node_state.components[target].should_run
 
 
-async def test_a_process_that_exits_before_the_signal_is_no_drill(lab: Lab) -> None:
+async def test_a_process_that_exits_before_the_signal_is_no_drill(lab: DrillTarget) -> None:
     processes = lab.instance.list_processes()
     lab.instance.close()
     lab.instance.list_processes = lambda: processes  # type: ignore[method-assign]
@@ -216,14 +216,14 @@ async def test_a_process_that_exits_before_the_signal_is_no_drill(lab: Lab) -> N
     assert (lab.list_events(), lab.node_state.components["rank/serve/0"].fault_injected) == ([], False)
 
 
-async def test_a_component_that_stops_while_its_processes_are_read_gets_no_signal(lab: Lab) -> None:
+async def test_a_component_that_stops_while_its_processes_are_read_gets_no_signal(lab: DrillTarget) -> None:
     lab.instance.before_listing = lambda: lab.set_component("rank/serve/0", state=ComponentState.STOPPING)
     with pytest.raises(RequestRejected, match="stopping"):
         await lab.inject("kill", "rank/serve/0")
     assert lab.instance.child.poll() is None
 
 
-async def test_a_kill_of_the_daemon_is_only_recorded(lab: Lab) -> None:
+async def test_a_kill_of_the_daemon_is_only_recorded(lab: DrillTarget) -> None:
     impact = await lab.inject("daemon-kill", "yrnode", dry_run=True)
     assert (impact["components"], impact["nodes"], lab.list_events()) == ([], [ME], [])
     await lab.inject("daemon-kill", "yrnode")
@@ -240,7 +240,7 @@ def short_outage(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.usefixtures("short_outage")
 @pytest.mark.parametrize("name", ["etcd-down", "etcd-empty"])
-async def test_a_drill_starts_etcd_again(lab: Lab, tmp_path: Path, name: str) -> None:
+async def test_a_drill_starts_etcd_again(lab: DrillTarget, tmp_path: Path, name: str) -> None:
     node_state, data_dir = lab.node_state, tmp_path / "etcd"
     data_dir.mkdir()
     await lab.inject(name, "etcd")
@@ -258,7 +258,7 @@ async def test_a_drill_starts_etcd_again(lab: Lab, tmp_path: Path, name: str) ->
 
 @pytest.mark.usefixtures("short_outage")
 @pytest.mark.parametrize("state", [ComponentState.STOPPING, ComponentState.STOPPED])
-async def test_an_operators_stop_during_the_drill_wins(lab: Lab, state: ComponentState) -> None:
+async def test_an_operators_stop_during_the_drill_wins(lab: DrillTarget, state: ComponentState) -> None:
     node_state = lab.node_state
     await lab.inject("etcd-down", "etcd")
     lab.set_component("etcd", state=state)
@@ -274,7 +274,7 @@ async def test_an_operators_stop_during_the_drill_wins(lab: Lab, state: Componen
 
 
 @pytest.mark.usefixtures("short_outage")
-async def test_after_an_operators_start_during_the_drill_the_data_stays(lab: Lab, tmp_path: Path) -> None:
+async def test_after_an_operators_start_during_the_drill_the_data_stays(lab: DrillTarget, tmp_path: Path) -> None:
     (tmp_path / "etcd").mkdir()
     await lab.inject("etcd-empty", "etcd")
     operator_requests.apply_request(lab.node_state, "start", "etcd", REQUEST)
@@ -286,7 +286,7 @@ async def test_after_an_operators_start_during_the_drill_the_data_stays(lab: Lab
 
 @pytest.mark.usefixtures("short_outage")
 @pytest.mark.parametrize("cancelled", [True, False])
-async def test_a_shutdown_ends_the_drill(lab: Lab, tmp_path: Path, cancelled: bool) -> None:
+async def test_a_shutdown_ends_the_drill(lab: DrillTarget, tmp_path: Path, cancelled: bool) -> None:
     """Also if the drill is not cancelled in time."""
     (tmp_path / "etcd").mkdir()
     await lab.inject("etcd-empty", "etcd")
@@ -309,7 +309,7 @@ def test_an_operators_stop_survives_a_shutdown(node_state: NodeState) -> None:
 
 
 async def test_if_its_data_cannot_be_renamed_etcd_starts_with_it(
-    lab: Lab, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    lab: DrillTarget, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (tmp_path / "etcd").mkdir()
 
@@ -325,7 +325,9 @@ async def test_if_its_data_cannot_be_renamed_etcd_starts_with_it(
 
 
 @pytest.mark.parametrize("fields", [{"should_run": False}, {"restart_request": DEATH}])
-async def test_a_drill_on_a_component_that_is_about_to_stop_is_rejected(lab: Lab, fields: dict[str, Any]) -> None:
+async def test_a_drill_on_a_component_that_is_about_to_stop_is_rejected(
+    lab: DrillTarget, fields: dict[str, Any]
+) -> None:
     """Its state is still ready. Otherwise the drill would replace the operator's request, and start it again."""
     lab.set_component("etcd", **fields)
     with pytest.raises(RequestRejected, match="about to stop"):

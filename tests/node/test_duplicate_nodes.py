@@ -15,8 +15,8 @@ import pytest
 from tests.support.agent import GROUP, CoordinationAgent
 from tests.support.cluster import RunningCluster, cluster_of
 from tests.support.etcd import ETCD_35, start_etcd
-from tests.support.netns import NetNode, Switch, address, get_mac, networked
-from tests.support.node import BIN, RunningNode
+from tests.support.netns import NetCluster, NetNode, Switch, address, get_mac
+from tests.support.node import BIN, RunningNode, manage
 from tests.support.waiting import until
 from yrnode.model.action import PublishPhase, WriteRecords
 from yrnode.model.cause import Cause, Reason
@@ -34,15 +34,15 @@ pytestmark = [pytest.mark.long, pytest.mark.timeout(400)]
 @pytest.fixture(scope="module")
 def network() -> Iterator[Network]:
     text = cluster_of(2, at=address, first=21000).replace(", node_timeout: 5s, node_dead_timeout: 10s", "")
-    with networked(text, 2) as (cluster, switch):
+    with manage(NetCluster(text, ["n0", "n1"])) as cluster:
         cluster.wait_ready(150)
-        yield cluster, switch
+        yield cluster, cluster.switch
 
 
 def list_blockers(node: RunningNode) -> str:
     """What `yrnode check` finds on the node's machine, without being given its name."""
     assert isinstance(node, NetNode)
-    argv = [*node.inside, BIN / "yrnode", "check", "--config", node.config, "-o", "json"]
+    argv = [*node.namespace.prefix, BIN / "yrnode", "check", "--config", node.config, "-o", "json"]
     return " ".join(json.loads(subprocess.run(argv, capture_output=True, timeout=60, check=False).stdout)["host"])
 
 
@@ -55,7 +55,7 @@ def test_a_second_machine_with_the_same_address_starts_nothing(
     real, name, before = cluster[f"n{number}"], f"twin{number}-{duration_s}", cluster.pids()
     host = switch.add_host(name, address(number))
     with contextlib.closing(NetNode(real.config.read_text(), real.name)) as twin:
-        twin.inside = host.prefix
+        twin.namespace = host
         assert get_mac(real.name) in list_blockers(twin)
         twin.start()
         twin.wait("the conflict", lambda: get_mac(real.name) in twin.get_node_problem("address"))

@@ -67,8 +67,7 @@ def is_unchanged(node: RunningNode, before: dict[str, int], names: tuple[str, ..
 def test_a_full_database_is_reported_with_advice_and_restarts_nothing(binary: Path) -> None:
     if not binary.exists():
         pytest.skip(f"no {binary}")
-    with yrnode(text(f"quota-backend-bytes: {QUOTA}", binary)) as node:
-        node.wait_ready()
+    with yrnode(text(f"quota-backend-bytes: {QUOTA}", binary), ready=True) as node:
         before = node.pids()
         assert get_rejection(node) is None
         assert "database space exceeded" in fill(node)
@@ -120,8 +119,7 @@ def test_a_full_database_is_reported_with_advice_and_restarts_nothing(binary: Pa
 
 @pytest.mark.slow
 def test_a_missing_database() -> None:
-    with yrnode(text("snapshot-count: 10")) as node:
-        node.wait_ready()
+    with yrnode(text("snapshot-count: 10"), ready=True) as node:
         before, data = node.pids(), node.dir / "state/etcd"
         for i in range(100):
             post(url(node), "kv/put", {"key": encoded(f"/k/{i}"), "value": encoded("x")})
@@ -213,8 +211,7 @@ def kill_etcd(node: RunningNode, state: str) -> str:
 
 
 def test_locked_or_read_only_data_is_named_but_not_called_damaged() -> None:
-    with yrnode(text("snapshot-count: 1000")) as node:
-        node.wait_ready()
+    with yrnode(text("snapshot-count: 1000"), ready=True) as node:
         before, data = node.pids(), node.dir / "state/etcd"
         # found before a start, which waits for their end
         cases = [(locked(data / "member/snap/db"), "locked by another etcd")]

@@ -31,7 +31,7 @@ from yrnode.telemetry.events import EventLog
 pytestmark = pytest.mark.long
 
 
-class Lab:
+class NodeBehindProxy:
     def __init__(self, node: RunningNode, proxy: Switched) -> None:
         self.node, self.proxy = node, proxy
 
@@ -55,7 +55,7 @@ class Lab:
 
 
 @pytest.fixture(scope="module")
-def lab() -> Iterator[Lab]:
+def lab() -> Iterator[NodeBehindProxy]:
     with tempfile.TemporaryDirectory(prefix="yrs-", dir="/tmp") as directory, start_etcd(Path(directory)) as etcd:
         proxy = Switched(etcd.url)
         try:
@@ -63,12 +63,12 @@ def lab() -> Iterator[Lab]:
             head, _, rest = text.partition("etcd: {")
             with yrnode(f"{head}etcd: {{external: ['{proxy.url}']}}{rest[rest.index(chr(10)) :]}") as node:
                 node.wait_ready()
-                yield Lab(node, proxy)
+                yield NodeBehindProxy(node, proxy)
         finally:
             proxy.close()
 
 
-def is_unchanged(lab: Lab, before: dict[str, int]) -> bool:
+def is_unchanged(lab: NodeBehindProxy, before: dict[str, int]) -> bool:
     groups = lab.node.status()["groups"]
     return lab.node.pids() == before and groups["cache"]["generation"] == groups["serve"]["generation"] == 1
 
@@ -84,7 +84,9 @@ SIDE_EFFECTS = {
 }
 
 
-def check_nothing_restarts(lab: Lab, begin: Callable[[], None], seconds: float, end: Callable[[], None]) -> None:
+def check_nothing_restarts(
+    lab: NodeBehindProxy, begin: Callable[[], None], seconds: float, end: Callable[[], None]
+) -> None:
     before, last = lab.node.pids(), lab.node.events()[-1]["seq"]
 
     def end_when_detected() -> None:
@@ -104,20 +106,20 @@ def check_nothing_restarts(lab: Lab, begin: Callable[[], None], seconds: float, 
 
 
 @pytest.mark.parametrize("seconds", [2, 7])
-def test_an_unreachable_etcd(lab: Lab, seconds: float) -> None:
+def test_an_unreachable_etcd(lab: NodeBehindProxy, seconds: float) -> None:
     check_nothing_restarts(lab, lab.proxy.cut, seconds, lab.proxy.open)
 
 
-def test_a_half_open_connection(lab: Lab) -> None:
+def test_a_half_open_connection(lab: NodeBehindProxy) -> None:
     check_nothing_restarts(lab, lab.proxy.hold, 7, lab.proxy.release)
 
 
-def test_a_slow_etcd(lab: Lab) -> None:
+def test_a_slow_etcd(lab: NodeBehindProxy) -> None:
     check_nothing_restarts(lab, lambda: lab.proxy.delay(2.5), 7, lambda: lab.proxy.delay(0))
 
 
 @pytest.mark.parametrize("answer", ["500 text", "503 html", "400 text", "200 html", "500 unknown code"])
-def test_a_response_that_is_not_etcds(lab: Lab, answer: str) -> None:
+def test_a_response_that_is_not_etcds(lab: NodeBehindProxy, answer: str) -> None:
     def end() -> None:
         lab.proxy.cut()
         lab.proxy.open()
@@ -127,16 +129,16 @@ def test_a_response_that_is_not_etcds(lab: Lab, answer: str) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seconds", [4, 6, 12, 45])
-def test_a_longer_outage(lab: Lab, seconds: float) -> None:
+def test_a_longer_outage(lab: NodeBehindProxy, seconds: float) -> None:
     check_nothing_restarts(lab, lab.proxy.cut, seconds, lab.proxy.open)
 
 
 @pytest.mark.slow
-def test_a_half_open_connection_for_longer_than_any_threshold(lab: Lab) -> None:
+def test_a_half_open_connection_for_longer_than_any_threshold(lab: NodeBehindProxy) -> None:
     check_nothing_restarts(lab, lab.proxy.hold, 45, lab.proxy.release)
 
 
-def test_a_rank_that_exits_during_an_outage_waits_for_etcd(lab: Lab) -> None:
+def test_a_rank_that_exits_during_an_outage_waits_for_etcd(lab: NodeBehindProxy) -> None:
     """The last test, since it changes pids. The group stops at once, and starts once when etcd is available."""
     before = lab.node.pids()
 

@@ -28,7 +28,7 @@ LEASE_S = 5.0
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(400)]
 
 
-class Lab:
+class ClusterBehindProxy:
     def __init__(self, c: RunningCluster, proxy: Switched) -> None:
         self.c, self.proxy = c, proxy
 
@@ -45,7 +45,7 @@ class Lab:
 
 
 @pytest.fixture(scope="module")
-def whole() -> Iterator[Lab]:
+def whole() -> Iterator[ClusterBehindProxy]:
     with tempfile.TemporaryDirectory(prefix="yrs-", dir="/tmp") as directory, start_etcd(Path(directory)) as etcd:
         proxy = Switched(etcd.url)
         try:
@@ -54,13 +54,13 @@ def whole() -> Iterator[Lab]:
             text = text.replace("node_dead_timeout: 10s", "node_dead_timeout: 60s")
             with cluster(text, NODES) as c:
                 c.wait_ready(60 + 20 * NODES)
-                yield Lab(c, proxy)
+                yield ClusterBehindProxy(c, proxy)
         finally:
             proxy.close()
 
 
 @pytest.fixture
-def lab(whole: Lab) -> Lab:
+def lab(whole: ClusterBehindProxy) -> ClusterBehindProxy:
     whole.c.wait("all healthy", whole.is_healthy, 120)
     if whole.c["n0"].status()["groups"]["serve"]["failures"]:
         n = whole.c.get_running_generation()
@@ -83,7 +83,7 @@ FAULTS: dict[str, tuple[Callable[[Switched], None], Callable[[Switched], None], 
 
 
 @pytest.mark.parametrize("fault", FAULTS)
-def test_nothing_restarts(lab: Lab, fault: str) -> None:
+def test_nothing_restarts(lab: ClusterBehindProxy, fault: str) -> None:
     begin, end, seconds = FAULTS[fault]
     before, n, cache = lab.c.pids(), lab.c.get_running_generation(), lab.c.get_running_generation("cache")
     begin(lab.proxy)
@@ -97,7 +97,9 @@ def test_nothing_restarts(lab: Lab, fault: str) -> None:
     check_only_unregistered_workers_restarted(lab, before, lab.c.pids())
 
 
-def check_only_unregistered_workers_restarted(lab: Lab, before: dict[str, int], after: dict[str, int]) -> None:
+def check_only_unregistered_workers_restarted(
+    lab: ClusterBehindProxy, before: dict[str, int], after: dict[str, int]
+) -> None:
     """No other components than workers whose own key did not become `ready` again."""
     assert after.keys() == before.keys()
     for name in (k for k in before if after[k] != before[k]):
@@ -107,7 +109,7 @@ def check_only_unregistered_workers_restarted(lab: Lab, before: dict[str, int], 
         assert ("registration" in stop["message"], "recover" in stop["detail"]) == (True, True)
 
 
-def test_a_rank_that_exits_during_an_outage_causes_one_restart_afterwards(lab: Lab) -> None:
+def test_a_rank_that_exits_during_an_outage_causes_one_restart_afterwards(lab: ClusterBehindProxy) -> None:
     before, n = lab.c.pids(), lab.c.get_running_generation()
     lab.begin_outage()
     os.kill(before["n1 rank/serve/1"], signal.SIGKILL)
@@ -120,7 +122,7 @@ def test_a_rank_that_exits_during_an_outage_causes_one_restart_afterwards(lab: L
 
 
 @pytest.mark.parametrize("state", ["stopping", "running"])
-def test_an_outage_during_a_restart(lab: Lab, state: str) -> None:
+def test_an_outage_during_a_restart(lab: ClusterBehindProxy, state: str) -> None:
     before, n = lab.c.pids(), lab.c.get_running_generation()
     os.kill(before["n1 rank/serve/1"], signal.SIGKILL)
     node = lab.c["n0"].status
@@ -136,7 +138,7 @@ def get_serve_state(status: dict[str, dict[str, dict[str, object]]]) -> tuple[ob
     return serve["generation"], serve["state"]
 
 
-def check_restarted_once(lab: Lab, before: dict[str, int], n: int) -> None:
+def check_restarted_once(lab: ClusterBehindProxy, before: dict[str, int], n: int) -> None:
     """Every rank has one new instance, and no other component has."""
     lab.c.wait(
         f"generation {n + 1}", lambda: lab.is_healthy() and lab.c.get_generations() == {(n + 1, "running")}, 120

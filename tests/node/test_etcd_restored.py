@@ -17,8 +17,7 @@ pytestmark = pytest.mark.long
 
 
 def test_an_older_backup_stops_no_rank_and_the_record_is_restored(tmp_path: Path) -> None:
-    with yrnode(cluster_text()) as node:
-        node.wait_ready()
+    with yrnode(cluster_text(), ready=True) as node:
         copy = tmp_path / "copy.db"
         copy_store(node, copy)
         for n in (2, 3):
@@ -56,8 +55,7 @@ def test_an_older_backup_stops_no_rank_and_the_record_is_restored(tmp_path: Path
 
 @pytest.mark.parametrize("lost", ["record", "phase"])
 def test_a_deleted_key_is_written_again_and_nothing_restarts(lost: str) -> None:
-    with yrnode(cluster_text(ranks=1)) as node:
-        node.wait_ready()
+    with yrnode(cluster_text(ranks=1), ready=True) as node:
         # The last writes of the record and the phase follow the readiness.
         wait_for_target(node, "serve", good=1, progress="ready")
         before, record = node.pids(), stored(node, "serve")

@@ -16,8 +16,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 
 
 def test_a_flooded_node_recovers_and_closes_its_connections() -> None:
-    with yrnode(cluster_text(ranks=1)) as node:
-        node.wait_ready()
+    with yrnode(cluster_text(ranks=1), ready=True) as node:
         for path in ("/status", "/metrics", "/", "/events?since=0") * 20:
             assert node.get(path)[0] == 200
         daemon = psutil.Process(node.process.pid)

@@ -22,8 +22,7 @@ RANK = "rank/serve/0"
 
 @pytest.fixture(scope="module")
 def shared_node() -> Iterator[RunningNode]:
-    with yrnode(cluster_text(ranks=1)) as node:
-        node.wait_ready()
+    with yrnode(cluster_text(ranks=1), ready=True) as node:
         yield node
 
 

@@ -31,8 +31,7 @@ ARGS = ", fake-prefill-rate: 2000, max-num-batched-tokens: 256, max-num-seqs: 4,
 
 @pytest.fixture(scope="module")
 def node() -> Iterator[RunningNode]:
-    with yrnode(cluster_text(extra_args=ARGS, more=CHECKS)) as node:
-        node.wait_ready()
+    with yrnode(cluster_text(extra_args=ARGS, more=CHECKS), ready=True) as node:
         yield node
 
 

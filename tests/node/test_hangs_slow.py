@@ -21,8 +21,7 @@ STALL_TIMEOUT_S = 180.0
 
 @pytest.fixture(scope="module")
 def node() -> Iterator[RunningNode]:
-    with yrnode(cluster_text(extra_args=", max-num-seqs: 4, shutdown-timeout: 1")) as node:
-        node.wait_ready()
+    with yrnode(cluster_text(extra_args=", max-num-seqs: 4, shutdown-timeout: 1"), ready=True) as node:
         yield node
 
 

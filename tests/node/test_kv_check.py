@@ -39,8 +39,7 @@ os._exit(0)
 
 @pytest.fixture(scope="module")
 def lab() -> Iterator[RunningCluster]:
-    with cluster(cluster_of(2), 2) as found:
-        found.wait_ready()
+    with cluster(cluster_of(2), 2, ready=True) as found:
         yield found
 
 

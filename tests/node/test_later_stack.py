@@ -64,8 +64,7 @@ def extend_everything(nodes):
 
 @pytest.fixture(scope="module")
 def nodes():
-    with cluster(cluster_of(2), 2) as running:
-        running.wait_ready()
+    with cluster(cluster_of(2), 2, ready=True) as running:
         yield running
 
 

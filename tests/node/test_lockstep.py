@@ -74,8 +74,7 @@ def count_graceful_stops(node: RunningNode) -> int:
 def test_the_peer_of_a_killed_rank(flag: str, graceful: int) -> None:
     text = re.sub("datasystem: .*", "datasystem: false", cluster_text(extra_args=f", {flag}: true"))
     # Later versions reject separate ranks of a dense model.
-    with yrnode(re.sub("kv_connector: .*", "env: {FAKE_VLLM_VERSION: 0.18.0}", text)) as node:
-        node.wait_ready()
+    with yrnode(re.sub("kv_connector: .*", "env: {FAKE_VLLM_VERSION: 0.18.0}", text), ready=True) as node:
         pids = node.pids()
         segments = {segment for rank in RANKS for segment in list_mapped_memory(pids[rank])}
         os.kill(pids[RANKS[1]], signal.SIGKILL)

@@ -54,8 +54,7 @@ def keep_in_flight(base: str, prompt: str) -> Iterator[None]:
     ],
 )
 def test_a_prompt_beyond_the_limit_is_answered_after_one_restart(checks: str, limit_s: int, step_s: int) -> None:
-    with cluster(cluster_of(2, args=ONE_STEP, more=checks), 2) as nodes:
-        nodes.wait_ready()
+    with cluster(cluster_of(2, args=ONE_STEP, more=checks), 2, ready=True) as nodes:
         first = generation(nodes["n0"])
         with keep_in_flight(url(nodes["n0"], "rank/serve/0"), create_prompt(step_s)):
             nodes.wait("the restart", lambda: nodes.get_generations() == {(first + 1, "running")}, step_s + 90)
@@ -114,8 +113,7 @@ def test_one_lost_transfer_is_reported_and_several_restart_decode(checks: str, a
 def test_a_hang_has_stacks_if_the_version_writes_them(tmp_path: Path) -> None:
     text = cluster_text(extra_args=ONE_STEP, more=CHECKS.format(10))
     program = install_fake_vllm(tmp_path, "0.35.0")
-    with yrnode(text.replace("[python, -m, yrnode.fake_vllm]", str(program))) as node:
-        node.wait_ready()
+    with yrnode(text.replace("[python, -m, yrnode.fake_vllm]", str(program)), ready=True) as node:
         first, rank = generation(node), "rank/serve/0"
         node.wait("vLLM's own test", lambda: "200" in check(node, "generate", rank)[1])
         # The next start must not get the flag.
@@ -135,8 +133,7 @@ def test_a_hang_has_stacks_if_the_version_writes_them(tmp_path: Path) -> None:
 @LONG
 def test_the_exception_of_an_engine_is_the_cause_of_the_restart() -> None:
     # The server outlives its engine, as vLLM's does for seconds.
-    with yrnode(cluster_text(ranks=1, extra_args=", fake-death-linger: 30")) as node:
-        node.wait_ready()
+    with yrnode(cluster_text(ranks=1, extra_args=", fake-death-linger: 30"), ready=True) as node:
         first, rank = generation(node), "rank/serve/0"
         node.wait("the engine's processes", lambda: check(node, "processes", rank)[0] == "ok")
         with keep_in_flight(url(node, rank), "[fake:crash]"):

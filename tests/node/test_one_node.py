@@ -20,8 +20,7 @@ from yrnode.process import process_table
 
 @pytest.fixture(scope="module")
 def node() -> Iterator[RunningNode]:
-    with yrnode(cluster_text()) as node:
-        node.wait_ready()
+    with yrnode(cluster_text(), ready=True) as node:
         yield node
 
 

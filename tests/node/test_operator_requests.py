@@ -67,7 +67,7 @@ class FakeCoordination:
         self.fenced.append(node)
 
 
-class Lab:
+class RequestedNode:
     """The service of node n0 with the parts that it needs."""
 
     def __init__(self, directory: Path, text: str = CLUSTER_FILE) -> None:
@@ -109,8 +109,8 @@ class Lab:
 
 
 @pytest.fixture
-async def lab(tmp_path: Path) -> AsyncIterator[Lab]:
-    found = Lab(tmp_path)
+async def lab(tmp_path: Path) -> AsyncIterator[RequestedNode]:
+    found = RequestedNode(tmp_path)
     yield found
     await found.draining.close()
 
@@ -122,7 +122,7 @@ def prevent_saving(directory: Path) -> Path:
     return blocker
 
 
-async def test_a_fence_that_etcd_has_not_confirmed_is_rejected_and_can_be_repeated(lab: Lab) -> None:
+async def test_a_fence_that_etcd_has_not_confirmed_is_rejected_and_can_be_repeated(lab: RequestedNode) -> None:
     lab.coordination.fence_error = RequestRejected("fence n1: etcd did not confirm the write")
     with pytest.raises(RequestRejected, match="fence n1: "):
         await lab.request("fence", "n1")
@@ -132,7 +132,7 @@ async def test_a_fence_that_etcd_has_not_confirmed_is_rejected_and_can_be_repeat
     assert (lab.list_events(), lab.coordination.fenced[-1]) == (["operator-fence"], "n1")
 
 
-async def test_only_a_known_node_that_does_not_run_can_be_fenced(lab: Lab) -> None:
+async def test_only_a_known_node_that_does_not_run_can_be_fenced(lab: RequestedNode) -> None:
     for node in ("n7", "n0"):
         with pytest.raises(UsageError, match=node):
             await lab.request("fence", node)
@@ -144,7 +144,7 @@ async def test_only_a_known_node_that_does_not_run_can_be_fenced(lab: Lab) -> No
 
 @pytest.mark.parametrize(("etcd_available", "reason"), [(False, "etcd"), (True, "still starting")])
 async def test_no_node_can_be_fenced_before_the_cluster_state_is_known(
-    lab: Lab, etcd_available: bool, reason: str
+    lab: RequestedNode, etcd_available: bool, reason: str
 ) -> None:
     lab.node_state.cluster_synced, lab.node_state.etcd_available = False, etcd_available
     lab.node_state.cluster = replace(ClusterState(), nodes={"n1": NodeRegistration("from before the outage")})
@@ -155,7 +155,7 @@ async def test_no_node_can_be_fenced_before_the_cluster_state_is_known(
 
 @pytest.mark.parametrize(("verb", "target"), [("stop", "worker"), ("stop", "serve"), ("pause", "all")])
 async def test_a_request_that_cannot_be_saved_applies_and_is_saved_later(
-    lab: Lab, tmp_path: Path, verb: str, target: str
+    lab: RequestedNode, tmp_path: Path, verb: str, target: str
 ) -> None:
     blocker = prevent_saving(tmp_path)
     answer = await lab.request(verb, target)
@@ -179,7 +179,7 @@ async def test_a_request_that_cannot_be_saved_applies_and_is_saved_later(
 
 
 async def test_a_remedy_is_published_only_after_it_is_saved(
-    lab: Lab, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    lab: RequestedNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     step = Step(Remedy.ROUTER, DEATH)
     changes = iter([Change(Ladder(steps=(step,)))])
@@ -204,7 +204,7 @@ async def test_a_remedy_is_published_only_after_it_is_saved(
     assert blocker.is_file()
 
 
-async def test_a_start_waits_until_it_is_saved(lab: Lab, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_start_waits_until_it_is_saved(lab: RequestedNode, monkeypatch: pytest.MonkeyPatch) -> None:
     thawed, write = threading.Event(), json_file.write_json
     monkeypatch.setattr(json_file, "write_json", lambda *args: (thawed.wait(), write(*args)))
     assert [lab.groups.record_start("serve") for _ in range(2)] == [False, False]
@@ -214,13 +214,13 @@ async def test_a_start_waits_until_it_is_saved(lab: Lab, monkeypatch: pytest.Mon
     assert lab.groups.persisted_state.load_group(lab.node_state.groups["serve"]).started_generation == 1
 
 
-async def test_a_drain_that_cannot_be_saved_applies(lab: Lab, tmp_path: Path) -> None:
+async def test_a_drain_that_cannot_be_saved_applies(lab: RequestedNode, tmp_path: Path) -> None:
     blocker = prevent_saving(tmp_path)
     assert blocker.name in (await lab.drain())["save_error"]
     assert lab.node_state.operator_requests["n0"].drain_s == 5.0
 
 
-async def test_the_stop_after_a_drain_keeps_its_reason(lab: Lab, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_the_stop_after_a_drain_keeps_its_reason(lab: RequestedNode, monkeypatch: pytest.MonkeyPatch) -> None:
     async def count_requests(*_: object) -> int:
         return 0
 
@@ -235,7 +235,7 @@ async def test_the_stop_after_a_drain_keeps_its_reason(lab: Lab, monkeypatch: py
 
 @pytest.mark.parametrize(("connection", "unfinished"), [(Connection.NO_ANSWER, 0), (Connection.ACCEPTED, None)])
 async def test_a_drain_does_not_wait_for_the_ranks_of_a_lost_node(
-    lab: Lab, connection: Connection, unfinished: int | None, monkeypatch: pytest.MonkeyPatch
+    lab: RequestedNode, connection: Connection, unfinished: int | None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def count_requests(_: object, url: str, timeout_s: float) -> int | None:
         return 0 if lab.cluster.nodes["n0"].address in url else None
@@ -246,7 +246,7 @@ async def test_a_drain_does_not_wait_for_the_ranks_of_a_lost_node(
     assert status.unfinished_requests == unfinished
 
 
-async def test_no_request_is_accepted_while_nodes_run_different_protocol_versions(lab: Lab) -> None:
+async def test_no_request_is_accepted_while_nodes_run_different_protocol_versions(lab: RequestedNode) -> None:
     newer = NodeRegistration("newer", protocol_version=PROTOCOL_VERSION + 1)
     lab.node_state.cluster = replace(ClusterState(), nodes={"n1": newer})
     for dry_run in (True, False):
@@ -257,7 +257,7 @@ async def test_no_request_is_accepted_while_nodes_run_different_protocol_version
     assert (lab.node_state.operator_requests, lab.list_events()) == ({}, [])
 
 
-async def test_no_request_is_accepted_during_a_shutdown(lab: Lab) -> None:
+async def test_no_request_is_accepted_during_a_shutdown(lab: RequestedNode) -> None:
     lab.node_state.shutting_down = True
     with pytest.raises(RequestRejected, match="shutting down"):
         await lab.request("stop", "worker")
@@ -266,7 +266,7 @@ async def test_no_request_is_accepted_during_a_shutdown(lab: Lab) -> None:
 
 
 @pytest.mark.parametrize(("verb", "target"), [("restart", "n1"), ("pause", "n0"), ("resume", "n0")])
-async def test_a_node_cannot_be_restarted_or_paused_as_a_whole(lab: Lab, verb: str, target: str) -> None:
+async def test_a_node_cannot_be_restarted_or_paused_as_a_whole(lab: RequestedNode, verb: str, target: str) -> None:
     with pytest.raises(UsageError, match=rf"^{verb} {target}: .*serve$"):
         await lab.request(verb, target)
 
@@ -276,7 +276,7 @@ async def test_a_node_cannot_be_restarted_or_paused_as_a_whole(lab: Lab, verb: s
     [("restart", False), ("pause", False), ("resume", False), ("start", True), ("stop", True)],
 )
 async def test_the_error_for_an_unknown_target_lists_the_possible_ones(
-    lab: Lab, verb: str, includes_nodes: bool
+    lab: RequestedNode, verb: str, includes_nodes: bool
 ) -> None:
     with pytest.raises(UsageError, match="'n7'") as error:
         await lab.request(verb, "n7")
@@ -284,17 +284,17 @@ async def test_the_error_for_an_unknown_target_lists_the_possible_ones(
     assert "all, cache, serve, etcd, " in str(error.value)
 
 
-async def test_a_pause_names_the_nodes_that_have_not_accepted_it(lab: Lab) -> None:
+async def test_a_pause_names_the_nodes_that_have_not_accepted_it(lab: RequestedNode) -> None:
     accepted = NodeRegistration("n0", accepted_requests={"all": 1})
     lab.node_state.cluster = replace(ClusterState(), nodes={"n0": accepted})
     assert (await lab.request("pause", "all"))["unconfirmed_nodes"] == ["n1"]
 
 
 @pytest.fixture
-async def serving(tmp_path: Path) -> Lab:
+async def serving(tmp_path: Path) -> RequestedNode:
     """Generation 3 of `serve` and of the coupled group `far`, which runs on n1 alone, are ready."""
     far = "  far: {ranks: {n1: 1}, port: 7200, model: m, devices: {n1: [1]}, restart_with: [serve]}\nstate_dir"
-    lab = Lab(tmp_path, CLUSTER_FILE.replace("state_dir", far))
+    lab = RequestedNode(tmp_path, CLUSTER_FILE.replace("state_dir", far))
     await lab.draining.close()
     cluster = ClusterState()
     for group, node in (("serve", "n0"), ("serve", "n1"), ("far", "n1")):
@@ -328,7 +328,7 @@ async def serving(tmp_path: Path) -> Lab:
     ],
 )
 async def test_a_request_has_its_effect_or_names_what_prevents_it(
-    serving: Lab, requests: str, paused: str, stopped: str, advice: str
+    serving: RequestedNode, requests: str, paused: str, stopped: str, advice: str
 ) -> None:
     answers = [await serving.request(*request.split()) for request in requests.split(", ")]
     saved = serving.node_state.operator_requests
@@ -340,26 +340,28 @@ async def test_a_request_has_its_effect_or_names_what_prevents_it(
 @pytest.mark.parametrize(
     ("paused", "target"), [("all", "serve"), ("serve", "local"), ("far", "all"), ("all", "cache")]
 )
-async def test_a_paused_group_cannot_be_restarted(serving: Lab, paused: str, target: str) -> None:
+async def test_a_paused_group_cannot_be_restarted(serving: RequestedNode, paused: str, target: str) -> None:
     await serving.request("pause", paused)
     with pytest.raises(RequestRejected, match=f"yrnode resume {paused}"):
         await serving.request("restart", target)
 
 
-async def test_a_component_of_another_node_is_answered_with_that_node(lab: Lab) -> None:
+async def test_a_component_of_another_node_is_answered_with_that_node(lab: RequestedNode) -> None:
     for verb in ("start", "stop", "restart", "pause", "resume"):
         with pytest.raises(UsageError, match="on n1"):
             await lab.request(verb, "rank/serve/1")
 
 
-async def test_only_the_event_of_a_request_has_the_full_identity(lab: Lab) -> None:
+async def test_only_the_event_of_a_request_has_the_full_identity(lab: RequestedNode) -> None:
     await lab.request("stop", "serve")
     assert lab.node_state.operator_requests["serve"].reason.endswith("root on n0")
     assert ROOT.identity in lab.events.list_events_after(0)[-1].message
 
 
 @pytest.mark.parametrize("end", ["next generation", "etcd away", "pause"])
-async def test_a_coupled_group_leaves_the_router_only_while_the_restart_can_begin(serving: Lab, end: str) -> None:
+async def test_a_coupled_group_leaves_the_router_only_while_the_restart_can_begin(
+    serving: RequestedNode, end: str
+) -> None:
     node_state, (backend,) = serving.node_state, list_group_backends(serving.cluster, "far")
 
     def get_desired() -> Desired:
@@ -380,7 +382,7 @@ async def test_a_coupled_group_leaves_the_router_only_while_the_restart_can_begi
     ("requested_on", "registered", "chosen"), [("n1", "n0 n1", "n1"), ("n1", "n0", "n0"), ("n2", "n1 n2", "n1")]
 )
 async def test_one_running_node_of_a_group_drains_it(
-    lab: Lab, requested_on: str, registered: str, chosen: str
+    lab: RequestedNode, requested_on: str, registered: str, chosen: str
 ) -> None:
     lab.node_state.cluster = ClusterState(nodes=dict.fromkeys(registered.split(), NodeRegistration("id")))
     snapshot, restart = lab.node_state.create_snapshot(0.0), RestartRequest(3, 60.0, node=requested_on)

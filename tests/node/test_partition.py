@@ -8,7 +8,8 @@ from collections.abc import Iterator
 import pytest
 
 from tests.support.cluster import RunningCluster, cluster_of
-from tests.support.netns import Switch, address, networked
+from tests.support.netns import NetCluster, Switch, address
+from tests.support.node import manage
 
 Network = tuple[RunningCluster, Switch, int]
 CUTS_S = {25: (20,), 45: (5, 15, 40)}
@@ -21,9 +22,9 @@ pytestmark = pytest.mark.timeout(900)
 )
 def network(request: pytest.FixtureRequest) -> Iterator[Network]:
     text = cluster_of(2, at=address, first=21000, more=f"network: {{timeout: {request.param}s}}")
-    with networked(text.replace(", node_timeout: 5s, node_dead_timeout: 10s", ""), 2) as (cluster, switch):
+    with manage(NetCluster(text.replace(", node_timeout: 5s, node_dead_timeout: 10s", ""), ["n0", "n1"])) as cluster:
         cluster.wait_ready(150)
-        yield cluster, switch, request.param
+        yield cluster, cluster.switch, request.param
 
 
 def check_nothing_restarts(cluster: RunningCluster, pids: dict[str, int], duration_s: float) -> None:

@@ -106,6 +106,7 @@ def test_an_ephemeral_range_that_covers_every_port(hold_s: int) -> None:
         assert client.stdout
         assert client.stdout.readline()
         node = netns.NetNode(cluster_of(1, ranks=2, at=netns.address, first=first), "n0")
+        node.namespace = namespace
         stack.callback(node.close)
 
         argv = [*namespace.prefix, str(BIN / "yrnode"), "check", "--config", str(node.config), "-o", "json"]
@@ -113,7 +114,7 @@ def test_an_ephemeral_range_that_covers_every_port(hold_s: int) -> None:
         warnings = [check["name"] for check in checks if check["severity"] == "warning"]
         assert (warnings.count("port range"), warnings.count("ports")) == (2, 1)
 
-        node.start(prefix=namespace.prefix)
+        node.start()
         cause = node.wait("the rank waits", lambda: waits(node, "rank/serve/0"), 90)
         assert all(part in cause for part in (f"pid {client.pid} (", "127.0.0.1:900", "ip_local_reserved_ports"))
         for _ in repeat_for(hold_s):

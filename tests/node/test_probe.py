@@ -13,7 +13,7 @@ from collections.abc import Iterator
 import pytest
 
 from tests.support.cluster import cluster_of, free_everywhere
-from tests.support.node import RunningNode
+from tests.support.node import RunningNode, manage
 from tests.support.rank_client import check, core
 from tests.support.routed_node import FAKE_PROXY, Node
 
@@ -35,14 +35,9 @@ def text() -> str:
 
 @pytest.fixture(scope="module")
 def node() -> Iterator[Node]:
-    found = Node(text(), "n0")
-    try:
-        found.start()
-        found.wait_ready()
+    with manage(Node(text(), "n0"), ready=True) as found:
         found.wait("three backends", lambda: list(found.members().values()) == ["in"] * 3, 30)
         yield found
-    finally:
-        found.close()
 
 
 def guides_probe(node: Node) -> dict[str, object]:

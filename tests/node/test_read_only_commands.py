@@ -20,8 +20,7 @@ def get_start_times(node: RunningNode) -> dict[str, float]:
 
 
 def test_read_only_commands_before_and_after_a_restart_of_yrnode() -> None:
-    with yrnode(cluster_text(ranks=1, extra_args=", api-key: hush-hush-1")) as node:
-        node.wait_ready()
+    with yrnode(cluster_text(ranks=1, extra_args=", api-key: hush-hush-1"), ready=True) as node:
         first = node.wait("start times", lambda: get_start_times(node), 30)
         assert 0 < first["rank/serve/0"] <= first["group"] + 1 < 90
         pids = node.pids()

@@ -67,8 +67,7 @@ groups:
 
 @pytest.fixture(scope="module")
 def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RunningNode]:
-    with yrnode(text(tmp_path_factory.mktemp("refused"))) as node:
-        node.wait_ready()
+    with yrnode(text(tmp_path_factory.mktemp("refused")), ready=True) as node:
         yield node
 
 

@@ -38,8 +38,7 @@ def tools(tmp_path_factory: pytest.TempPathFactory) -> Path:
 @pytest.fixture(scope="module")
 def node(tools: Path) -> Iterator[RunningNode]:
     more = f'restarts: {{max_delay: 2s, group_max_delay: 2s}}\nenv: {{PATH: "{tools}:${{PATH}}"}}'
-    with yrnode(cluster_text(1, f", fake-busy-file: {tools}/vllm.busy", more)) as found:
-        found.wait_ready()
+    with yrnode(cluster_text(1, f", fake-busy-file: {tools}/vllm.busy", more), ready=True) as found:
         yield found
 
 
@@ -112,8 +111,7 @@ def test_the_death_of_all_processes_is_one_fault_that_is_not_counted(node: Runni
 @pytest.mark.slow
 @pytest.mark.timeout(900)
 def test_workers_are_not_blamed_for_stalls_of_etcd() -> None:
-    with cluster(cluster_of(2), 2) as nodes:
-        nodes.wait_ready()
+    with cluster(cluster_of(2), 2, ready=True) as nodes:
         ranks, etcd = nodes.pids("rank"), nodes["n0"].pids()["etcd"]
         assert nodes["n0"].cli("pause", "etcd", "--yes").returncode == 0
         for stall_s in (8, 20, 40):

@@ -248,8 +248,7 @@ def test_ranks_that_release_the_memory_in_time_are_not_restarted() -> None:
 @pytest.mark.slow
 def test_with_on_worker_restart_group_the_ranks_restart_with_their_worker(tmp_path: Path) -> None:
     text = cluster_text().replace("shared_memory: 256MB", "shared_memory: 256MB, on_worker_restart: group")
-    with yrnode(text) as node:
-        node.wait_ready()
+    with yrnode(text, ready=True) as node:
         before = kill_worker(node)
         node.wait("the restart of the group", lambda: serving(node)["generation"] == 2, 60)
         after = worker_again(node, before)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 from collections.abc import Iterator
 
@@ -20,11 +21,8 @@ pytestmark = [
 
 @pytest.fixture(scope="module")
 def nodes() -> Iterator[SeveralRouters]:
-    cluster = SeveralRouters(ROUTER)
-    try:
+    with contextlib.closing(SeveralRouters(ROUTER)) as cluster:
         yield cluster
-    finally:
-        cluster.close()
 
 
 def test_the_address_stays_while_its_daemon_restarts(nodes: SeveralRouters) -> None:
@@ -60,7 +58,7 @@ def test_a_planned_reboot_of_the_holder_costs_no_request(nodes: SeveralRouters) 
         assert nodes.list_holders() == [get_other(holder)]
         assert nodes[holder].component("router")["state"] == "stopped"
         assert nodes[holder].stop() == 0
-        nodes.boot(holder)
+        nodes.power_on(holder)
         nodes[holder].wait_for_etcd()
         run_command(nodes[holder], "start", holder)
         assert nodes.wait_serving() == get_other(holder)

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from tests.support.cluster import RunningCluster, cluster_of, free_everywhere
+from tests.support.cluster import RunningCluster, cluster, cluster_of, free_everywhere
 from tests.support.rank_client import ask
 from tests.support.routed_node import PROXY, PYTHON, D, P
 from yrnode.process import process_table
@@ -28,13 +28,9 @@ def text() -> str:
 
 @pytest.fixture(scope="module")
 def pair() -> Iterator[RunningCluster]:
-    found = RunningCluster(text(), ["n0", "n1"])
-    try:
-        found.start()
+    with cluster(text(), 2) as found:
         found.wait_ready(200)
         yield found
-    finally:
-        found.close()
 
 
 def members(pair: RunningCluster) -> dict[str, tuple[str, str]]:

@@ -22,7 +22,7 @@ def test_a_spare_takes_the_router_of_a_dead_node() -> None:
         run_command(nodes["n2"], "replace", "n1", "n3")
         # Without advertisements from n0, the spare would hold the address too.
         assert nodes.wait_serving("n0", "n3") == "n0"
-        nodes.boot("n1")
+        nodes.power_on("n1")
         nodes["n1"].wait_for_etcd()
         nodes.wait("an idle n1", lambda: not nodes["n1"].status()["components"])
         assert nodes.wait_serving("n0", "n3") == "n0"

@@ -66,7 +66,7 @@ class FakeRouter:
             raise RouterError(self.error)
 
 
-class Lab:
+class RoutingNode:
     def __init__(self, directory: Path) -> None:
         file = directory / "cluster.yaml"
         file.write_text(CLUSTER_FILE)
@@ -120,12 +120,12 @@ class Lab:
 
 
 @pytest.fixture
-def lab(tmp_path: Path) -> Lab:
-    return Lab(tmp_path)
+def lab(tmp_path: Path) -> RoutingNode:
+    return RoutingNode(tmp_path)
 
 
 @pytest.fixture
-async def serving_lab(lab: Lab) -> Lab:
+async def serving_lab(lab: RoutingNode) -> RoutingNode:
     """With both backends in the router."""
     lab.start_router("i1")
     await lab.reconcile(p=PRESENT, d=PRESENT)
@@ -133,7 +133,7 @@ async def serving_lab(lab: Lab) -> Lab:
     return lab
 
 
-async def test_backends_are_added_and_removed(lab: Lab) -> None:
+async def test_backends_are_added_and_removed(lab: RoutingNode) -> None:
     assert await lab.reconcile(p=PRESENT, d=ABSENT) == ""
     assert "stopped" in lab.status.error
     lab.start_router("i1", ComponentState.STARTING)
@@ -145,7 +145,7 @@ async def test_backends_are_added_and_removed(lab: Lab) -> None:
     assert lab.get_states() == {"p": "absent", "d": "serving"}
 
 
-async def test_the_first_reason_explains_a_removal(serving_lab: Lab) -> None:
+async def test_the_first_reason_explains_a_removal(serving_lab: RoutingNode) -> None:
     lab = serving_lab
     for reason in ("was killed by SIGKILL", "is starting"):
         lab.set_desired(p=DesiredBackend(ABSENT, reason))
@@ -160,7 +160,7 @@ async def test_the_first_reason_explains_a_removal(serving_lab: Lab) -> None:
     assert "is about to stop" in lab.get_last_message()
 
 
-async def test_an_unknown_backend_is_shown_and_not_removed(lab: Lab) -> None:
+async def test_an_unknown_backend_is_shown_and_not_removed(lab: RoutingNode) -> None:
     lab.start_router("i1")
     lab.router.backends = {"http://10.9.9.9:1"}
     assert await lab.reconcile(p=PRESENT, d=ABSENT) == "+p"
@@ -169,7 +169,7 @@ async def test_an_unknown_backend_is_shown_and_not_removed(lab: Lab) -> None:
 
 
 async def test_a_backend_that_its_own_node_has_removed_is_added_again_only_later(
-    serving_lab: Lab, monkeypatch: pytest.MonkeyPatch
+    serving_lab: RoutingNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     lab = serving_lab
     lab.router.backends.discard(D)
@@ -179,13 +179,13 @@ async def test_a_backend_that_its_own_node_has_removed_is_added_again_only_later
     assert await lab.reconcile() == "+d"
 
 
-async def test_a_backend_that_was_removed_for_a_known_reason_is_added_again_at_once(serving_lab: Lab) -> None:
+async def test_a_backend_that_was_removed_for_a_known_reason_is_added_again_at_once(serving_lab: RoutingNode) -> None:
     serving_lab.router.backends.discard(D)
     assert await serving_lab.reconcile(d=ABSENT) == ""
     assert await serving_lab.reconcile(d=PRESENT) == "+d"
 
 
-async def test_a_restarted_router_gets_the_desired_and_the_previous_backends(serving_lab: Lab) -> None:
+async def test_a_restarted_router_gets_the_desired_and_the_previous_backends(serving_lab: RoutingNode) -> None:
     lab = serving_lab
     lab.router.backends = set()
     lab.start_router("i2")
@@ -200,7 +200,7 @@ async def test_a_restarted_router_gets_the_desired_and_the_previous_backends(ser
     assert await lab.reconcile() == "-p"
 
 
-async def test_an_adopted_router_keeps_its_backends_without_events(lab: Lab) -> None:
+async def test_an_adopted_router_keeps_its_backends_without_events(lab: RoutingNode) -> None:
     lab.router.backends = {P}
     lab.start_router("i1")
     assert await lab.reconcile(p=UNCHANGED, d=UNCHANGED) == ""
@@ -209,7 +209,7 @@ async def test_an_adopted_router_keeps_its_backends_without_events(lab: Lab) -> 
 
 
 async def test_an_ignored_change_is_requested_again_after_growing_delays(
-    lab: Lab, monkeypatch: pytest.MonkeyPatch
+    lab: RoutingNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     lab.start_router("i1")
     lab.router.ignores_new = True
@@ -226,7 +226,7 @@ async def test_an_ignored_change_is_requested_again_after_growing_delays(
     assert delays == [2.0, 4.0, 8.0, 16.0, 30.0, 30.0, 30.0, 30.0]
 
 
-async def test_an_error_of_the_router_is_shown(lab: Lab) -> None:
+async def test_an_error_of_the_router_is_shown(lab: RoutingNode) -> None:
     lab.start_router("i1")
     lab.router.error = "no answer within 2 s"
     assert await lab.reconcile(p=PRESENT, d=PRESENT) == ""
@@ -237,7 +237,7 @@ async def test_an_error_of_the_router_is_shown(lab: Lab) -> None:
     assert lab.status.error == ""
 
 
-async def test_a_draining_backend_is_added_again(serving_lab: Lab, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_draining_backend_is_added_again(serving_lab: RoutingNode, monkeypatch: pytest.MonkeyPatch) -> None:
     lab = serving_lab
     lab.router.keeps_removed = True
     assert await lab.reconcile(d=ABSENT) == "-d"
@@ -261,7 +261,7 @@ async def test_a_draining_backend_is_added_again(serving_lab: Lab, monkeypatch: 
     assert lab.list_events()[-1] == "backend-added rank/d/0"
 
 
-def create_routing(lab: Lab, client: FakeRouter | None, monkeypatch: pytest.MonkeyPatch) -> routing.Routing:
+def create_routing(lab: RoutingNode, client: FakeRouter | None, monkeypatch: pytest.MonkeyPatch) -> routing.Routing:
     """Without its background tasks."""
     lab.access.clients = {"n0": client} if client else {}
     monkeypatch.setattr(routing, "Draining", lambda *_: None)
@@ -270,7 +270,9 @@ def create_routing(lab: Lab, client: FakeRouter | None, monkeypatch: pytest.Monk
     return routing.Routing(lab.access, groups)  # type: ignore[arg-type]
 
 
-async def test_the_backends_of_a_custom_command_are_not_managed(lab: Lab, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_the_backends_of_a_custom_command_are_not_managed(
+    lab: RoutingNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
     found = create_routing(lab, None, monkeypatch)
     await lab.reconcile()
     assert "cannot manage" in lab.status.error
@@ -278,7 +280,7 @@ async def test_the_backends_of_a_custom_command_are_not_managed(lab: Lab, monkey
     assert lab.list_events() == []
 
 
-async def test_a_changed_desired_state_wakes_the_reconciler(lab: Lab) -> None:
+async def test_a_changed_desired_state_wakes_the_reconciler(lab: RoutingNode) -> None:
     lab.reconciler.update_desired_state(lab.node_state.create_snapshot(1.0))
     assert {backend.state for backend in lab.reconciler._desired.values()} == {ABSENT}
     assert lab.reconciler._wake.is_set()
@@ -288,7 +290,9 @@ async def test_a_changed_desired_state_wakes_the_reconciler(lab: Lab) -> None:
 
 
 @pytest.mark.parametrize("error", ["", "no answer within 2 s"])
-async def test_a_rank_is_deregistered_before_it_stops(lab: Lab, error: str, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_rank_is_deregistered_before_it_stops(
+    lab: RoutingNode, error: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     lab.start_router("i1")
     lab.router.error = error
     found = create_routing(lab, lab.router, monkeypatch)

@@ -21,8 +21,7 @@ LINK = "planted-link-70d2"
 def test_secrets_are_redacted_everywhere() -> None:
     env = f"{{HF_TOKEN: {TOKEN}, DB_PASSWORD: {PASSWORD}, MIRROR: 'http://me:{LINK}@127.0.0.1:9/x'}}"
     text = cluster_text(ranks=1, extra_args=f", api-key: {KEY}", more=f"env: {env}")
-    with yrnode(text) as node:
-        node.wait_ready()
+    with yrnode(text, ready=True) as node:
         assert node.cli("verify").returncode == 0
         assert node.cli("drill", "kill", "rank/serve/0", "--yes", timeout=110).returncode == 0
         for verb in ("pause", "resume"):

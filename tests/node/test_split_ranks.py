@@ -37,8 +37,7 @@ def build_split_group(nodes, **keys):
 
 def test_a_fault_of_either_half_restarts_both_once():
     group = build_split_group(2, tensor_parallel=2, kv_connector={"ascend_store": {}})
-    with cluster(build_file(2, {"serve": group}), 2) as nodes:
-        nodes.wait_ready()
+    with cluster(build_file(2, {"serve": group}), 2, ready=True) as nodes:
         assert set(nodes.pids("rank")) == {"n0 rank/serve/0", "n1 rank/serve/0.1"}
         for node, name in (("n1", "rank/serve/0.1"), ("n0", "rank/serve/0")):
             with expect_one_restart(nodes, f"{name} on {node}"):
@@ -54,15 +53,13 @@ def test_a_fault_of_either_half_restarts_both_once():
 
 def test_a_half_that_is_gone_with_its_daemon_is_found_without_a_worker():
     text = re.sub(r"datasystem: .*", "datasystem: false", build_file(2, {"serve": build_split_group(2)}))
-    with cluster(text, 2) as nodes:
-        nodes.wait_ready()
-        with expect_one_restart(nodes, ""):
-            half = nodes["n1"].pids()["rank/serve/0.1"]
-            nodes["n1"].kill()
-            nodes.wait("the absence of n1", lambda: nodes["n0"].status()["peers"]["n1"]["up"] is False, 180)
-            os.kill(half, signal.SIGKILL)
-            nodes.wait("the end of the rank", lambda: not nodes["n0"].pids()["rank/serve/0"], 180)
-            nodes["n1"].start()
+    with cluster(text, 2, ready=True) as nodes, expect_one_restart(nodes, ""):
+        half = nodes["n1"].pids()["rank/serve/0.1"]
+        nodes["n1"].kill()
+        nodes.wait("the absence of n1", lambda: nodes["n0"].status()["peers"]["n1"]["up"] is False, 180)
+        os.kill(half, signal.SIGKILL)
+        nodes.wait("the end of the rank", lambda: not nodes["n0"].pids()["rank/serve/0"], 180)
+        nodes["n1"].start()
 
 
 def test_split_ranks_with_data_parallelism():
@@ -90,8 +87,7 @@ def test_a_fault_of_a_service_of_the_group_or_of_its_node_restarts_all_parts_onc
     group = build_split_group(2)
     group["args"]["distributed-executor-backend"] = "ray"
     text = build_file(2, {"serve": group}, services=build_services(free_everywhere(2)))
-    with cluster(text, 2) as nodes:
-        nodes.wait_ready()
+    with cluster(text, 2, ready=True) as nodes:
         parts = [("n1", "service/serve/member"), ("n0", "service/serve/head"), ("n0", "rank/serve/0")]
         for node, name in parts:
             with expect_one_restart(nodes, f"{name} on {node}"):
@@ -128,8 +124,7 @@ def test_each_engine_of_a_hybrid_group_is_tested_with_the_name_from_the_config_f
     settings = tmp_path / "vllm.yaml"
     settings.write_text("served_model_name: [heron]\nshutdown-timeout: 1\nfake-dense: true\n")
     group = {"ranks": {"n0": 2, "n1": 2}, "mode": "hybrid", "model": "demo", "port": free_everywhere(2)}
-    with cluster(build_file(2, {"serve": group | {"args": {"config": str(settings)}}}), 2) as nodes:
-        nodes.wait_ready()
+    with cluster(build_file(2, {"serve": group | {"args": {"config": str(settings)}}}), 2, ready=True) as nodes:
         assert complete(0, group["port"], "heron") == complete(1, group["port"], "heron") == 1
         canary = nodes["n1"].component("rank/serve/2")["checks"]["canary"]
         assert (canary["status"], canary["detail"][:9]) == ("ok", "2 engines")

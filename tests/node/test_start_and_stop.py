@@ -24,8 +24,7 @@ def test_a_stop_during_a_start_leaves_no_processes(component: str) -> None:
 
 
 def test_a_new_daemon_adopts_components_and_restarts_those_that_have_exited() -> None:
-    with yrnode(cluster_text()) as node:
-        node.wait_ready()
+    with yrnode(cluster_text(), ready=True) as node:
         before = node.pids()
         node.kill()
         node.start()
@@ -119,8 +118,7 @@ def test_a_router_starts_last_and_restarts_alone() -> None:
     port = free_port()
     argv = f"[python, -m, http.server, '{port}', --bind, 127.0.0.1]"
     router = f"router: {{node: n0, port: {port}, kind: command, health: /, argv: {argv}}}"
-    with yrnode(remove_datasystem(cluster_text(ranks=1, more=router))) as node:
-        node.wait_ready()
+    with yrnode(remove_datasystem(cluster_text(ranks=1, more=router)), ready=True) as node:
         events = [(e["target"], e["type"]) for e in node.events()]
         assert events.index(("rank/serve/0", "ready")) < events.index(("router", "starting"))
         before = node.pids()

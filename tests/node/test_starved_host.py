@@ -21,8 +21,7 @@ DURATION_S = 40.0
 
 @pytest.fixture
 def node() -> Iterator[RunningNode]:
-    with yrnode(cluster_text()) as node:
-        node.wait_ready()
+    with yrnode(cluster_text(), ready=True) as node:
         yield node
 
 

@@ -27,7 +27,7 @@ def fast(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(background, "RECOVERED_S", 0.2)
 
 
-class Lab:
+class FailingTask:
     """A task that fails with `errors`, one after another (None: it returns), and then runs."""
 
     def __init__(self, *errors: BaseException | None) -> None:
@@ -61,7 +61,7 @@ class Lab:
 async def test_a_failed_task_starts_again_and_is_listed_until_it_has_recovered(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    lab = Lab(OverflowError("inf"), None, asyncio.CancelledError())
+    lab = FailingTask(OverflowError("inf"), None, asyncio.CancelledError())
     task = lab.start()
     await until(lambda: lab.runs == 4)
     assert lab.state.failed_tasks["job"].count == 3
@@ -76,7 +76,7 @@ async def test_a_failed_task_starts_again_and_is_listed_until_it_has_recovered(
 
 
 async def test_the_delays_double_up_to_a_limit() -> None:
-    lab = Lab()
+    lab = FailingTask()
     delays = [lab.tasks._handle_failure("job", ValueError("x"), False) for _ in range(20)]
     assert delays[:3] == [0.01, 0.02, 0.04]
     assert delays[-1] == background.MAX_DELAY_S
@@ -85,7 +85,7 @@ async def test_the_delays_double_up_to_a_limit() -> None:
 async def test_a_critical_task_restarts_the_daemon_once_that_has_run_for_a_minute(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    lab = Lab(ValueError("x"), ValueError("y"))
+    lab = FailingTask(ValueError("x"), ValueError("y"))
     task = lab.start()
     await until(lambda: lab.runs == 3)
     assert lab.restarts == 0, "the daemon has just started"
@@ -99,7 +99,7 @@ async def test_a_critical_task_restarts_the_daemon_once_that_has_run_for_a_minut
 
 async def test_another_task_never_restarts_the_daemon(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(background, "MIN_UPTIME_S", 0.0)
-    lab = Lab(ValueError("x"))
+    lab = FailingTask(ValueError("x"))
     task = lab.start(critical=False)
     await until(lambda: lab.runs == 2)
     assert (lab.restarts, lab.state.failed_tasks["job"].count) == (0, 1)

@@ -40,8 +40,7 @@ def build_cluster():
 
 @pytest.fixture(scope="module")
 def node():
-    with yrnode(build_cluster()) as node:
-        node.wait_ready()
+    with yrnode(build_cluster(), ready=True) as node:
         yield node
 
 

@@ -42,8 +42,7 @@ def shares_memory(node: RunningNode) -> bool:
 
 
 def test_removed_sockets_are_repaired_and_ranks_share_memory_again() -> None:
-    with yrnode(cluster_text(ranks=1)) as node:
-        node.wait_ready()
+    with yrnode(cluster_text(ranks=1), ready=True) as node:
         before, began = node.pids(), time.monotonic()
         shutil.rmtree(node.dir / "run/worker")
         node.wait("the fault", lambda: node.component("worker")["state"] != "ready", 60)

@@ -153,9 +153,9 @@ LIVE = "exec sleep 100"
 EARLIER = """
 import asyncio, sys
 from pathlib import Path
-from tests.process.process_lab import ProcessLab as Lab
+from tests.process.process_lab import ProcessLab
 async def main():
-    lab = Lab(Path(sys.argv[1]))
+    lab = ProcessLab(Path(sys.argv[1]))
     lab.start(sys.argv[2])
 asyncio.run(main())
 """

@@ -51,7 +51,7 @@ if __name__ == "__main__":
 """
 
 
-class Lab:
+class StandbyRank:
     """A rank whose vLLM prints how it was started, spawns a child that does the same, and exits."""
 
     def __init__(self, top: Path) -> None:
@@ -90,18 +90,18 @@ class Lab:
 @pytest.fixture
 def lab(
     tmp_path_factory: pytest.TempPathFactory, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
-) -> Iterator[Lab]:
+) -> Iterator[StandbyRank]:
     logger = logging.Logger("standby")
     logger.addHandler(caplog.handler)
     monkeypatch.setattr("yrnode.process.standby.log", logger)
     monkeypatch.setattr("yrnode.process.standby.ANSWER_TIMEOUT_S", 60.0)
-    lab = Lab(tmp_path_factory.mktemp("s"))
+    lab = StandbyRank(tmp_path_factory.mktemp("s"))
     yield lab
     lab.standby.end_process("the test has ended")
 
 
 @pytest.mark.parametrize("as_module", [False, True])
-async def test_the_rank_and_its_spawned_child_see_no_difference(lab: Lab, as_module: bool) -> None:
+async def test_the_rank_and_its_spawned_child_see_no_difference(lab: StandbyRank, as_module: bool) -> None:
     if as_module:
         lab.spec = replace(lab.spec, argv=(sys.executable, "-m", VLLM_MODULE, *lab.spec.argv[1:]), program_length=3)
     _, ordinary = await lab.run_rank()
@@ -127,7 +127,7 @@ AT_IMPORT = {"importing": "import time; time.sleep(600)", "child": "os.spawnlp(o
 
 @pytest.mark.parametrize("fault", REASONS)
 async def test_an_unusable_standby_ends_and_the_start_is_ordinary(
-    lab: Lab, fault: str, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+    lab: StandbyRank, fault: str, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     pid = lab.start_standby(AT_IMPORT=AT_IMPORT.get(fault, ""))
     if fault != "importing":
@@ -153,7 +153,7 @@ async def test_an_unusable_standby_ends_and_the_start_is_ordinary(
     await asyncio.to_thread(os.waitpid, pid, 0)
 
 
-def test_options_of_the_interpreter_are_not_dropped(lab: Lab) -> None:
+def test_options_of_the_interpreter_are_not_dropped(lab: StandbyRank) -> None:
     lab.script.write_text(SCRIPT.replace("\n", " -s\n", 1))
     with pytest.raises(UnknownProgram, match="has options"):
         lab.start_standby()

@@ -41,7 +41,7 @@ def build_command(kind):
     return [installation / "bin" / "python", installation / PROXY]
 
 
-class Lab:
+class ProxyWithServers:
     """The proxy with two prefill servers and two decode servers. Only the first of each is running."""
 
     def __init__(self, http: aiohttp.ClientSession, kind: str, directory: Path) -> None:
@@ -125,9 +125,9 @@ class Lab:
 
 
 @pytest.fixture(params=["fake", pytest.param("fake-0.18.0", marks=pytest.mark.ascend), *REAL])
-async def lab(request, tmp_path) -> AsyncIterator[Lab]:
+async def lab(request, tmp_path) -> AsyncIterator[ProxyWithServers]:
     async with aiohttp.ClientSession(connector=aiohttp.TCPConnector(force_close=True)) as http:
-        found = Lab(http, request.param, tmp_path)
+        found = ProxyWithServers(http, request.param, tmp_path)
         try:
             await found.start()
             yield found
@@ -135,13 +135,15 @@ async def lab(request, tmp_path) -> AsyncIterator[Lab]:
             await found.close()
 
 
-async def test_the_health_check_counts_the_configured_backends_without_requests_to_them(lab: Lab) -> None:
+async def test_the_health_check_counts_the_configured_backends_without_requests_to_them(
+    lab: ProxyWithServers,
+) -> None:
     async with lab.http.get(f"{lab.url}/healthcheck") as answer:
         found: dict[str, Any] = await answer.json()
     assert (found["status"], found["prefill_instances"], found["decode_instances"]) == ("ok", 2, 2)
 
 
-async def test_an_idle_proxy_removes_a_backend_at_once_and_adds_one_at_its_next_poll(lab: Lab) -> None:
+async def test_an_idle_proxy_removes_a_backend_at_once_and_adds_one_at_its_next_poll(lab: ProxyWithServers) -> None:
     await lab.client.remove_backend(lab.d, 2.0)
     left = {r.url for r in lab.routes} - {lab.d.url}
     assert await lab.lists() == left
@@ -149,7 +151,7 @@ async def test_an_idle_proxy_removes_a_backend_at_once_and_adds_one_at_its_next_
     await lab.wait_for_backends(left | {lab.d.url})
 
 
-async def test_a_new_backend_that_does_not_answer_is_silently_forgotten(lab: Lab) -> None:
+async def test_a_new_backend_that_does_not_answer_is_silently_forgotten(lab: ProxyWithServers) -> None:
     await lab.client.remove_backend(lab.dead_d, 2.0)
     left = {r.url for r in lab.routes} - {lab.dead_d.url}
     lab.models_status = 503
@@ -168,7 +170,7 @@ async def test_a_new_backend_that_does_not_answer_is_silently_forgotten(lab: Lab
     assert (lab.polls, await lab.lists()) == (seen, left)
 
 
-async def test_a_busy_proxy_removes_a_backend_later_even_if_it_is_added_again(lab: Lab) -> None:
+async def test_a_busy_proxy_removes_a_backend_later_even_if_it_is_added_again(lab: ProxyWithServers) -> None:
     await lab.client.remove_backend(lab.dead_p, 2.0)
     backends = await lab.lists()
     lab.release.clear()
@@ -185,7 +187,7 @@ async def test_a_busy_proxy_removes_a_backend_later_even_if_it_is_added_again(la
     assert b"choices" in (await lab.ask())[1]
 
 
-async def test_a_backend_that_was_removed_twice_returns_to_a_busy_proxy(lab: Lab) -> None:
+async def test_a_backend_that_was_removed_twice_returns_to_a_busy_proxy(lab: ProxyWithServers) -> None:
     """The router's node and the rank's node both remove it."""
     for backend in (lab.dead_p, lab.dead_d):
         await lab.client.remove_backend(backend, 2.0)
@@ -200,7 +202,9 @@ async def test_a_backend_that_was_removed_twice_returns_to_a_busy_proxy(lab: Lab
     assert (await busy)[0] == 200
 
 
-async def test_without_a_decode_server_there_is_no_answer_and_without_a_prefill_server_an_error(lab: Lab) -> None:
+async def test_without_a_decode_server_there_is_no_answer_and_without_a_prefill_server_an_error(
+    lab: ProxyWithServers,
+) -> None:
     await lab.client.remove_backend(lab.d, 2.0)
     for status, body in [await lab.ask() for _ in range(3)]:
         # The releases up to 0.26 have sent their status by then.
@@ -209,13 +213,13 @@ async def test_without_a_decode_server_there_is_no_answer_and_without_a_prefill_
     assert [(await lab.ask())[0] for _ in range(3)] == [500] * 3
 
 
-async def test_an_unknown_role_is_rejected(lab: Lab) -> None:
+async def test_an_unknown_role_is_rejected(lab: ProxyWithServers) -> None:
     route = Backend("r", "g", "n", Role.REGULAR, "http://10.0.0.1:1")
     with pytest.raises(RouterError, match="not supported"):
         await lab.client.add_backend(route, 2.0)
 
 
-async def test_a_replica_gets_both_roles_and_returns_only_to_an_old_proxy_that_is_busy(lab: Lab) -> None:
+async def test_a_replica_gets_both_roles_and_returns_only_to_an_old_proxy_that_is_busy(lab: ProxyWithServers) -> None:
     client = ReplicaAscendProxy(lab.http, lab.url)
     assert not await client.list_backends(20.0)
     for backend in lab.routes:

@@ -27,7 +27,7 @@ KEYS = 100
 
 
 @dataclass
-class Lab:
+class KilledEtcd:
     """An etcd that was killed, and a copy of its data as the kill left it."""
 
     etcd: Etcd
@@ -39,7 +39,7 @@ class Lab:
 
 
 @pytest.fixture(scope="module", params=[ETCD_35, ETCD_34], ids=["3.5", "3.4"])
-def lab(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Lab]:
+def lab(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[KilledEtcd]:
     if not request.param.exists():
         pytest.skip(f"no {request.param}")
     where = tmp_path_factory.mktemp("damage")
@@ -49,13 +49,13 @@ def lab(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
         # etcd 3.5.1 can lose its last write in a kill. A request for the hash commits the database first.
         etcd.call("maintenance/hash", {})
         etcd.kill()
-        found = Lab(etcd, where / "whole")
+        found = KilledEtcd(etcd, where / "whole")
         shutil.copytree(found.data, found.whole)
         yield found
 
 
 @pytest.fixture
-def data(lab: Lab) -> Path:
+def data(lab: KilledEtcd) -> Path:
     shutil.rmtree(lab.data)
     shutil.copytree(lab.whole, lab.data)
     lab.etcd.log.write_text("")
@@ -140,7 +140,7 @@ def start(etcd: Etcd) -> Cause | None:
 @pytest.mark.parametrize(
     "spoil", [no_database, both_first_pages, all_but_the_first_pages, short_database, middle_of_the_log]
 )
-def test_etcd_does_not_start_with_damaged_data(lab: Lab, data: Path, spoil: Callable[[Path], None]) -> None:
+def test_etcd_does_not_start_with_damaged_data(lab: KilledEtcd, data: Path, spoil: Callable[[Path], None]) -> None:
     spoil(data)
     # A second start does not repair it either.
     for _ in range(2):
@@ -154,12 +154,12 @@ def test_etcd_does_not_start_with_damaged_data(lab: Lab, data: Path, spoil: Call
 
 
 @pytest.mark.parametrize("spoil", [shorter_log, torn_record, no_snapshot_files, empty_snapshot_files])
-def test_etcd_repairs_minor_damage(lab: Lab, data: Path, spoil: Callable[[Path], None]) -> None:
+def test_etcd_repairs_minor_damage(lab: KilledEtcd, data: Path, spoil: Callable[[Path], None]) -> None:
     spoil(data)
     assert start(lab.etcd) is None
 
 
-def test_etcd_may_survive_the_loss_of_the_first_page(lab: Lab, data: Path) -> None:
+def test_etcd_may_survive_the_loss_of_the_first_page(lab: KilledEtcd, data: Path) -> None:
     first_page(data)
     cause = start(lab.etcd)
     assert cause is None or cause.reason is Reason.DATA_CORRUPTED
@@ -171,7 +171,7 @@ def make_read_only(path: Path) -> None:
 
 @pytest.mark.skipif(os.geteuid() == 0 and shutil.which("setpriv") is None, reason="drops a capability of root")
 @pytest.mark.parametrize("where", ["", "member", "member/snap", "member/snap/db"])
-def test_files_that_may_not_be_written_are_not_damaged(lab: Lab, data: Path, where: str) -> None:
+def test_files_that_may_not_be_written_are_not_damaged(lab: KilledEtcd, data: Path, where: str) -> None:
     path = data / where
     mode, argv = path.stat().st_mode, lab.etcd.argv
     make_read_only(path)
@@ -239,7 +239,7 @@ def test_the_last_error_shows_whether_the_data_is_damaged(lines: list[str], reas
     assert ("/data" in cause.message) == (reason is Reason.DATA_CORRUPTED)
 
 
-def test_etcd_starts_with_undamaged_data(lab: Lab, data: Path) -> None:
+def test_etcd_starts_with_undamaged_data(lab: KilledEtcd, data: Path) -> None:
     """So the other tests fail because of the damage, not because of the copy."""
     lab.etcd.start()
     try:

@@ -26,7 +26,7 @@ PROXY = "load_balance_proxy_server_example.py"
 
 
 @dataclass(frozen=True)
-class Lab:
+class AscendLab:
     """A private environment with one release. Its vllm_ascend may be changed; other packages are links."""
 
     release: str
@@ -109,7 +109,7 @@ def find_installation(release):
     return installation
 
 
-def create_lab(release, directory: Path) -> Lab:
+def create_lab(release, directory: Path) -> AscendLab:
     """Create a lab in an empty directory, in about a second. It runs the lab's source of this checkout."""
     installation = find_installation(release)
     packages = next(installation.glob("lib/*/site-packages"))
@@ -128,7 +128,7 @@ def create_lab(release, directory: Path) -> Lab:
         shutil.copy(installation / name, directory)
     (installation / "cache").mkdir(exist_ok=True)
     (directory / "cache").symlink_to(installation / "cache")
-    lab = Lab(release, directory)
+    lab = AscendLab(release, directory)
     subprocess.run([lab.python, "-m", "ascend_lab.models"], check=True, timeout=120)
     return lab
 

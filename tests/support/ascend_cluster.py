@@ -9,8 +9,8 @@ import urllib.error
 import urllib.request
 
 from tests.support import netns
-from tests.support.ascend import RANK_ENV, Lab
-from tests.support.cluster import RunningCluster, cluster_of
+from tests.support.ascend import RANK_ENV, AscendLab
+from tests.support.cluster import cluster_of, name_nodes
 
 READY_S = 600.0
 """For a few ranks on two busy cores."""
@@ -20,13 +20,13 @@ RANK_PORT = 6600
 _OPEN = urllib.request.build_opener(urllib.request.ProxyHandler({})).open
 
 
-def build_group(lab: Lab, ranks, *, model="glm5", args=None, **keys):
+def build_group(lab: AscendLab, ranks, *, model="glm5", args=None, **keys):
     """A group of a cluster file. `ranks`: their number on each node."""
     flags = {"served-model-name": MODEL, "max-model-len": 8192, **(args or {})}
     return {"ranks": ranks, "port": RANK_PORT, "model": str(lab.get_model(model)), "args": flags, **keys}
 
 
-def build_cluster_file(lab: Lab, groups, *, env=None, more=""):
+def build_cluster_file(lab: AscendLab, groups, *, env=None, more=""):
     """A cluster file for the nodes n0, n1, … that the groups name. `more`: further lines of YAML."""
     nodes = {node for group in groups.values() for node in group["ranks"]}
     settings = f"env: {json.dumps(RANK_ENV | (env or {}))}\n{more}"
@@ -36,7 +36,7 @@ def build_cluster_file(lab: Lab, groups, *, env=None, more=""):
     return text.replace("node_timeout: 5s, node_dead_timeout: 10s", "node_timeout: 30s, node_dead_timeout: 60s")
 
 
-def build_prefill_decode_file(lab: Lab, *, env=None, more=""):
+def build_prefill_decode_file(lab: AscendLab, *, env=None, more=""):
     """A prefill rank and the sample proxy (`ROUTER`) on n0, and a decode rank on n1. Mooncake, but no store."""
     groups = {
         "prefill": build_group(lab, {"n0": 1}, role="producer", peer="decode", kv_connector={"mooncake": {}}),
@@ -82,13 +82,8 @@ class LabNode(netns.NetNode):
 @contextlib.contextmanager
 def running(text, nodes, *, start=True, kind=LabNode):
     """The nodes at the addresses of `netns`: their names, or how many of n0, n1, …. With `start`, all are ready."""
-    netns.require_namespaces()
-    switch = netns.Switch([f"n{i}" for i in range(nodes)] if isinstance(nodes, int) else nodes)
-    cluster = RunningCluster(text, list(switch.nodes), kind)
+    cluster = netns.NetCluster(text, name_nodes(nodes) if isinstance(nodes, int) else nodes, kind)
     try:
-        for name, node in cluster.nodes.items():
-            node.namespace = switch.nodes[name]
-            node.inside = node.namespace.prefix
         if start:
             cluster.start()
             cluster.wait_ready(READY_S)
@@ -99,4 +94,3 @@ def running(text, nodes, *, start=True, kind=LabNode):
         raise
     finally:
         cluster.close()
-        switch.close()

@@ -7,14 +7,14 @@ import itertools
 import os
 import signal
 from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager
 from functools import partial
 from pathlib import Path
 from typing import Any
 
-from tests.support.cluster import RunningCluster, cluster_of, free_everywhere
-from tests.support.node import RunningNode
+from tests.support.cluster import RunningCluster, cluster_of, free_everywhere, name_nodes
+from tests.support.node import RunningNode, Stack
 from tests.support.revisions import get_target, remove_datasystem, run_command
-from yrnode.process import process_table
 
 
 class NodeWithOwnFile(RunningNode):
@@ -34,7 +34,7 @@ class ChangingCluster(RunningCluster):
         group += "\n    args: {served-model-name: demo, max-num-seqs: 8}\n    kv_connector: {ascend_store: {}}"
         text = cluster_of(nodes, groups=group, first=first)
         self.text = text if datasystem else remove_datasystem(text)
-        super().__init__(self.text, [f"n{i}" for i in range(nodes)], NodeWithOwnFile)
+        super().__init__(self.text, name_nodes(nodes), NodeWithOwnFile)
 
     def edit(self, old: str, new: str) -> None:
         assert old in self.text
@@ -95,17 +95,7 @@ class ChangingCluster(RunningCluster):
         self.wait_for_target()
 
     def power_off(self, name: str) -> None:
-        node = self[name]
-        node.kill()
-
-        def kill_components() -> bool:
-            for process in process_table.list_processes():
-                if process_table.read_marks(process.pid)[1] == str(node.home):
-                    with contextlib.suppress(ProcessLookupError):
-                        os.kill(process.pid, signal.SIGKILL)
-            return not node.left()
-
-        self.wait("end of all processes", kill_components)
+        self[name].kill_everything()
 
     def run_steps(self, *steps: Callable[[ChangingCluster], None]) -> None:
         for step in steps:
@@ -123,10 +113,14 @@ def get_config(node: RunningNode) -> dict[str, Any]:
     return node.status().get("config", {})
 
 
-@contextlib.contextmanager
-def changing_cluster(nodes: int, ranks: str, *, datasystem: bool = False) -> Iterator[ChangingCluster]:
+def changing_cluster(nodes: int, ranks: str, *, datasystem: bool = False) -> AbstractContextManager[ChangingCluster]:
     """No node is started yet."""
-    cluster = ChangingCluster(nodes, ranks, datasystem=datasystem)
+    return supervise(ChangingCluster(nodes, ranks, datasystem=datasystem))
+
+
+@contextlib.contextmanager
+def supervise(cluster: Stack) -> Iterator[Stack]:
+    """No daemon may log a traceback. A failed test shows the status of each node."""
     try:
         yield cluster
         assert not any("Traceback" in output.read_text() for output in cluster.dir.glob("out*.log"))
@@ -134,5 +128,5 @@ def changing_cluster(nodes: int, ranks: str, *, datasystem: bool = False) -> Ite
         print(*(node.cli("status").stdout for node in cluster.list_running()), sep="\n")
         raise
     finally:
-        print(*(f"--- {log.name}\n{log.read_text()}" for log in sorted(cluster.dir.glob("out*.log"))), sep="\n")
+        cluster.print_output()
         cluster.close()

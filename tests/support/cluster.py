@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
-import contextlib
 import os
 import shutil
 import tempfile
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager
 from pathlib import Path
 from typing import Any
 
-from tests.support.node import RunningNode
+from tests.support.node import RunningNode, manage
 from tests.support.ports import allocate_ports
 from tests.support.waiting import wait_until
 
@@ -93,6 +93,10 @@ class RunningCluster:
     def tail(self) -> str:
         return "\n".join(f"--- {name}\n{node.tail()}" for name, node in self.nodes.items())
 
+    def print_output(self) -> None:
+        """All that the daemons have written, for the report of a failed test."""
+        print(*(f"--- {log.name}\n{log.read_text()}" for log in sorted(self.dir.glob("out*.log"))), sep="\n")
+
     def wait_ready(self, seconds: float = 120.0) -> None:
         self.wait("ready", lambda: all(n.status()["ready"] for n in self.nodes.values()), seconds)
 
@@ -138,12 +142,11 @@ class RunningCluster:
         shutil.rmtree(self.dir, ignore_errors=True)
 
 
-@contextlib.contextmanager
-def cluster(text: str, nodes: int, *, start: bool = True) -> Iterator[RunningCluster]:
-    found = RunningCluster(text, [f"n{i}" for i in range(nodes)])
-    try:
-        if start:
-            found.start()
-        yield found
-    finally:
-        found.close()
+def name_nodes(count: int) -> list[str]:
+    return [f"n{i}" for i in range(count)]
+
+
+def cluster(
+    text: str, nodes: int, *, start: bool = True, ready: bool = False
+) -> AbstractContextManager[RunningCluster]:
+    return manage(RunningCluster(text, name_nodes(nodes)), start=start, ready=ready)

@@ -13,8 +13,8 @@ from pathlib import Path
 from typing import Any
 
 from tests.support import netns
-from tests.support.changing_cluster import ChangingCluster, NodeWithOwnFile
-from tests.support.cluster import RunningCluster, cluster_of
+from tests.support.changing_cluster import ChangingCluster, NodeWithOwnFile, supervise
+from tests.support.cluster import cluster_of, name_nodes
 from tests.support.etcd import ETCD_35
 from tests.support.node import BIN, NO_PROBES
 from tests.support.revisions import remove_datasystem, run_command
@@ -29,11 +29,10 @@ class EtcdMachine(netns.NetNode, NodeWithOwnFile):
     pass
 
 
-class EtcdMachines(ChangingCluster):
+class EtcdMachines(ChangingCluster, netns.NetCluster):
     """etcd begins on n0. `groups`: by name, the node of its only rank."""
 
     def __init__(self, nodes: int, groups: dict[str, str], *, tls: bool, datasystem: bool, etcd: Path) -> None:
-        names = [f"n{i}" for i in range(nodes)]
         lines = "".join(
             f"\n  {name}:\n    ranks: {{{node}: 1}}\n    port: {RANK_PORT}\n    model: demo\n"
             "    kv_connector: {ascend_store: {}}"
@@ -43,11 +42,7 @@ class EtcdMachines(ChangingCluster):
         text = text.replace("bin: {", f"bin: {{etcd: {etcd}, ").replace("etcd: {", f"etcd: {{{TLS if tls else ''}")
         text = text.replace(", node_timeout: 5s, node_dead_timeout: 10s", "")
         self.text = text if datasystem else remove_datasystem(text)
-        RunningCluster.__init__(self, self.text, names, EtcdMachine)
-        self.switch = netns.Switch(names)
-        for name, node in self.nodes.items():
-            assert isinstance(node, EtcdMachine)
-            node.inside = self.switch.nodes[name].prefix
+        netns.NetCluster.__init__(self, self.text, name_nodes(nodes), EtcdMachine)
 
     def set_members(self, *nodes: str) -> None:
         self.text = re.sub(r"nodes: \[[^]]*\]", f"nodes: [{', '.join(nodes)}]", self.text, count=1)
@@ -92,6 +87,12 @@ class EtcdMachines(ChangingCluster):
     def get_last_event(self, on: str) -> int:
         return int(self[on].events()[-1]["seq"])
 
+    def close(self) -> None:
+        print(*(f"--- {log}\n{log.read_text()[-3000:]}" for log in self.dir.glob("*/log/etcd*.log")), sep="\n")
+        for node in self.list_running():
+            node.kill_everything()
+        super().close()
+
 
 @contextlib.contextmanager
 def etcd_machines(
@@ -105,9 +106,7 @@ def etcd_machines(
     more: str = "",
 ) -> Iterator[EtcdMachines]:
     """All groups and workers are ready. `more`: further lines of the cluster file."""
-    netns.require_namespaces()
-    cluster = EtcdMachines(nodes, groups, tls=tls, datasystem=datasystem, etcd=etcd)
-    try:
+    with supervise(EtcdMachines(nodes, groups, tls=tls, datasystem=datasystem, etcd=etcd)) as cluster:
         cluster.set_members(*members)
         cluster.text += more
         cluster.distribute_file()
@@ -118,14 +117,3 @@ def etcd_machines(
         if datasystem:
             cluster.wait_ready(TIMEOUT_S)
         yield cluster
-        assert not any("Traceback" in output.read_text() for output in cluster.dir.glob("out*.log"))
-    except AssertionError:
-        print(*(node.cli("status").stdout for node in cluster.list_running()), sep="\n")
-        print(*(f"--- {log}\n{log.read_text()[-3000:]}" for log in cluster.dir.glob("*/log/etcd*.log")), sep="\n")
-        raise
-    finally:
-        print(*(f"--- {log.name}\n{log.read_text()}" for log in sorted(cluster.dir.glob("out*.log"))), sep="\n")
-        for node in cluster.list_running():
-            node.kill()
-        cluster.close()
-        cluster.switch.close()

@@ -108,10 +108,10 @@ class Switch:
 class NetNode(RunningNode):
     """A node in its namespace. Requests use its control socket, which an interrupted network does not affect."""
 
-    inside: tuple[str, ...] = ()
+    namespace: Namespace
 
     def start(self, env: dict[str, str] | None = None, prefix: Sequence[str] = ()) -> None:
-        super().start(env, (*self.inside, *prefix))
+        super().start(env, (*self.namespace.prefix, *prefix))
 
     def get(self, path: str) -> tuple[int, str]:
         connection = UnixConnection(self.dir / self.name / "run" / CONTROL_SOCKET, 5.0)
@@ -131,19 +131,16 @@ def require_namespaces() -> None:
         pytest.skip(f"network namespaces need root and {', '.join(missing or _TOOLS)}")
 
 
-@contextlib.contextmanager
-def networked(text: str, nodes: int) -> Iterator[tuple[RunningCluster, Switch]]:
-    """`text`: a cluster file made with this module's `address`. Skips where namespaces cannot be made."""
-    require_namespaces()
-    names = [f"n{i}" for i in range(nodes)]
-    switch = Switch(names)
-    found = RunningCluster(text, names, NetNode)
-    try:
-        for name, node in found.nodes.items():
-            assert isinstance(node, NetNode)
-            node.inside = switch.nodes[name].prefix
-        found.start()
-        yield found, switch
-    finally:
-        found.close()
-        switch.close()
+class NetCluster(RunningCluster):
+    """`text` has this module's `address` for each node. Skips the test where namespaces cannot be made."""
+
+    def __init__(self, text: str, names: Sequence[str], kind: type[NetNode] = NetNode) -> None:
+        require_namespaces()
+        super().__init__(text, names, kind)
+        self.switch = Switch(names)
+        for name in names:
+            self[name].namespace = self.switch.nodes[name]
+
+    def close(self) -> None:
+        super().close()
+        self.switch.close()

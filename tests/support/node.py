@@ -14,8 +14,9 @@ import tempfile
 import urllib.error
 import urllib.request
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import AbstractContextManager
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
 from tests.support import guarded_daemon
 from tests.support.etcd import free_ports
@@ -34,6 +35,7 @@ checks:
   rank.speed: {mode: off}
 """
 """The same, if the engines must be idle: those that step notice the exit of another one, and exit too."""
+Stack = TypeVar("Stack", bound=Any)
 _OPEN = urllib.request.build_opener(urllib.request.ProxyHandler({})).open
 
 
@@ -175,17 +177,31 @@ class RunningNode:
         self.process.kill()
         self.process.wait(30)
 
+    def signal_components(self, number: int) -> None:
+        home = str(self.home)
+        for pid in [p.pid for p in process_table.list_processes() if process_table.read_marks(p.pid)[1] == home]:
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(pid, number)
+
+    def kill_everything(self) -> None:
+        """The daemon and its components, as a loss of power does."""
+        self.kill()
+        self.process = None
+
+        def kill_components() -> bool:
+            # A component may have forked since the processes were listed.
+            self.signal_components(signal.SIGKILL)
+            return not self.left()
+
+        self.wait("the end of all processes", kill_components)
+
     def close(self) -> None:
         if self.process is not None and self.process.poll() is None:
             with contextlib.suppress(subprocess.TimeoutExpired):
                 self.stop()
             if self.process.poll() is None:
                 self.kill()
-        home = str(self.home)
-        for proc in process_table.list_processes():
-            if process_table.read_marks(proc.pid)[1] == home:
-                with contextlib.suppress(ProcessLookupError):
-                    os.kill(proc.pid, signal.SIGKILL)
+        self.signal_components(signal.SIGKILL)
         shutil.rmtree(self.dir, ignore_errors=True)
 
 
@@ -224,11 +240,15 @@ log_dir: ./log
 
 
 @contextlib.contextmanager
-def yrnode(text: str, *, start: bool = True) -> Iterator[RunningNode]:
-    node = RunningNode(text)
-    try:
+def manage(stack: Stack, *, start: bool = True, ready: bool = False) -> Iterator[Stack]:
+    """Start a node or a cluster, optionally wait until it is ready, and remove it after the block."""
+    with contextlib.closing(stack):
         if start:
-            node.start()
-        yield node
-    finally:
-        node.close()
+            stack.start()
+        if ready:
+            stack.wait_ready()
+        yield stack
+
+
+def yrnode(text: str, *, start: bool = True, ready: bool = False) -> AbstractContextManager[RunningNode]:
+    return manage(RunningNode(text), start=start, ready=ready)

@@ -6,12 +6,11 @@ import json
 import os
 import re
 import urllib.request
-from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager
 from pathlib import Path
 
 from tests.support.cluster import cluster_of, free_everywhere
-from tests.support.node import RunningNode
+from tests.support.node import RunningNode, manage
 
 FAKE_PROXY = Path(__file__).with_name("ascend_proxy.py")
 PROXY = os.environ.get("YRNODE_ASCEND_PROXY", str(FAKE_PROXY))
@@ -70,16 +69,8 @@ class Node(RunningNode):
         self.wait(f"members {expected}", lambda: self.members() == wanted, 30)
 
 
-@contextmanager
-def running(text: str) -> Iterator[Node]:
-    """The node, ready."""
-    found = Node(text)
-    try:
-        found.start()
-        found.wait_ready()
-        yield found
-    finally:
-        found.close()
+def running(text: str) -> AbstractContextManager[Node]:
+    return manage(Node(text), ready=True)
 
 
 def two_replicas(kind: str, router_args: str = "") -> str:

@@ -14,9 +14,9 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.incidents.machines import Machine
+from tests.incidents.machines import Machine, MachineCluster
 from tests.support import netns
-from tests.support.cluster import RunningCluster, cluster_of
+from tests.support.cluster import cluster_of
 from tests.support.etcd import PARTS
 from tests.support.revisions import remove_datasystem, run_command
 from tests.support.routed_node import FAKE_PROXY
@@ -52,31 +52,19 @@ def find_programs() -> dict[str, str]:
     return found
 
 
-class SeveralRouters(RunningCluster):
+class SeveralRouters(MachineCluster):
     """`vllm_router`: the program, instead of the sample proxy."""
 
     def __init__(self, vllm_router: str = "") -> None:
-        netns.require_namespaces()
         own = {"vllm_router": vllm_router} if vllm_router else {"python": "python"}
         programs = "".join(f"{key}: {path}, " for key, path in (find_programs() | own).items())
         kind = "kind: vllm-router\n  args: {request-timeout-secs: 600}" if vllm_router else f"script: {FAKE_PROXY}"
         more = _ROUTER.replace("KIND", kind)
         text = remove_datasystem(cluster_of(3, groups=_GROUPS, more=more, at=netns.address, first=21000))
         text = text.replace("etcd: {nodes: [n0]", "etcd: {nodes: [n2]").replace("bin: {", f"bin: {{{programs}")
-        super().__init__(text, NODES, Machine)
-        self.switch = netns.Switch(NODES)
+        super().__init__(text, NODES)
         self._client_host = self.switch.add_host("client", "10.77.0.200")
-        for name in NODES:
-            self.boot(name)
-
-    def __getitem__(self, name: str) -> Machine:
-        machine = self.nodes[name]
-        assert isinstance(machine, Machine)
-        return machine
-
-    def boot(self, name: str) -> None:
-        self[name].inside = self.switch.reset_host(name, netns.address(int(name[1:]))).prefix
-        self[name].boot()
+        self.start()
 
     def add_spare(self, name: str) -> None:
         text = self["n2"].config.read_text()
@@ -87,12 +75,8 @@ class SeveralRouters(RunningCluster):
         self.nodes[name] = Machine(text, name, self.dir)
         run_command(self["n2"], "apply")
         self.switch.add_host(name, own)
-        self.boot(name)
+        self.power_on(name)
         self[name].wait_for_etcd()
-
-    def power_off(self, name: str) -> None:
-        self.switch.cut(name)
-        self[name].kill_everything()
 
     def get_routers(self) -> dict[str, str]:
         return {node: router["state"] for node, router in self["n2"].status().get("routers", {}).items()}
@@ -135,10 +119,3 @@ class SeveralRouters(RunningCluster):
         with self._client_host.entered(), socket.socket() as probe:
             probe.settimeout(0.1)
             return probe.connect_ex((ADDRESS, PORT)) == 0
-
-    def close(self) -> None:
-        for name in self.nodes:
-            if self[name].process is not None:
-                self[name].kill_everything()
-        super().close()
-        self.switch.close()

@@ -11,7 +11,7 @@ from functools import partial
 import pytest
 
 from tests.support import routed_node
-from tests.support.cluster import RunningCluster
+from tests.support.cluster import RunningCluster, name_nodes
 from tests.support.node import BIN
 from tests.support.releases import FORMAT_2, VERSIONS, build_release
 from yrnode.model.substitutes import SUBSTITUTES
@@ -52,7 +52,7 @@ def start_old_cluster(text, nodes=1, release=FORMAT_2):
     """Yield it when it is ready. Afterwards, no daemon may have met data that it could not read."""
     # Otherwise each daemon would take the Python beside it.
     text = text.replace("vllm: [python,", f"vllm: [{sys.executable},")
-    cluster = RunningCluster(text, [f"n{i}" for i in range(nodes)], partial(UpgradedNode, release))
+    cluster = RunningCluster(text, name_nodes(nodes), partial(UpgradedNode, release))
     try:
         cluster.start()
         cluster.wait_ready(240)
@@ -62,7 +62,7 @@ def start_old_cluster(text, nodes=1, release=FORMAT_2):
         ] == []
         assert [*cluster.dir.rglob("*.unreadable*"), *cluster.dir.rglob("*.corrupt*")] == []
     finally:
-        print(*(f"--- {log.name}\n{log.read_text()}" for log in sorted(cluster.dir.glob("out*.log"))), sep="\n")
+        cluster.print_output()
         cluster.close()
 
 

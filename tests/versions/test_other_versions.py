@@ -101,8 +101,7 @@ async def test_a_member_with_users_responds_without_a_quorum(tmp_path):
 
 def test_apply_accepts_a_patch_of_etcd_and_rejects_an_unsupported_step():
     text = re.sub("(kv_connector|checks): .*", "", re.sub("datasystem: .*", "datasystem: false", cluster_text()))
-    with yrnode(text.replace("bin: {", f"bin: {{etcd: {ETCD_35}, ")) as node:
-        node.wait_ready()
+    with yrnode(text.replace("bin: {", f"bin: {{etcd: {ETCD_35}, "), ready=True) as node:
         node.wait_for_etcd()
         next_minor = node.dir / "etcd-3.6"
         next_minor.write_text("#!/bin/sh\necho etcd Version: 3.6.14\n")

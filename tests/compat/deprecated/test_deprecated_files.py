@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.node.test_operator_requests import CLUSTER_FILE, Lab
+from tests.node.test_operator_requests import CLUSTER_FILE, RequestedNode
 from tests.support.releases import FORMAT_1, build_release
 from yrnode.compat.deprecated import fake_engine
 from yrnode.config.load import load_cluster, parse_cluster_file
@@ -63,7 +63,7 @@ def test_the_example_files_of_that_release_are_valid():
 
 
 async def test_a_node_may_be_named_local(tmp_path):
-    lab = Lab(tmp_path, CLUSTER_FILE.replace("n1", "local"))
+    lab = RequestedNode(tmp_path, CLUSTER_FILE.replace("n1", "local"))
     await lab.request("stop", "local")
     assert {target: r.should_run for target, r in lab.node_state.operator_requests.items()} == {"local": False}
     assert lab.node_state.components["etcd"].should_run
@@ -72,7 +72,7 @@ async def test_a_node_may_be_named_local(tmp_path):
 
 
 async def test_a_group_may_be_named_local(tmp_path):
-    lab = Lab(tmp_path, CLUSTER_FILE.replace("serve", "local"))
+    lab = RequestedNode(tmp_path, CLUSTER_FILE.replace("serve", "local"))
     await lab.request("stop", "local")
     assert {target: r.should_run for target, r in lab.node_state.operator_requests.items()} == {"local": False}
     assert lab.node_state.components["etcd"].should_run

@@ -44,7 +44,7 @@ report("started")
 """
 
 
-class Lab:
+class InitUnderTest:
     def __init__(self, where: Path) -> None:
         self.report_file, self.script, self.output = where / "reports", where / "daemon.py", where / "output"
         self.report_file.touch()
@@ -87,14 +87,14 @@ class Lab:
 
 
 @pytest.fixture
-def lab(tmp_path: Path) -> Iterator[Lab]:
-    found = Lab(tmp_path)
+def lab(tmp_path: Path) -> Iterator[InitUnderTest]:
+    found = InitUnderTest(tmp_path)
     yield found
     if found.process is not None and found.process.poll() is None:
         found.close()
 
 
-def test_the_exit_code_of_a_first_daemon_is_returned_without_a_restart(lab: Lab) -> None:
+def test_the_exit_code_of_a_first_daemon_is_returned_without_a_restart(lab: InitUnderTest) -> None:
     lab.start("sys.exit(2)")
     assert lab.end() == 2
     assert len(lab.reports("started")) == 1
@@ -107,7 +107,7 @@ def test_a_program_that_cannot_be_started_gives_exit_code_127(tmp_path: Path) ->
     assert (done.returncode, done.stderr) == (127, "yrnode: cannot start /no/such: No such file or directory\n")
 
 
-def test_a_daemon_is_restarted_after_a_signal_and_after_an_error_once_it_has_served(lab: Lab) -> None:
+def test_a_daemon_is_restarted_after_a_signal_and_after_an_error_once_it_has_served(lab: InitUnderTest) -> None:
     lab.start(
         """
 count = len(open(sys.argv[1]).readlines())
@@ -126,7 +126,7 @@ sys.exit(0)
     assert "exited with code 2; restarting it in 0.8 s" in text
 
 
-def test_a_stop_request_is_kept_until_the_daemon_can_handle_it(lab: Lab) -> None:
+def test_a_stop_request_is_kept_until_the_daemon_can_handle_it(lab: InitUnderTest) -> None:
     lab.start(
         """
 time.sleep(0.5)
@@ -141,7 +141,7 @@ serve(20)
     assert lab.reports("stopped") == lab.reports("started")
 
 
-def test_a_second_stop_request_is_not_forwarded(lab: Lab) -> None:
+def test_a_second_stop_request_is_not_forwarded(lab: InitUnderTest) -> None:
     """This daemon would be killed by a second SIGTERM, as yrnode while it exits."""
     lab.start(
         """
@@ -164,7 +164,7 @@ serve(20)
     assert len(lab.reports("started")) == 1
 
 
-def test_a_stop_fails_after_several_daemons_were_killed(lab: Lab) -> None:
+def test_a_stop_fails_after_several_daemons_were_killed(lab: InitUnderTest) -> None:
     lab.start(
         """
 serve(0.2)
@@ -181,7 +181,7 @@ serve(20)
     assert "stopping the components failed" in lab.output.read_text()
 
 
-def test_a_stop_request_between_two_daemons_reaches_the_next_one(lab: Lab) -> None:
+def test_a_stop_request_between_two_daemons_reaches_the_next_one(lab: InitUnderTest) -> None:
     lab.start(
         """
 signal.signal(signal.SIGTERM, stop)
@@ -198,7 +198,7 @@ os.kill(os.getpid(), signal.SIGKILL)
     assert lab.reports("stopped") == lab.reports("started")[-1:]
 
 
-def test_a_silent_daemon_is_aborted_and_then_killed(lab: Lab) -> None:
+def test_a_silent_daemon_is_aborted_and_then_killed(lab: InitUnderTest) -> None:
     """The first daemon logs where it hangs. The second ignores SIGABRT. The third one works."""
     lab.start(
         """
@@ -225,7 +225,7 @@ sys.exit(0)
     assert "was killed by SIGKILL" in text
 
 
-def test_a_stopped_daemon_ends_after_sigabrt(lab: Lab) -> None:
+def test_a_stopped_daemon_ends_after_sigabrt(lab: InitUnderTest) -> None:
     lab.start("serve(0.2); report('serving'); serve(60)", watchdog_s=1.0)
     (first,) = lab.wait("daemon", lambda: lab.reports("serving"))
     os.kill(first, signal.SIGSTOP)
@@ -234,7 +234,7 @@ def test_a_stopped_daemon_ends_after_sigabrt(lab: Lab) -> None:
     assert "SIGKILL" not in lab.output.read_text()
 
 
-def test_a_paused_container_is_not_a_hanging_daemon(lab: Lab) -> None:
+def test_a_paused_container_is_not_a_hanging_daemon(lab: InitUnderTest) -> None:
     """When a container or its host is paused, the daemon cannot run either."""
     lab.start("serve(0.2); report('serving'); serve(60)", watchdog_s=3.0)
     (daemon,) = lab.wait("daemon", lambda: lab.reports("serving"))
@@ -251,7 +251,7 @@ def test_a_paused_container_is_not_a_hanging_daemon(lab: Lab) -> None:
     assert lab.output.read_text() == ""
 
 
-def test_watchdog_messages_of_other_processes_are_ignored(lab: Lab) -> None:
+def test_watchdog_messages_of_other_processes_are_ignored(lab: InitUnderTest) -> None:
     """If the container uses the host's network, every process can send to the socket."""
     lab.start(
         """
@@ -268,7 +268,7 @@ time.sleep(30)
     lab.wait("its end", lambda: "was killed by SIGABRT" in lab.output.read_text())
 
 
-def test_sigusr1_restarts_the_daemon_without_delay(lab: Lab) -> None:
+def test_sigusr1_restarts_the_daemon_without_delay(lab: InitUnderTest) -> None:
     lab.start(
         """
 from yrnode.node.container.contract import EXIT_DETACHED
@@ -291,7 +291,7 @@ serve(60)
     assert lab.end() == 0
 
 
-def test_orphans_are_reaped(lab: Lab) -> None:
+def test_orphans_are_reaped(lab: InitUnderTest) -> None:
     lab.start(
         """
 for _ in range(600):

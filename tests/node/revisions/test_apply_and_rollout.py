@@ -21,8 +21,7 @@ pytestmark = [pytest.mark.timeout(400), pytest.mark.long]
 
 
 def test_only_a_rollout_changes_the_revision_and_a_wrong_flag_returns() -> None:
-    with cluster(remove_datasystem(cluster_of(2, args=", max-num-seqs: 8")), 2) as nodes:
-        nodes.wait_ready()
+    with cluster(remove_datasystem(cluster_of(2, args=", max-num-seqs: 8")), 2, ready=True) as nodes:
         n0, n1, pids = nodes["n0"], nodes["n1"], nodes.pids()
         wait_for_target(n1, "serve", good=1)
         assert "no change" in run_command(n1, "apply")
@@ -73,8 +72,7 @@ def test_only_a_rollout_changes_the_revision_and_a_wrong_flag_returns() -> None:
 
 
 def test_etcd_and_cache_roll_out_and_return() -> None:
-    with cluster(cluster_of(1), 1) as nodes:
-        nodes.wait_ready()
+    with cluster(cluster_of(1), 1, ready=True) as nodes:
         node, ranks = nodes["n0"], nodes.pids("rank")
         for target, component, key, flag in (
             ("etcd", "etcd", "etcd: {", "snapshot-count"),

@@ -67,8 +67,7 @@ def test_a_new_rank_begins_with_the_limits_of_another_one() -> None:
 def test_a_wrong_timeout_causes_no_restart_hides_no_hang_and_blocks_no_start() -> None:
     right = "rank.health: {period: 200ms, timeout: 5s}, rank.canary: {period: 1s, timeout: 10s}"
     wrong = "rank.health: {period: 200ms, timeout: 0.01ms}, rank.canary: {period: 1s, timeout: 1ms}"
-    with cluster(remove_datasystem(cluster_of(1, more=f"checks: {{{right}}}")), 1) as nodes:
-        nodes.wait_ready()
+    with cluster(remove_datasystem(cluster_of(1, more=f"checks: {{{right}}}")), 1, ready=True) as nodes:
         node, pids = nodes["n0"], nodes.pids()
 
         def wait_for_problem(checks: str) -> None:

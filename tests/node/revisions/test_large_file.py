@@ -12,8 +12,7 @@ pytestmark = [pytest.mark.timeout(400), pytest.mark.long]
 
 
 def test_another_node_reads_the_largest_file_and_a_larger_one_is_refused() -> None:
-    with cluster(remove_datasystem(cluster_of(2, args=", max-num-seqs: 8")), 2) as nodes:
-        nodes.wait_ready()
+    with cluster(remove_datasystem(cluster_of(2, args=", max-num-seqs: 8")), 2, ready=True) as nodes:
         n0, n1 = nodes["n0"], nodes["n1"]
         line = '# "一行注释", which JSON makes longer\n'
         count = (MAX_BYTES - n0.config.stat().st_size) // len(line.encode())

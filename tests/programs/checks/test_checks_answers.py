@@ -34,7 +34,7 @@ KINDS = ("words", "digits", "count", "facts", "chat", "cache")
 PLACE = dict.fromkeys(("do_remote_prefill", "remote_engine_id", "remote_host", "remote_port"), 1)
 
 
-class Lab:
+class AnsweringServers:
     """`spoil(name, prompt, is_repeated)`: whether the server of that name answers wrongly. Time is virtual.
     `block`: a shorter prompt has no cache hit, and does not count as repeated. `count`: changes what a request adds
     to the counters."""
@@ -111,17 +111,19 @@ class Lab:
 
 
 @pytest.fixture
-async def lab(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Lab]:
+async def lab(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[AnsweringServers]:
     monkeypatch.setattr(cache_counters, "COUNT_DELAYS_S", (0.0,))
     async with aiohttp.ClientSession() as http:
-        lab, app = Lab(http, tmp_path / "answers.json"), web.Application()
+        lab, app = AnsweringServers(http, tmp_path / "answers.json"), web.Application()
         app.router.add_route("*", "/{name}/{path:.*}", lab.handle)
         async with TestServer(app) as server:
             lab.url = str(server.make_url("")).rstrip("/")
             yield lab
 
 
-async def test_the_calibration_is_saved_and_then_one_probe_is_sent_in_a_period(lab: Lab, tmp_path: Path) -> None:
+async def test_the_calibration_is_saved_and_then_one_probe_is_sent_in_a_period(
+    lab: AnsweringServers, tmp_path: Path
+) -> None:
     check = lab.create()
     assert (await lab.run(check, REQUIRED_RIGHT)).detail == f"calibrated: {', '.join(KINDS)}"
     lab.requests.clear()
@@ -141,7 +143,7 @@ async def test_the_calibration_is_saved_and_then_one_probe_is_sent_in_a_period(l
     ],
 )
 async def test_a_fault_is_found_within_a_round_and_its_end_too(
-    lab: Lab, spoil: Any, kinds: str, collapsed: bool
+    lab: AnsweringServers, spoil: Any, kinds: str, collapsed: bool
 ) -> None:
     lab.calibrate()
     await lab.run(check := lab.create())
@@ -154,7 +156,7 @@ async def test_a_fault_is_found_within_a_round_and_its_end_too(
     assert (await lab.run(check, len(KINDS))).status is CheckStatus.OK
 
 
-async def test_wrong_blocks_of_another_rank(lab: Lab) -> None:
+async def test_wrong_blocks_of_another_rank(lab: AnsweringServers) -> None:
     lab.calibrate("shared-cache")
     await lab.create(url=f"{lab.url}/other").probe(replace(SUBJECT, component="rank/serve/1"))
     lab.spoil = lambda name, prompt, _: (
@@ -216,7 +218,7 @@ async def test_wrong_blocks_of_a_busy_rank_are_found_and_their_end_too(lab):
     assert (await lab.run(check, len(KINDS))).status is CheckStatus.OK
 
 
-async def test_single_wrong_answers_and_errors_are_no_alarm(lab: Lab) -> None:
+async def test_single_wrong_answers_and_errors_are_no_alarm(lab: AnsweringServers) -> None:
     lab.calibrate()
     lab.spoil = lambda *_: len(lab.requests) % 50 == 1
     assert (await lab.run(check := lab.create(), 10)).status is CheckStatus.OK
@@ -224,7 +226,7 @@ async def test_single_wrong_answers_and_errors_are_no_alarm(lab: Lab) -> None:
     assert (await lab.run(check, 10)).status is CheckStatus.OK
 
 
-async def test_a_collapse_during_the_calibration_is_reported_and_does_not_spoil_it(lab: Lab) -> None:
+async def test_a_collapse_during_the_calibration_is_reported_and_does_not_spoil_it(lab: AnsweringServers) -> None:
     await lab.run(check := lab.create(), 3)
     lab.spoil = lambda *_: True
     assert (await lab.run(check, 5)).measurements["collapsed"]
@@ -233,7 +235,7 @@ async def test_a_collapse_during_the_calibration_is_reported_and_does_not_spoil_
 
 @pytest.mark.parametrize(("status", "requests"), [(200, 2 * len(KINDS)), (404, len(KINDS) + 2)])
 async def test_a_model_that_never_passes_gets_no_more_probes_until_its_next_start(
-    lab: Lab, status: int, requests: int
+    lab: AnsweringServers, status: int, requests: int
 ) -> None:
     lab.spoil, lab.status = lambda *_: True, status
     result = await lab.run(lab.create(), 20)
@@ -243,37 +245,39 @@ async def test_a_model_that_never_passes_gets_no_more_probes_until_its_next_star
 
 
 @pytest.mark.parametrize(("is_on_trial", "status"), [(True, CheckStatus.FAIL), (False, CheckStatus.UNKNOWN)])
-async def test_another_model_must_pass_the_same_kinds_in_a_rollout(lab: Lab, is_on_trial: bool, status: Any) -> None:
+async def test_another_model_must_pass_the_same_kinds_in_a_rollout(
+    lab: AnsweringServers, is_on_trial: bool, status: Any
+) -> None:
     lab.calibrate()
     await lab.run(lab.create())
     lab.spoil, lab.is_on_trial = lambda *_: True, is_on_trial
     assert (await lab.run(lab.create(weights="/new"))).status is status
 
 
-async def test_a_first_round_without_answers_is_repeated(lab: Lab) -> None:
+async def test_a_first_round_without_answers_is_repeated(lab: AnsweringServers) -> None:
     lab.status = 500
     assert not (await lab.run(check := lab.create(), 2)).passes_gate
     assert (await lab.run(check)).passes_gate
 
 
-async def test_a_decode_rank_gets_only_prompts_that_prefill_has_computed(lab: Lab) -> None:
+async def test_a_decode_rank_gets_only_prompts_that_prefill_has_computed(lab: AnsweringServers) -> None:
     assert (await lab.run(lab.create(is_decode=True))).status is CheckStatus.OK
     assert [body[TRANSFER]["do_remote_prefill"] for name, body in lab.requests if name == "own"] == [1] * 5
 
 
-async def test_a_prefill_rank_generates_one_token(lab: Lab) -> None:
+async def test_a_prefill_rank_generates_one_token(lab: AnsweringServers) -> None:
     assert "unknown" not in (await lab.run(lab.create(is_prefill=True), 3)).detail
     assert {body["max_tokens"] for _, body in lab.requests} == {1}
 
 
-async def test_embeddings_that_lose_their_meaning(lab: Lab) -> None:
+async def test_embeddings_that_lose_their_meaning(lab: AnsweringServers) -> None:
     lab.embed = lambda text: [0.1 + (text in pair) for pair in _PARAPHRASES]
     assert (await lab.run(check := lab.create(), REQUIRED_RIGHT)).detail == "calibrated: meaning"
     lab.embed = lambda _: [1.0, 2.0]
     assert "wrong answers to probes of kind meaning" in (await lab.run(check)).detail
 
 
-async def test_an_incomplete_group_gets_no_probe(lab: Lab) -> None:
+async def test_an_incomplete_group_gets_no_probe(lab: AnsweringServers) -> None:
     lab.context.get_shared(RankContext).is_group_ready = lambda _: False
     await lab.run(lab.create())
     await lab.run(lab.create("speed"))
@@ -308,7 +312,9 @@ def test_a_damaged_file_counts_as_empty(tmp_path: Path, content: str) -> None:
     ("replicas", "replica_s", "status"),
     [((), 0.2, CheckStatus.FAIL), (("b",), 0.2, CheckStatus.FAIL), (("b",), 0.9, CheckStatus.OK)],
 )
-async def test_a_slow_rank(lab: Lab, replicas: tuple[str, ...], replica_s: float, status: CheckStatus) -> None:
+async def test_a_slow_rank(
+    lab: AnsweringServers, replicas: tuple[str, ...], replica_s: float, status: CheckStatus
+) -> None:
     await lab.run(check := lab.create("speed", replicas=replicas), 10)
     lab.seconds = {"own": 1.0, "other": replica_s}
     assert (await lab.run(check, SLOW_TIMINGS - 1)).status is CheckStatus.OK
@@ -316,7 +322,7 @@ async def test_a_slow_rank(lab: Lab, replicas: tuple[str, ...], replica_s: float
     assert (await lab.run(lab.create("speed", command="another"), 2 * SLOW_TIMINGS)).status is CheckStatus.OK
 
 
-async def test_another_template_is_reported_until_its_revision_is_good(lab: Lab) -> None:
+async def test_another_template_is_reported_until_its_revision_is_good(lab: AnsweringServers) -> None:
     await lab.run(check := lab.create("template"))
     lab.is_on_trial = True
     assert (await lab.run(check)).status is CheckStatus.OK
