@@ -22,8 +22,8 @@ from tests.support.exits import explain_exit
 from tests.support.waiting import wait_until
 from yrnode.model.cause import Reason
 from yrnode.model.rank_start import StartPhase
-from yrnode.programs.base.preflight.versions import is_at_least
 from yrnode.process.exit import ProcessExit
+from yrnode.programs.base.preflight.versions import is_at_least
 from yrnode.programs.vllm.client.cache_counters import parse_cache_counters
 from yrnode.programs.vllm.client.engine_metrics import parse_engine_metrics
 from yrnode.programs.vllm.logs.engine_errors import find_fatal_exception
