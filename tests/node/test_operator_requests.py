@@ -23,7 +23,7 @@ from yrnode.model.remedy import Ladder, LadderReport, Remedy, Step
 from yrnode.model.routing import Desired
 from yrnode.model.snapshot import Connection, NodeAbsence
 from yrnode.node.coordination.group_coordinator import GroupCoordinator
-from yrnode.node.daemon.node_service import LocalNodeService
+from yrnode.node.daemon.node_handle import NodeHandle
 from yrnode.node.persisted_state import LADDER_FILE, PersistedState
 from yrnode.node.revisions.installation import follow_revisions, set_current_revision
 from yrnode.node.revisions.startup import create_library, find_local_config, load_revisions
@@ -68,7 +68,7 @@ class FakeCoordination:
 
 
 class RequestedNode:
-    """The service of node n0 with the parts that it needs."""
+    """The daemon of node n0 with the parts that it needs."""
 
     def __init__(self, directory: Path, text: str = CLUSTER_FILE) -> None:
         file = directory / "cluster.yaml"
@@ -96,13 +96,13 @@ class RequestedNode:
             node_state=self.node_state, groups=self.groups, cluster_sync=coordination, routing=routing
         )
         identity = DaemonIdentity("n0", "lab", "1", 0.0)
-        self.service = LocalNodeService(identity, self.events, unused, supervisor, unused, unused, unused)  # type: ignore[arg-type]
+        self.node = NodeHandle(identity, self.events, unused, supervisor, unused, unused, unused)  # type: ignore[arg-type]
 
     async def request(self, verb: str, target: str, dry_run: bool = False) -> dict[str, Any]:
-        return await self.service.request_control(verb, target, ROOT, "", dry_run)
+        return await self.node.request_control(verb, target, ROOT, "", dry_run)
 
     async def drain(self, dry_run: bool = False) -> dict[str, Any]:
-        return await self.service.request_drain("n0", ROOT, "", 5.0, dry_run)
+        return await self.node.request_drain("n0", ROOT, "", 5.0, dry_run)
 
     def list_events(self) -> list[str]:
         return [event.type.value for event in self.events.list_events_after(0)]
@@ -225,7 +225,7 @@ async def test_the_stop_after_a_drain_keeps_its_reason(lab: RequestedNode, monke
         return 0
 
     monkeypatch.setattr(draining, "count_unfinished_requests", count_requests)
-    await lab.service.request_drain("n0", ROOT, "new fans", 5.0, False)
+    await lab.node.request_drain("n0", ROOT, "new fans", 5.0, False)
     for _ in range(10):
         await lab.draining._continue_drains()
     request = lab.node_state.operator_requests["n0"]
@@ -367,7 +367,7 @@ async def test_a_coupled_group_leaves_the_router_only_while_the_restart_can_begi
     def get_desired() -> Desired:
         return evaluate_backends([backend], node_state.create_snapshot(0.0))[backend.url].state
 
-    await serving.service.request_control("restart", "serve", ROOT, "", False, 60.0)
+    await serving.node.request_control("restart", "serve", ROOT, "", False, 60.0)
     assert (get_desired(), node_state.groups["serve"].restart_request) == (Desired.ABSENT, None)
     if end == "next generation":
         node_state.restore_group(replace(node_state.groups["serve"], record=record(n=4)))

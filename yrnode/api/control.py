@@ -31,7 +31,7 @@ from yrnode.model.cause import Cause, Reason
 from yrnode.model.event import EventType
 from yrnode.model.identity import Requester
 from yrnode.node.daemon.etcd_recovery import RecoveryRequest
-from yrnode.node.daemon.node_service import LocalNodeService
+from yrnode.node.daemon.node_handle import NodeHandle
 from yrnode.node.operator.apply import ApplyRequest
 from yrnode.node.operator.replace import ReplaceRequest
 from yrnode.node.operator.rollout import RolloutStep
@@ -53,7 +53,7 @@ _ANY_BODY = dict[str, Any]
 _FIELDS = get_type_hints(ControlRequest)
 
 
-def create_control_app(node: LocalNodeService, location: DirectoriesJson | None = None) -> web.Application:
+def create_control_app(node: NodeHandle, location: DirectoriesJson | None = None) -> web.Application:
     """The read-only routes, `POST /control/REQUEST`, and `location` for commands without the cluster file."""
     app = create_app(node, _require_owner, READ_ROUTES | CONTROL_ROUTES)
     directories: DirectoriesJson = location or {}
@@ -141,7 +141,7 @@ def _parse_control_request(kind: type[ControlRequest], body: dict[str, Any]) -> 
 
 
 def _with_requester(
-    act: Callable[[LocalNodeService, Any, Requester], Awaitable[Any]],
+    act: Callable[[NodeHandle, Any, Requester], Awaitable[Any]],
 ) -> Callable[..., Awaitable[Any]]:
     """A handler for a request whose event names who has sent it."""
 
@@ -155,23 +155,23 @@ async def _get_location(request: web.Request) -> web.Response:
     return web.json_response(request.app[_LOCATION])
 
 
-async def _request_verb(verb: str, node: LocalNodeService, body: ControlRequest, requester: Requester) -> object:
+async def _request_verb(verb: str, node: NodeHandle, body: ControlRequest, requester: Requester) -> object:
     drain_s = getattr(body, "timeout_s", 0.0)
     impact = await node.request_control(verb, body.target, requester, body.reason, body.dry_run, drain_s)
     return add_deprecated_keys("control", impact)
 
 
-async def _request_drain(node: LocalNodeService, body: DrainRequest, requester: Requester) -> object:
+async def _request_drain(node: NodeHandle, body: DrainRequest, requester: Requester) -> object:
     impact = await node.request_drain(body.target, requester, body.reason, body.timeout_s, body.dry_run)
     return add_deprecated_keys("control", impact)
 
 
-async def _request_drill(drill: str, node: LocalNodeService, body: ControlRequest, requester: Requester) -> object:
+async def _request_drill(drill: str, node: NodeHandle, body: ControlRequest, requester: Requester) -> object:
     impact = await node.request_drill(drill, body.target, requester, body.reason, body.dry_run)
     return add_deprecated_keys("control", impact)
 
 
-async def _record_clean(node: LocalNodeService, body: ControlRequest, requester: Requester) -> RecordedJson:
+async def _record_clean(node: NodeHandle, body: ControlRequest, requester: Requester) -> RecordedJson:
     cause = Cause(Reason.OPERATOR, f"clean by {requester.identity}: {body.reason}")
     return {"seq": node.events.emit(body.target, EventType.OPERATOR_CLEAN, cause).seq}
 
@@ -207,19 +207,19 @@ REQUESTS = {
     ),
     "apply": _revision_route(
         "make a text the current revision",
-        _with_requester(LocalNodeService.request_apply),
+        _with_requester(NodeHandle.request_apply),
         "revisions.AppliedJson | revisions.ComparisonJson",
         body=ApplyRequest,
     ),
     "rollout": _revision_route(
         "begin the rollout of one target",
-        _with_requester(LocalNodeService.request_rollout),
+        _with_requester(NodeHandle.request_rollout),
         "revisions.RolloutPlanJson",
         body=RolloutStep,
     ),
     "replace": _revision_route(
         "give the roles of a node to a spare, or begin its drain",
-        _with_requester(LocalNodeService.request_replacement),
+        _with_requester(NodeHandle.request_replacement),
         "spares.ReplacementPlanJson",
         body=ReplaceRequest,
     ),
@@ -234,7 +234,7 @@ REQUESTS = {
     ),
     "recover-etcd": _revision_route(
         "start a new etcd on this node, or follow one",
-        _with_requester(LocalNodeService.request_etcd_recovery),
+        _with_requester(NodeHandle.request_etcd_recovery),
         "etcd_recovery.EtcdRecoveryJson",
         body=RecoveryRequest,
     ),

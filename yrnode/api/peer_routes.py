@@ -18,7 +18,7 @@ from yrnode.api.routes import create_empty_app, parse_number
 from yrnode.config.cluster import Cluster
 from yrnode.model.errors import UsageError
 from yrnode.model.spec import ComponentSpec
-from yrnode.node.daemon.node_service import LocalNodeService
+from yrnode.node.daemon.node_handle import NodeHandle
 from yrnode.process.python_command import build_yrnode_command
 from yrnode.programs.vllm.client.cache_verification import LONG_PROMPT_TIMEOUT_S
 from yrnode.programs.vllm.client.prompt_length import FIRST_WORDS, MAX_TOKENS
@@ -33,7 +33,7 @@ class PeerRoutes:
     """`get_cluster`: returns the cluster that this node runs. `file`: its cluster file."""
 
     def __init__(
-        self, node: LocalNodeService, get_cluster: Callable[[], Cluster], file: str, redact: Callable[[str], str]
+        self, node: NodeHandle, get_cluster: Callable[[], Cluster], file: str, redact: Callable[[str], str]
     ) -> None:
         self._node = node
         self._get_cluster = get_cluster

@@ -29,7 +29,7 @@ from yrnode.explain.status.cache_stats import DEFAULT_WINDOW_S, MAX_WINDOW_S, MI
 from yrnode.interface.doc import Doc
 from yrnode.model.errors import RequestRejected, UsageError
 from yrnode.model.event import Event
-from yrnode.node.daemon.node_service import LocalNodeService
+from yrnode.node.daemon.node_handle import NodeHandle
 from yrnode.policy.published_health import list_routed_groups
 from yrnode.policy.routing.shared_address import find_unserved_reason
 from yrnode.threads import Lane
@@ -53,7 +53,7 @@ READ_METHODS = ("GET", "HEAD")
 MONITORED = ("/livez", "/readyz", "/routerz", "/metrics")
 """Monitoring may reach these through a proxy or a DNS alias, so they accept every `Host` header."""
 
-NODE = web.AppKey("node", LocalNodeService)
+NODE = web.AppKey("node", NodeHandle)
 REJECTION_LOG = web.AppKey("rejection log", RejectionLog)
 LIMITS = web.AppKey("limits", request_limits.RequestLimits)
 _SHARED_MESSAGES = web.AppKey("shared messages", list[event_streams.SharedMessage])
@@ -63,14 +63,14 @@ _GET_DOCUMENT = web.AppKey[Callable[[], bytes]]("get document")
 _HOST_NAMES = web.AppKey("host names", HostNames)
 
 
-def create_read_app(node: LocalNodeService) -> web.Application:
+def create_read_app(node: NodeHandle) -> web.Application:
     """The application of the TCP port, which cannot change anything."""
     app = create_app(node, _require_read_request, READ_ROUTES)
     app[_HOST_NAMES] = HostNames(node.identity.node, *node.create_snapshot().other_nodes)
     return app
 
 
-def create_empty_app(node: LocalNodeService, authorization: Middleware) -> web.Application:
+def create_empty_app(node: NodeHandle, authorization: Middleware) -> web.Application:
     """The limits and error responses of every listener. `authorization` rejects requests that are not allowed."""
     app = web.Application(
         client_max_size=MAX_BODY_BYTES, middlewares=[_limit_request, _convert_errors, authorization]
@@ -81,7 +81,7 @@ def create_empty_app(node: LocalNodeService, authorization: Middleware) -> web.A
     return app
 
 
-def create_app(node: LocalNodeService, authorization: Middleware, routes: Mapping[str, Route]) -> web.Application:
+def create_app(node: NodeHandle, authorization: Middleware, routes: Mapping[str, Route]) -> web.Application:
     """Serve the GET routes, and describe all of them in `/openapi.json`."""
     app = create_empty_app(node, authorization)
     app[REJECTION_LOG] = RejectionLog(node.events)
@@ -104,19 +104,19 @@ def create_app(node: LocalNodeService, authorization: Middleware, routes: Mappin
     return app
 
 
-def get_full_name(node: LocalNodeService) -> str:
+def get_full_name(node: NodeHandle) -> str:
     return f"{node.identity.cluster}/{node.identity.node}"
 
 
-def get_current_status(node: LocalNodeService) -> StatusJson:
+def get_current_status(node: NodeHandle) -> StatusJson:
     return build_status(node.create_snapshot(), node.identity, time.monotonic(), time.time())
 
 
-def _get_cache_stats(node: LocalNodeService, window_s: float = DEFAULT_WINDOW_S) -> CacheJson:
+def _get_cache_stats(node: NodeHandle, window_s: float = DEFAULT_WINDOW_S) -> CacheJson:
     return cache_stats.build_cache_stats(node.metrics.cache_history, node.create_snapshot(), node.identity, window_s)
 
 
-def _get_cache_series(node: LocalNodeService) -> CacheSeriesJson:
+def _get_cache_series(node: NodeHandle) -> CacheSeriesJson:
     series = cache_stats.build_cache_series(node.metrics.cache_history, time.monotonic())
     return {**_get_cache_stats(node), "series": series}
 

@@ -25,7 +25,7 @@ from yrnode.model.cause import Cause, Reason
 from yrnode.model.errors import UsageError
 from yrnode.model.event import EventType
 from yrnode.node import background
-from yrnode.node.daemon.node_service import LocalNodeService
+from yrnode.node.daemon.node_handle import NodeHandle
 from yrnode.process.cleanup.ports import find_holder
 from yrnode.scheduling import wait_turn
 
@@ -57,7 +57,7 @@ class ApiServer:
     soon as it is free."""
 
     def __init__(
-        self, node: LocalNodeService, host: str, port: int, path: Path, location: DirectoriesJson | None = None
+        self, node: NodeHandle, host: str, port: int, path: Path, location: DirectoriesJson | None = None
     ) -> None:
         self._node = node
         self._host = host

@@ -37,7 +37,7 @@ from yrnode.model.snapshot import Snapshot
 from yrnode.node import background
 from yrnode.node.container.contract import BLOCKED_SIGNALS, EXIT_DETACHED, unblock_signals
 from yrnode.node.daemon.composition import build_node
-from yrnode.node.daemon.node_service import LocalNodeService
+from yrnode.node.daemon.node_handle import NodeHandle
 from yrnode.node.daemon.supervisor import Supervisor
 from yrnode.node.revisions.library import RevisionLibrary
 from yrnode.node.revisions.rendering import LoadedRevision
@@ -176,7 +176,7 @@ class _Daemon:
         loop.add_signal_handler(signal.SIGHUP, handle_sighup, self.library)
         loop.add_signal_handler(signal.SIGUSR1, lambda: self.supervisor.detach())  # noqa: PLW0108
         async with AsyncExitStack() as stack:
-            service = build_node(
+            node = build_node(
                 self.cluster,
                 self.library,
                 __version__,
@@ -184,14 +184,14 @@ class _Daemon:
                 restart_daemon=self._restart,
                 write_notification=write_notification_text,
             )
-            self.supervisor = service.supervisor
+            self.supervisor = node.supervisor
             unblock_signals(*BLOCKED_SIGNALS)
             if shut_down:
                 self.supervisor.shut_down()
-            api = self._create_api(service)
+            api = self._create_api(node)
             await api.start()
             stack.push_async_callback(api.close)
-            await self._serve_peers(api, service)
+            await self._serve_peers(api, node)
             notifications = background.start_task("systemd notifications", self._notify_systemd, may_end=True)
             if early_signals:
                 self._handle_sigterm()
@@ -203,7 +203,7 @@ class _Daemon:
                 status = "components keep running" if self.supervisor.detached else "all components have stopped"
                 send_notification(STOPPING="1", STATUS=status)
 
-    def _create_api(self, service: LocalNodeService) -> ApiServer:
+    def _create_api(self, node: NodeHandle) -> ApiServer:
         renderer = self.library.renderer
         listen = get_api_settings(self.cluster, renderer.node)
         own = get_node_directories(self.cluster, renderer.node)
@@ -213,16 +213,16 @@ class _Daemon:
             "state_dir": str(own.state_dir),
             "log_dir": str(own.log_dir),
         }
-        return ApiServer(service, listen.host, listen.port, own.run_dir / CONTROL_SOCKET, location)
+        return ApiServer(node, listen.host, listen.port, own.run_dir / CONTROL_SOCKET, location)
 
-    async def _serve_peers(self, api: ApiServer, service: LocalNodeService) -> None:
+    async def _serve_peers(self, api: ApiServer, node: NodeHandle) -> None:
         """Only with certificates: the peer API is never served without TLS."""
         tls = self.cluster.etcd.tls
         if tls and tls.cert and (context := Credentials(tls.ca, tls.cert, tls.key).server_context()):
             renderer = self.library.renderer
             get_cluster = self.library.get_running_cluster
-            routes = PeerRoutes(service, get_cluster, renderer.file, self.supervisor.node_state.redact)
-            listener = PeerListener(renderer.node, get_cluster, context, service.events)
+            routes = PeerRoutes(node, get_cluster, renderer.file, self.supervisor.node_state.redact)
+            listener = PeerListener(renderer.node, get_cluster, context, node.events)
             await api.serve_peers(routes.create_app(), listener)
 
     def _handle_sigterm(self) -> None:

@@ -23,8 +23,8 @@ from yrnode.explain.status.cache_stats import CacheHistory
 from yrnode.model.cluster import NodeRegistration
 from yrnode.model.identity import DaemonIdentity
 from yrnode.node import background
+from yrnode.node.availability.headline_observer import HeadlineObserver
 from yrnode.node.availability.recorder import AVAILABILITY_FILE, AvailabilityRecorder
-from yrnode.node.availability.service_observer import ServiceObserver
 from yrnode.node.clock_monitor import ClockMonitor
 from yrnode.node.coordination import etcd_finder, node_prober, silent_workers
 from yrnode.node.coordination.address_monitor import AddressMonitor
@@ -35,7 +35,7 @@ from yrnode.node.coordination.group_coordinator import GroupCoordinator, choose_
 from yrnode.node.coordination.node_registrar import NodeRegistrar, collect_facts, compute_owner_id
 from yrnode.node.coordination.prefill_servers import list_ready_prefill_servers, list_ready_servers
 from yrnode.node.daemon.etcd_recovery import EtcdRecovery
-from yrnode.node.daemon.node_service import LocalNodeService
+from yrnode.node.daemon.node_handle import NodeHandle
 from yrnode.node.daemon.restore import restore_node
 from yrnode.node.daemon.supervisor import Supervisor
 from yrnode.node.incidents.incident_tracker import IncidentTracker
@@ -139,7 +139,7 @@ def build_node(
     *,
     restart_daemon: Callable[[], bool],
     write_notification: WriteText,
-) -> LocalNodeService:
+) -> NodeHandle:
     """Build the node, and adopt the components that run. `stack` closes all parts, the last one first.
 
     Must be called in a running event loop. It never yields to the loop, so no task runs before the node is complete.
@@ -192,7 +192,7 @@ def build_node(
         routing,
         starts=node.add_part(StartTracker(state, node.directories.state_dir)),
         incidents=IncidentTracker(state, events),
-        service=_build_observer(node),
+        headline=_build_observer(node),
         engines=node.add_part(EngineMonitors(state, node.get_running_cluster, http)),
         errors=step_errors,
     )
@@ -201,7 +201,7 @@ def build_node(
     )
     identity = DaemonIdentity(state.node_name, cluster.cluster, version, time.time())
     etcd_recovery = EtcdRecovery(revisions, groups.cluster_sync, finder)
-    return LocalNodeService(identity, events, metrics, supervisor, fault_injector, notifier, etcd_recovery)
+    return NodeHandle(identity, events, metrics, supervisor, fault_injector, notifier, etcd_recovery)
 
 
 def _open_node(cluster: Cluster, library: RevisionLibrary, stack: AsyncExitStack) -> _Node:
@@ -405,7 +405,7 @@ def _start_host_checks(node: _Node, validator: RevisionValidator, registrar: Nod
         _publish_facts(registrar, context)
 
 
-def _build_observer(node: _Node) -> ServiceObserver:
+def _build_observer(node: _Node) -> HeadlineObserver:
     history = HistoryStore(node.store, node.keys.availability)
     recorder = AvailabilityRecorder(node.state, history, node.directories.state_dir / AVAILABILITY_FILE)
-    return node.add_part(ServiceObserver(node.events, recorder))
+    return node.add_part(HeadlineObserver(node.events, recorder))

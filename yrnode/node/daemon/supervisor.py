@@ -16,7 +16,7 @@ from yrnode.model.layout import KEEPALIVED
 from yrnode.model.lifecycle import ComponentOperation
 from yrnode.model.snapshot import Snapshot
 from yrnode.model.spec import RPC_PORT_PLACEHOLDER
-from yrnode.node.availability.service_observer import ServiceObserver
+from yrnode.node.availability.headline_observer import HeadlineObserver
 from yrnode.node.clock_monitor import ClockMonitor
 from yrnode.node.coordination.cluster_sync import ClusterSync
 from yrnode.node.coordination.engine_recovery import EngineMonitors
@@ -64,7 +64,7 @@ class Supervisor:
     runners: RunnerSet
     routing: Routing
     incidents: IncidentTracker
-    service: ServiceObserver
+    headline: HeadlineObserver
     starts: StartTracker
     engines: EngineMonitors
     errors: StepErrors
@@ -164,7 +164,7 @@ class Supervisor:
         with catch("node health"):
             self._publish_health(self.node_state.create_snapshot(now))
         with catch("headline"):
-            self.service.record_headline(self.node_state.create_snapshot(now))
+            self.headline.record_headline(self.node_state.create_snapshot(now))
         self.errors.update_failures(now)
         return any(completed)
 

@@ -64,7 +64,7 @@ class FaultInjector:
     async def inject_fault(
         self, drill: str, target: str, requester: Requester, reason: str, dry_run: bool
     ) -> DrillImpactJson:
-        """See `LocalNodeService.request_drill`."""
+        """See `NodeHandle.request_drill`."""
         self._validate(drill, target)
         processes = await self._find_processes(drill, target) if drill in _SIGNALS else []
         answer = describe_drill_impact(self._node_state, drill, target, not dry_run)

@@ -86,7 +86,7 @@ class Draining:
     async def request_drain(
         self, target: str, requester: Requester, reason: str, timeout_s: float, dry_run: bool
     ) -> DrainImpactJson:
-        """See `LocalNodeService.request_drain`."""
+        """See `NodeHandle.request_drain`."""
         node = self._node_state.node_name
         if target != node:
             raise UsageError(f"cannot drain node {target} from node {node}: run this command on node {target}")

@@ -40,7 +40,7 @@ if TYPE_CHECKING:
 
 
 @dataclass(frozen=True)
-class LocalNodeService:
+class NodeHandle:
     """The daemon as the API uses it, on the thread of the event loop.
 
     `requester` and `reason` go into events. With `dry_run`, a request only returns what it would do. It raises
@@ -65,11 +65,11 @@ class LocalNodeService:
 
     async def refresh_availability(self) -> None:
         """Read what other nodes have recorded."""
-        await self.supervisor.service.recorder.refresh()
+        await self.supervisor.headline.recorder.refresh()
 
     def build_timeline(self) -> Timeline:
         """The availability of the cluster, on this node's wall clock."""
-        return self.supervisor.service.recorder.build_timeline()
+        return self.supervisor.headline.recorder.build_timeline()
 
     def log_paths(self, name: str) -> list[Path]:
         """The log files of a component, oldest first. UsageError for an unknown name. Called in a thread."""
