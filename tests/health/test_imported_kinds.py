@@ -58,7 +58,7 @@ def node(directory, first_port):
         replacements = {
             r"192\.0\.2\.21": ADDRESS,
             "DEVICES=0": f"DEVICES={at}",
-            r"/srv/w/\S+": "demo",
+            r"/srv/w/\S+": "hub/demo",
             "--port 7301(?= --host)": "--port PORT",
             "--port 7301": f"--host {ADDRESS} --port PORT",
             "PORT": f"{first_port + at} --fake-faults {directory / kind}",
@@ -103,7 +103,7 @@ def test_the_master_starts_before_its_rank_and_again_after_an_exit(node):
 def test_a_server_restarts_only_when_its_engine_hangs(node, directory, first_port, kind, path, body):
     def send():
         url = f"http://{ADDRESS}:{first_port + KINDS.index(kind)}/v1/{path}"
-        data = json.dumps({"model": "demo", **body}).encode()
+        data = json.dumps({"model": "hub/demo", **body}).encode()
         request = urllib.request.Request(url, data, {"Content-Type": "application/json"})
         with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(request, timeout=30) as answer:
             return json.load(answer)

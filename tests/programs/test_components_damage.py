@@ -127,7 +127,7 @@ def start(etcd: Etcd) -> Cause | None:
     try:
         etcd.wait_ready()
         return None
-    except RuntimeError:
+    except AssertionError:
         assert etcd.process is not None
         code = etcd.process.wait(30)
         return explain_exit(

@@ -634,7 +634,7 @@ def test_a_request_waits_while_the_engine_sleeps(vllm_lab):
 
 def headless_pair(lab, model="moe", fake_flags=()):
     both = ["--data-parallel-size", 2, "--data-parallel-size-local", 1, "--data-parallel-address", "127.0.0.1"]
-    both += ["--data-parallel-rpc-port".free_port()]
+    both += ["--data-parallel-rpc-port", free_port()]
     head = lab.start(*both, "--api-server-count", 1, model=model, fake_flags=fake_flags)
     headless = lab.start(*both, "--headless", "--data-parallel-start-rank", 1, model=model, fake_flags=fake_flags)
     head.ready()

@@ -16,7 +16,7 @@ from tests.support.rank_client import ask
 from tests.support.revisions import apply_edit, edit_file, read_command_line, run_command
 from tests.support.steady_client import SteadyClient
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(900), needs_router]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(900), needs_router]
 PROMPT = "the same words " * 700
 _HITS = re.compile(r"^vllm:external_prefix_cache_hits_total\S* (\S+)", re.MULTILINE)
 
