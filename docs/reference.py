@@ -37,6 +37,7 @@ from yrnode.model.spec import CheckSpec
 from yrnode.model.units import format_time_span
 from yrnode.policy.components import restart
 from yrnode.programs import health_checks, specs
+from yrnode.telemetry.gauges import Gauges
 from yrnode.telemetry.metrics import Metrics
 
 sys.path.insert(0, str(Path(__file__).parents[1] / "packaging/tools"))
@@ -147,11 +148,17 @@ def read_enum(enum: type[Enum]) -> Iterator[tuple[str, str, str]]:
 
 
 def format_metrics() -> str:
-    """All metrics of `GET /metrics`."""
+    """All metrics of `GET /metrics`. The client library has no public way to read the labels of an unused metric."""
+    snapshot = Snapshot(0.0, 0.0, {})
+    registry = Metrics("", "", lambda: snapshot)._registry
+    metrics = [(collector.describe()[0], collector._labelnames) for collector in registry._collector_to_names]  # type: ignore[attr-defined]
+    families: list[Any] = list(Gauges("").list_families())
+    metrics += [(family, family._labelnames) for family in families]
     rows = []
-    for metric in sorted(Metrics("", "", lambda: Snapshot(0.0, 0.0, {})).collect(), key=lambda metric: metric.name):
-        labels = ", ".join(f"`{label}`" for label in metric.labels)
-        rows.append((f"`{metric.exposed_name}`", metric.kind, labels, metric.help))
+    for metric, labels in sorted(metrics, key=lambda item: str(item[0].name)):
+        name = f"{metric.name}_total" if metric.type == "counter" else metric.name
+        others = ", ".join(f"`{label}`" for label in labels if label != "node")
+        rows.append((f"`{name}`", metric.type, others, metric.documentation))
     return format_table(("metric", "type", "labels", "meaning"), rows)
 
 

@@ -49,6 +49,7 @@ STATUS_PERIOD_S = 0.25
 CACHE_PERIOD_S = 5.0
 """How often these two messages of `/stream` are built at most."""
 METRICS_CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
+"""prometheus-client's own constant depends on its version."""
 READ_METHODS = ("GET", "HEAD")
 MONITORED = ("/livez", "/readyz", "/routerz", "/metrics")
 """Monitoring may reach these through a proxy or a DNS alias, so they accept every `Host` header."""

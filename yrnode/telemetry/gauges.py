@@ -8,11 +8,12 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from enum import Enum
 from pathlib import Path
 
 import psutil
+from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 
 from yrnode.explain.incidents import outlook
 from yrnode.explain.incidents.headline import ServingState
@@ -36,7 +37,6 @@ from yrnode.policy.group import prerequisites
 from yrnode.policy.revisions.current import choose_current
 from yrnode.policy.revisions.report import list_target_statuses
 from yrnode.policy.spares.automatic import find_unavailability
-from yrnode.telemetry.exposition import Metric
 
 MAX_PENDING_KEYS = 10
 GAUGES = {
@@ -124,21 +124,24 @@ COUNTERS = {
 }
 """The same for the counters that are read from a snapshot too."""
 STATUS_VALUES = {CheckStatus.OK: 1, CheckStatus.FAIL: 0, CheckStatus.UNKNOWN: -1}
-_NO_HISTORY = CheckHistory()
 
 
 class Gauges:
     """The gauges of one scrape."""
 
-    def __init__(self) -> None:
-        self.metrics = {
-            name: Metric(f"yrnode_{name}", kind, labels.split(), text)
-            for kind, table in (("gauge", GAUGES), ("counter", COUNTERS))
+    def __init__(self, node: str) -> None:
+        self._node = node
+        self._families = {
+            name: family(f"yrnode_{name}", text, labels=("node", *labels.split()))
+            for family, table in ((GaugeMetricFamily, GAUGES), (CounterMetricFamily, COUNTERS))
             for name, (labels, text) in table.items()
         }
 
+    def list_families(self) -> Iterable[Metric]:
+        return self._families.values()
+
     def set(self, name: str, value: float, *labels: str) -> None:
-        self.metrics[name].series[labels] = value
+        self._families[name].add_metric([self._node, *labels], float(value))
 
     def _set_one_of(self, name: str, values: type[Enum], present: Enum, *labels: str) -> None:
         for value in values:
@@ -232,7 +235,7 @@ class Gauges:
             if start.outcome is StartOutcome.STARTING and start.position.percent is not None:
                 self.set("start_weights_ratio", start.position.percent / 100, *labels)
         for check in view.spec.checks:
-            result = view.checks.get(check.name, _NO_HISTORY).last_result
+            result = view.checks.get(check.name, CheckHistory()).last_result
             self.set("check_status", STATUS_VALUES[result.status], *labels, check.name)
             self.set("check_duration_seconds", result.duration_s, *labels, check.name)
 

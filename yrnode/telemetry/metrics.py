@@ -3,11 +3,16 @@
 from __future__ import annotations
 
 import contextlib
-import math
-import threading
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 
+from prometheus_client import CollectorRegistry, Counter, Histogram, disable_created_metrics, generate_latest
+from prometheus_client.core import Metric, Sample
+from prometheus_client.registry import Collector
+
+from yrnode.compat.deprecated.metrics import add_deprecated_metrics
 from yrnode.config.certificates import read_expiry
 from yrnode.explain.status import restart_timing
 from yrnode.explain.status.cache_stats import CacheHistory
@@ -15,14 +20,21 @@ from yrnode.model.cause import Reason
 from yrnode.model.layout import CACHE_GROUP
 from yrnode.model.lifecycle import Tier
 from yrnode.model.snapshot import Snapshot
-from yrnode.telemetry.exposition import Histogram, Metric
 from yrnode.telemetry.gauges import Gauges
 from yrnode.threads import Lane
 
 FAILURES = (Reason.EXITED, Reason.KILLED, Reason.CHECK_FAILED, Reason.HUNG, Reason.START_TIMEOUT, Reason.START_FAILED)
 RESTART_REASONS = (*FAILURES, Reason.GROUP, Reason.OPERATOR)
-RESTART_BUCKETS = (0.01, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 10, 30, 60, 120, 300, 600, 1200, 1800, math.inf)
-RECONCILE_BUCKETS = (0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.5, 1, 5, math.inf)
+RESTART_BUCKETS = (0.01, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 10, 30, 60, 120, 300, 600, 1200, 1800)
+RECONCILE_BUCKETS = (0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.5, 1, 5)
+
+
+@dataclass
+class _WithOldNames(Collector):
+    family: Metric
+
+    def collect(self) -> Iterable[Metric]:
+        return add_deprecated_metrics([self.family])
 
 
 class Metrics:
@@ -31,6 +43,8 @@ class Metrics:
     def __init__(
         self, node: str, version: str, create_snapshot: Callable[[], Snapshot], certificates: Sequence[Path] = ()
     ) -> None:
+        # The `_created` series would double the number of series.
+        disable_created_metrics()  # type: ignore[no-untyped-call]
         self._node = node
         self._version = version
         self._certificates = certificates
@@ -38,50 +52,57 @@ class Metrics:
         self._read_certificates()
         self._create_snapshot = create_snapshot
         self.cache_history = CacheHistory()
-        component = ("component", "tier")
+        self._formatted: dict[str, tuple[list[Sample], bytes]] = {}
+        self._registry = registry = CollectorRegistry()
+        component = ("node", "component", "tier")
         text = "Number of restarts of the component while it was running, by reason."
-        self._restarts = Metric("yrnode_component_restarts", "counter", (*component, "reason"), text)
+        self._restarts = Counter("yrnode_component_restarts", text, (*component, "reason"), registry=registry)
         text = "Number of removed leftovers of ended instances: processes, files and shared memory."
-        self._leftovers = Metric("yrnode_leftovers_removed", "counter", (*component, "kind"), text)
-        self._leftovers_lock = threading.Lock()
+        self._leftovers = Counter("yrnode_leftovers_removed", text, (*component, "kind"), registry=registry)
         text = "Time from the detection of a failure to each phase of the recovery of a group or a single component."
-        labels = ("group", *component, "phase")
-        self._restart_phases = Histogram("yrnode_recovery_seconds", "histogram", labels, text, bounds=RESTART_BUCKETS)
+        labels = ("node", "group", "component", "tier", "phase")
+        histogram = partial(Histogram, registry=registry)
+        self._restart_phases = histogram("yrnode_recovery_seconds", text, labels, buckets=RESTART_BUCKETS)
         text = "Duration of one pass of the reconcile loop."
-        name = "yrnode_reconcile_duration_seconds"
-        self._reconciles = Histogram(name, "histogram", (), text, bounds=RECONCILE_BUCKETS)
-        self._reconciles.create_series()
+        reconciles = histogram("yrnode_reconcile_duration_seconds", text, ("node",), buckets=RECONCILE_BUCKETS)
+        self._reconciles = reconciles.labels(node)
 
     def count_restart(self, component: str, tier: str, reason: Reason) -> None:
-        self._restarts.add(1, component, tier, reason.value)
+        self._restarts.labels(self._node, component, tier, reason.value).inc()
 
     def count_leftovers(self, component: str, tier: str, kind: str, count: int) -> None:
         """May be called from any thread."""
-        with self._leftovers_lock:
-            self._leftovers.add(count, component, tier, kind)
+        self._leftovers.labels(self._node, component, tier, kind).inc(count)
 
     def observe_restarts(self, steps: Sequence[restart_timing.RestartStep], snapshot: Snapshot) -> None:
         for step in steps:
             group_tier = Tier.CACHE if step.group == CACHE_GROUP else Tier.ENGINE
             tier = snapshot.components[step.component].tier if step.component else group_tier
-            self._restart_phases.add(step.seconds, step.group, step.component, tier.value, step.phase)
+            labels = (self._node, step.group, step.component, tier.value, step.phase)
+            self._restart_phases.labels(*labels).observe(step.seconds)
 
     def observe_reconcile(self, seconds: float) -> None:
-        self._reconciles.add(seconds)
+        self._reconciles.observe(seconds)
 
     def render(self) -> bytes:
         """All metrics in the text format."""
-        metrics = self.collect()
-        with self._leftovers_lock:
-            return "".join(metric.format_text(self._node) for metric in metrics).encode()
+        return b"".join(map(self._format_family, self.collect()))
 
-    def collect(self) -> list[Metric]:
+    def _format_family(self, family: Metric) -> bytes:
+        """Formatting is most of a scrape's work, and few metrics change between two scrapes."""
+        samples, text = self._formatted.get(family.name, (None, b""))
+        if samples != family.samples:
+            text = generate_latest(_WithOldNames(family))
+            self._formatted[family.name] = family.samples, text
+        return text
+
+    def collect(self) -> Iterable[Metric]:
         snapshot = self._create_snapshot()
-        gauges = Gauges()
+        gauges = Gauges(self._node)
         for view in snapshot.components.values():
             for reason in RESTART_REASONS:
-                # So that `rate` includes the first restart.
-                self._restarts.create_series(view.name, view.tier.value, reason.value)
+                # Creates the series with 0, so that `rate` includes the first restart.
+                self._restarts.labels(self._node, view.name, view.tier.value, reason.value)
         gauges.set("build_info", 1, self._version)
         gauges.set_node(snapshot)
         gauges.set_daemon(self._certificate_expiries)
@@ -89,7 +110,7 @@ class Metrics:
             # For the next page: this one must not wait for a file.
             self._certificate_lane.submit(self._read_certificates)
         gauges.set_cache(self.cache_history, snapshot)
-        return [self._restarts, self._leftovers, self._restart_phases, self._reconciles, *gauges.metrics.values()]
+        return [*self._registry.collect(), *gauges.list_families()]
 
     def _read_certificates(self) -> None:
         expiries = {}
