@@ -14,8 +14,6 @@ import pytest
 from tests.support.node import BIN, RunningNode, cluster_text, yrnode
 from yrnode.cli.main import COMMANDS
 
-pytestmark = pytest.mark.long
-
 FOREIGN = """import os
 with open({log!r}, "a") as log:
     log.write(__name__ + " " + open("/proc/self/cmdline").read().replace(chr(0), " ") + chr(10))
@@ -48,6 +46,9 @@ ARGUMENTS = {
     "certs": ("certs",),
     "kv-check": ("kv-check", "--count", "1", "--sizes", "1KB"),
     "verify": ("verify",),
+    "availability": ("availability",),
+    "notify": ("notify", "test"),
+    "replace": ("replace", "nowhere", "--yes"),
 }
 """`run` is the daemon of these commands, and `demo` has its own test."""
 START_CHILDREN = ("check", "collect", "kv-check")
@@ -107,6 +108,7 @@ def test_every_command_is_tested() -> None:
     assert set(ARGUMENTS) | {"run", "demo"} == set(COMMANDS)
 
 
+@pytest.mark.long
 def test_no_command_imports_foreign_modules(foreign: Foreign, node: RunningNode) -> None:
     which = ("--config", str(node.config))
     plain = [[str(BIN / "yrnode"), *words, *which] for words in ARGUMENTS.values()]
@@ -118,6 +120,7 @@ def test_no_command_imports_foreign_modules(foreign: Foreign, node: RunningNode)
     assert foreign.imported == ""
 
 
+@pytest.mark.long
 def test_the_demo_imports_no_foreign_modules(foreign: Foreign) -> None:
     argv = [str(BIN / "python"), "-I", str(BIN / "yrnode"), "demo", "--once"]
     done = foreign.run(argv, 110, PYTHONPATH=str(foreign.dir))

@@ -57,7 +57,8 @@ def wait_for_detail(node: RunningNode, name: str, kind: str, text: str) -> None:
 def test_each_kind_answers_its_test_request(node: RunningNode, kind: str) -> None:
     node.wait("an answer", lambda: (c := check(node, "canary", f"rank/{kind}/0"))[0] == "ok" and f"{kind}: " in c[1])
     # A single rank has no other whose prompt it could load.
-    wait_for_detail(node, "cache", kind, "no other rank of the group" if kind == "completion" else "generates no text")
+    reason = "no other rank of the group" if kind == "completion" else "generates no text"
+    wait_for_detail(node, "cache", kind, reason)
 
 
 def test_verify_reaches_all_of_them(node: RunningNode) -> None:
