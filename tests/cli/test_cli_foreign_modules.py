@@ -47,7 +47,7 @@ ARGUMENTS = {
     "kv-check": ("kv-check", "--count", "1", "--sizes", "1KB"),
     "verify": ("verify",),
     "availability": ("availability",),
-    "notify": ("notify", "test"),
+    "notify": ("notify",),
     "replace": ("replace", "nowhere", "--yes"),
 }
 """`run` is the daemon of these commands, and `demo` has its own test."""
