@@ -109,7 +109,7 @@ test-browser:
 # The simulation of groups and the property tests with new seeds. A failure prints how to repeat it.
 test-seeds: $(VENV)/.dev
 	@tests/tools/debian_parts.sh $(VENV)/parts
-	YRNODE_SIM_FIRST_SEED=$$(date +%s) $(PYTEST) -n auto -m "" -k "eight_nodes or on_the_culprit" tests/simulation $(ARGS)
+	YRNODE_SIM_FIRST_SEED=$$(date +%s) YRNODE_SIM_SEEDS=2000 $(PYTEST) -n auto -m "" -k "eight_nodes or on_the_culprit" tests/simulation $(ARGS)
 	$(PYTEST) -n $(JOBS) $(BY_FILE) -m hypothesis --hypothesis-profile random $(ARGS)
 
 # The published router of vLLM.

@@ -160,6 +160,7 @@ def list_nodes(lab, example):
         yield PreflightContext(host, [replace(rank, argv=argv, env=env | {"PATH": "/usr/bin:/bin"})])
 
 
+@pytest.mark.one_release
 def test_only_certain_errors_are_blockers(lab, tmp_path):
     draft = {"method": "draft_model", "model": "someone/draft", "num_speculative_tokens": 1}
     groups = {

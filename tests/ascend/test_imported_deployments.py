@@ -8,7 +8,7 @@ import pytest
 from tests.support.ascend import PROXY, build_env
 from tests.support.deployments import KINDS, import_deployment, run_command
 
-pytestmark = [pytest.mark.ascend, pytest.mark.timeout(1800)]
+pytestmark = [pytest.mark.ascend, pytest.mark.one_release, pytest.mark.timeout(1800)]
 # The lab has neither Ray nor UCM. The store can have the role kv_both too.
 LAB_KINDS = [kind for kind in KINDS if kind != "ray"]
 WITHOUT_UCM = {"UCMConnector": "AscendStoreConnector"}

@@ -20,7 +20,7 @@ from tests.support.ascend import ROOT
 from tests.support.ascend_cluster import running
 from tests.support.node import BIN
 
-pytestmark = [pytest.mark.ascend, pytest.mark.timeout(2400)]
+pytestmark = [pytest.mark.ascend, pytest.mark.one_release, pytest.mark.timeout(2400)]
 SCRIPTS = ROOT / "tests/extras/importer/scripts"
 
 # Each pattern with its replacement.

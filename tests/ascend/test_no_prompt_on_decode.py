@@ -10,7 +10,7 @@ from tests.support import netns
 from tests.support.ascend_cluster import MODEL, RANK_PORT, ROUTER, build_prefill_decode_file, running
 from tests.support.rank_client import check
 
-pytestmark = [pytest.mark.ascend, pytest.mark.timeout(1800)]
+pytestmark = [pytest.mark.ascend, pytest.mark.one_release, pytest.mark.timeout(1800)]
 IDLE_S = 300
 DECODE = f"http://{netns.address(1)}:{RANK_PORT}"
 

@@ -7,7 +7,7 @@ import pytest
 from tests.support import netns
 from tests.support.ascend_cluster import RANK_PORT, READY_S, build_cluster_file, build_group, running
 
-pytestmark = [pytest.mark.ascend, pytest.mark.timeout(1800)]
+pytestmark = [pytest.mark.ascend, pytest.mark.one_release, pytest.mark.timeout(1800)]
 
 
 def test_the_rank_of_the_worker_is_the_culprit(lab, tmp_path):

@@ -10,7 +10,7 @@ from tests.support import netns
 from tests.support.ascend_cluster import RANK_PORT, READY_S, build_cluster_file, build_group, running
 from tests.support.split_ranks import expect_one_restart, find_worker
 
-pytestmark = [pytest.mark.ascend, pytest.mark.timeout(1800)]
+pytestmark = [pytest.mark.ascend, pytest.mark.one_release, pytest.mark.timeout(1800)]
 
 URL = f"http://{netns.address(0)}:{RANK_PORT}"
 

@@ -12,7 +12,7 @@ from tests.support import netns
 from tests.support.ascend_cluster import MODEL, RANK_PORT, READY_S, build_cluster_file, build_group, running
 from tests.support.crowd import crowd
 
-pytestmark = [pytest.mark.ascend, pytest.mark.timeout(1800)]
+pytestmark = [pytest.mark.ascend, pytest.mark.one_release, pytest.mark.timeout(1800)]
 CHECKS = "checks: {rank.progress: {stall_timeout: 30s}}"
 BASES = [f"http://{netns.address(i)}:{RANK_PORT}" for i in range(2)]
 

@@ -13,7 +13,7 @@ from tests.support.ascend_cluster import running
 from tests.support.node import BIN
 from tests.support.rank_client import check
 
-pytestmark = [pytest.mark.ascend, pytest.mark.timeout(2400)]
+pytestmark = [pytest.mark.ascend, pytest.mark.one_release, pytest.mark.timeout(2400)]
 EXAMPLE = ROOT / "config" / "glm5-w8a8-a2-pd-8node-v2.yaml"
 CONNECTOR = "MooncakeConnectorV2"
 

@@ -12,7 +12,7 @@ from tests.support.ascend_cluster import RANK_PORT, READY_S, build_cluster_file,
 from tests.support.netns import address
 from yrnode.programs.vllm.checks.engine_processes import TITLE
 
-pytestmark = [pytest.mark.ascend, pytest.mark.timeout(1800)]
+pytestmark = [pytest.mark.ascend, pytest.mark.one_release, pytest.mark.timeout(1800)]
 
 RANK = "rank/serve/0"
 

@@ -13,7 +13,7 @@ from tests.support.ascend_cluster import READY_S, ROUTER, build_cluster_file, bu
 from tests.support.rank_client import check
 from tests.support.revisions import remove_datasystem
 
-pytestmark = [pytest.mark.ascend, pytest.mark.timeout(1800)]
+pytestmark = [pytest.mark.ascend, pytest.mark.one_release, pytest.mark.timeout(1800)]
 CLIENTS = 3
 MOONCAKE = {"mooncake": {}}
 

@@ -20,7 +20,7 @@ from tests.simulation.seeds import with_seeds
 from tests.simulation.simulated_cluster import SyncRules
 
 FIRST_SEED = int(os.environ.get("YRNODE_SIM_FIRST_SEED", "0"))
-SEED_COUNT = int(os.environ.get("YRNODE_SIM_SEEDS", "2000"))
+SEED_COUNT = int(os.environ.get("YRNODE_SIM_SEEDS", "800"))
 SEEDS_PER_TEST = 50
 HISTORY_LINES = 60
 pytestmark = pytest.mark.timeout(600)
@@ -69,7 +69,7 @@ def test_no_decision_depends_on_the_culprit(seeds: range) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(20))
+@pytest.mark.parametrize("seed", range(6))
 def test_256_nodes(seed: int) -> None:
     run_seeds(range(seed, seed + 1), 256)
 

@@ -1,6 +1,7 @@
 """What a supervisor can observe: the same tests run with the fake vLLM and with real ones.
 
-`make test-vllm` runs them with a vLLM on a CPU, and `make test-ascend` with each release of vllm-ascend.
+Those that share an engine run with a vLLM on a CPU and with each release of vllm-ascend. Those that start their own
+take a minute each, and run with the newest release.
 """
 
 import contextlib
@@ -15,7 +16,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.ci.parts import RELEASES
+from tests.ci.parts import NEWEST, RELEASES
 from tests.extras.fake_vllm.servers import Background, stat, unique
 from tests.support.etcd import free_port
 from tests.support.exits import explain_exit
@@ -31,23 +32,15 @@ from yrnode.programs.vllm.logs.start_log import find_start_markers
 
 FAKE = pytest.param("fake", marks=pytest.mark.long)
 ON_CPU = pytest.param("vllm", marks=[pytest.mark.vllm, pytest.mark.timeout(900)])
-ASCEND = [pytest.param(release, marks=[pytest.mark.ascend, pytest.mark.timeout(900)]) for release in RELEASES]
+IN_LAB = [pytest.mark.ascend, pytest.mark.timeout(900)]
 
 
 def pytest_generate_tests(metafunc):
-    for name, scope in (("vllm_lab", None), ("shared_engine", "module")):
-        if name in metafunc.fixturenames:
-            # Only the fake one and the Ascend lab have faults on demand, and Mooncake.
-            engines = [FAKE, *ASCEND] if "needs_faults" in metafunc.fixturenames else [FAKE, ON_CPU, *ASCEND]
-            if name == "shared_engine":
-                in_ci = (pytest.param(*e.values, marks=[*e.marks, pytest.mark.ci]) for e in ASCEND)
-                engines = ["fake", ON_CPU, *in_ci]
-            metafunc.parametrize(name, engines, indirect=True, scope=scope)
-
-
-@pytest.fixture
-def needs_faults():
-    """Marks a test that the vLLM on a CPU cannot run."""
+    if "shared_engine" in metafunc.fixturenames:
+        releases = [pytest.param(release, marks=[*IN_LAB, pytest.mark.ci]) for release in RELEASES]
+        metafunc.parametrize("shared_engine", ["fake", ON_CPU, *releases], indirect=True, scope="module")
+    if "vllm_lab" in metafunc.fixturenames:
+        metafunc.parametrize("vllm_lab", [FAKE, pytest.param(NEWEST, marks=IN_LAB)], indirect=True)
 
 
 def explain(server, ready=False):
@@ -303,7 +296,6 @@ def test_a_dense_model_cannot_have_external_data_parallelism(vllm_lab):
 
 
 @pytest.mark.ci
-@pytest.mark.usefixtures("needs_faults")
 def test_the_exception_of_a_loading_worker_is_the_cause(vllm_lab):
     fault = vllm_lab.faults / "load"
     fault.write_text("raise")
@@ -420,7 +412,6 @@ def test_after_the_death_of_an_engine_it_exits_with_0(vllm_lab, title):
 
 
 @pytest.mark.ci
-@pytest.mark.usefixtures("needs_faults")
 def test_the_exception_of_a_serving_engine_is_the_cause(vllm_lab):
     server = vllm_lab.start().ready()
     (vllm_lab.faults / "step").write_text("bad")
@@ -545,7 +536,6 @@ def start_with_mooncake(lab, role, kv_port, *flags):
     return lab.start("--kv-transfer-config", json.dumps(connector), *flags, fake_flags=["--fake-decode-only"])
 
 
-@pytest.mark.usefixtures("needs_faults")
 @pytest.mark.parametrize("fatal", [None, {"do_remote_prefill": True}], ids=["prompt", "incomplete"])
 def test_a_decode_rank_answers_after_the_handshake_and_dies_without_it(vllm_lab, fatal):
     (vllm_lab.faults / "prompt").write_text("" if fatal else "raise")
@@ -563,7 +553,6 @@ def test_a_decode_rank_answers_after_the_handshake_and_dies_without_it(vllm_lab,
     assert decode.gone(vllm_lab.grace) == 0
 
 
-@pytest.mark.usefixtures("needs_faults")
 def test_held_blocks_stop_a_prefill_rank_until_they_are_fetched(vllm_lab):
     sizes = ("--block-size", 128, "--num-gpu-blocks-override", 20)
     prefill = start_with_mooncake(vllm_lab, "kv_producer", free_port(), *sizes)
@@ -584,7 +573,6 @@ def test_held_blocks_stop_a_prefill_rank_until_they_are_fetched(vllm_lab):
 # signs of work and of success
 
 
-@pytest.mark.usefixtures("needs_faults")
 def test_only_an_answered_request_is_a_success_but_an_abandoned_one_is_2xx(vllm_lab):
     flags = ("--enable-mfu-metrics", "--enable-server-load-tracking")
     server = vllm_lab.start(*flags, fake_flags=["--fake-token-time", 0.02]).ready()
@@ -613,7 +601,6 @@ def test_without_statistics_only_the_metrics_of_the_web_server_remain(vllm_lab):
     assert "vllm:" not in server.get("/metrics")[1]
 
 
-@pytest.mark.usefixtures("needs_faults")
 def test_a_request_waits_while_the_engine_sleeps(vllm_lab):
     server = vllm_lab.start(env={"VLLM_SERVER_DEV_MODE": "1"}).ready()
     # Level 0 moves no memory, so it needs no device.
@@ -734,7 +721,7 @@ def split_rank(lab):
     return first, second
 
 
-def test_the_second_half_of_a_rank_is_missed_only_by_the_next_request(vllm_lab, needs_faults):
+def test_the_second_half_of_a_rank_is_missed_only_by_the_next_request(vllm_lab):
     first, second = split_rank(vllm_lab)
     assert not second.listening()
     assert not any("Engine" in comm for comm in second.members().values())
@@ -746,7 +733,7 @@ def test_the_second_half_of_a_rank_is_missed_only_by_the_next_request(vllm_lab, 
     assert first.gone(vllm_lab.grace) == 0
 
 
-def test_the_second_half_of_a_rank_outlives_the_first(vllm_lab, needs_faults):
+def test_the_second_half_of_a_rank_outlives_the_first(vllm_lab):
     first, second = split_rank(vllm_lab)
     with stopped(second.worker()):
         assert first.hangs()
@@ -759,7 +746,7 @@ def test_the_second_half_of_a_rank_outlives_the_first(vllm_lab, needs_faults):
     assert second.gone(vllm_lab.grace) == -signal.SIGKILL
 
 
-def test_a_hybrid_server_counts_engines_from_its_own_but_not_in_its_metrics(vllm_lab, needs_faults):
+def test_a_hybrid_server_counts_engines_from_its_own_but_not_in_its_metrics(vllm_lab):
     flags = ("-dp", 4, "-dpl", 2, "-dpa", "127.0.0.1", "-dpp", free_port(), "--data-parallel-hybrid-lb")
     flags += ("--api-server-count", 1, "--distributed-executor-backend", "uni")
     servers = [vllm_lab.start(*flags, "-dpr", first, model="moe") for first in (0, 2)]

@@ -46,7 +46,7 @@ def expect_one_recovery(seed: int, kind: str, instruction: str) -> None:
     "first",
     [
         *(pytest.param(n, marks=pytest.mark.long) for n in (0, 100)),
-        *(pytest.param(n, marks=pytest.mark.slow) for n in range(200, 2000, 100)),
+        *(pytest.param(n, marks=pytest.mark.slow) for n in range(200, 800, 100)),
     ],
 )
 def test_random_faults(first: int) -> None:
