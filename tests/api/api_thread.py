@@ -11,7 +11,7 @@ import threading
 from collections.abc import Iterator
 from pathlib import Path
 
-from tests.api.fake_node_service import FakeNodeService
+from tests.api.fake_node_handle import FakeNodeHandle
 from yrnode.api.server import ApiServer
 
 
@@ -19,7 +19,7 @@ class ApiThread:
     """`records`: what yrnode has logged."""
 
     def __init__(self, where: Path) -> None:
-        self.node = FakeNodeService(where)
+        self.node = FakeNodeHandle(where)
         self.path = where / "y.sock"
         self.records: list[str] = []
         self._started = threading.Event()

@@ -9,17 +9,17 @@ import aiohttp
 import pytest
 
 from tests.api.api_thread import ApiThread, served
-from tests.api.fake_node_service import FakeNodeService
+from tests.api.fake_node_handle import FakeNodeHandle
 from yrnode.api.server import ApiServer
 
 
 @pytest.fixture
-def node(tmp_path: Path) -> FakeNodeService:
-    return FakeNodeService(tmp_path)
+def node(tmp_path: Path) -> FakeNodeHandle:
+    return FakeNodeHandle(tmp_path)
 
 
 @pytest.fixture
-async def api(node: FakeNodeService, tmp_path: Path) -> AsyncIterator[ApiServer]:
+async def api(node: FakeNodeHandle, tmp_path: Path) -> AsyncIterator[ApiServer]:
     server = ApiServer(node, "127.0.0.1", 0, tmp_path / "run" / "y.sock")
     await server.start()
     yield server

@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from dataclasses import replace
 
-from tests.api.fake_node_service import R0, FakeNodeService, snapshot, view
+from tests.api.fake_node_handle import R0, FakeNodeHandle, snapshot, view
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.cluster import ClusterState, NodeRegistration
 from yrnode.model.event import EventType
@@ -36,7 +36,7 @@ def create_restart(cause: Cause = KILLED, obstacle: Cause | None = None, node_co
     return replace(state, now=now, groups={"serve": replace(state.groups["serve"], nodes=names, record_read_at=now)})
 
 
-def emit_incident(node: FakeNodeService, name: str, event: EventType, cause: Cause = KILLED) -> None:
+def emit_incident(node: FakeNodeHandle, name: str, event: EventType, cause: Cause = KILLED) -> None:
     summary = IncidentSummary(Incident(name, NodeTime(), (cause,)), (Affected("serve"),))
     if event is EventType.INCIDENT_CLOSED:
         summary = replace(summary, duration_s=75.0, phases={"stopped": 1.5, "ready": 75.0})

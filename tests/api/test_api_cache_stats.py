@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
-from tests.api.fake_node_service import BEGAN, R0, FakeNodeService, rank, snapshot, view
+from tests.api.fake_node_handle import BEGAN, R0, FakeNodeHandle, rank, snapshot, view
 from yrnode.api.cache_stats import build_cache_stats
 from yrnode.explain.status.cache_stats import CacheCounts, CacheHistory
 from yrnode.model.identity import DaemonIdentity
@@ -71,7 +71,7 @@ def test_ranks_without_samples_have_no_rates() -> None:
     assert get_stats(CacheHistory())["all"]["eff_total"] is None
 
 
-def samples(node: FakeNodeService) -> dict[tuple[str, ...], float]:
+def samples(node: FakeNodeHandle) -> dict[tuple[str, ...], float]:
     families = text_string_to_metric_families(node.metrics.render().decode())
     found = [s for f in families for s in f.samples if s.name.startswith("yrnode_cache_")]
     assert all((s.labels["node"], s.labels["tier"]) == ("n0", "engine") for s in found)
@@ -86,7 +86,7 @@ def samples(node: FakeNodeService) -> dict[tuple[str, ...], float]:
 
 
 def test_the_metrics_have_the_same_rates(tmp_path: Path) -> None:
-    node = FakeNodeService(tmp_path)
+    node = FakeNodeHandle(tmp_path)
     node.state = snapshot(view("worker", Tier.CACHE, started_ticks=BEGAN), rank(R0))
     node.metrics.cache_history.add_sample(R0, "a", CacheCounts(1000, 100, 900, 0), 950.0)
     node.metrics.cache_history.add_sample(R0, "a", CacheCounts(3000, 600, 2400, 750), 999.0)

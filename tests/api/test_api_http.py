@@ -19,7 +19,7 @@ from pathlib import Path
 import aiohttp
 import pytest
 
-from tests.api.fake_node_service import START, snapshot, view
+from tests.api.fake_node_handle import START, snapshot, view
 from tests.support.waiting import until, wait_until
 from yrnode.api import event_streams
 from yrnode.api.event_streams import MAX_STREAMS_PER_CLIENT

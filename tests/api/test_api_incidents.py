@@ -1,6 +1,6 @@
 """Incidents in the JSON of GET /status and GET /incidents."""
 
-from tests.api.fake_node_service import R0, START
+from tests.api.fake_node_handle import R0, START
 from tests.api.incident_states import PORT_IN_USE, create_restart, emit_incident
 from yrnode.model.event import EventType
 

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.api.fake_node_service import OK, snapshot, view
+from tests.api.fake_node_handle import OK, snapshot, view
 from tests.api.incident_states import KILLED, PORT_IN_USE, create_restart, emit_incident
 from yrnode.api import cache_stats, web_page
 from yrnode.api.config_notices import NOTICES

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from tests.api.fake_node_service import snapshot
+from tests.api.fake_node_handle import snapshot
 from yrnode.api.status import build_status
 from yrnode.cli.status import format_text
 from yrnode.cli.status_details import find_details

@@ -5,7 +5,7 @@ from dataclasses import replace
 
 import pytest
 
-from tests.api.fake_node_service import BAD, R0, START, snapshot, view
+from tests.api.fake_node_handle import BAD, R0, START, snapshot, view
 from yrnode.api.status import build_status
 from yrnode.cli.status import format_text
 from yrnode.model.cause import Cause, Reason

@@ -9,7 +9,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from tests.api.fake_node_service import START, snapshot, view
+from tests.api.fake_node_handle import START, snapshot, view
 from tests.api.incident_states import PORT_IN_USE, create_restart
 from tests.support.waiting import until
 from yrnode.api import event_streams

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from tests.api.browser import CHROMIUM, chromium
-from tests.api.fake_node_service import START, FakeNodeService, rank, snapshot, view
+from tests.api.fake_node_handle import START, FakeNodeHandle, rank, snapshot, view
 from tests.api.incident_states import KILLED, PORT_IN_USE, create_restart, emit_incident
 from tests.api.timelines import create_day
 from tests.node.revisions.two_revisions import TwoRevisions
@@ -241,7 +241,7 @@ async def test_the_progress_of_a_start(node, url):
 
 
 async def test_the_page_reconnects_to_a_new_daemon(tmp_path):
-    first = FakeNodeService(tmp_path)
+    first = FakeNodeHandle(tmp_path)
     for i in range(5):
         first.events.emit(f"before-{i}", EventType.STARTING, START)
     api = ApiServer(first, "127.0.0.1", 0, tmp_path / "run" / "y.sock")
@@ -256,7 +256,7 @@ async def test_the_page_reconnects_to_a_new_daemon(tmp_path):
         assert "SERVING" not in await tab.run("document.title + document.querySelector('main').textContent")
         # A daemon that has lost its files numbers its events from 1 again.
         (tmp_path / "events.jsonl").unlink()
-        second = FakeNodeService(tmp_path)
+        second = FakeNodeHandle(tmp_path)
         second.events.emit("after", EventType.STARTING, START)
         api = ApiServer(second, "127.0.0.1", api.port, tmp_path / "run" / "y.sock")
         await api.start()

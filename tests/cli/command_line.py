@@ -10,7 +10,7 @@ import sys
 from collections.abc import AsyncIterator
 from typing import Any
 
-from tests.api.fake_node_service import R0, snapshot, view
+from tests.api.fake_node_handle import R0, snapshot, view
 from tests.support.commands import call_yrnode
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.cluster import KnownNames

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.api.fake_node_service import FakeNodeService
+from tests.api.fake_node_handle import FakeNodeHandle
 from tests.support.etcd import free_port
 from yrnode.api.server import ApiServer
 from yrnode.cli.main import main
@@ -54,16 +54,16 @@ def file(tmp_path: Path, port: int) -> Path:
 
 
 @pytest.fixture
-def node(tmp_path: Path) -> FakeNodeService:
+def node(tmp_path: Path) -> FakeNodeHandle:
     for name in ("state", "log"):
         (tmp_path / name).mkdir(exist_ok=True)
-    node = FakeNodeService(tmp_path / "state")
+    node = FakeNodeHandle(tmp_path / "state")
     node.logs["etcd"] = [tmp_path / "log" / "etcd.log.1", tmp_path / "log" / "etcd.log"]
     return node
 
 
 @pytest.fixture
-async def api(node: FakeNodeService, port: int, tmp_path: Path) -> AsyncIterator[ApiServer]:
+async def api(node: FakeNodeHandle, port: int, tmp_path: Path) -> AsyncIterator[ApiServer]:
     server = ApiServer(node, "127.0.0.1", port, tmp_path / "run" / "yrnode.sock")
     await server.start()
     yield server

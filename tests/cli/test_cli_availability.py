@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.api.fake_node_service import FakeNodeService
+from tests.api.fake_node_handle import FakeNodeHandle
 from tests.api.incident_states import emit_incident
 from tests.api.timelines import create_day
 from tests.cli.command_line import run_command
@@ -20,7 +20,7 @@ MARCH_2 = 1_740_844_800
 """2025, at midnight in Beijing."""
 
 
-async def test_the_totals_and_the_causes(node: FakeNodeService, file: Path) -> None:
+async def test_the_totals_and_the_causes(node: FakeNodeHandle, file: Path) -> None:
     node.timeline = create_day(MARCH_2)
     code, out, _ = await run_command(
         "availability", "--since", "2025-03-01", "--until", "2025-03-02", "--config", file
@@ -51,7 +51,7 @@ async def test_the_totals_and_the_causes(node: FakeNodeService, file: Path) -> N
     )
 
 
-async def test_the_intervals_of_the_json_fill_the_window(node: FakeNodeService, file: Path) -> None:
+async def test_the_intervals_of_the_json_fill_the_window(node: FakeNodeHandle, file: Path) -> None:
     node.timeline = create_day(time.time())
     report = json.loads((await run_command("availability", "--since", "0.5d", "-o", "json", "--config", file))[1])
     intervals = report["intervals"]
@@ -76,7 +76,7 @@ async def test_a_wrong_time_gets_one_line(file: Path, words: tuple[str, str]) ->
     assert (code, out, len(err.splitlines())) == (2, "", 1)
 
 
-async def test_incidents_since_a_time_point_to_the_outages_that_they_lack(node: FakeNodeService, file: Path) -> None:
+async def test_incidents_since_a_time_point_to_the_outages_that_they_lack(node: FakeNodeHandle, file: Path) -> None:
     node.timeline = create_day(time.time())
     emit_incident(node, "n1/7", EventType.INCIDENT_CLOSED)
     out = (await run_command("incidents", "--since", "12h", "--config", file))[1]

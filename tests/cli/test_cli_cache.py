@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.api.fake_node_service import FakeNodeService, snapshot, view
+from tests.api.fake_node_handle import FakeNodeHandle, snapshot, view
 from tests.cli.command_line import run_command
 from tests.support.etcd import free_ports
 from yrnode.api.server import ApiServer
@@ -55,9 +55,9 @@ class ThreeApis:
     @asynccontextmanager
     async def daemon(
         self, name: str, *counts: CacheCounts, worker: ComponentState = ComponentState.READY
-    ) -> AsyncIterator[FakeNodeService]:
+    ) -> AsyncIterator[FakeNodeHandle]:
         (self.where / name).mkdir(exist_ok=True)
-        node = FakeNodeService(self.where / name)
+        node = FakeNodeHandle(self.where / name)
         node.identity = DaemonIdentity(name, "lab", "1", 0.0)
         peers = {n: NodeRegistration(n, api_address=api) for n, api in self.api.items() if api}
         node.state = snapshot(

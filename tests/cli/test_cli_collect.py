@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.api.fake_node_service import snapshot, view
+from tests.api.fake_node_handle import snapshot, view
 from tests.cli.command_line import run_process, start_process
 from tests.support.etcd import free_port
 from tests.support.waiting import until

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from tests.api.fake_node_service import START, FakeNodeService
+from tests.api.fake_node_handle import START, FakeNodeHandle
 from tests.cli.command_line import run_command
 from yrnode.api.server import ApiServer
 from yrnode.cli.main import COMMANDS, create_parser
@@ -103,7 +103,7 @@ def test_help_offers_a_node_only_where_it_is_accepted() -> None:
 
 
 async def test_a_rejected_request_is_1_and_an_invalid_one_is_2(
-    node: FakeNodeService, api: ApiServer, file: Path, monkeypatch: pytest.MonkeyPatch
+    node: FakeNodeHandle, api: ApiServer, file: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for error, code in ((RequestRejected("shutting down; retry"), 1), (UsageError("no such thing"), 2)):
 
@@ -125,9 +125,7 @@ async def clean_leftover(file: Path, *options: str) -> None:
     assert leftover.exists() is ("--dry-run" in options)
 
 
-async def test_the_daemon_records_who_has_removed_leftovers(
-    node: FakeNodeService, api: ApiServer, file: Path
-) -> None:
+async def test_the_daemon_records_who_has_removed_leftovers(node: FakeNodeHandle, api: ApiServer, file: Path) -> None:
     with NodeLock(file.parent / "state"):
         await clean_leftover(file, "--dry-run")
         assert node.events.list_events_after(0) == []
@@ -138,7 +136,7 @@ async def test_the_daemon_records_who_has_removed_leftovers(
     assert f"removed files {file.parent}/run/worker.json.unreadable-1" in event.message
 
 
-async def test_without_a_daemon_its_events_file_records_it(node: FakeNodeService, file: Path) -> None:
+async def test_without_a_daemon_its_events_file_records_it(node: FakeNodeHandle, file: Path) -> None:
     first = node.events.emit("worker", EventType.STOPPING, START)
     node.events.flush()
     await clean_leftover(file, "--yes")

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.api.fake_node_service import START, FakeNodeService, snapshot, view
+from tests.api.fake_node_handle import START, FakeNodeHandle, snapshot, view
 from tests.cli.command_line import KILLED, follow_process, read_line, run_command, run_process, start_process
 from tests.support.waiting import until
 from yrnode.api.server import ApiServer
@@ -38,7 +38,7 @@ async def test_status_of_a_ready_node(file: Path, api: ApiServer) -> None:
     assert "\x1b" not in out
 
 
-async def test_status_fails_while_a_component_is_not_ready(file: Path, node: FakeNodeService, api: ApiServer) -> None:
+async def test_status_fails_while_a_component_is_not_ready(file: Path, node: FakeNodeHandle, api: ApiServer) -> None:
     node.state = snapshot(view("worker", Tier.CACHE, ComponentState.BACKOFF, cause=KILLED))
     code, out, _ = await run_command("status", "--config", file)
     assert code == 1
@@ -103,7 +103,7 @@ async def test_a_daemon_that_hangs(file: Path, tmp_path: Path) -> None:
         assert (code, "not answer in time" in out) == (1, True)
 
 
-async def test_status_watch_continues_until_ctrl_c(file: Path, node: FakeNodeService, api: ApiServer) -> None:
+async def test_status_watch_continues_until_ctrl_c(file: Path, node: FakeNodeHandle, api: ApiServer) -> None:
     async with follow_process("status", "--watch", "-o", "json", "--config", file) as process:
         assert json.loads(await read_line(process))["ready"] is True
         node.state = snapshot(view("worker", Tier.CACHE, ComponentState.FAILED))
@@ -118,7 +118,7 @@ async def test_status_watch_continues_until_ctrl_c(file: Path, node: FakeNodeSer
         assert await process.stderr.read() == b""
 
 
-async def test_status_watch_in_a_pipe_prints_only_changes(file: Path, node: FakeNodeService, api: ApiServer) -> None:
+async def test_status_watch_in_a_pipe_prints_only_changes(file: Path, node: FakeNodeHandle, api: ApiServer) -> None:
     async with follow_process("status", "-w", "--config", file) as process:
         first = [(await read_line(process)).split(" ", 2)[2] for _ in range(7)]
         names = ["cluster lab", "n0", "etcd", "worker", "rank/serve/0", "router", "group serve"]
@@ -130,7 +130,7 @@ async def test_status_watch_in_a_pipe_prints_only_changes(file: Path, node: Fake
         assert " yrnode: no answer: " in await read_line(process)
 
 
-async def test_events_as_text_and_json(file: Path, node: FakeNodeService, api: ApiServer) -> None:
+async def test_events_as_text_and_json(file: Path, node: FakeNodeHandle, api: ApiServer) -> None:
     for _ in range(60):
         node.events.emit("worker", EventType.STOPPING, KILLED, instance="w1", generation=2)
     code, out, _ = await run_command("events", "--config", file)
@@ -148,7 +148,7 @@ async def test_events_as_text_and_json(file: Path, node: FakeNodeService, api: A
 
 
 async def test_events_follow_a_restarted_daemon(
-    file: Path, node: FakeNodeService, api: ApiServer, port: int, tmp_path: Path
+    file: Path, node: FakeNodeHandle, api: ApiServer, port: int, tmp_path: Path
 ) -> None:
     node.events.emit("etcd", EventType.STARTING, START)
     async with follow_process("events", "-f", "-o", "json", "--config", file) as process:
@@ -165,7 +165,7 @@ async def test_events_follow_a_restarted_daemon(
             await restarted.close()
 
 
-async def test_events_are_read_from_the_file_without_a_daemon(file: Path, node: FakeNodeService) -> None:
+async def test_events_are_read_from_the_file_without_a_daemon(file: Path, node: FakeNodeHandle) -> None:
     node.events.emit("etcd", EventType.STOPPED, START)
     node.events.flush()
     assert (file.parent / "state" / EVENTS_FILE).exists()
@@ -175,7 +175,7 @@ async def test_events_are_read_from_the_file_without_a_daemon(file: Path, node: 
     assert "does not run" in err
 
 
-async def test_logs_across_rotations(file: Path, node: FakeNodeService, api: ApiServer) -> None:
+async def test_logs_across_rotations(file: Path, node: FakeNodeHandle, api: ApiServer) -> None:
     old, new = node.logs["etcd"]
     old.write_text("".join(f"old {i}\n" for i in range(20_000)))
     new.write_text("new 0\nnew 1\n")
@@ -195,7 +195,7 @@ class Terminal(io.StringIO):
 
 
 async def test_logs_send_no_escape_sequence_to_a_terminal(
-    file: Path, node: FakeNodeService, api: ApiServer, monkeypatch: pytest.MonkeyPatch
+    file: Path, node: FakeNodeHandle, api: ApiServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     raw = "\x1b[1;36m(EngineCore)\x1b[0;0m\ta \x1b]0;title\x07 \x1b[2J\x9b1Jb"
     node.logs["etcd"][1].write_text(f"{raw}\n")
@@ -206,7 +206,7 @@ async def test_logs_send_no_escape_sequence_to_a_terminal(
     assert out == "(EngineCore)    a \\x1b]0;title\\x07 \\x1b[2J\\x9b1Jb\n"
 
 
-async def test_logs_follow_a_truncated_and_a_replaced_file(file: Path, node: FakeNodeService, api: ApiServer) -> None:
+async def test_logs_follow_a_truncated_and_a_replaced_file(file: Path, node: FakeNodeHandle, api: ApiServer) -> None:
     _, path = node.logs["etcd"]
     path.write_text("one\ntwo\n")
     async with follow_process("logs", "-f", "etcd", "-n", "1", "--config", file) as process:
@@ -225,7 +225,7 @@ async def test_logs_follow_a_truncated_and_a_replaced_file(file: Path, node: Fak
 
 
 async def test_logs_of_an_unknown_component_and_without_output(
-    file: Path, node: FakeNodeService, api: ApiServer
+    file: Path, node: FakeNodeHandle, api: ApiServer
 ) -> None:
     code, out, err = await run_command("logs", "etc", "--config", file)
     assert (code, out) == (2, "")
@@ -236,7 +236,7 @@ async def test_logs_of_an_unknown_component_and_without_output(
 
 
 async def test_a_request_shows_its_impact_and_needs_a_confirmation(
-    file: Path, node: FakeNodeService, api: ApiServer
+    file: Path, node: FakeNodeHandle, api: ApiServer
 ) -> None:
     code, out, err = await run_process("restart", "worker", "--config", file)
     assert code == 2
@@ -251,7 +251,7 @@ async def test_a_request_shows_its_impact_and_needs_a_confirmation(
     assert [(verb, target, reason) for verb, target, _, reason in node.asked] == [("restart", "worker", "new disk")]
 
 
-async def test_a_request_as_json_and_dry_run(file: Path, node: FakeNodeService, api: ApiServer) -> None:
+async def test_a_request_as_json_and_dry_run(file: Path, node: FakeNodeHandle, api: ApiServer) -> None:
     code, out, _ = await run_command("stop", "worker", "--dry-run", "-o", "json", "--config", file)
     assert (code, json.loads(out)["accepted"], node.asked) == (0, False, [])
     code, out, _ = await run_command("stop", "worker", "--yes", "-o", "json", "--config", file)
@@ -265,7 +265,7 @@ async def test_a_request_as_json_and_dry_run(file: Path, node: FakeNodeService, 
 
 @pytest.mark.parametrize("verb", ["start", "stop", "restart", "pause", "resume"])
 async def test_no_request_is_sent_without_a_confirmation(
-    file: Path, node: FakeNodeService, api: ApiServer, verb: str
+    file: Path, node: FakeNodeHandle, api: ApiServer, verb: str
 ) -> None:
     code, out, err = await run_command(verb, "worker", "--config", file)
     assert (code, node.asked) == (2, [])
@@ -277,7 +277,7 @@ async def test_no_request_is_sent_without_a_confirmation(
 
 @pytest.mark.parametrize(("answer", "code", "requests"), [("y", 0, 1), ("n", 1, 0), ("", 1, 0)])
 async def test_a_confirmation_on_a_terminal(
-    file: Path, node: FakeNodeService, api: ApiServer, answer: str, code: int, requests: int
+    file: Path, node: FakeNodeHandle, api: ApiServer, answer: str, code: int, requests: int
 ) -> None:
     ours, theirs = pty.openpty()
     try:
@@ -292,7 +292,7 @@ async def test_a_confirmation_on_a_terminal(
         os.close(ours)
 
 
-async def test_probe(file: Path, node: FakeNodeService, api: ApiServer) -> None:
+async def test_probe(file: Path, node: FakeNodeHandle, api: ApiServer) -> None:
     assert (await run_command("probe", "live", "--config", file))[:2] == (0, "live\n")
     assert (await run_command("probe", "ready", "--config", file))[:2] == (0, "ready\n")
     node.state = snapshot(view("worker", Tier.CACHE, ComponentState.BACKOFF, cause=KILLED))
@@ -309,7 +309,7 @@ async def test_probe(file: Path, node: FakeNodeService, api: ApiServer) -> None:
     assert (await run_command("probe", "live", "--config", file))[0] == 1
 
 
-async def test_a_closed_pipe_leaves_no_traceback(file: Path, node: FakeNodeService, api: ApiServer) -> None:
+async def test_a_closed_pipe_leaves_no_traceback(file: Path, node: FakeNodeHandle, api: ApiServer) -> None:
     for _ in range(1500):
         node.events.emit("worker", EventType.STOPPING, Cause(Reason.EXITED, "x" * 200))
     read, write = os.pipe()
@@ -325,7 +325,7 @@ async def test_a_closed_pipe_leaves_no_traceback(file: Path, node: FakeNodeServi
     "command", [("logs", "-f", "etcd"), ("events", "-f"), ("status", "--watch")], ids=lambda command: command[0]
 )
 async def test_a_following_command_ends_with_its_reader_without_new_output(
-    file: Path, node: FakeNodeService, api: ApiServer, command: tuple[str, ...]
+    file: Path, node: FakeNodeHandle, api: ApiServer, command: tuple[str, ...]
 ) -> None:
     node.logs["etcd"][1].write_text("one\n")
     node.events.emit("etcd", EventType.STARTING, START)
@@ -338,7 +338,7 @@ async def test_a_following_command_ends_with_its_reader_without_new_output(
     assert (process.returncode, err) == (1, b"")
 
 
-async def test_events_follow_after_a_future_number(file: Path, node: FakeNodeService, api: ApiServer) -> None:
+async def test_events_follow_after_a_future_number(file: Path, node: FakeNodeHandle, api: ApiServer) -> None:
     node.events.emit("etcd", EventType.CLEANING, START)
     async with follow_process("events", "-f", "--after", "2", "-o", "json", "--config", file) as process:
         await until(lambda: node.events._subscribers)

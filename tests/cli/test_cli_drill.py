@@ -15,7 +15,7 @@ from typing import Any
 
 import pytest
 
-from tests.api.fake_node_service import FakeNodeService, snapshot, view
+from tests.api.fake_node_handle import FakeNodeHandle, snapshot, view
 from tests.cli.command_line import read_line, run_command, start_process
 from tests.support.waiting import until
 from yrnode.api.server import ApiServer
@@ -56,7 +56,7 @@ def test_the_impact_of_a_drill_without_a_component() -> None:
 
 @pytest.mark.parametrize("words", [("kill", "worker"), ("etcd-empty",), ("daemon-kill",)], ids="-".join)
 async def test_no_fault_is_injected_without_a_confirmation(
-    file: Path, node: FakeNodeService, api: ApiServer, monkeypatch: pytest.MonkeyPatch, words: tuple[str, ...]
+    file: Path, node: FakeNodeHandle, api: ApiServer, monkeypatch: pytest.MonkeyPatch, words: tuple[str, ...]
 ) -> None:
     monkeypatch.setattr(sys, "stdin", io.StringIO())
     code, out, err = await run_command("drill", *words, "--config", file)
@@ -69,7 +69,7 @@ async def test_no_fault_is_injected_without_a_confirmation(
     assert err.startswith(f"drill {words[0]} ")
 
 
-async def test_no_as_an_answer_cancels_the_drill(file: Path, node: FakeNodeService, api: ApiServer) -> None:
+async def test_no_as_an_answer_cancels_the_drill(file: Path, node: FakeNodeHandle, api: ApiServer) -> None:
     ours, theirs = pty.openpty()
     try:
         process = await start_process("drill", "kill", "worker", "--config", file, stdin=theirs)
@@ -83,14 +83,14 @@ async def test_no_as_an_answer_cancels_the_drill(file: Path, node: FakeNodeServi
         os.close(ours)
 
 
-async def test_a_node_that_is_not_ready_is_left_alone(file: Path, node: FakeNodeService, api: ApiServer) -> None:
+async def test_a_node_that_is_not_ready_is_left_alone(file: Path, node: FakeNodeHandle, api: ApiServer) -> None:
     node.state = snapshot(view("worker", Tier.CACHE, ComponentState.STARTING))
     code, out, err = await run_command("drill", "kill", "worker", "--yes", "--config", file)
     assert (code, out, node.asked) == (1, "", [])
     assert "not ready" in err
 
 
-async def restart_components(node: FakeNodeService, *names: str) -> None:
+async def restart_components(node: FakeNodeHandle, *names: str) -> None:
     """What the daemon reports after a drill that kills the worker and restarts these components."""
     await until(lambda: node.asked)
     restarted = {name: replace(node.state.components[name], instance=f"{name} new") for name in names}
@@ -104,7 +104,7 @@ async def restart_components(node: FakeNodeService, *names: str) -> None:
 )
 async def test_a_drill_passes_only_if_the_expected_components_restart(
     file: Path,
-    node: FakeNodeService,
+    node: FakeNodeHandle,
     api: ApiServer,
     monkeypatch: pytest.MonkeyPatch,
     names: tuple[str, ...],
@@ -130,7 +130,7 @@ async def test_a_drill_passes_only_if_the_expected_components_restart(
 
 
 async def test_a_daemon_is_killed_only_after_it_has_recorded_the_drill(
-    file: Path, node: FakeNodeService, api: ApiServer, monkeypatch: pytest.MonkeyPatch
+    file: Path, node: FakeNodeHandle, api: ApiServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     killed: list[tuple[int, int]] = []
     # The process that listens is this one.

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.api.fake_node_service import START, FakeNodeService, snapshot
+from tests.api.fake_node_handle import START, FakeNodeHandle, snapshot
 from tests.cli.command_line import INCIDENT, create_restarting_snapshot, follow_process, read_line, run_command
 from yrnode.cli.events import format_event
 from yrnode.model.event import EventType
@@ -21,7 +21,7 @@ SUMMARY = IncidentSummary(INCIDENT, (Affected("serve"),))
 
 
 @pytest.fixture(autouse=True)
-def restart_group(node: FakeNodeService) -> None:
+def restart_group(node: FakeNodeHandle) -> None:
     node.state = create_restarting_snapshot()
     node.events.emit("serve/2", EventType.INCIDENT_OPENED, INCIDENT.culprits[0], incident=SUMMARY)
     for target in ("serve", "rank/serve/0", "rank/serve2/0", "worker"):
@@ -64,7 +64,7 @@ async def test_an_unknown_name_is_one_line(file: Path, command: str) -> None:
     assert "srve &" in err
 
 
-async def test_a_past_incident_shows_where_the_time_went(file: Path, node: FakeNodeService) -> None:
+async def test_a_past_incident_shows_where_the_time_went(file: Path, node: FakeNodeHandle) -> None:
     node.state = snapshot()
     assert "at least 0 s" in (await run_command("incidents", "--config", file))[1]
     summary = replace(SUMMARY, duration_s=200.0, phases={"detected": 0.5, "stopped": 10.0, "ready": 190.0})
@@ -84,7 +84,7 @@ async def test_events_by_name(file: Path) -> None:
     assert await list_targets(file, "router") == []
 
 
-async def test_events_by_age(file: Path, node: FakeNodeService, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_events_by_age(file: Path, node: FakeNodeHandle, monkeypatch: pytest.MonkeyPatch) -> None:
     an_hour_ago = time.time() - 3600
     with monkeypatch.context() as patch:
         patch.setattr(time, "time", lambda: an_hour_ago)
@@ -94,7 +94,7 @@ async def test_events_by_age(file: Path, node: FakeNodeService, monkeypatch: pyt
     assert len(await list_targets(file, "--since", "2h")) == 65
 
 
-async def test_new_events_are_filtered_too(file: Path, node: FakeNodeService) -> None:
+async def test_new_events_are_filtered_too(file: Path, node: FakeNodeHandle) -> None:
     async with follow_process("events", "-f", "worker", "--config", file) as process:
         assert " #5 worker " in await read_line(process)
         for target in ("etcd", "worker"):
@@ -103,6 +103,6 @@ async def test_new_events_are_filtered_too(file: Path, node: FakeNodeService) ->
 
 
 @pytest.mark.usefixtures("beijing_time")
-async def test_events_have_local_time(node: FakeNodeService) -> None:
+async def test_events_have_local_time(node: FakeNodeHandle) -> None:
     event = node.events.emit("etcd", EventType.READY, START).to_dict()
     assert format_event({**event, "at": 0.0}).startswith("1970-01-01 08:00:00.000 ")

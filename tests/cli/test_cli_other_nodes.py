@@ -16,7 +16,7 @@ import pytest
 from aiohttp import web
 from aiohttp.test_utils import TestServer
 
-from tests.api.fake_node_service import FakeNodeService, snapshot, view
+from tests.api.fake_node_handle import FakeNodeHandle, snapshot, view
 from tests.cli.command_line import follow_process, read_line, run_command, run_process
 from tests.programs.checks.cached_ranks import CachedRanks
 from tests.support.ports import allocate_ports
@@ -72,9 +72,9 @@ class PeerApis:
         self.log = self.nodes["n1"].logs[RANK][0]
         self.servers: dict[str, ApiServer] = {}
 
-    def _create_node(self, name: str, at: int) -> FakeNodeService:
+    def _create_node(self, name: str, at: int) -> FakeNodeHandle:
         (self.where / name / "log").mkdir(parents=True)
-        node = FakeNodeService(self.where / name)
+        node = FakeNodeHandle(self.where / name)
         node.identity = replace(node.identity, node=name)
         places = {"rank/serve/0": ("n0",), RANK: ("n1",), "worker": ("n0", "n1"), "service/x": ("n1", "n2")}
         own = view(f"rank/serve/{at}", Tier.ENGINE)

@@ -16,7 +16,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.api.fake_node_service import FakeNodeService, snapshot, view
+from tests.api.fake_node_handle import FakeNodeHandle, snapshot, view
 from tests.cli.command_line import KILLED, run_command
 from yrnode.api.server import ApiServer
 from yrnode.cli.main import main
@@ -51,7 +51,7 @@ async def test_tcp_is_used_if_the_socket_was_removed(file: Path, api: ApiServer,
     assert (await run_command("probe", "live", "--config", file))[0] == 0
 
 
-async def test_each_failure_is_1_with_one_line(file: Path, node: FakeNodeService, api: ApiServer) -> None:
+async def test_each_failure_is_1_with_one_line(file: Path, node: FakeNodeHandle, api: ApiServer) -> None:
     both = [view(name, Tier.CACHE, ComponentState.FAILED, cause=KILLED) for name in ("worker", "etcd")]
     node.state = snapshot(*both)
     for what in ("live", "ready"):
@@ -82,7 +82,7 @@ def test_without_any_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> No
     assert line.startswith(NOT_RUNNING)
 
     async def probe_with_daemon() -> tuple[int, str]:
-        server = ApiServer(FakeNodeService(tmp_path), "127.0.0.1", 0, tmp_path / "run" / "yrnode.sock")
+        server = ApiServer(FakeNodeHandle(tmp_path), "127.0.0.1", 0, tmp_path / "run" / "yrnode.sock")
         await server.start()
         try:
             return await asyncio.to_thread(run_probe, "live", "-o", "json")

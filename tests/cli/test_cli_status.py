@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from tests.api.fake_node_service import R0, snapshot, view
+from tests.api.fake_node_handle import R0, snapshot, view
 from tests.cli.command_line import create_restarting_snapshot
 from yrnode.api.status import build_status
 from yrnode.cli.status import format_text

@@ -15,7 +15,7 @@ import termios
 import pytest
 from rich.console import Console
 
-from tests.api.fake_node_service import PROVEN, FakeNodeService, snapshot, spec, view
+from tests.api.fake_node_handle import PROVEN, FakeNodeHandle, snapshot, spec, view
 from tests.cli.command_line import INCIDENT
 from tests.support.waiting import until
 from yrnode.api.routes import get_current_status
@@ -48,7 +48,7 @@ def remove_styles(lines):
 
 def get_starting_status(tmp_path, **values):
     """A node whose rank has been loading its weights for four times as long as usual."""
-    node = FakeNodeService(tmp_path)
+    node = FakeNodeHandle(tmp_path)
     rank = view(
         "rank/serve/0",
         Tier.ENGINE,
@@ -116,7 +116,7 @@ def test_the_worst_check_is_the_first():
 
 
 def test_a_failing_check_of_a_ready_component(tmp_path):
-    node = FakeNodeService(tmp_path)
+    node = FakeNodeHandle(tmp_path)
     bad = CheckHistory(
         fail("one that only observes"), last_run_at=999.0, consecutive_failures=3, failing=True, passed=True
     )

@@ -5,7 +5,7 @@ import tempfile
 from dataclasses import replace
 from pathlib import Path
 
-from tests.api.fake_node_service import BAD, R0, rank, snapshot, view
+from tests.api.fake_node_handle import BAD, R0, rank, snapshot, view
 from tests.api.incident_states import PORT_IN_USE, create_restart
 from tests.node.revisions.two_revisions import TwoRevisions
 from tests.support.certs import make_certs

@@ -8,7 +8,7 @@ import io
 import tempfile
 from pathlib import Path
 
-from tests.api.fake_node_service import FakeNodeService
+from tests.api.fake_node_handle import FakeNodeHandle
 from tests.interface import describe_program
 from tests.interface.described_json import ROUTES, add_old_keys, build_all_schemas, list_examples, resolve
 from tests.interface.event_reasons import describe_event_reasons
@@ -55,7 +55,7 @@ def _describe_commands():
 
 def list_served_routes():
     with tempfile.TemporaryDirectory() as directory:
-        app = create_control_app(FakeNodeService(Path(directory)))
+        app = create_control_app(FakeNodeHandle(Path(directory)))
     routes = {f"{route.method} {route.resource.canonical}" for route in app.router.routes() if route.method != "HEAD"}
     routes.remove("POST /control/{request}")
     return routes | {f"POST /control/{name}" for name in REQUESTS}

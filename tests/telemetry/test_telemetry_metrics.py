@@ -9,7 +9,7 @@ from dataclasses import replace
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
-from tests.api.fake_node_service import BAD, snapshot, view
+from tests.api.fake_node_handle import BAD, snapshot, view
 from tests.support.certs import make_certs
 from tests.support.prometheus import PROMTOOL, needs_promtool
 from yrnode.explain.status import restart_timing

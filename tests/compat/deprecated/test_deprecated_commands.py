@@ -5,7 +5,7 @@ import json
 import aiohttp
 import pytest
 
-from tests.api.fake_node_service import R0, START, rank, snapshot
+from tests.api.fake_node_handle import R0, START, rank, snapshot
 from tests.cli.command_line import run_command
 from yrnode.cli.main import COMMANDS, create_parser
 from yrnode.compat.deprecated.commands import parse_arguments

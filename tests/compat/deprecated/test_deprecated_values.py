@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
-from tests.api.fake_node_service import BAD, R0, rank, snapshot, view
+from tests.api.fake_node_handle import BAD, R0, rank, snapshot, view
 from tests.support.releases import FORMAT_1, build_release
 from yrnode.api.status import build_status
 from yrnode.cli.status_tables import build_check_table

@@ -88,7 +88,7 @@ class CountingEventLog(EventLog):
             self.readers -= 1
 
 
-class FakeNodeService:
+class FakeNodeHandle:
     """`state` is what `create_snapshot` returns. `asked` collects the accepted requests."""
 
     def __init__(self, where: Path) -> None:
