@@ -16,11 +16,12 @@ STUCK: Requests = [(0, math.inf)]
 LIGHT: Requests = [(1.5 * n, 0.02) for n in range(200)]
 
 
-def measure_age(requests: Requests, until: int = 200) -> float:
+def measure_age(requests: Requests, until: int = 200, tests=lambda now: 0) -> float:
     overtaken = OvertakenRequests()
     for now in range(until + 1):
         waiting = sum(at <= now < at + wait_s for at, wait_s in requests)
-        overtaken.add_reading(waiting, sum(wait_s for at, wait_s in requests if at + wait_s <= now), now)
+        answered_wait_s = sum(wait_s for at, wait_s in requests if at + wait_s <= now)
+        overtaken.add_reading(waiting, answered_wait_s, now, tests(now))
     return overtaken.waited_s
 
 
@@ -37,6 +38,11 @@ def measure_age(requests: Requests, until: int = 200) -> float:
 )
 def test_the_age_of_the_oldest_request(requests: Requests, age_s: float) -> None:
     assert measure_age(requests) == pytest.approx(age_s, abs=2)
+
+
+def test_a_test_in_flight_neither_ends_nor_begins_a_wait():
+    assert measure_age(STUCK + LIGHT, tests=lambda now: int(now % 10 == 5)) == measure_age(STUCK + LIGHT)
+    assert measure_age(STUCK + LIGHT, tests=lambda now: 1) == 0
 
 
 @given(st.lists(st.tuples(st.integers(0, 40), st.integers(1, 40))))

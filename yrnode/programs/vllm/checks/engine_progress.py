@@ -106,8 +106,8 @@ class EngineProgressCheck(RankCheck):
                 activity.record_reading(reading, now)
             activity.record_demand(in_flight, reading.unfinished, now)
             # A request may also wait in the API server.
-            waiting = max(reading.waiting, in_flight - reading.running) - activity.tests_in_flight
-            activity.overtaken.add_reading(max(0, waiting), reading.answered_wait_s, now)
+            waiting = max(reading.waiting, in_flight - reading.running)
+            activity.overtaken.add_reading(waiting, reading.answered_wait_s, now, activity.tests_in_flight)
         if is_due:
             self._metrics_read_at = now
             self._record_cache_counters(subject, page, now)

@@ -19,15 +19,18 @@ class OvertakenRequests:
     _updated_at: float | None = None
     _answered_wait_s: float = 0.0
 
-    def add_reading(self, waiting: int, answered_wait_s: float, now: float) -> None:
-        """`answered_wait_s`: the engine's sum of all times to the first token."""
+    def add_reading(self, waiting: int, answered_wait_s: float, now: float, tests: int = 0) -> None:
+        """`answered_wait_s`: the engine's sum of all times to the first token.
+
+        The engine may not count yrnode's `tests` in flight as waiting, so they neither begin nor end a wait.
+        """
         explained_s = answered_wait_s - self._answered_wait_s
         self._answered_wait_s = answered_wait_s
         if not waiting:
             self.waited_s = 0.0
             self._updated_at = None
         elif self._updated_at is None:
-            self._updated_at = now
+            self._updated_at = now if waiting > tests else None
         elif explained_s > 0:
             self.waited_s = max(0.0, self.waited_s + now - self._updated_at - explained_s)
             self._updated_at = now
