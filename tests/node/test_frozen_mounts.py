@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import re
 import signal
 import threading
 from collections.abc import Iterator
@@ -88,7 +89,7 @@ def test_a_rank_is_killed_while_a_mount_is_frozen(directory: str, kind: str, sec
             if blocks:
                 detail = node.wait("the mount's name", lambda: list_failing(node).get(KEYS[directory]))
                 assert f"mount {mount.path} " in detail
-                assert f"mount {mount.path} " in " ".join(node.cli("status", timeout=90).stdout.split())
+                assert re.search(rf"mount\s+{mount.path}[\s)]", node.cli("status", timeout=90).stdout)
             assert [e for e in node.events() if e["type"] in VERDICTS and e["reason"] != "start"] == []
             os.kill(pids[VICTIM], signal.SIGKILL)
             poll_livez(node, seconds / 3)

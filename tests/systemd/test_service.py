@@ -136,7 +136,7 @@ def test_the_journal_shows_where_the_main_loop_hangs(service: Service) -> None:
 def test_the_service_returns_each_time_that_its_control_group_is_killed(service: Service) -> None:
     for count in (1, 2, 3):
         service.box.write(f"/sys/fs/cgroup/system.slice/{UNIT}/cgroup.kill", "1")
-        service.wait("the event", lambda n=count: service.get("/events?since=0")[1].count('"node-killed"') == n)
+        service.wait("the event", lambda n=count: [e["type"] for e in service.events()].count("node-killed") == n)
         assert service.wait_ready(120)["groups"]["serve"]["failures"] == 0
 
 

@@ -91,7 +91,7 @@ def test_a_working_directory_that_cannot_be_created(node: RunningNode, watcher: 
     directory.rename(directory.with_name("aside"))
     directory.write_text("a file in its place")
     assert node.cli("start", "serve", "--yes").returncode == 0
-    watcher.wait("YrnodeComponentHeld", node="n0", component="rank/serve/0", state="cleaning", reason="leftovers")
+    watcher.wait("YrnodeComponentHeld", node="n0", component="rank/serve/0", state="cleaning", reason="disk-full")
     directory.unlink()
     node.wait_ready()
     watcher.wait_quiet()
