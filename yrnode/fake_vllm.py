@@ -4,4 +4,5 @@ import sys
 
 from yrnode.extras.fake_vllm.leader import main
 
-sys.exit(main(sys.argv[1:]))
+if __name__ == "__main__":
+    sys.exit(main(sys.argv[1:]))

@@ -24,7 +24,7 @@ from yrnode.process.exit import ProcessExit
 from yrnode.process.instance_output import read_instance_output
 from yrnode.process.launch import InstanceOwner, launch_instance
 from yrnode.process.standby import Standby
-from yrnode.programs.vllm.spec.vllm_python import VLLM_MODULE, UnknownProgram, find_standby_python
+from yrnode.programs.vllm.spec.vllm_python import FAKE_MODULE, VLLM_MODULE, UnknownProgram, find_standby_python
 
 SCRIPT = f"#!{sys.executable}\nfrom {VLLM_MODULE} import main\nif __name__ == '__main__':\n    main()\n"
 MAIN = """
@@ -110,6 +110,13 @@ async def test_the_rank_and_its_spawned_child_see_no_difference(lab: StandbyRank
     assert process_table.read_proc_file(f"/proc/{pid}/oom_score_adj") == b"1000\n"
     assert await lab.run_rank() == (pid, ordinary)
     assert len(ordinary) == 5
+
+
+async def test_a_standby_of_the_fake_vllm_waits(lab: StandbyRank) -> None:
+    lab.spec = replace(lab.spec, argv=(sys.executable, "-m", FAKE_MODULE, "serve", "demo"), program_length=3)
+    lab.start_standby()
+    await lab.wait_for_imports()
+    assert lab.standby.read_status() is not None
 
 
 REASONS = {

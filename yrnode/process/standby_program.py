@@ -47,7 +47,7 @@ OOM_SCORE = Path("/proc/self/oom_score_adj")
 
 def import_vllm(module: str) -> None:
     if not module.startswith("vllm."):
-        importlib.import_module(f"{module}.leader")
+        importlib.import_module(module)
         return
     # This imports all commands, loads the plug-ins and builds the parser, in vLLM's own order.
     sys.argv = ["vllm", "--version"]
