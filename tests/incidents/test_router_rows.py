@@ -40,6 +40,8 @@ def test_another_node_takes_the_address(nodes: SeveralRouters) -> None:
     assert nodes["n2"].status()["service"]["state"] == "reduced"
     # A drain does not wait for the dead router.
     assert "not finished" not in nodes["n2"].cli("restart", "green", "--yes", timeout=120).stderr
+    # If blue was on the dead machine, the holder lacks backends for a moment, and would yield the address.
+    nodes.wait("a holder that serves", lambda: nodes[first].get("/routerz")[0] == 200)
     nodes.power_on(second)
     assert nodes.wait_serving() == first
 
