@@ -1,10 +1,14 @@
-"""Settings of all tests. In CI a skipped test is a failure: it would hide a part that was not set up."""
+"""Settings and fixtures of all tests. In CI a skipped test is a failure: it would hide a part that was not set up."""
 
 from __future__ import annotations
 
+import contextlib
 import os
+import subprocess
 
+import aiohttp
 import pytest
+from aiohttp import web
 from hypothesis import HealthCheck, settings
 
 # No deadline per example, because the duration depends on the load from parallel tests.
@@ -14,6 +18,44 @@ settings.load_profile("yrnode")
 
 # Otherwise one of these would still run after all other workers have finished.
 LONGEST_FIRST = ("simulation/", "node/revisions/", "node/", "store/", "extras/fake_vllm/", "systemd/", "extras/demo/")
+
+
+@pytest.fixture
+async def http():
+    async with aiohttp.ClientSession(trust_env=False) as session:
+        yield session
+
+
+@pytest.fixture
+async def serve():
+    """Starts a server with these routes on loopback and returns its URL. With `path`, it listens on that socket."""
+
+    async def start(*routes, ssl_context=None, path=None):
+        app = web.Application()
+        app.add_routes(routes)
+        runner = web.AppRunner(app, handler_cancellation=True, shutdown_timeout=0.1)
+        await runner.setup()
+        servers.push_async_callback(runner.cleanup)
+        if path:
+            return await web.UnixSite(runner, path, ssl_context=ssl_context).start()
+        await web.TCPSite(runner, "127.0.0.1", 0, ssl_context=ssl_context).start()
+        return f"{'https' if ssl_context else 'http'}://127.0.0.1:{runner.addresses[0][1]}"
+
+    async with contextlib.AsyncExitStack() as servers:
+        yield start
+
+
+@pytest.fixture
+def spawn():
+    """Like `subprocess.Popen`. The process is killed after the test."""
+
+    def start(argv, **options):
+        child = children.enter_context(subprocess.Popen(argv, **options))
+        children.callback(child.kill)
+        return child
+
+    with contextlib.ExitStack() as children:
+        yield start
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:

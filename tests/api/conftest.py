@@ -9,7 +9,7 @@ import aiohttp
 import pytest
 
 from tests.api.api_thread import ApiThread, served
-from tests.api.fake_node_handle import FakeNodeHandle
+from tests.api.fake_node_handle import FakeNodeHandle, run_api
 from yrnode.api.server import ApiServer
 
 
@@ -20,10 +20,8 @@ def node(tmp_path: Path) -> FakeNodeHandle:
 
 @pytest.fixture
 async def api(node: FakeNodeHandle, tmp_path: Path) -> AsyncIterator[ApiServer]:
-    server = ApiServer(node, "127.0.0.1", 0, tmp_path / "run" / "y.sock")
-    await server.start()
-    yield server
-    await server.close()
+    async with run_api(node, tmp_path / "run" / "y.sock") as server:
+        yield server
 
 
 @pytest.fixture

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import AsyncGenerator
-from contextlib import aclosing
+from collections.abc import AsyncGenerator, AsyncIterator
+from contextlib import aclosing, asynccontextmanager
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+from yrnode.api.server import ApiServer
 from yrnode.explain.status.cache_stats import COLD_S
 from yrnode.model.availability import Timeline
 from yrnode.model.cause import Cause, Reason
@@ -155,3 +156,13 @@ class FakeNodeHandle:
         untouched = [name for name in self.state.components if name not in names]
         impact = {"request": request, "target": target, "components": names, "untouched": untouched}
         return {**impact, "accepted": not dry_run}
+
+
+@asynccontextmanager
+async def run_api(node: FakeNodeHandle, socket_path: Path, port: int = 0) -> AsyncIterator[ApiServer]:
+    server = ApiServer(node, "127.0.0.1", port, socket_path)
+    await server.start()
+    try:
+        yield server
+    finally:
+        await server.close()

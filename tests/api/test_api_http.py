@@ -19,7 +19,7 @@ from pathlib import Path
 import aiohttp
 import pytest
 
-from tests.api.fake_node_handle import START, snapshot, view
+from tests.api.fake_node_handle import START, run_api, snapshot, view
 from tests.support.waiting import until, wait_until
 from yrnode.api import event_streams
 from yrnode.api.event_streams import MAX_STREAMS_PER_CLIENT
@@ -156,13 +156,11 @@ async def test_monitoring_may_use_any_host_name(tcp):
 async def test_the_names_of_the_cluster_files_nodes_are_accepted(node, tmp_path):
     group = replace(node.state.groups["serve"], nodes=("n0", "n1"))
     node.state = replace(node.state, groups={"serve": group})
-    server = ApiServer(node, "127.0.0.1", 0, tmp_path / "run" / "y.sock")
-    await server.start()
-    try:
-        async with aiohttp.ClientSession(f"http://127.0.0.1:{server.port}") as session:
-            assert (await get(session, "/status", headers={"Host": "n1:8470"}))[0] == 200
-    finally:
-        await server.close()
+    async with (
+        run_api(node, tmp_path / "run" / "y.sock") as server,
+        aiohttp.ClientSession(f"http://127.0.0.1:{server.port}") as session,
+    ):
+        assert (await get(session, "/status", headers={"Host": "n1:8470"}))[0] == 200
 
 
 @pytest.mark.parametrize("host", ["attacker.example", "localhost.attacker.example:80", "[x]", "127.0.0.1.nip.io"])
@@ -298,15 +296,11 @@ async def test_a_request_that_never_ends_times_out(node, unix, monkeypatch):
 @pytest.mark.parametrize("sent", [b"", b"GET /livez HTTP/1.1\r\nHost: localhost\r\nX-Slow: "])
 async def test_a_connection_without_a_complete_request_is_closed(node, tmp_path, monkeypatch, sent):
     monkeypatch.setattr("yrnode.api.server.IDLE_TIMEOUT_S", 0.3)
-    server = ApiServer(node, "127.0.0.1", 0, tmp_path / "y.sock")
-    await server.start()
-    try:
+    async with run_api(node, tmp_path / "y.sock") as server:
         reader, writer = await asyncio.open_connection("127.0.0.1", server.port)
         writer.write(sent)
         assert await asyncio.wait_for(reader.read(), 5) == b""
         writer.close()
-    finally:
-        await server.close()
 
 
 async def test_a_stream_without_events_sends_heartbeats(tcp, monkeypatch):
@@ -345,9 +339,7 @@ async def as_nobody(path):
 @pytest.mark.skipif(os.geteuid() != 0, reason="needs root to act as another user")
 async def test_another_user_may_not_change_anything(node, short_dir):
     path = short_dir / "y.sock"
-    server = ApiServer(node, "127.0.0.1", 0, path)
-    await server.start()
-    try:
+    async with run_api(node, path):
         assert await as_nobody(path) == ["closed", "closed"]
         # Even if the mode of the socket is changed, the kernel reports the user.
         path.chmod(0o666)
@@ -359,8 +351,6 @@ async def test_another_user_may_not_change_anything(node, short_dir):
         (event,) = node.events.list_events_after(0)
         assert event.type is EventType.REQUEST_REJECTED
         assert f"POST /control/stop by {pwd.getpwuid(65534).pw_name} (uid 65534, pid " in event.message
-    finally:
-        await server.close()
 
 
 @pytest.fixture
@@ -398,9 +388,7 @@ async def test_a_stale_socket_is_replaced_but_not_one_in_use(node, api, tmp_path
 async def test_a_removed_socket_is_created_again(node, tmp_path, monkeypatch):
     monkeypatch.setattr("yrnode.api.server.SOCKET_CHECK_PERIOD_S", 0.02)
     run_dir = tmp_path / "run"
-    api = ApiServer(node, "127.0.0.1", 0, run_dir / "yrnode.sock")
-    await api.start()
-    try:
+    async with run_api(node, run_dir / "yrnode.sock"):
         for _ in range(3):
             shutil.rmtree(run_dir)
             await until((run_dir / "yrnode.sock").exists)
@@ -418,8 +406,6 @@ async def test_a_removed_socket_is_created_again(node, tmp_path, monkeypatch):
             base_url="http://x", connector=aiohttp.UnixConnector(str(run_dir / "yrnode.sock"))
         ) as unix:
             await until(lambda: is_answered(unix), 2)
-    finally:
-        await api.close()
     assert list(run_dir.iterdir()) == []
 
 

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.api.fake_node_handle import FakeNodeHandle
+from tests.api.fake_node_handle import FakeNodeHandle, run_api
 from tests.support.etcd import free_port
 from yrnode.api.server import ApiServer
 from yrnode.cli.main import main
@@ -64,7 +64,5 @@ def node(tmp_path: Path) -> FakeNodeHandle:
 
 @pytest.fixture
 async def api(node: FakeNodeHandle, port: int, tmp_path: Path) -> AsyncIterator[ApiServer]:
-    server = ApiServer(node, "127.0.0.1", port, tmp_path / "run" / "yrnode.sock")
-    await server.start()
-    yield server
-    await server.close()
+    async with run_api(node, tmp_path / "run" / "yrnode.sock", port) as server:
+        yield server

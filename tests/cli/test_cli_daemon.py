@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.api.fake_node_handle import START, FakeNodeHandle, snapshot, view
+from tests.api.fake_node_handle import START, FakeNodeHandle, run_api, snapshot, view
 from tests.cli.command_line import KILLED, follow_process, read_line, run_command, run_process, start_process
 from tests.support.waiting import until
 from yrnode.api.server import ApiServer
@@ -157,12 +157,8 @@ async def test_events_follow_a_restarted_daemon(
         assert json.loads(await read_line(process))["type"] == "ready"
         await api.close()
         node.events.emit("etcd", EventType.UNHEALTHY, START)
-        restarted = ApiServer(node, "127.0.0.1", port, tmp_path / "run" / "yrnode.sock")
-        await restarted.start()
-        try:
+        async with run_api(node, tmp_path / "run" / "yrnode.sock", port):
             assert json.loads(await read_line(process))["type"] == "unhealthy"
-        finally:
-            await restarted.close()
 
 
 async def test_events_are_read_from_the_file_without_a_daemon(file: Path, node: FakeNodeHandle) -> None:

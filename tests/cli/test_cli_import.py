@@ -3,47 +3,31 @@
 import json
 import subprocess
 import sys
-from collections.abc import Callable
 from pathlib import Path
 
 import pytest
 
-from yrnode.cli.main import main
-
-Run = Callable[..., tuple[int, str, str]]
 SCRIPTS = Path(__file__).parents[1] / "extras/importer/scripts"
 ONE_NODE = sorted(map(str, (SCRIPTS / "a3").glob("*.sh")))
-
-
-@pytest.fixture
-def run(capsys: pytest.CaptureFixture[str]) -> Run:
-    """Run yrnode and return its exit code, stdout and stderr."""
-
-    def run(*args: object) -> tuple[int, str, str]:
-        code = main([str(a) for a in args])
-        out = capsys.readouterr()
-        return code, out.out, out.err
-
-    return run
 
 
 def list_kinds(err: str) -> list[str]:
     return list(dict.fromkeys(line.partition(":")[0] for line in err.splitlines()))
 
 
-def test_a_complete_import_exits_with_0_and_passes_the_check(run: Run, tmp_path: Path) -> None:
-    code, out, err = run("import", *ONE_NODE)
+def test_a_complete_import_exits_with_0_and_passes_the_check(run_main, tmp_path: Path) -> None:
+    code, out, err = run_main("import", *ONE_NODE)
     assert code == 0
     assert list_kinds(err) == ["next", "dropped", "compared"]
     assert ("tls" in out, ": yrnode check\n" in err) == (False, True)
     assert "compared: 3 processes of the scripts with the rendered file; all differences are intended" in err
     file = tmp_path / "cluster.yaml"
     file.write_text(out)
-    assert run("check", "--config", file)[0] == 0
+    assert run_main("check", "--config", file)[0] == 0
 
 
-def test_several_nodes_lead_to_certificates_and_three_members(run: Run) -> None:
-    code, out, err = run("import", *sorted((SCRIPTS / "pd").rglob("*.sh")))
+def test_several_nodes_lead_to_certificates_and_three_members(run_main) -> None:
+    code, out, err = run_main("import", *sorted((SCRIPTS / "pd").rglob("*.sh")))
     assert (code, "  nodes: [p0, p1, p2] " in out, "  tls: /etc/yrnode/certs " in out) == (0, True, True)
     script, members, certificates, check = err.splitlines()[:4]
     assert script.startswith("next: copy load_balance_proxy_server_example.py to /etc/yrnode/load_balance_proxy")
@@ -51,20 +35,20 @@ def test_several_nodes_lead_to_certificates_and_three_members(run: Run) -> None:
     assert (certificates.endswith(": yrnode certs --shared"), check.endswith(": yrnode check")) == (True, True)
 
 
-def test_an_incomplete_import_exits_with_1(run: Run, tmp_path: Path) -> None:
+def test_an_incomplete_import_exits_with_1(run_main, tmp_path: Path) -> None:
     script = tmp_path / "x.sh"
     script.write_text("ulimit -l unlimited\nvllm serve /m --port 1\n")
-    code, out, err = run("import", script)
+    code, out, err = run_main("import", script)
     assert code == 1
     assert out.startswith("cluster: vllm\n")
     assert f"not read: {script}:1: ulimit -l unlimited: " in err
     assert f"unresolved: {script}:2: nodes.n0.address: " in err
 
 
-def test_json_output(run: Run, tmp_path: Path) -> None:
+def test_json_output(run_main, tmp_path: Path) -> None:
     script = tmp_path / "x.sh"
     script.write_text("sleep 1\nsource ./more.sh\nvllm serve /m --port 1\n")
-    code, out, _ = run("import", script, "-o", "json")
+    code, out, _ = run_main("import", script, "-o", "json")
     found = json.loads(out)
     assert (code, found.keys()) == (
         1,
@@ -81,8 +65,8 @@ def test_json_output(run: Run, tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("args", [[], ["/nowhere/x.sh"], [SCRIPTS], [__file__], ["--deployment", "x", *ONE_NODE]])
-def test_a_wrong_argument_is_one_line_and_exits_with_2(run: Run, args: list[object]) -> None:
-    code, out, err = run("import", *args)
+def test_a_wrong_argument_is_one_line_and_exits_with_2(run_main, args: list[object]) -> None:
+    code, out, err = run_main("import", *args)
     assert (code, out) == (2, "")
     assert len(err.splitlines()) == 1
 
@@ -97,23 +81,23 @@ def test_a_wrong_argument_is_one_line_and_exits_with_2(run: Run, args: list[obje
     ids=["NPUs", "digits", "bytes"],
 )
 def test_a_result_above_a_limit_is_one_line_and_exits_with_2(
-    run: Run, tmp_path: Path, commands: str, problem: str
+    run_main, tmp_path: Path, commands: str, problem: str
 ) -> None:
     script = tmp_path / "serve.sh"
     script.write_text(commands)
-    code, out, err = run("import", script)
+    code, out, err = run_main("import", script)
     assert (code, out) == (2, "")
     [line] = err.splitlines()
     assert f"the cluster file for these scripts would exceed a limit: {problem}" in line
 
 
-def test_deploy_env_with_two_deployments(run: Run) -> None:
+def test_deploy_env_with_two_deployments(run_main) -> None:
     file = SCRIPTS / "cli/deploy_env.sh"
-    code, out, err = run("import", file)
+    code, out, err = run_main("import", file)
     assert code == 1
     assert "cluster: qwen-pd" in out
     assert "--deployment merged" in err
-    code, out, _ = run("import", file, "--deployment", "merged")
+    code, out, _ = run_main("import", file, "--deployment", "merged")
     assert (code, out.splitlines()[0]) == (0, "cluster: qwen")
 
 
@@ -128,10 +112,10 @@ def test_deploy_env_with_two_deployments(run: Run) -> None:
         "vllm serve /n --port 8001 --api-key other {}",
     ],
 )
-def test_no_note_has_a_secret(run: Run, tmp_path: Path, line: str) -> None:
+def test_no_note_has_a_secret(run_main, tmp_path: Path, line: str) -> None:
     script = tmp_path / "x.sh"
     script.write_text(f"{line.format('hush-1234-hush')}\nvllm serve /m\n")
-    _, out, err = run("import", script, "-o", "json")
+    _, out, err = run_main("import", script, "-o", "json")
     notes = err + json.dumps(json.loads(out) | {"file": ""})
     assert ("***" in err, "hush" in notes) == (True, False)
 
@@ -143,11 +127,11 @@ def test_other_commands_do_not_load_the_importer() -> None:
     assert done.stdout.splitlines()[-1] == "False"
 
 
-def test_what_needs_the_operator_is_first_and_repeated_notes_are_one_line(tmp_path: Path, run: Run) -> None:
+def test_what_needs_the_operator_is_first_and_repeated_notes_are_one_line(tmp_path: Path, run_main) -> None:
     scripts = [tmp_path / f"n{number}.sh" for number in range(3)]
     for number, script in enumerate(scripts):
         script.write_text(f"sleep {number}\nulimit -l unlimited\nvllm serve /models/m --port {8000 + number}\n")
-    err = run("import", *scripts)[2]
+    err = run_main("import", *scripts)[2]
     lines = err.splitlines()
     assert list_kinds(err) == ["unresolved", "not read", "next", "dropped", "compared"]
     assert (err.count("ulimit"), err.count("replace the example address")) == (1, 1)

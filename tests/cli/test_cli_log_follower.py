@@ -18,6 +18,11 @@ def log(tmp_path):
     return path
 
 
+@pytest.fixture
+def follower(log):
+    return LogFollower(log)
+
+
 def write(path, text):
     with path.open("ab") as f:
         f.write(text)
@@ -35,8 +40,7 @@ def read_all(follower):
     return b"|".join(found).decode()
 
 
-def test_only_new_and_complete_lines_are_returned(log):
-    follower = LogFollower(log)
+def test_only_new_and_complete_lines_are_returned(log, follower):
     assert follower.end == 7
     assert read_all(follower) == ""
     write(log, b"one\ntw")
@@ -45,8 +49,7 @@ def test_only_new_and_complete_lines_are_returned(log):
     assert read_all(follower) == "two"
 
 
-def test_lines_written_before_a_rotation_are_read_from_the_copy(log):
-    follower = LogFollower(log)
+def test_lines_written_before_a_rotation_are_read_from_the_copy(log, follower):
     write(log, b"one\nhalf ")
     assert read_all(follower) == "one"
     write(log, b"a line\ntwo\nthr")
@@ -57,15 +60,13 @@ def test_lines_written_before_a_rotation_are_read_from_the_copy(log):
     assert read_all(follower) == "five"
 
 
-def test_a_rotation_right_after_the_start(log):
-    follower = LogFollower(log)
+def test_a_rotation_right_after_the_start(log, follower):
     write(log, b"one\n")
     rotate(log)
     assert read_all(follower) == "one"
 
 
-def test_several_rotations_between_two_reads(log):
-    follower = LogFollower(log)
+def test_several_rotations_between_two_reads(log, follower):
     write(log, b"one\n")
     assert read_all(follower) == "one"
     for i in range(3):
@@ -78,8 +79,7 @@ def test_several_rotations_between_two_reads(log):
     assert read_all(follower) == "last"
 
 
-def test_if_the_last_known_copy_is_gone_all_remaining_ones_are_read(log):
-    follower = LogFollower(log)
+def test_if_the_last_known_copy_is_gone_all_remaining_ones_are_read(log, follower):
     rotate(log)
     for i in range(6):
         write(log, b"round %d\n" % i)
@@ -87,16 +87,14 @@ def test_if_the_last_known_copy_is_gone_all_remaining_ones_are_read(log):
     assert read_all(follower).split("|")[-3:] == ["round 3", "round 4", "round 5"]
 
 
-def test_a_rotated_file_that_is_longer_than_before(log):
-    follower = LogFollower(log)
+def test_a_rotated_file_that_is_longer_than_before(log, follower):
     write(log, b"one\n")
     rotate(log)
     write(log, b"and far more than there was before\n")
     assert read_all(follower) == "one|and far more than there was before"
 
 
-def test_a_read_between_the_copy_and_the_truncation(log, monkeypatch):
-    follower = LogFollower(log)
+def test_a_read_between_the_copy_and_the_truncation(log, follower, monkeypatch):
     write(log, b"one\n")
     seen = []
     real = os.ftruncate
@@ -113,8 +111,7 @@ def test_a_read_between_the_copy_and_the_truncation(log, monkeypatch):
     assert read_all(follower) == "three"
 
 
-def test_a_copy_without_the_beginning_of_the_file(log):
-    follower = LogFollower(log)
+def test_a_copy_without_the_beginning_of_the_file(log, follower):
     lines = [b"line %05d\n" % i for i in range(2000)]
     write(log, b"".join(lines[:1500]))
     assert read_all(follower).endswith("line 01499")
@@ -124,8 +121,7 @@ def test_a_copy_without_the_beginning_of_the_file(log):
     assert read_all(follower).split("|") == [line.decode().strip() for line in lines[1500:]]
 
 
-def test_a_copy_that_begins_after_the_last_read(log):
-    follower = LogFollower(log)
+def test_a_copy_that_begins_after_the_last_read(log, follower):
     write(log, b"".join(b"line %05d\n" % i for i in range(2000)))
     rotate_log(log, 1000)
     found = read_all(follower).split("|")
@@ -133,8 +129,7 @@ def test_a_copy_that_begins_after_the_last_read(log):
     assert found[-1] == "line 01999"
 
 
-def test_a_truncated_file_without_a_copy(log):
-    follower = LogFollower(log)
+def test_a_truncated_file_without_a_copy(log, follower):
     write(log, b"one\nha")
     assert read_all(follower) == "one"
     os.truncate(log, 0)
@@ -144,8 +139,7 @@ def test_a_truncated_file_without_a_copy(log):
     assert read_all(follower) == "ha|x"
 
 
-def test_a_copy_that_is_created_after_the_truncation(log):
-    follower = LogFollower(log)
+def test_a_copy_that_is_created_after_the_truncation(log, follower):
     write(log, b"one\n")
     whole = log.read_bytes()
     os.truncate(log, 0)
@@ -154,8 +148,7 @@ def test_a_copy_that_is_created_after_the_truncation(log):
     assert read_all(follower) == "one"
 
 
-def test_a_renamed_file_is_read_to_its_end_before_the_next(log):
-    follower = LogFollower(log)
+def test_a_renamed_file_is_read_to_its_end_before_the_next(log, follower):
     write(log, b"one\n")
     assert read_all(follower) == "one"
     older = log.rename(log.with_name("etcd.log.1"))
@@ -172,8 +165,7 @@ def test_a_renamed_file_is_read_to_its_end_before_the_next(log):
     assert read_all(follower) == "four"
 
 
-def test_several_new_files_are_read_and_removed_ones_ignored(log):
-    follower = LogFollower(log)
+def test_several_new_files_are_read_and_removed_ones_ignored(log, follower):
     second, third = log.with_name("b.log"), log.with_name("c.log")
     second.write_bytes(b"b\n")
     third.write_bytes(b"c\n")

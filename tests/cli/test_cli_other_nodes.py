@@ -10,11 +10,10 @@ import ssl
 import tarfile
 from dataclasses import replace
 from pathlib import Path
+from unittest.mock import Mock
 
 import psutil
 import pytest
-from aiohttp import web
-from aiohttp.test_utils import TestServer
 
 from tests.api.fake_node_handle import FakeNodeHandle, snapshot, view
 from tests.cli.command_line import follow_process, read_line, run_command, run_process
@@ -194,20 +193,18 @@ async def test_collect_has_a_directory_for_each_node_and_names_the_dead_one(lab)
 
 
 @pytest.mark.parametrize(("block", "hits"), [(16, WORDS), (500, 2 * WORDS)])
-async def test_a_prompt_of_this_node_is_found_by_a_rank_of_another(lab, block, hits):
+async def test_a_prompt_of_this_node_is_found_by_a_rank_of_another(serve, lab, block, hits):
     ranks = CachedRanks(block=block)
-    app = web.Application()
-    app.add_routes(ranks.routes)
-    async with TestServer(app) as server:
-        params = {"url": str(server.make_url("/b")), "model": "m", "key": ""}
-        canary = CheckSpec("canary", period_s=1.0, timeout_s=1.0, params=params)
-        other = view(RANK, Tier.ENGINE)
-        spec = replace(other.spec, checks=(canary,), uses_external_cache=True)
-        lab.nodes["n1"].state = snapshot(replace(other, spec=spec))
-        own = RankToVerify("rank/serve/0", "serve", ModelServer(str(server.make_url("/a")), "m", ""), True)
-        gaps = {}
-        dead = RemoteRank("rank/serve/2", "serve", "n2", lab.create_client(), gaps)
-        report = await verify_ranks([own, *list_remote_ranks(lab.cluster, "n0", gaps), dead])
+    url = await serve(*ranks.routes)
+    params = {"url": f"{url}/b", "model": "m", "key": ""}
+    canary = CheckSpec("canary", period_s=1.0, timeout_s=1.0, params=params)
+    other = view(RANK, Tier.ENGINE)
+    spec = replace(other.spec, checks=(canary,), uses_external_cache=True)
+    lab.nodes["n1"].state = snapshot(replace(other, spec=spec))
+    own = RankToVerify("rank/serve/0", "serve", ModelServer(f"{url}/a", "m", ""), True)
+    gaps = {}
+    dead = RemoteRank("rank/serve/2", "serve", "n2", lab.create_client(), gaps)
+    report = await verify_ranks([own, *list_remote_ranks(lab.cluster, "n0", gaps), dead])
     assert [(rank.health, rank.counts.external_hits) for rank in report.ranks] == [
         ("ok", hits),
         ("ok", hits),
@@ -220,13 +217,9 @@ async def test_a_prompt_of_this_node_is_found_by_a_rank_of_another(lab, block, h
     "sent", [{"name": "../x", "text": ""}, {"name": "/x", "text": ""}, {"name": "x"}, {"name": "x", "text": 1}]
 )
 def test_an_invalid_file_of_another_node_is_a_gap(sent):
-    class Client:
-        def stream(self, *_, **__):
-            yield sent
-
-    added = {}
+    client, added = Mock(stream=Mock(return_value=iter([sent]))), {}
     with pytest.raises(PeerError, match="node n1: its "):
-        fetch_files(Client(), "n1", 1, added.__setitem__)
+        fetch_files(client, "n1", 1, added.__setitem__)
     assert not added
 
 

@@ -4,19 +4,17 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import http.server
 import io
 import json
 import socket
-import socketserver
 import subprocess
 import sys
-import threading
 from pathlib import Path
 
 import pytest
+from aiohttp import web
 
-from tests.api.fake_node_handle import FakeNodeHandle, snapshot, view
+from tests.api.fake_node_handle import FakeNodeHandle, run_api, snapshot, view
 from tests.cli.command_line import KILLED, run_command
 from yrnode.api.server import ApiServer
 from yrnode.cli.main import main
@@ -82,46 +80,11 @@ def test_without_any_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> No
     assert line.startswith(NOT_RUNNING)
 
     async def probe_with_daemon() -> tuple[int, str]:
-        server = ApiServer(FakeNodeHandle(tmp_path), "127.0.0.1", 0, tmp_path / "run" / "yrnode.sock")
-        await server.start()
-        try:
+        async with run_api(FakeNodeHandle(tmp_path), tmp_path / "run" / "yrnode.sock"):
             return await asyncio.to_thread(run_probe, "live", "-o", "json")
-        finally:
-            await server.close()
 
     code, line = asyncio.run(probe_with_daemon())
     assert (code, json.loads(line)) == (0, {"live": True, "reasons": []})
-
-
-class FakeDaemon(socketserver.ThreadingMixIn, socketserver.UnixStreamServer):
-    """Answers each path with a status and JSON, or does not answer until it ends."""
-
-    daemon_threads = True
-
-    def __init__(self, path: Path, answers: dict[str, tuple[int, object] | None]) -> None:
-        self.answers, self.over = answers, threading.Event()
-        super().__init__(str(path), _Answer)
-
-    def get_request(self) -> tuple[socket.socket, tuple[str, int]]:
-        # The handler needs an address.
-        return super().get_request()[0], ("local", 0)
-
-
-class _Answer(http.server.BaseHTTPRequestHandler):
-    def do_GET(self) -> None:
-        found = self.server.answers[self.path]  # type: ignore[attr-defined]
-        if found is None:
-            self.server.over.wait(30)  # type: ignore[attr-defined]
-            return
-        body = json.dumps(found[1]).encode()
-        self.send_response(found[0])
-        self.send_header("Yrnode-Node", "lab/n0")
-        self.send_header("Content-Length", str(len(body)))
-        self.end_headers()
-        self.wfile.write(body)
-
-    def log_message(self, format: str, *args: object) -> None:
-        pass
 
 
 BUSY = (429, {"error": "too many requests at once; try again"})
@@ -147,25 +110,21 @@ FAILED = (200, {"components": {"worker": {"state": "failed", "reason": "exited"}
         (None, GOOD, 1),
     ],
 )
-def test_an_overloaded_daemon_is_alive(
-    tmp_path: Path,
-    monkeypatch: pytest.MonkeyPatch,
-    livez: tuple[int, object] | None,
-    status: tuple[int, object] | None,
-    code: int,
-) -> None:
+async def test_an_overloaded_daemon_is_alive(serve, tmp_path, monkeypatch, livez, status, code) -> None:
+    """For None, the daemon does not answer."""
+
+    async def answer(request: web.Request) -> web.Response:
+        given = {"/livez": livez, "/status": status}[request.path]
+        if given is None:
+            await asyncio.Event().wait()
+        http_status, body = given
+        return web.json_response(body, status=http_status, headers={"Yrnode-Node": "lab/n0"})
+
     monkeypatch.setattr("yrnode.config.paths.DEFAULT_FILE", str(tmp_path / "none.yaml"))
     monkeypatch.setattr("yrnode.config.paths.DEFAULT_RUN_DIR", tmp_path)
     monkeypatch.setattr("yrnode.cli.probe._TIMEOUT_S", 0.5)
-    with FakeDaemon(tmp_path / "yrnode.sock", {"/livez": livez, "/status": status}) as server:
-        thread = threading.Thread(target=server.serve_forever, args=(0.01,))
-        thread.start()
-        try:
-            found = run_probe("live")
-        finally:
-            server.over.set()
-            server.shutdown()
-            thread.join()
+    await serve(web.get("/{path}", answer), path=tmp_path / "yrnode.sock")
+    found = await asyncio.to_thread(run_probe, "live")
     assert (found[0], found[1].startswith("not live: ")) == (code, bool(code)), found
 
 

@@ -5,7 +5,8 @@ from __future__ import annotations
 import asyncio
 from dataclasses import replace
 from pathlib import Path
-from typing import Any, cast
+from typing import Any
+from unittest.mock import AsyncMock
 
 from tests.support.node import cluster_text
 from tests.support.node_state import create_node_state
@@ -20,20 +21,7 @@ from yrnode.programs.base.hooks import HookContext
 from yrnode.programs.etcd.member_list import EtcdContext
 from yrnode.programs.etcd.membership import MEMBERSHIP_FILE, EtcdMembership
 from yrnode.store.credentials import NO_CREDENTIALS
-from yrnode.store.etcd_member import EtcdMemberClient
 from yrnode.telemetry.events import EventLog
-
-
-class FakeMemberClient:
-    """Counts how often the membership is read."""
-
-    def __init__(self) -> None:
-        self.membership: SavedMembership | None = SavedMembership(1, 2, "s1")
-        self.count = 0
-
-    async def get_membership(self, url: str, key: str) -> SavedMembership | None:
-        self.count += 1
-        return self.membership
 
 
 def create_member(tmp_path):
@@ -68,16 +56,15 @@ async def test_a_single_member_gets_a_new_token_unless_it_has_data(tmp_path):
 
 async def test_the_membership_is_read_once_per_instance_and_data_id(tmp_path: Path) -> None:
     member, node_state = create_member(tmp_path)
-    real_client, client = member._member_client, FakeMemberClient()
-    member._member_client = cast(EtcdMemberClient, client)
+    read = member._member_client.get_membership = AsyncMock(return_value=SavedMembership(1, 2, "s1"))
     (tmp_path / "state").mkdir()
 
     async def count_reads(**fields: Any) -> int:
-        before = client.count
+        read.reset_mock()
         node_state.adopt_component(replace(node_state.components["etcd"], **fields))
         for _ in range(3):
             await member.save_state()
-        return client.count - before
+        return read.await_count
 
     try:
         assert await count_reads(instance="i1") == 0, "not ready"
@@ -85,12 +72,11 @@ async def test_the_membership_is_read_once_per_instance_and_data_id(tmp_path: Pa
         node_state.cluster = ClusterState(etcd_data_id="s1")
         assert await count_reads() == 1
         assert await count_reads(instance="i2") == 1, "a new instance"
-        node_state.cluster, client.membership = ClusterState(etcd_data_id="s2"), None
+        node_state.cluster, read.return_value = ClusterState(etcd_data_id="s2"), None
         assert await count_reads() == 3, "no response"
-        client.membership = SavedMembership(1, 2, "s2")
+        read.return_value = SavedMembership(1, 2, "s2")
         assert await count_reads() == 1, "other data"
         saved = json_file.read_json(tmp_path / "state" / MEMBERSHIP_FILE)
         assert saved == {"cluster_id": 1, "member_id": 2, "etcd_data_id": "s2"}
     finally:
-        member._member_client = real_client
         await member.close()

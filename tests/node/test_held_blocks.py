@@ -1,12 +1,12 @@
 """The drain of a prefill group waits while decode may still fetch its blocks."""
 
 import asyncio
+from urllib.parse import urlsplit
 
-import aiohttp
 import pytest
 from aiohttp import web
-from aiohttp.test_utils import TestServer
 
+from tests.support.etcd import free_port
 from yrnode.config.cluster import Cluster
 from yrnode.node.routing.held_blocks import count_pending_transfers
 
@@ -25,17 +25,15 @@ def create_cluster(prefill_port: int | None, decode_port: int | None) -> Cluster
     return Cluster.model_validate(file)
 
 
-def create_server(metrics: str | None) -> TestServer:
-    """With None, it is too busy to answer."""
+async def serve_metrics(serve, metrics: str | None) -> int:
+    """Return the port of a new server. With None, it is too busy to answer."""
 
     async def send_metrics(_: web.Request) -> web.Response:
         if metrics is None:
             await asyncio.Event().wait()
         return web.Response(text=metrics)
 
-    app = web.Application()
-    app.router.add_get("/metrics", send_metrics)
-    return TestServer(app)
+    return urlsplit(await serve(web.get("/metrics", send_metrics))).port
 
 
 @pytest.mark.parametrize(
@@ -51,21 +49,15 @@ def create_server(metrics: str | None) -> TestServer:
     ],
 )
 async def test_held_blocks_count_until_decode_has_admitted_the_requests_that_waited(
-    drained, usage, waiting, goal, expected, monkeypatch
+    http, serve, drained, usage, waiting, goal, expected, monkeypatch
 ):
     monkeypatch.setattr("yrnode.node.routing.held_blocks.READ_TIMEOUT_S", 60.0)
-    async with (
-        create_server(f'vllm:kv_cache_usage_perc{{engine="0"}} {usage}\n') as prefill,
-        create_server(
-            f"vllm:num_requests_waiting{{}} {waiting}\nvllm:num_requests_running{{}} {RUNNING}\n"
-        ) as decode,
-        aiohttp.ClientSession() as http,
-    ):
-        url = f"http://127.0.0.1:{decode.port}"
-        goals = {} if goal is None else {url: goal}
-        count, goals = await count_pending_transfers(
-            http, create_cluster(prefill.port, decode.port), [drained], goals
-        )
+    prefill = await serve_metrics(serve, f'vllm:kv_cache_usage_perc{{engine="0"}} {usage}\n')
+    requests = f"vllm:num_requests_waiting{{}} {waiting}\nvllm:num_requests_running{{}} {RUNNING}\n"
+    decode = await serve_metrics(serve, requests)
+    url = f"http://127.0.0.1:{decode}"
+    goals = {} if goal is None else {url: goal}
+    count, goals = await count_pending_transfers(http, create_cluster(prefill, decode), [drained], goals)
     assert count == expected
     assert not count or goals == {url: goal or RUNNING + waiting}
 
@@ -80,23 +72,16 @@ WAITS = "vllm:num_requests_waiting{} 3\n"
     ids=["prefill is busy", "decode is busy", "its node is lost"],
 )
 async def test_a_server_that_answers_late_may_have_transfers(
-    prefill_metrics, decode_metrics, lost, expected, monkeypatch
+    http, serve, prefill_metrics, decode_metrics, lost, expected, monkeypatch
 ):
     monkeypatch.setattr("yrnode.node.routing.held_blocks.READ_TIMEOUT_S", 1.0)
-    async with (
-        create_server(prefill_metrics) as prefill,
-        create_server(decode_metrics) as decode,
-        aiohttp.ClientSession() as http,
-    ):
-        cluster = create_cluster(prefill.port, decode.port)
-        count, goals = await count_pending_transfers(http, cluster, ["p"], {}, lost)
+    cluster = create_cluster(await serve_metrics(serve, prefill_metrics), await serve_metrics(serve, decode_metrics))
+    count, goals = await count_pending_transfers(http, cluster, ["p"], {}, lost)
     assert count == expected
     assert list(goals.values()) == ([expected] if expected else [])
 
 
-async def test_a_decode_server_that_does_not_run_is_not_waited_for():
-    async with create_server(HOLDS) as prefill, create_server(WAITS) as decode, aiohttp.ClientSession() as http:
-        cluster = create_cluster(prefill.port, decode.port)
-        await decode.close()
-        count, _ = await count_pending_transfers(http, cluster, ["p"], {})
+async def test_a_decode_server_that_does_not_run_is_not_waited_for(http, serve):
+    cluster = create_cluster(await serve_metrics(serve, HOLDS), free_port())
+    count, _ = await count_pending_transfers(http, cluster, ["p"], {})
     assert count == 0

@@ -9,6 +9,7 @@ from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
@@ -51,22 +52,6 @@ log_dir: ./log
 """
 
 
-class FakeCoordination:
-    """Takes the place of ClusterSync and NodeRegistrar. `fence_error`: raised by the next fence."""
-
-    def __init__(self) -> None:
-        self.fence_error: Exception | None = None
-        self.fenced: list[str] = []
-
-    def publish(self) -> None:
-        pass
-
-    async def fence_node(self, node: str, requested_by: str, reason: str) -> None:
-        if self.fence_error is not None:
-            raise self.fence_error
-        self.fenced.append(node)
-
-
 class RequestedNode:
     """The daemon of node n0 with the parts that it needs."""
 
@@ -80,7 +65,8 @@ class RequestedNode:
         set_current_revision(self.node_state, local.current.id, self.node_state.revisions.rendered)
         follow_revisions(self.node_state, 0.0)
         self.node_state.cluster_synced = True
-        self.events, self.coordination = EventLog(None), FakeCoordination()
+        # The mock takes the place of ClusterSync and NodeRegistrar.
+        self.events, self.coordination = EventLog(None), SimpleNamespace(publish=Mock(), fence_node=AsyncMock())
         coordination, unused = self.coordination, None
         self.groups = GroupCoordinator(
             self.node_state,
@@ -123,13 +109,13 @@ def prevent_saving(directory: Path) -> Path:
 
 
 async def test_a_fence_that_etcd_has_not_confirmed_is_rejected_and_can_be_repeated(lab: RequestedNode) -> None:
-    lab.coordination.fence_error = RequestRejected("fence n1: etcd did not confirm the write")
+    lab.coordination.fence_node.side_effect = RequestRejected("fence n1: etcd did not confirm the write")
     with pytest.raises(RequestRejected, match="fence n1: "):
         await lab.request("fence", "n1")
     assert lab.list_events() == []
-    lab.coordination.fence_error = None
+    lab.coordination.fence_node.side_effect = None
     assert (await lab.request("fence", "n1"))["accepted"] is True
-    assert (lab.list_events(), lab.coordination.fenced[-1]) == (["operator-fence"], "n1")
+    assert (lab.list_events(), lab.coordination.fence_node.await_args.args[0]) == (["operator-fence"], "n1")
 
 
 async def test_only_a_known_node_that_does_not_run_can_be_fenced(lab: RequestedNode) -> None:
@@ -139,7 +125,7 @@ async def test_only_a_known_node_that_does_not_run_can_be_fenced(lab: RequestedN
     lab.node_state.cluster = replace(ClusterState(), nodes={"n1": NodeRegistration("running")})
     with pytest.raises(RequestRejected, match="n1"):
         await lab.request("fence", "n1")
-    assert lab.coordination.fenced == []
+    assert lab.coordination.fence_node.await_args_list == []
 
 
 @pytest.mark.parametrize(("etcd_available", "reason"), [(False, "etcd"), (True, "still starting")])

@@ -7,6 +7,7 @@ import itertools
 from collections import Counter
 from pathlib import Path
 from types import SimpleNamespace
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 from hypothesis import given
@@ -96,16 +97,11 @@ async def test_the_checks_of_a_component_begin_in_different_iterations_of_the_lo
         if not ended.is_set():
             loop.call_soon(count)
 
-    class FakeCheck:
-        helper_pid = None
+    async def run(_: CheckSubject) -> CheckResult:
+        began.append(step)
+        return ok("fine")
 
-        async def run(self, subject: CheckSubject) -> CheckResult:
-            began.append(step)
-            return ok("fine")
-
-        async def close(self) -> None: ...
-
-    monkeypatch.setattr(health_checks, "create_check", lambda *_: FakeCheck())
+    monkeypatch.setattr(health_checks, "create_check", lambda *_: Mock(helper_pid=None, run=run, close=AsyncMock()))
     checks = tuple(CheckSpec(f"check{i}", period_s=0.1, timeout_s=1.0) for i in range(6))
     spec = ComponentSpec("c", "x", Tier.CACHE, (), {}, Path("/x"), Path("/x"), checks=checks)
     tallies = {c.name: CheckHistory(passed=True) for c in checks}

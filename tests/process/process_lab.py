@@ -89,6 +89,13 @@ class ProcessLab:
         self.pids.append(pid)
         return pid
 
+    async def wait_for_pid(self, file: str) -> int:
+        """The pid that the worker's script writes to this file. That process is killed after the test."""
+        return self.kill_later(await until(lambda: read_pid(self.home / "worker" / file)))
+
+    async def wait_for_exits(self) -> list[ProcessExit]:
+        return await until(lambda: self.exits)
+
     async def close(self) -> None:
         for instance in self.instances:
             self.pids += [p.pid for p in instance.list_processes()]

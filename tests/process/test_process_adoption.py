@@ -14,7 +14,7 @@ from typing import Any
 
 import pytest
 
-from tests.process.process_lab import ProcessLab, gone, read_pid
+from tests.process.process_lab import ProcessLab, gone
 from tests.support.waiting import until
 from yrnode.process import instance_record, json_file, process_table
 from yrnode.process.adoption import adopt_instance, find_marked_record
@@ -66,7 +66,7 @@ async def test_a_process_that_exited_before_the_adoption_has_an_unknown_exit_cod
     first = await process_lab.start_until_up(LIVE)
     kept = record_of(process_lab)
     os.kill(first.pid, signal.SIGKILL)
-    await until(lambda: process_lab.exits)
+    await process_lab.wait_for_exits()
     seen: list[ProcessExit] = []
     second = adopt_instance(first.spec, kept, process_lab.owner, seen.append)
     assert second is not None
@@ -146,7 +146,7 @@ async def test_a_lost_record_is_rebuilt_from_the_marks(process_lab: ProcessLab) 
 async def test_the_main_process_is_adopted_after_its_launcher_has_exited(process_lab: ProcessLab) -> None:
     script = "setsid sh -c 'echo $$ > real; exec sleep 60' & while [ ! -s real ]; do :; done; exit 0"
     first = process_lab.start(script, uses_launcher=True)
-    pid = process_lab.kill_later(await until(lambda: read_pid(process_lab.home / "worker/real")))
+    pid = await process_lab.wait_for_pid("real")
     await until(lambda: first.main_watcher)
     second = adopt_instance(first.spec, record_of(process_lab), process_lab.owner, process_lab.exits.append)
     assert second is not None

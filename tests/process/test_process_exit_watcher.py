@@ -193,5 +193,4 @@ async def test_an_immediate_exit_is_detected_without_pidfds(
 ) -> None:
     without_pidfd(monkeypatch)
     process_lab.start("exit 7")
-    await until(lambda: process_lab.exits)
-    assert process_lab.exits == [ProcessExit(code=7)]
+    assert await process_lab.wait_for_exits() == [ProcessExit(code=7)]

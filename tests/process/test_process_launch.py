@@ -53,7 +53,7 @@ async def test_a_component_has_its_own_session_directory_and_environment(process
 async def test_the_first_variable_is_one_that_no_library_sets(process_lab: ProcessLab) -> None:
     """setproctitle finds the command line through the first variable, and fails if that has been set again."""
     process_lab.start("", argv=("/usr/bin/env",), env={"TORCHINDUCTOR_CACHE_DIR": "/x", "YRNODE_INSTANCE": "forged"})
-    await until(lambda: process_lab.exits)
+    await process_lab.wait_for_exits()
     instance = process_lab.instances[0]
     assert read_instance_output(instance.spec.log_file, instance.id)[0] == f"YRNODE_INSTANCE={instance.record.mark}"
 
@@ -72,7 +72,7 @@ async def test_each_instance_appends_to_the_log_after_a_header(process_lab: Proc
 
 async def test_standard_input_is_empty(process_lab: ProcessLab) -> None:
     process_lab.start("cat; echo end of input")
-    await until(lambda: process_lab.exits)
+    await process_lab.wait_for_exits()
     assert (process_lab.home / "log/worker.log").read_text().endswith("end of input\n")
 
 
@@ -81,15 +81,14 @@ async def test_files_and_directories_exist_when_the_program_starts(process_lab: 
     config = process_lab.home / "worker/config.json"
     script = f"test -d {run} && test $(cat {config}) = text"
     process_lab.start(script, created_dirs=(run,), files={config: "text\n"})
-    await until(lambda: process_lab.exits)
-    assert process_lab.exits == [ProcessExit(code=0)]
+    assert await process_lab.wait_for_exits() == [ProcessExit(code=0)]
 
 
 async def test_values_replace_whole_arguments_only(process_lab: ProcessLab) -> None:
     spec = process_lab.spec("", argv=("/bin/sh", "-c", 'echo "$@"', "sh", "<rpc_port>", "--x=<rpc_port>"))
     instance = launch_and_watch(spec, 1, process_lab.owner, process_lab.exits.append, {"<rpc_port>": "20001"})
     process_lab.instances.append(instance)
-    await until(lambda: process_lab.exits)
+    await process_lab.wait_for_exits()
     assert read_instance_output(spec.log_file, instance.id) == ["20001 --x=<rpc_port>"]
 
 
@@ -152,7 +151,7 @@ async def test_a_start_leaves_no_descriptor_open(process_lab: ProcessLab) -> Non
     before = fds()
     process_lab.start("true")
     assert fds() == before + 1, "one pidfd"
-    await until(lambda: process_lab.exits)
+    await process_lab.wait_for_exits()
     assert fds() == before
 
 

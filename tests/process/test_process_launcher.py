@@ -7,7 +7,7 @@ import asyncio
 import os
 import signal
 
-from tests.process.process_lab import ProcessLab, gone, read_pid
+from tests.process.process_lab import ProcessLab, gone
 from tests.support.waiting import until
 from yrnode.process.exit import ProcessExit
 
@@ -15,21 +15,17 @@ LAUNCHER = "setsid sh -c 'echo $$ > real; {real}' & while ! test -s real; do sle
 SLEEP = "exec sleep 60"
 
 
-async def wait_for_main_pid(lab: ProcessLab) -> int:
-    return lab.kill_later(await until(lambda: read_pid(lab.home / "worker/real")))
-
-
 async def test_the_main_process_is_found_after_its_launcher_has_succeeded(process_lab: ProcessLab) -> None:
     instance = process_lab.start(LAUNCHER.format(real=SLEEP, then="exit 0"), uses_launcher=True)
     assert instance.pid is None, "the launcher is not the main process"
-    real = await wait_for_main_pid(process_lab)
+    real = await process_lab.wait_for_pid("real")
     await until(lambda: instance.pid)
     assert instance.pid == real
     assert instance.launcher_watcher.exit == ProcessExit(code=0)
     assert process_lab.exits == []
     assert instance.watched_pids == {real}
     os.kill(real, signal.SIGKILL)
-    await until(lambda: process_lab.exits)
+    await process_lab.wait_for_exits()
     assert len(process_lab.exits) == 1
     assert await instance.stop(grace_s=1.0) == []
 
@@ -38,9 +34,8 @@ async def test_a_failed_launcher_is_reported_and_its_processes_are_ended(
     process_lab: ProcessLab,
 ) -> None:
     instance = process_lab.start(LAUNCHER.format(real=SLEEP, then="exit 1"), uses_launcher=True)
-    real = await wait_for_main_pid(process_lab)
-    await until(lambda: process_lab.exits)
-    assert process_lab.exits == [ProcessExit(code=1)]
+    real = await process_lab.wait_for_pid("real")
+    assert await process_lab.wait_for_exits() == [ProcessExit(code=1)]
     assert not gone(real)
     assert await instance.stop(grace_s=5.0) == []
     assert gone(real)
@@ -48,14 +43,13 @@ async def test_a_failed_launcher_is_reported_and_its_processes_are_ended(
 
 async def test_a_launcher_that_starts_nothing_is_reported(process_lab: ProcessLab) -> None:
     instance = process_lab.start("exit 0", uses_launcher=True)
-    await until(lambda: process_lab.exits)
-    assert process_lab.exits == [ProcessExit(code=0)]
+    assert await process_lab.wait_for_exits() == [ProcessExit(code=0)]
     assert instance.pid is None
 
 
 async def test_a_hanging_launcher_and_its_processes_are_ended(process_lab: ProcessLab) -> None:
     instance = await process_lab.start_until_up(LAUNCHER.format(real=SLEEP, then=SLEEP), uses_launcher=True)
-    real = await wait_for_main_pid(process_lab)
+    real = await process_lab.wait_for_pid("real")
     assert instance.pid is None
     await until(lambda: len(instance.list_processes()) >= 2)
     assert await instance.stop(grace_s=5.0) == []
@@ -64,10 +58,9 @@ async def test_a_hanging_launcher_and_its_processes_are_ended(process_lab: Proce
 
 async def test_the_processes_of_a_killed_launcher_are_ended(process_lab: ProcessLab) -> None:
     instance = await process_lab.start_until_up(LAUNCHER.format(real=SLEEP, then=SLEEP), uses_launcher=True)
-    real = await wait_for_main_pid(process_lab)
+    real = await process_lab.wait_for_pid("real")
     os.kill(instance.launcher_watcher.process.pid, signal.SIGKILL)
-    await until(lambda: process_lab.exits)
-    assert process_lab.exits == [ProcessExit(signal=9)]
+    assert await process_lab.wait_for_exits() == [ProcessExit(signal=9)]
     assert await instance.stop(grace_s=5.0) == []
     assert gone(real)
 
@@ -75,7 +68,7 @@ async def test_the_processes_of_a_killed_launcher_are_ended(process_lab: Process
 async def test_the_main_process_is_watched_while_its_launcher_is_stopped(process_lab: ProcessLab) -> None:
     instance = await process_lab.start_until_up(LAUNCHER.format(real=SLEEP, then=SLEEP), uses_launcher=True)
     os.kill(instance.launcher_watcher.process.pid, signal.SIGSTOP)
-    real = await wait_for_main_pid(process_lab)
+    real = await process_lab.wait_for_pid("real")
     await until(lambda: instance.pid)
     assert instance.pid == real
     assert instance.record.main is not None
@@ -83,7 +76,7 @@ async def test_the_main_process_is_watched_while_its_launcher_is_stopped(process
     assert process_lab.exits == []
     # The stopped launcher cannot report why. The exit is detected anyway.
     os.kill(real, signal.SIGKILL)
-    await until(lambda: process_lab.exits)
+    await process_lab.wait_for_exits()
     # Only the parent of a process can read its exit code, and the launcher still exists.
     assert process_lab.exits == [ProcessExit()]
     # A stop does not wait for a process that cannot react.
@@ -95,7 +88,7 @@ async def killed_during_the_launch(lab: ProcessLab, then: str) -> None:
     (lab.home / "worker").mkdir()
     (lab.home / "worker/wait").touch()
     instance = await lab.start_until_up(LAUNCHER.format(real=SLEEP, then=then), uses_launcher=True)
-    real = await wait_for_main_pid(lab)
+    real = await lab.wait_for_pid("real")
     await until(lambda: instance.pid)
     os.kill(real, signal.SIGKILL)
     await until(lambda: instance.main_watcher is not None and instance.main_watcher.exit)
@@ -106,13 +99,11 @@ async def test_an_exit_during_the_launch_is_reported_with_the_launchers_exit_cod
     await killed_during_the_launch(process_lab, then)
     assert process_lab.exits == []
     (process_lab.home / "worker/wait").unlink()
-    await until(lambda: process_lab.exits)
-    assert process_lab.exits == [ProcessExit(code=3)]
+    assert await process_lab.wait_for_exits() == [ProcessExit(code=3)]
 
 
 async def test_an_exit_during_the_launch_is_reported_although_the_launcher_succeeded(process_lab: ProcessLab) -> None:
     then = "while test -e wait; do sleep 0.01; done; exit 0"
     await killed_during_the_launch(process_lab, then)
     (process_lab.home / "worker/wait").unlink()
-    await until(lambda: process_lab.exits)
-    assert process_lab.exits == [ProcessExit()]
+    assert await process_lab.wait_for_exits() == [ProcessExit()]

@@ -79,12 +79,8 @@ def test_the_lock_of_a_killed_yrnode_is_free(tmp_path: Path) -> None:
             pass
 
 
-def test_child_processes_do_not_keep_the_lock(tmp_path: Path) -> None:
+def test_child_processes_do_not_keep_the_lock(spawn, tmp_path: Path) -> None:
     with NodeLock(tmp_path):
-        child = subprocess.Popen(["sleep", "60"], close_fds=False)
-    try:
-        with NodeLock(tmp_path):
-            pass
-    finally:
-        child.kill()
-        child.wait()
+        spawn(["sleep", "60"], close_fds=False)
+    with NodeLock(tmp_path):
+        pass

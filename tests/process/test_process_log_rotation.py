@@ -187,23 +187,21 @@ def test_on_a_read_only_file_system_nothing_changes() -> None:
         assert log.stat().st_size == 300 * KB
 
 
-async def test_a_removed_log_that_is_still_written_is_truncated(log: Path) -> None:
+async def test_a_removed_log_that_is_still_written_is_truncated(spawn, log: Path) -> None:
     with log.open("ab") as out:
-        child = subprocess.Popen(["/bin/sh", "-c", "head -c 400000 /dev/zero; exec sleep 60"], stdout=out)
-    try:
-        await until(lambda: log.stat().st_size == 400_000)
-        file = log.stat().st_dev, log.stat().st_ino
-        assert check_removed_output(child.pid, file, 256 * KB) is None, "the log exists"
-        log.unlink()
-        assert check_removed_output(child.pid, (file[0], file[1] + 1), 256 * KB) is None, (
-            "not the log that it was started with"
-        )
-        assert check_removed_output(child.pid, file, 512 * KB) == 400_000
-        check_removed_output(child.pid, file, 256 * KB)
-        assert check_removed_output(child.pid, file, 256 * KB) == 0
-    finally:
-        child.kill()
-        child.wait()
+        child = spawn(["/bin/sh", "-c", "head -c 400000 /dev/zero; exec sleep 60"], stdout=out)
+    await until(lambda: log.stat().st_size == 400_000)
+    file = log.stat().st_dev, log.stat().st_ino
+    assert check_removed_output(child.pid, file, 256 * KB) is None, "the log exists"
+    log.unlink()
+    assert check_removed_output(child.pid, (file[0], file[1] + 1), 256 * KB) is None, (
+        "not the log that it was started with"
+    )
+    assert check_removed_output(child.pid, file, 512 * KB) == 400_000
+    check_removed_output(child.pid, file, 256 * KB)
+    assert check_removed_output(child.pid, file, 256 * KB) == 0
+    child.kill()
+    child.wait()
     assert check_removed_output(child.pid, file) is None
 
 

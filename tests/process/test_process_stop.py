@@ -15,7 +15,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.process.process_lab import PATH, ProcessLab, gone, read_pid, state_of
+from tests.process.process_lab import PATH, ProcessLab, gone, state_of
 from tests.support.waiting import until
 from yrnode.process import instance_record, ownership, process_table
 from yrnode.process.cleanup.shared_memory import remove_instance_memory
@@ -31,8 +31,7 @@ IGNORE_TERM = "trap '' TERM; : >up; while :; do sleep 60; done"
 async def test_an_instance_ends_after_sigterm(process_lab: ProcessLab) -> None:
     instance = await process_lab.start_until_up(UP)
     assert await asyncio.wait_for(instance.stop(grace_s=3600.0), 30) == []
-    await until(lambda: process_lab.exits)
-    assert process_lab.exits == [ProcessExit(signal=15)]
+    assert await process_lab.wait_for_exits() == [ProcessExit(signal=15)]
     assert instance.watched_pids == set()
 
 
@@ -41,8 +40,7 @@ async def test_a_stop_waits_for_a_process_that_handles_sigterm(process_lab: Proc
         "trap 'sleep 0.3; echo bye; exit 5' TERM; : >up; while :; do sleep 0.05; done"
     )
     assert await instance.stop(grace_s=10.0) == []
-    await until(lambda: process_lab.exits)
-    assert process_lab.exits == [ProcessExit(code=5)]
+    assert await process_lab.wait_for_exits() == [ProcessExit(code=5)]
     assert "bye" in instance.spec.log_file.read_text()
 
 
@@ -51,15 +49,13 @@ async def test_a_process_that_ignores_sigterm_is_killed_after_the_grace_time(pro
     began = time.monotonic()
     assert await instance.stop(grace_s=0.3) == []
     assert time.monotonic() - began >= 0.3
-    await until(lambda: process_lab.exits)
-    assert process_lab.exits == [ProcessExit(signal=9)]
+    assert await process_lab.wait_for_exits() == [ProcessExit(signal=9)]
 
 
 async def test_a_kill_sends_no_sigterm(process_lab: ProcessLab) -> None:
     instance = await process_lab.start_until_up(UP)
     assert await instance.kill() == []
-    await until(lambda: process_lab.exits)
-    assert process_lab.exits == [ProcessExit(signal=9)]
+    assert await process_lab.wait_for_exits() == [ProcessExit(signal=9)]
 
 
 async def test_a_kill_lets_python_remove_memory_that_is_not_mapped(
@@ -82,20 +78,15 @@ async def test_a_stopped_process_is_killed(process_lab: ProcessLab) -> None:
     os.kill(instance.pid, signal.SIGSTOP)
     await until(lambda: state_of(instance.pid or 0) == "T")
     assert await instance.stop(grace_s=0.2) == []
-    await until(lambda: process_lab.exits)
-    assert process_lab.exits == [ProcessExit(signal=9)]
+    assert await process_lab.wait_for_exits() == [ProcessExit(signal=9)]
 
 
 DAEMON = "(setsid sh -c 'echo $$ > daemon; {body}' &) ; : >up; exec sleep 60"
 
 
-async def daemon_of(lab: ProcessLab) -> int:
-    return lab.kill_later(await until(lambda: read_pid(lab.home / "worker/daemon")))
-
-
 async def test_a_daemonized_grandchild_is_ended(process_lab: ProcessLab) -> None:
     instance = await process_lab.start_until_up(DAEMON.format(body="exec sleep 60"))
-    daemon = await daemon_of(process_lab)
+    daemon = await process_lab.wait_for_pid("daemon")
     proc = process_table.read_process(daemon)
     assert proc is not None
     assert proc.session_id == daemon
@@ -106,7 +97,7 @@ async def test_a_daemonized_grandchild_is_ended(process_lab: ProcessLab) -> None
 
 async def test_a_daemonized_grandchild_that_ignores_sigterm_is_killed(process_lab: ProcessLab) -> None:
     instance = await process_lab.start_until_up(DAEMON.format(body='trap "" TERM; while :; do sleep 60; done'))
-    daemon = await daemon_of(process_lab)
+    daemon = await process_lab.wait_for_pid("daemon")
     assert await instance.stop(grace_s=0.3) == []
     assert gone(daemon)
 
@@ -116,10 +107,10 @@ MEMBER = "sh -c 'trap \"echo asked; exit 0\" TERM; echo $$ > member; while :; do
 
 async def test_children_of_an_exited_leader_get_sigterm(process_lab: ProcessLab) -> None:
     instance = await process_lab.start_until_up(MEMBER + ": >up; wait")
-    member = process_lab.kill_later(await until(lambda: read_pid(process_lab.home / "worker/member")))
+    member = await process_lab.wait_for_pid("member")
     assert instance.pid is not None
     os.kill(instance.pid, signal.SIGKILL)
-    await until(lambda: process_lab.exits)
+    await process_lab.wait_for_exits()
     assert member in {m.pid for m in instance.list_processes()}
     assert await instance.stop(grace_s=5.0) == []
     assert gone(member)
@@ -128,35 +119,30 @@ async def test_children_of_an_exited_leader_get_sigterm(process_lab: ProcessLab)
 
 async def test_children_of_an_exited_leader_get_sigterm_beside_another_session(process_lab: ProcessLab) -> None:
     instance = await process_lab.start_until_up(MEMBER + DAEMON.format(body="exec sleep 60"))
-    pid = process_lab.kill_later(await until(lambda: read_pid(process_lab.home / "worker/member")))
-    daemon = await daemon_of(process_lab)
+    pid = await process_lab.wait_for_pid("member")
+    daemon = await process_lab.wait_for_pid("daemon")
     assert instance.pid is not None
     os.kill(instance.pid, signal.SIGKILL)
-    await until(lambda: process_lab.exits)
+    await process_lab.wait_for_exits()
     assert await instance.stop(grace_s=5.0) == []
     assert gone(pid)
     assert gone(daemon)
     assert "asked" in instance.spec.log_file.read_text()
 
 
-async def test_a_foreign_process_with_the_same_command_line_gets_no_signal(process_lab: ProcessLab) -> None:
+async def test_a_foreign_process_with_the_same_command_line_gets_no_signal(spawn, process_lab: ProcessLab) -> None:
     other_home = {**PATH, "YRNODE_STATE_DIR": "/elsewhere"}
     instance = await process_lab.start_until_up(UP)
     strangers = [
-        subprocess.Popen(["sleep", "60"], env=env, start_new_session=True)
+        spawn(["sleep", "60"], env=env, start_new_session=True)
         for env in (
             PATH,
             {**other_home, "YRNODE_INSTANCE": instance.record.mark},
             {**PATH, "YRNODE_STATE_DIR": str(process_lab.home), "YRNODE_INSTANCE": f"{instance.record.mark}0"},
         )
     ]
-    try:
-        assert await instance.stop(grace_s=5.0) == []
-        assert [s.poll() for s in strangers] == [None, None, None]
-    finally:
-        for stranger in strangers:
-            stranger.kill()
-            stranger.wait()
+    assert await instance.stop(grace_s=5.0) == []
+    assert [s.poll() for s in strangers] == [None, None, None]
 
 
 async def test_a_zombie_counts_as_ended(process_lab: ProcessLab) -> None:
@@ -171,7 +157,7 @@ async def test_a_zombie_counts_as_ended(process_lab: ProcessLab) -> None:
 
 async def test_an_instance_that_has_ended_stops_immediately(process_lab: ProcessLab) -> None:
     instance = process_lab.start("exit 0")
-    await until(lambda: process_lab.exits)
+    await process_lab.wait_for_exits()
     assert await asyncio.wait_for(instance.stop(grace_s=3600.0), 30) == []
 
 
@@ -179,7 +165,7 @@ async def test_all_processes_are_read_only_once_if_the_instance_has_ended(
     process_lab: ProcessLab, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     instance = process_lab.start("exit 0")
-    await until(lambda: process_lab.exits)
+    await process_lab.wait_for_exits()
     scans = []
     monkeypatch.setattr(ownership, "ProcessTable", lambda make=process_table.ProcessTable: scans.append(1) or make())
     assert await instance.stop(grace_s=30.0) == []

@@ -63,32 +63,26 @@ def test_process_names_may_contain_blanks_brackets_and_any_letters(named: int, n
     assert proc.state in "RS"
 
 
-async def test_marks_are_read_from_the_environment() -> None:
+async def test_marks_are_read_from_the_environment(spawn) -> None:
     env = {"PATH": os.defpath, "XYRNODE_STATE_DIR": "no", "YRNODE_STATE_DIRS": "no"}
     env |= {"YRNODE_INSTANCE": "c/n/etcd/ab=cd", "YRNODE_STATE_DIR": "/state dir", "YRNODE_TOKEN": "12"}
-    child = subprocess.Popen(["/bin/sleep", "60"], env=env)
-    try:
-        # Between fork and exec it is a copy of this process.
-        await until(lambda: process_table.read_marks(child.pid)[0])
-        assert process_table.read_marks(child.pid) == ("c/n/etcd/ab=cd", "/state dir", "12")
-        assert process_table.format_command(child.pid) == "/bin/sleep 60"
-    finally:
-        child.kill()
-        child.wait()
+    child = spawn(["/bin/sleep", "60"], env=env)
+    # Between fork and exec it is a copy of this process.
+    await until(lambda: process_table.read_marks(child.pid)[0])
+    assert process_table.read_marks(child.pid) == ("c/n/etcd/ab=cd", "/state dir", "12")
+    assert process_table.format_command(child.pid) == "/bin/sleep 60"
+    child.kill()
+    child.wait()
     assert process_table.read_marks(child.pid) == process_table.InstanceMarks()
 
 
-async def test_marks_are_found_while_a_process_executes_another_program() -> None:
+async def test_marks_are_found_while_a_process_executes_another_program(spawn) -> None:
     env = {"PATH": os.defpath, "YRNODE_INSTANCE": "c/n/etcd/ab", "YRNODE_STATE_DIR": "/state"}
     # Executes itself again and again, so that some reads happen during execve.
     again = 'i=0; while [ $i -lt 200 ]; do i=$((i+1)); done; exec /bin/sh -c "$0" "$0"'
-    child = subprocess.Popen(["/bin/sh", "-c", again, again], env=env)
-    try:
-        await until(lambda: process_table.read_marks(child.pid)[0])
-        assert {process_table.read_marks(child.pid) for _ in range(20000)} == {("c/n/etcd/ab", "/state", "")}
-    finally:
-        child.kill()
-        child.wait()
+    child = spawn(["/bin/sh", "-c", again, again], env=env)
+    await until(lambda: process_table.read_marks(child.pid)[0])
+    assert {process_table.read_marks(child.pid) for _ in range(20000)} == {("c/n/etcd/ab", "/state", "")}
 
 
 def test_a_zombie_is_not_running() -> None:
@@ -101,16 +95,12 @@ def test_a_zombie_is_not_running() -> None:
     assert not process_table.is_running(proc)
 
 
-async def test_a_command_line_is_one_short_line() -> None:
-    child = subprocess.Popen(["/bin/sh", "-c", "read x\n\n#", *["0"] * 500], stdin=subprocess.PIPE)
-    try:
-        await until(lambda: process_table.format_command(child.pid).startswith("/bin/sh -c read x # 0 0"))
-        command = process_table.format_command(child.pid)
-        assert 190 < len(command) <= 200, "truncated between words"
-        assert command.endswith("…")
-    finally:
-        child.kill()
-        child.communicate()
+async def test_a_command_line_is_one_short_line(spawn) -> None:
+    child = spawn(["/bin/sh", "-c", "read x\n\n#", *["0"] * 500], stdin=subprocess.PIPE)
+    await until(lambda: process_table.format_command(child.pid).startswith("/bin/sh -c read x # 0 0"))
+    command = process_table.format_command(child.pid)
+    assert 190 < len(command) <= 200, "truncated between words"
+    assert command.endswith("…")
 
 
 def test_the_boot_id_stays() -> None:
@@ -118,17 +108,13 @@ def test_the_boot_id_stays() -> None:
     assert process_table.read_boot_id() == process_table.read_boot_id()
 
 
-def test_processes_that_start_during_the_listing_are_listed() -> None:
+def test_processes_that_start_during_the_listing_are_listed(spawn) -> None:
     looking = process_table.list_processes()
     found = [next(looking).pid]
-    child = subprocess.Popen(["sleep", "60"])
-    try:
-        found += [p.pid for p in looking]
-        assert child.pid in found
-        assert len(set(found)) == len(found)
-    finally:
-        child.kill()
-        child.wait()
+    child = spawn(["sleep", "60"])
+    found += [p.pid for p in looking]
+    assert child.pid in found
+    assert len(set(found)) == len(found)
 
 
 def test_a_process_table_reads_each_mark_once(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -143,20 +129,15 @@ def test_a_process_table_reads_each_mark_once(monkeypatch: pytest.MonkeyPatch) -
     assert look.read_marks(me, {os.geteuid() + 1}) == {}, "of another user"
 
 
-def test_a_hundred_empty_environments_share_their_retries(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_hundred_empty_environments_share_their_retries(spawn, monkeypatch: pytest.MonkeyPatch) -> None:
     clock = Mock(wraps=time)
     monkeypatch.setattr(process_table, "time", clock)
-    children = [subprocess.Popen(["sleep", "60"], env={}) for _ in range(100)]
-    try:
-        look = process_table.ProcessTable()
-        marks = look.read_marks([p for p in look.processes if p.ppid == os.getpid()], {os.geteuid()})
-        delays = process_table._EXEC_RETRY_DELAYS_S + process_table._SLOW_EXEC_RETRY_DELAYS_S
-        assert 0 < clock.sleep.call_count <= len(delays)
-        assert {marks[c.pid] for c in children} == {process_table.InstanceMarks()}
-    finally:
-        for child in children:
-            child.kill()
-            child.wait()
+    children = [spawn(["sleep", "60"], env={}) for _ in range(100)]
+    look = process_table.ProcessTable()
+    marks = look.read_marks([p for p in look.processes if p.ppid == os.getpid()], {os.geteuid()})
+    delays = process_table._EXEC_RETRY_DELAYS_S + process_table._SLOW_EXEC_RETRY_DELAYS_S
+    assert 0 < clock.sleep.call_count <= len(delays)
+    assert {marks[c.pid] for c in children} == {process_table.InstanceMarks()}
 
 
 @pytest.mark.parametrize(

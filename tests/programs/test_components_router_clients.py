@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager
+from collections.abc import Callable
 from typing import Any
 
 import aiohttp
@@ -52,24 +51,20 @@ class Server:
         return web.json_response(self.answer, status=self.status)
 
 
-@asynccontextmanager
-async def connect(server: Server, make: Make) -> AsyncIterator[RouterClient]:
-    app, port = web.Application(), free_port()
-    app.router.add_route("*", "/{tail:.*}", server.handle)
-    runner = web.AppRunner(app, shutdown_timeout=0.1, handler_cancellation=True)
-    await runner.setup()
-    await web.TCPSite(runner, "127.0.0.1", port).start()
-    async with aiohttp.ClientSession() as http:
-        yield make(http, f"http://127.0.0.1:{port}")
-    await runner.cleanup()
+@pytest.fixture
+def connect(http, serve):
+    async def start(server: Server, make: Make) -> RouterClient:
+        return make(http, await serve(web.route("*", "/{tail:.*}", server.handle)))
+
+    return start
 
 
-async def test_requests_to_the_sample_proxy() -> None:
+async def test_requests_to_the_sample_proxy(connect) -> None:
     server = Server({"message": "done", **LISTED})
-    async with connect(server, proxy) as client:
-        assert await client.list_backends(2.0) == {PREFILL.url, DECODE.url}
-        await client.add_backend(DECODE, 2.0)
-        await client.remove_backend(PREFILL, 2.0)
+    client = await connect(server, proxy)
+    assert await client.list_backends(2.0) == {PREFILL.url, DECODE.url}
+    await client.add_backend(DECODE, 2.0)
+    await client.remove_backend(PREFILL, 2.0)
     assert server.requests == [
         ("POST", "/instances/add", {"type": "prefill", "instances": []}),
         ("POST", "/instances/add", {"type": "decode", "instances": ["10.0.0.2:6700"]}),
@@ -78,15 +73,15 @@ async def test_requests_to_the_sample_proxy() -> None:
     ]
 
 
-async def test_requests_to_vllm_router() -> None:
+async def test_requests_to_vllm_router(connect) -> None:
     server = Server({"urls": [PREFILL.url]})
-    async with connect(server, vllm_router) as client:
-        assert await client.list_backends(2.0) == {PREFILL.url}
-        await client.add_backend(PREFILL, 2.0)
-        await client.add_backend(DECODE, 2.0)
-        server.answer = "Successfully added worker"
-        await client.add_backend(REGULAR, 2.0)
-        await client.remove_backend(REGULAR, 2.0)
+    client = await connect(server, vllm_router)
+    assert await client.list_backends(2.0) == {PREFILL.url}
+    await client.add_backend(PREFILL, 2.0)
+    await client.add_backend(DECODE, 2.0)
+    server.answer = "Successfully added worker"
+    await client.add_backend(REGULAR, 2.0)
+    await client.remove_backend(REGULAR, 2.0)
     query = "url=https://10.0.0.2:6700/x"
     assert server.requests == [
         ("GET", "/list_workers", None),
@@ -101,12 +96,12 @@ async def test_requests_to_vllm_router() -> None:
     ("models", "backend", "suffixes"),
     [({}, REGULAR, [""]), ({"s": "m"}, REGULAR, ["@0", "@1"]), ({"d": "m"}, DECODE, [""])],
 )
-async def test_the_engines_of_a_server_count_as_one_backend(models, backend, suffixes):
+async def test_the_engines_of_a_server_count_as_one_backend(connect, models, backend, suffixes):
     server = Server({"urls": [f"{backend.url}@1", f"{backend.url}@0"]})
-    async with connect(server, lambda http, url: VllmRouter(http, url, models, engines=2)) as client:
-        assert await client.list_backends(2.0) == {backend.url}
-        await client.add_backend(backend, 2.0)
-        await client.remove_backend(backend, 2.0)
+    client = await connect(server, lambda http, url: VllmRouter(http, url, models, engines=2))
+    assert await client.list_backends(2.0) == {backend.url}
+    await client.add_backend(backend, 2.0)
+    await client.remove_backend(backend, 2.0)
     named = [body["url"] if body else path.partition("url=")[2] for _, path, body in server.requests[1:]]
     workers = [backend.url + suffix for suffix in suffixes]
     assert named == [*workers, *dict.fromkeys([*workers, backend.url])]
@@ -123,21 +118,21 @@ async def test_the_engines_of_a_server_count_as_one_backend(models, backend, suf
         ({"detail": "x" * 9000}, 500, "HTTP 500"),
     ],
 )
-async def test_an_invalid_answer_is_an_error(make: Make, answer: Any, status: int, says: str) -> None:
-    async with connect(Server(answer, status), make) as client:
-        with pytest.raises(RouterError) as e:
-            await client.list_backends(2.0)
+async def test_an_invalid_answer_is_an_error(connect, make: Make, answer: Any, status: int, says: str) -> None:
+    client = await connect(Server(answer, status), make)
+    with pytest.raises(RouterError) as e:
+        await client.list_backends(2.0)
     assert says in str(e.value)
     assert len(str(e.value)) < 300
     assert "\n" not in str(e.value)
 
 
 @pytest.mark.parametrize("make", [proxy, vllm_router])
-async def test_a_request_without_an_answer_times_out(make: Make) -> None:
-    async with connect(Server("", hang=True), make) as client:
-        for ask in (client.list_backends(0.3), client.add_backend(DECODE, 0.3), client.remove_backend(DECODE, 0.3)):
-            with pytest.raises(RouterError, match=r"no answer within 0\.3 s"):
-                await asyncio.wait_for(ask, 30)
+async def test_a_request_without_an_answer_times_out(connect, make: Make) -> None:
+    client = await connect(Server("", hang=True), make)
+    for ask in (client.list_backends(0.3), client.add_backend(DECODE, 0.3), client.remove_backend(DECODE, 0.3)):
+        with pytest.raises(RouterError, match=r"no answer within 0\.3 s"):
+            await asyncio.wait_for(ask, 30)
 
 
 @pytest.mark.parametrize("make", [proxy, vllm_router])

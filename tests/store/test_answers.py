@@ -14,7 +14,6 @@ from pathlib import Path
 import aiohttp
 import pytest
 from aiohttp import web
-from aiohttp.test_utils import TestServer
 
 from tests.programs.checks.conftest import SUBJECT, create_context
 from yrnode.cli.client import DaemonClient, DaemonLocation, DaemonUnreachable
@@ -140,16 +139,15 @@ async def test_endless_headers_do_not_fill_the_memory() -> None:
     server.close()
 
 
-async def test_nothing_is_decompressed() -> None:
+async def test_nothing_is_decompressed(serve) -> None:
     bomb = gzip.compress(bytes(8 * MAX_ANSWER_BYTES))
 
     async def answer(request: web.Request) -> web.Response:
         assert request.headers["Accept-Encoding"] == "identity"
         return web.Response(body=bomb, headers={"Content-Encoding": "gzip"})
 
-    app = web.Application()
-    app.router.add_get("/", answer)
-    async with TestServer(app) as server, open_session() as http, http.get(server.make_url("/")) as response:
+    url = await serve(web.get("/", answer))
+    async with open_session() as http, http.get(url) as response:
         assert await read_at_most(response) == bomb
 
 

@@ -7,6 +7,7 @@ import sys
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from pathlib import Path
+from types import SimpleNamespace
 from unittest.mock import Mock
 
 import pytest
@@ -32,34 +33,20 @@ from yrnode.store.gateway import GatewayStore
 from yrnode.store.operations import Put, absent, mod_is
 
 
-class OtherServer:
-    """A web server that sends the same response to all requests."""
+@pytest.fixture
+def stranger(serve):
+    """Starts a web server that sends the same response to all requests."""
 
-    def __init__(self, status: int, kind: str, body: str) -> None:
-        self.status, self.kind, self.body = status, kind, body
-        self.requested_paths: list[str] = []
-        self.url = ""
+    async def start(status: int, kind: str, body: str) -> SimpleNamespace:
+        async def answer(request: web.Request) -> web.Response:
+            peer.requested_paths.append(request.path)
+            headers = {"Location": peer.url} if 300 <= status < 400 else {}
+            return web.Response(status=status, content_type=kind, text=body, headers=headers)
 
-    async def answer(self, request: web.Request) -> web.Response:
-        self.requested_paths.append(request.path)
-        headers = {"Location": self.url} if 300 <= self.status < 400 else {}
-        return web.Response(status=self.status, content_type=self.kind, text=self.body, headers=headers)
+        peer = SimpleNamespace(url=await serve(web.route("*", "/{any:.*}", answer)), requested_paths=[])
+        return peer
 
-
-@asynccontextmanager
-async def stranger(status: int, kind: str, body: str) -> AsyncIterator[OtherServer]:
-    peer = OtherServer(status, kind, body)
-    app = web.Application()
-    app.router.add_route("*", "/{any:.*}", peer.answer)
-    runner = web.AppRunner(app)
-    await runner.setup()
-    port = free_port()
-    await web.TCPSite(runner, "127.0.0.1", port).start()
-    peer.url = f"http://127.0.0.1:{port}"
-    try:
-        yield peer
-    finally:
-        await runner.cleanup()
+    return start
 
 
 @asynccontextmanager
@@ -85,8 +72,9 @@ CALLS: dict[str, Callable[[Store], Awaitable[object]]] = {
 
 
 @pytest.mark.parametrize("answer", TEMPORARY_ERRORS)
-async def test_errors_that_are_not_a_rejection_by_etcd_are_temporary(answer: str) -> None:
-    async with stranger(*TEMPORARY_ERRORS[answer]) as peer, gateway(peer.url) as store:
+async def test_errors_that_are_not_a_rejection_by_etcd_are_temporary(stranger, answer: str) -> None:
+    peer = await stranger(*TEMPORARY_ERRORS[answer])
+    async with gateway(peer.url) as store:
         for name, call in CALLS.items():
             peer.requested_paths.clear()
             if name == "keepalive" and answer == "200 odd header":
@@ -110,9 +98,12 @@ async def test_errors_that_are_not_a_rejection_by_etcd_are_temporary(answer: str
         (404, 5, "etcdserver: requested lease not found", LeaseExpired),
     ],
 )
-async def test_rejections_by_etcd_are_permanent(status: int, code: int, text: str, kind: type[StoreError]) -> None:
+async def test_rejections_by_etcd_are_permanent(
+    stranger, status: int, code: int, text: str, kind: type[StoreError]
+) -> None:
     body = f'{{"error": "{text}", "message": "{text}", "code": {code}}}'
-    async with stranger(status, "application/json", body) as peer, gateway(peer.url, peer.url) as store:
+    peer = await stranger(status, "application/json", body)
+    async with gateway(peer.url, peer.url) as store:
         with pytest.raises(kind) as caught:
             await store.txn([absent("k")])
         assert str(caught.value) == f"etcd {peer.url} kv/txn: {text}"
@@ -156,11 +147,12 @@ async def test_reads_and_renewals_are_repeated_at_the_next_endpoint(etcd: Etcd, 
             await store.lease_revoke(lease)
 
 
-async def test_a_write_is_repeated_only_if_it_was_not_sent(etcd: Etcd, prefix: str) -> None:
+async def test_a_write_is_repeated_only_if_it_was_not_sent(stranger, etcd: Etcd, prefix: str) -> None:
     dead = f"http://127.0.0.1:{free_port()}"
     async with gateway(dead, etcd.url, timeout_s=DEADLINE_S) as store:
         assert (await store.txn([absent(prefix)], [Put(prefix, b"1")])).succeeded
-    async with stranger(503, "text/html", "busy") as busy, gateway(busy.url, etcd.url, timeout_s=DEADLINE_S) as store:
+    busy = await stranger(503, "text/html", "busy")
+    async with gateway(busy.url, etcd.url, timeout_s=DEADLINE_S) as store:
         with pytest.raises(StoreUnavailable, match="busy"):
             await store.put(prefix, b"2")
         kv = await store.get(prefix)
@@ -248,18 +240,18 @@ async def test_user_and_password(own_etcd: Etcd, prefix: str) -> None:
 
 @pytest.mark.parametrize("answer", [(503, "text/plain", "no route"), (200, "text/html", "<html>hello</html>")])
 async def test_proxies_of_the_environment_are_ignored(
-    monkeypatch: pytest.MonkeyPatch, etcd: Etcd, prefix: str, answer: tuple[int, str, str]
+    stranger, monkeypatch: pytest.MonkeyPatch, etcd: Etcd, prefix: str, answer: tuple[int, str, str]
 ) -> None:
-    async with stranger(*answer) as proxy:
-        for name in ("http_proxy", "https_proxy", "all_proxy"):
-            monkeypatch.setenv(name, proxy.url)
-            monkeypatch.setenv(name.upper(), proxy.url)
-        monkeypatch.delenv("no_proxy", raising=False)
-        monkeypatch.delenv("NO_PROXY", raising=False)
-        async with gateway(etcd.url) as store, open_watch(store, prefix, await store.list(prefix)) as watch:
-            await store.put(prefix, b"1")
-            await read_events_until(watch, prefix)
-        assert proxy.requested_paths == []
+    proxy = await stranger(*answer)
+    for name in ("http_proxy", "https_proxy", "all_proxy"):
+        monkeypatch.setenv(name, proxy.url)
+        monkeypatch.setenv(name.upper(), proxy.url)
+    monkeypatch.delenv("no_proxy", raising=False)
+    monkeypatch.delenv("NO_PROXY", raising=False)
+    async with gateway(etcd.url) as store, open_watch(store, prefix, await store.list(prefix)) as watch:
+        await store.put(prefix, b"1")
+        await read_events_until(watch, prefix)
+    assert proxy.requested_paths == []
 
 
 def test_the_interface_does_not_import_an_http_client() -> None:

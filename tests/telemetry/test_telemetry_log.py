@@ -94,21 +94,15 @@ logging.info("back")
 """
 
 
-def test_a_reader_that_has_stopped_does_not_block_the_daemon():
+def test_a_reader_that_has_stopped_does_not_block_the_daemon(spawn):
     pipe = subprocess.PIPE
-    child = subprocess.Popen([sys.executable, "-c", FLOOD], stdin=pipe, stdout=pipe, stderr=pipe)
-    try:
-        assert child.stdout.readline() == b"written\n"
-        os.set_blocking(child.stderr.fileno(), False)
-        child.stderr.read()
-        os.set_blocking(child.stderr.fileno(), True)
-        child.stdin.write(b"\n")
-        child.stdin.close()
-        last = child.stderr.read().decode()
-        assert re.search(r"INFO back \[\d+ lines before this one were dropped\]$", last.strip())
-        assert child.wait(30) == 0
-    finally:
-        child.kill()
-        child.wait()
-        child.stdout.close()
-        child.stderr.close()
+    child = spawn([sys.executable, "-c", FLOOD], stdin=pipe, stdout=pipe, stderr=pipe)
+    assert child.stdout.readline() == b"written\n"
+    os.set_blocking(child.stderr.fileno(), False)
+    child.stderr.read()
+    os.set_blocking(child.stderr.fileno(), True)
+    child.stdin.write(b"\n")
+    child.stdin.close()
+    last = child.stderr.read().decode()
+    assert re.search(r"INFO back \[\d+ lines before this one were dropped\]$", last.strip())
+    assert child.wait(30) == 0

@@ -1,14 +1,11 @@
-"""What several tests of checks need: a context, a clock, and HTTP servers."""
+"""What several tests of checks need: a context, a clock, and ranks with a cache."""
 
 from __future__ import annotations
 
-import ssl
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import Awaitable, Callable
 from typing import Any
 
-import aiohttp
 import pytest_asyncio
-from aiohttp import web
 
 from tests.programs.checks.cached_ranks import CachedRanks
 from yrnode.programs.base.checks.check_context import CheckContext, CheckSubject
@@ -20,31 +17,6 @@ RANK = CheckSubject("rank/serve/0", "i1", 1)
 COMPLETION = {"choices": [{"text": "", "finish_reason": "length"}], "usage": {"completion_tokens": 1}}
 
 Serve = Callable[..., Awaitable[str]]
-
-
-@pytest_asyncio.fixture
-async def http() -> AsyncIterator[aiohttp.ClientSession]:
-    async with aiohttp.ClientSession(trust_env=False) as session:
-        yield session
-
-
-@pytest_asyncio.fixture
-async def serve() -> AsyncIterator[Serve]:
-    """Starts a server with these routes and returns its URL."""
-    runners: list[web.AppRunner] = []
-
-    async def start(*routes: web.RouteDef, ssl_context: ssl.SSLContext | None = None) -> str:
-        app = web.Application()
-        app.add_routes(routes)
-        runner = web.AppRunner(app, handler_cancellation=True, shutdown_timeout=0.1)
-        runners.append(runner)
-        await runner.setup()
-        await web.TCPSite(runner, "127.0.0.1", 0, ssl_context=ssl_context).start()
-        return f"{'https' if ssl_context else 'http'}://127.0.0.1:{runner.addresses[0][1]}"
-
-    yield start
-    for runner in runners:
-        await runner.cleanup()
 
 
 @pytest_asyncio.fixture

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from unittest.mock import AsyncMock, Mock
+
 from yrnode.store.operations import KeyValue
 
 
@@ -28,12 +30,7 @@ class FakeStore:
         return 1
 
 
-class KeyStore(FakeStore):
-    """Has only the given keys, written in that order."""
-
-    def __init__(self, *items: tuple[str, bytes]) -> None:
-        super().__init__()
-        self._items = {key: KeyValue(key, value, at, at, 1) for at, (key, value) in enumerate(items, 1)}
-
-    async def get(self, key: str, *, keys_only: bool = False) -> KeyValue | None:
-        return self._items.get(key)
+def create_store(*items: tuple[str, bytes]) -> Mock:
+    """It has only these keys, written in this order."""
+    stored = {key: KeyValue(key, value, at, at, 1) for at, (key, value) in enumerate(items, 1)}
+    return Mock(get=AsyncMock(side_effect=lambda key, **_: stored.get(key)))

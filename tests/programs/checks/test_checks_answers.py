@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable
+from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -10,7 +10,6 @@ from typing import Any
 import aiohttp
 import pytest
 from aiohttp import web
-from aiohttp.test_utils import TestServer
 
 from tests.programs.checks.cached_ranks import format_counts
 from tests.programs.checks.conftest import create_context
@@ -111,14 +110,11 @@ class AnsweringServers:
 
 
 @pytest.fixture
-async def lab(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[AnsweringServers]:
+async def lab(http, serve, tmp_path, monkeypatch) -> AnsweringServers:
     monkeypatch.setattr(cache_counters, "COUNT_DELAYS_S", (0.0,))
-    async with aiohttp.ClientSession() as http:
-        lab, app = AnsweringServers(http, tmp_path / "answers.json"), web.Application()
-        app.router.add_route("*", "/{name}/{path:.*}", lab.handle)
-        async with TestServer(app) as server:
-            lab.url = str(server.make_url("")).rstrip("/")
-            yield lab
+    lab = AnsweringServers(http, tmp_path / "answers.json")
+    lab.url = await serve(web.route("*", "/{name}/{path:.*}", lab.handle))
+    return lab
 
 
 async def test_the_calibration_is_saved_and_then_one_probe_is_sent_in_a_period(

@@ -7,6 +7,7 @@ import contextlib
 from collections.abc import AsyncIterator, Iterator
 from dataclasses import replace
 from pathlib import Path
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 import pytest_asyncio
@@ -159,21 +160,15 @@ async def test_only_the_alarm_check_fails_if_the_database_is_full(tmp_path: Path
 async def test_an_alarm_or_a_nearly_full_database_fails(
     size_mb: int, alarms: tuple[Alarm, ...] | None, expected: str
 ) -> None:
-    class StatusStore:
-        async def status(self) -> Status:
-            return Status(1, size_mb * MB, alarms=alarms)
-
-    result = await EtcdAlarmCheck(create_spec(quota=16 * MB), create_context(store=StatusStore())).probe(SUBJECT)
+    store = Mock(status=AsyncMock(return_value=Status(1, size_mb * MB, alarms=alarms)))
+    result = await EtcdAlarmCheck(create_spec(quota=16 * MB), create_context(store=store)).probe(SUBJECT)
     assert result.status.value == expected
     assert ("alarm CORRUPT on member ff" in result.detail) == bool(alarms)
 
 
 async def test_an_unavailable_status_is_unknown() -> None:
-    class UnavailableStore:
-        async def status(self) -> Status:
-            raise StoreUnavailable("no answer")
-
-    result = await EtcdAlarmCheck(create_spec(quota=1), create_context(store=UnavailableStore())).probe(SUBJECT)
+    store = Mock(status=AsyncMock(side_effect=StoreUnavailable("no answer")))
+    result = await EtcdAlarmCheck(create_spec(quota=1), create_context(store=store)).probe(SUBJECT)
     assert result.status is UNKNOWN
 
 

@@ -39,7 +39,7 @@ async def check_health(directory: Path, args: str) -> CheckResult:
 
 
 @pytest.mark.parametrize(("name", "has_tls"), [("api.sock", False), ("My API:%41@模型#?", False), ("api.sock", True)])
-async def test_the_server_is_reached(directory: Path, name: str, has_tls: bool) -> None:
+async def test_the_server_is_reached(serve, directory: Path, name: str, has_tls: bool) -> None:
     async def health(_: web.Request) -> web.Response:
         return web.Response()
 
@@ -50,15 +50,8 @@ async def test_the_server_is_reached(directory: Path, name: str, has_tls: bool) 
         subprocess.run(["openssl", "req", "-x509", *key, *files], check=True, capture_output=True)
         tls, args = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), f"{args}, ssl-certfile: {directory}/cert"
         tls.load_cert_chain(directory / "cert", directory / "key")
-    app = web.Application()
-    app.router.add_get("/v/health", health)
-    runner = web.AppRunner(app)
-    await runner.setup()
-    try:
-        await web.UnixSite(runner, str(directory / name), ssl_context=tls).start()
-        assert (await check_health(directory, args)).status is CheckStatus.OK
-    finally:
-        await runner.cleanup()
+    await serve(web.get("/v/health", health), ssl_context=tls, path=directory / name)
+    assert (await check_health(directory, args)).status is CheckStatus.OK
 
 
 async def test_a_missing_socket_is_a_failure(directory: Path) -> None:

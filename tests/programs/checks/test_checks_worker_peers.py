@@ -6,7 +6,7 @@ import pytest
 
 from tests.programs.checks.conftest import SUBJECT, create_context
 from tests.programs.checks.fake_sdk_python import FakeSdkPython
-from tests.programs.checks.fake_store import KeyStore
+from tests.programs.checks.fake_store import create_store
 from tests.support.ring import ACTIVE, FAILED, encode_ring, encode_topology
 from yrnode.model.spec import CheckSpec
 from yrnode.programs.datasystem.worker_peers import WorkerPeersCheck
@@ -34,7 +34,7 @@ async def test_peers(
     python = FakeSdkPython(tmp_path).write(f"answer(error='x') if request['suffix'] in {failing} else answer()")
     client = {"python": python, "address": "own:1", "env": {}, "log": str(tmp_path / "log")}
     spec = CheckSpec("x", period_s=1, timeout_s=60, params={**client, "cluster_name": "", "nodes": NODES})
-    check = WorkerPeersCheck(spec, create_context(store=KeyStore(ring, ("/datasystem/cluster/a:1", b"1;ready"))))
+    check = WorkerPeersCheck(spec, create_context(store=create_store(ring, ("/datasystem/cluster/a:1", b"1;ready"))))
     result = await check.probe(SUBJECT)
     await check.close()
     assert (result.status, [node for node in NODES.values() if node in result.detail]) == (status, named)

@@ -4,17 +4,17 @@ from __future__ import annotations
 
 import asyncio
 from dataclasses import replace
+from unittest.mock import Mock
 
 import pytest
 
 from tests.programs.checks.conftest import SUBJECT, Clock, create_context
-from tests.programs.checks.fake_store import FakeStore, KeyStore
+from tests.programs.checks.fake_store import FakeStore, create_store
 from tests.support.ring import ACTIVE, FAILED, encode_ring, encode_topology
 from yrnode.model.check_result import CheckResult
 from yrnode.model.spec import CheckSpec
 from yrnode.programs.datasystem.worker_ring import WorkerRegistrationCheck, WorkerRingCheck
 from yrnode.store.errors import StoreRejected, StoreUnavailable
-from yrnode.store.operations import KeyValue
 
 ADDRESS = "10.0.0.1:1848"
 PARAMS = {"address": ADDRESS, "cluster_name": ""}
@@ -103,17 +103,12 @@ async def test_the_ring_is_read_only_after_a_change_and_once_a_minute() -> None:
     assert (await probe(2), store.value_reads) == (["fail"] * 2, 4)
 
 
-class SilentStore(FakeStore):
-    async def get(self, key: str, *, keys_only: bool = False) -> KeyValue | None:
-        await asyncio.sleep(30)
-        return None
-
-
 @pytest.mark.parametrize("create_check", [WorkerRegistrationCheck, WorkerRingCheck])
 async def test_a_request_to_etcd_ends_before_the_probe_times_out(create_check: type) -> None:
     """A timeout of the probe would count as a failure of the worker."""
+    silent_store = Mock(get=lambda *_, **__: asyncio.sleep(30))
     check = create_check(
-        CheckSpec("x", period_s=0.1, timeout_s=0.2, params=PARAMS), create_context(store=SilentStore())
+        CheckSpec("x", period_s=0.1, timeout_s=0.2, params=PARAMS), create_context(store=silent_store)
     )
     assert (await asyncio.wait_for(check.probe(SUBJECT), 0.2)).status.value == "unknown"
 
@@ -129,17 +124,17 @@ async def test_the_keys_begin_with_the_name_of_the_datasystem(cluster_name: str,
         f"/datasystem{prefix}/topology/": encode_topology({ADDRESS: ACTIVE}),
     }
     for ring in rings.items():
-        assert (await WorkerRingCheck(spec, create_context(store=KeyStore(ring))).probe(SUBJECT)).status == "ok"
+        assert (await WorkerRingCheck(spec, create_context(store=create_store(ring))).probe(SUBJECT)).status == "ok"
 
 
 @pytest.mark.parametrize(("state", "expected"), list(enumerate(["fail", "fail", "ok", "ok", "ok", "fail", "fail"])))
 async def test_only_a_member_that_owns_keys_is_in_the_topology(state: int, expected: str) -> None:
-    store = KeyStore(("/datasystem/topology/", encode_topology({"10.0.0.2:1848": ACTIVE, ADDRESS: state})))
+    store = create_store(("/datasystem/topology/", encode_topology({"10.0.0.2:1848": ACTIVE, ADDRESS: state})))
     assert (await check_ring(store)).status == expected
 
 
 async def test_the_newer_of_ring_and_topology_counts() -> None:
     ring = "/datasystem/ring/", encode_ring(ADDRESS)
     topology = "/datasystem/topology/", encode_topology({ADDRESS: FAILED})
-    assert (await check_ring(KeyStore(ring, topology))).status == "fail"
-    assert (await check_ring(KeyStore(topology, ring))).status == "ok"
+    assert (await check_ring(create_store(ring, topology))).status == "fail"
+    assert (await check_ring(create_store(topology, ring))).status == "ok"
