@@ -3,10 +3,16 @@
 from __future__ import annotations
 
 import re
+from pathlib import Path
+from types import ModuleType
 
+import cluster_file
 import pytest
 import reference
 
+from yrnode.config import limits
+from yrnode.config.cluster import Cluster
+from yrnode.extras.importer.shell import limits as script_limits
 from yrnode.model.cause import Reason
 from yrnode.model.event import EventType
 from yrnode.programs.health_checks import list_checks
@@ -40,3 +46,40 @@ def test_an_outdated_page_is_detected() -> None:
     page = PAGES["how-it-decides.md"]
     outdated = page.replace("| `etcd.read` | 1 s |", "| `etcd.read` | 9 s |")
     assert outdated != page == reference.update_page(outdated)
+
+
+# docs/limits.md has every limit of the code.
+
+
+PAGE = Path(__file__).parents[2] / "docs" / "limits.md"
+
+
+@pytest.mark.parametrize(("module", "title"), [(limits, "The cluster file"), (script_limits, "Start scripts")])
+def test_each_limit_is_in_its_section(module: ModuleType, title: str) -> None:
+    section = PAGE.read_text().partition(f"### {title}\n")[2].partition("\n#")[0]
+    written = {*re.findall(r"\d+(?:,\d{3})*", section), *re.findall(r"\d+ [KM]B", section)}
+    values = {name: int(value) for name, value in vars(module).items() if name.startswith("MAX_")}
+    assert values
+    assert not [name for name, value in values.items() if not written & {f"{value:,}", limits.format_length(value)}]
+
+
+# docs/cluster-file.md has every key of the schema.
+
+
+def test_the_page_of_the_cluster_file_is_up_to_date() -> None:
+    text = cluster_file.PAGE.read_text("utf-8")
+    assert text == cluster_file.update_page(text), "run: make docs"
+
+
+def test_every_key_has_a_row_and_a_meaning() -> None:
+    schema = Cluster.model_json_schema()
+    rows = [line for line in cluster_file.format_tables(schema).splitlines() if line.startswith("| `")]
+    keys = [key for model in (schema, *schema["$defs"].values()) for key in model.get("properties", ())]
+    assert {row.split("`")[1] for row in rows} == set(keys)
+    assert not [row for row in rows if row.split(" | ")[-1].strip(" |") == ""]
+
+
+def test_a_changed_default_changes_the_page() -> None:
+    schema = Cluster.model_json_schema()
+    schema["$defs"]["Etcd"]["properties"]["client_port"]["default"] = 2378
+    assert cluster_file.format_tables(schema) != cluster_file.format_tables()

@@ -12,7 +12,7 @@ import pytest
 
 from tests.incidents.lab import DECODE, Incident, ObservedMachines, Problem, row
 from tests.incidents.machines import NO_PROBES, Settings
-from tests.support.answers import wait_for_first_rounds
+from tests.support.rank_client import wait_for_first_rounds
 from tests.support.revisions import edit_file
 from yrnode.config.load import load_cluster
 from yrnode.programs.vllm.lifecycle.devices import READ_PERIOD_S

@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import dataclasses
 import json
+import weakref
 from pathlib import Path
 
 import pytest
 
+from yrnode.config.group import Group
 from yrnode.model.cause import FAILURE_REASONS, HOST_PROBLEMS, Cause, Reason
 from yrnode.model.check_result import CheckHistory
+from yrnode.model.derived import derive_once
 from yrnode.model.errors import UsageError
 from yrnode.model.event import Event, EventType
 from yrnode.model.group import GroupState
@@ -126,3 +129,26 @@ def test_values_cannot_be_changed() -> None:
 def test_a_check_that_has_not_run_is_unknown() -> None:
     history = CheckHistory()
     assert (history.passed, history.failing, history.last_result.status.value) == (False, False, "unknown")
+
+
+# A derived value is computed once for each object, and ends with it.
+
+
+@derive_once
+def list_nodes(group: Group, least: int) -> set[str]:
+    return {node for node, count in group.ranks.items() if count >= least}
+
+
+def test_a_changed_copy_and_other_arguments_have_their_own_results() -> None:
+    group = Group(ranks={"a": 1, "b": 2}, model="m")
+    assert list_nodes(group, 1) is list_nodes(group, 1)
+    assert list_nodes(group, 2) == {"b"}
+    assert list_nodes(group.model_copy(update={"ranks": {"c": 1}}), 1) == {"c"}
+
+
+def test_a_result_is_freed_with_its_object() -> None:
+    group = Group(ranks={"a": 1}, model="m")
+    result = weakref.ref(list_nodes(group, 1))
+    assert result() == {"a"}
+    del group
+    assert result() is None

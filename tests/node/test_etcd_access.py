@@ -9,9 +9,8 @@ from typing import Any
 import pytest
 
 from tests.support.certs import make_certs
-from tests.support.etcd import post
+from tests.support.etcd import PASSWORD, enable_auth, post
 from tests.support.node import RunningNode, cluster_text, read_existing, yrnode
-from tests.support.users import PASSWORD, enable_auth
 from yrnode.process import process_table
 
 pytestmark = pytest.mark.long

@@ -11,9 +11,8 @@ from types import SimpleNamespace
 import pytest
 
 from tests.support.certs import make_certs
-from tests.support.etcd import start_etcd
+from tests.support.etcd import PASSWORD, enable_auth, start_etcd
 from tests.support.node import BIN, cluster_text, yrnode
-from tests.support.users import PASSWORD, enable_auth
 from yrnode.node import rejected_writes
 from yrnode.store.errors import LeaseExpired, StoreRejected, StoreUnavailable
 

@@ -16,6 +16,7 @@ from yrnode.config.load import load_cluster
 from yrnode.model.lifecycle import ComponentState
 from yrnode.model.routing import Backend, Desired, DesiredBackend, RouterStatus
 from yrnode.node.routing import router_backends, router_reconciler, routing
+from yrnode.node.routing.router_backends import ObservedBackends
 from yrnode.node.routing.router_reconciler import RouterReconciler
 from yrnode.policy.routing.backends import Operation
 from yrnode.programs import specs
@@ -303,3 +304,14 @@ async def test_a_rank_is_deregistered_before_it_stops(
     event = "deregistration-failed" if error else "rank-deregistered"
     assert (lab.router.requests, lab.list_events()) == (["-p"], [f"{event} rank/p/0"])
     assert error in lab.get_last_message()
+
+
+# What the router's node concludes from the list of backends.
+
+
+def test_only_the_removals_of_others_delay_the_return_of_a_backend():
+    observed = ObservedBackends(frozenset({"own", "other"}))
+    observed.record_removal("own")
+    # The reason for the removal has ended before the router's list is read again.
+    observed.update(frozenset(), (), 7.0)
+    assert observed.removed_at == {"other": 7.0}

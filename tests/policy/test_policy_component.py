@@ -27,6 +27,7 @@ from yrnode.model.lifecycle import RUNNING, TRANSITIONS, ComponentOperation, Com
 from yrnode.model.rendered import RestartSettings
 from yrnode.model.snapshot import ComponentView, Snapshot, WriteRejection
 from yrnode.policy.components import component
+from yrnode.policy.ranks.standby import find_end_reason, may_start_standby
 
 S, Op, R = ComponentState, ComponentOperation, Reason
 RESTART = Cause(R.OPERATOR, "restart worker by root")
@@ -352,3 +353,25 @@ def test_a_start_that_a_restart_of_yrnode_interrupted_continues(
     group = serve(record(GroupState.RUNNING, 4, nodes=("n0",) if is_member else ("n1",)), **fields)
     found = decide(view(RANKS[0], S.STOPPED, generation=0, instance=""), group=group)
     assert (found and found[0]) == (Op.CLEAN if starts and is_member else None)
+
+
+# A standby neither slows nor blocks a start.
+
+
+RANK, PEER = RANKS
+
+
+@pytest.mark.parametrize(
+    ("changed", "starts", "ends"),
+    [
+        (view(RANK), True, False),
+        (view(PEER, ComponentState.STARTING), False, False),
+        (view(RANK, ComponentState.CLEANING, cause=DEATH), False, False),
+        (view(RANK, ComponentState.CLEANING, cause=Cause(Reason.LEFTOVERS, "")), False, True),
+        (view(PEER, ComponentState.CLEANING, cause=Cause(Reason.LEFTOVERS, "")), False, False),
+        (view("worker", ComponentState.CLEANING, cause=Cause(Reason.INSUFFICIENT_MEMORY, "")), False, True),
+    ],
+)
+def test_start_and_end(changed: ComponentView, starts: bool, ends: bool) -> None:
+    s = snapshot(*(replace(v, spec=replace(v.spec, standby=True)) for v in (view(RANK), changed)))
+    assert (may_start_standby(RANK, s), bool(find_end_reason(RANK, s))) == (starts, ends)

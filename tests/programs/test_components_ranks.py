@@ -10,9 +10,11 @@ from pathlib import Path
 import pytest
 
 from tests.programs.conftest import BASE, PAIR, HostOf, by_name, flags
+from tests.programs.preflight.contexts import CLUSTER, create_context
 from yrnode.model.spec import RequiredPort
 from yrnode.programs.base.spec.host import Host
 from yrnode.programs.vllm.spec import rank_spec
+from yrnode.programs.vllm.spec.lockstep import works_in_lockstep
 
 BIN = Path(sys.executable).parent
 
@@ -223,3 +225,25 @@ def test_the_cluster_file_overrides_arguments_and_false_removes_one(create_host:
     assert spec.argv.count("--host") == 1
     assert spec.env["PYTHONHASHSEED"] == "7"
     assert spec.required_ports[0].host == "10.0.0.1"
+
+
+# `bin.vllm` is separated from the arguments of vLLM, whatever it contains.
+
+
+@pytest.mark.parametrize(
+    "program",
+    [
+        ["vllm"],
+        ["conda", "run", "-n", "serve", "vllm"],
+        ["serve"],
+        ["wrap", "serve", "-x", "serve"],
+    ],
+)
+def test_the_program_may_contain_the_word_serve(tmp_path, program):
+    (tmp_path / "config.json").write_text('{"num_experts": 8}')
+    text = CLUSTER.replace("[python, -m, x]", json.dumps(program))
+    text = text.replace("model: m,", f"model: {tmp_path}, args: {{served-model-name: serve}},")
+    rank = next(spec for spec in create_context(tmp_path, text).specs if spec.kind == "rank")
+    assert rank.program == tuple(program)
+    assert rank.arguments[:2] == ("serve", str(tmp_path))
+    assert works_in_lockstep(rank.arguments)

@@ -1,7 +1,12 @@
 """A secret is hidden whatever its form, in every list of words of the cluster file."""
 
+from __future__ import annotations
+
 import json
 import shlex
+import subprocess
+import sys
+from pathlib import Path
 
 import pytest
 
@@ -11,8 +16,10 @@ from yrnode.config.diff import diff_clusters
 from yrnode.config.redacted_text import redact_yaml
 from yrnode.config.yaml import parse_yaml
 from yrnode.model.redaction import Redactor
+from yrnode.process import instance_record, process_table
+from yrnode.process.instance_record import InstanceRecord, ProcessId
 from yrnode.process.process_table import parse_cmdline
-from yrnode.programs.known_secrets import create_redactor, find_secret_key, list_file_secrets
+from yrnode.programs.known_secrets import create_redactor, find_secret_key, list_file_secrets, list_running_secrets
 
 HEAD = "cluster: c\nnodes: {n0: {address: 192.0.2.21}}\ndatasystem: false\n"
 GROUPS = "groups: {g: {model: /m, ranks: {n0: 1}}}\n"
@@ -81,3 +88,37 @@ def test_it_is_hidden_in_the_plain_text_of_the_file(written):
     text = f"services:\n  s:\n    argv:\n    - prog\n    - --requirepass\n    - {written}\n"
     redact = Redactor(list_file_secrets(parse_yaml(text.encode(), "c.yaml").data, "c.yaml"))
     assert MARK not in redact(text) + redact(json.dumps(text))
+
+
+# The known secrets of a node include those of running components that are no longer in the cluster file.
+
+
+TOKEN, KEY = "planted-token-1", "planted-key-2"
+
+
+def test_the_secrets_of_a_running_process_are_known_until_it_exits(tmp_path: Path) -> None:
+    program = "import sys; print(flush=True); sys.stdin.read()"
+    child = subprocess.Popen(
+        [sys.executable, "-c", program, "--api-key", KEY],
+        env={"HF_TOKEN": TOKEN, "PLAIN": "harmless"},
+        stdin=subprocess.PIPE,
+        stdout=subprocess.PIPE,
+    )
+    try:
+        assert child.stdout is not None
+        child.stdout.readline()
+        proc = process_table.read_process(child.pid)
+        assert proc is not None
+        kept = InstanceRecord(
+            "rank/s/0", "i1", 1, "m", "h", process_table.read_boot_id(), 0, launcher=ProcessId.from_process(proc)
+        )
+        kept.save(instance_record.get_record_path(tmp_path, "rank/s/0"))
+        (tmp_path / "damaged.json").write_text("{")
+        assert set(list_running_secrets(tmp_path)) == {TOKEN, KEY}
+    finally:
+        child.communicate()
+    assert list_running_secrets(tmp_path) == []
+
+
+def test_without_instance_records_there_are_no_secrets(tmp_path: Path) -> None:
+    assert list_running_secrets(tmp_path / "none") == []

@@ -14,8 +14,7 @@ import pytest
 import pytest_asyncio
 
 from tests.support.certs import Certs, make_certs
-from tests.support.etcd import ETCD_34, ETCD_35, Etcd, start_etcd, start_etcds
-from tests.support.users import PASSWORD
+from tests.support.etcd import ETCD_34, ETCD_35, PASSWORD, Etcd, start_etcd, start_etcds
 from tests.support.waiting import until
 from yrnode.store.credentials import Credentials
 from yrnode.store.errors import StoreUnavailable

@@ -11,8 +11,7 @@ import pytest
 
 from tests.support.certs import Certs
 from tests.support.commands import call_yrnode
-from tests.support.etcd import Etcd, free_port
-from tests.support.users import PASSWORD, enable_auth
+from tests.support.etcd import PASSWORD, Etcd, enable_auth, free_port
 from yrnode.config.cluster import Cluster
 from yrnode.config.load import load_cluster
 from yrnode.model.errors import UsageError

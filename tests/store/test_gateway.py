@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
 import subprocess
 import sys
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from pathlib import Path
 from types import SimpleNamespace
+from typing import Any
 from unittest.mock import Mock
 
 import pytest
@@ -25,11 +27,12 @@ from tests.store.conftest import (
 from tests.support.etcd import Etcd, free_port, start_etcd
 from tests.support.proxy import proxy_to
 from tests.support.waiting import until
-from yrnode.store import etcd3_client, http_transport, transport
-from yrnode.store.credentials import Credentials
+from yrnode.store import etcd3_client, http_transport, transport, wire
+from yrnode.store.credentials import NO_CREDENTIALS, Credentials
 from yrnode.store.errors import HistoryCompacted, LeaseExpired, StoreError, StoreRejected, StoreUnavailable
 from yrnode.store.etcd import Store
 from yrnode.store.gateway import GatewayStore
+from yrnode.store.http_transport import HttpTransport
 from yrnode.store.operations import Put, absent, mod_is
 
 
@@ -287,3 +290,29 @@ async def test_a_watch_skips_events_that_are_too_large(
         assert event.kv.value.startswith(b"4")
         await store.put(f"{prefix}next", b"")
         assert [e.key for e in await read_events_until(watch, f"{prefix}next")] == [f"{prefix}next"]
+
+
+# A request while one member of etcd is dead and the others are slow.
+
+
+class SlowMembers(HttpTransport):
+    """The first member answers only when the request has gone to the last one too. The others never answer."""
+
+    def __init__(self) -> None:
+        super().__init__(["http://slow", "http://dead", "http://last"], 3.0, NO_CREDENTIALS)
+        self.asked: list[str] = []
+        self.may_answer = asyncio.Event()
+
+    async def _send(self, endpoint: str, request: Any, token: str, connect_s: float | None) -> Any:
+        self.asked.append(endpoint.removeprefix("http://"))
+        if endpoint == "http://last":
+            self.may_answer.set()
+        await (self.may_answer if endpoint == "http://slow" else asyncio.Event()).wait()
+        return {"header": {"revision": "1"}}
+
+
+async def test_a_slow_member_is_not_given_up_for_a_dead_one() -> None:
+    transport = SlowMembers()
+    for _ in range(2):
+        assert await transport.call(wire.get("key"), idempotent=True) is None
+    assert transport.asked == ["slow", "dead", "last", "slow"]

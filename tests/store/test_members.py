@@ -8,8 +8,7 @@ import time
 import pytest
 
 from tests.store.conftest import NODE_USER, OpenLease, StoreFactory, open_watch, read_events_until
-from tests.support.etcd import Etcd
-from tests.support.users import enable_auth
+from tests.support.etcd import Etcd, enable_auth
 from tests.support.waiting import until
 from yrnode.store.credentials import NO_CREDENTIALS, Credentials
 from yrnode.store.errors import StoreUnavailable

@@ -18,8 +18,7 @@ from tests.store.conftest import (
     read_events_until,
 )
 from tests.support.certs import Certs
-from tests.support.etcd import Etcd, start_etcd
-from tests.support.users import PASSWORD, enable_auth
+from tests.support.etcd import PASSWORD, Etcd, enable_auth, start_etcd
 from yrnode.store.credentials import NO_CREDENTIALS, Credentials
 from yrnode.store.errors import StoreRejected, StoreUnavailable
 from yrnode.store.gateway import GatewayStore

@@ -11,7 +11,7 @@ import subprocess
 import sys
 import urllib.error
 import urllib.request
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
@@ -242,3 +242,28 @@ def start_etcds(
         for etcd in etcds:
             assert etcd.process is not None
             assert not Path(f"/proc/{etcd.process.pid}").exists(), "etcd outlived its test"
+
+
+PASSWORD = "s3cret-of-the-store"
+
+
+def enable_auth(call: Callable[[str, Mapping[str, Any]], object], *prefixes: str, more: Sequence[str] = ()) -> None:
+    """Enable authentication in etcd. `node` may read and write the prefixes; `more` are users without a right.
+
+    `call` sends a path and a body to etcd's gateway.
+    """
+    calls: list[tuple[str, dict[str, Any]]] = [
+        *(("auth/user/add", {"name": name, "password": PASSWORD}) for name in ("root", "node", *more)),
+        *(("auth/role/add", {"name": name}) for name in ("root", "nodes")),
+        *(("auth/role/grant", {"name": "nodes", "perm": _readwrite(prefix)}) for prefix in prefixes),
+        ("auth/user/grant", {"user": "root", "role": "root"}),
+        ("auth/user/grant", {"user": "node", "role": "nodes"}),
+        ("auth/enable", {}),
+    ]
+    for path, body in calls:
+        call(path, body)
+
+
+def _readwrite(prefix: str) -> dict[str, str]:
+    last = prefix[:-1] + chr(ord(prefix[-1]) + 1)
+    return {"permType": "READWRITE", "key": encoded(prefix), "range_end": encoded(last)}

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import json
+import re
 import threading
 import time
 import urllib.request
 from typing import Any
 
 from tests.support.node import RunningNode
+from yrnode.policy.ranks.calibration import EARLY_RIGHT
 from yrnode.process import process_table
 
 RANK = "rank/serve/1"
@@ -81,3 +83,12 @@ def hang_and_recover(node: RunningNode, n: int, seconds: float) -> tuple[float, 
         node.wait("the restart", lambda: generation(node) > n + 1)
         node.wait_ready()
     return took, bump
+
+
+def wait_for_first_rounds(node: RunningNode, rank: str) -> None:
+    def has_passed() -> bool:
+        detail = node.component(rank).get("checks", {}).get("answers", {}).get("detail", "")
+        found = re.match(r"calibrating \((\d+)", detail)
+        return int(found[1]) >= EARLY_RIGHT if found else detail.startswith("calibrated")
+
+    node.wait("the first rounds of probes", has_passed, 240)

@@ -12,10 +12,9 @@ import pytest
 
 from tests.store.conftest import NODE_USER
 from tests.support.checkout import copy_checkout
-from tests.support.etcd import ETCD_35, start_etcds
+from tests.support.etcd import ETCD_35, enable_auth, start_etcds
 from tests.support.node import cluster_text, yrnode
 from tests.support.pages import ROOT
-from tests.support.users import enable_auth
 from tests.support.waiting import until
 from yrnode.programs.base.preflight.versions import is_at_least
 from yrnode.store.etcd_member import EtcdMemberClient

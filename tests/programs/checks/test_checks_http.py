@@ -5,15 +5,20 @@ from __future__ import annotations
 import asyncio
 import ssl
 import subprocess
+import tempfile
 from collections import defaultdict
+from collections.abc import Iterator
+from pathlib import Path
 from typing import Any
 
 import aiohttp
 import pytest
 from aiohttp import web
 
-from tests.programs.checks.conftest import COMPLETION, SUBJECT, Serve, create_context
+from tests.programs.checks.conftest import COMPLETION, RANK, SUBJECT, Serve, create_context
 from tests.support.etcd import free_port
+from yrnode.config import layout
+from yrnode.config.load import load_cluster
 from yrnode.model.check_result import CheckResult, CheckStatus
 from yrnode.model.spec import CheckSpec
 from yrnode.programs.base.checks.http import HttpCheck, classify_request_error, describe_request_error
@@ -25,6 +30,8 @@ from yrnode.programs.vllm.client.completion import (
     evaluate_completion,
     probe_server,
 )
+from yrnode.programs.vllm.client.connector import ServerConnector
+from yrnode.store.http_responses import open_session
 
 
 async def get(http: aiohttp.ClientSession, url: str) -> CheckResult:
@@ -198,3 +205,81 @@ def test_an_invalid_certificate_is_unknown_and_refers_to_yrnode_check() -> None:
     result = classify_request_error(error, "write")
     assert result.status is CheckStatus.UNKNOWN
     assert "yrnode check" in result.detail
+
+
+# vLLM's own test of its engines.
+
+
+@pytest.mark.parametrize(
+    ("status", "body", "expected", "text"),
+    [
+        (200, None, "ok", "200"),
+        (404, {}, "ok", ""),
+        (503, {"reason": "probe_timeout", "engine_ranks": [2, 5]}, "fail", "2, 5"),
+        (503, {"reason": "engine_dead"}, "fail", "engine_dead"),
+        (503, {"reason": "sleeping", "engine_ranks": [0]}, "unknown", "sleeping"),
+        (503, {"reason": "probe_failed", "error": "RuntimeError('507011')"}, "fail", "probe_failed"),
+        (503, {"reason": "probe_failed", "error": "NPUWorker does not implement probe_forward"}, "ok", "not used"),
+        (503, [], "unknown", "503"),
+        (401, {}, "unknown", "401"),
+    ],
+)
+async def test_answers(
+    http: aiohttp.ClientSession, serve: Serve, status: int, body: object, expected: str, text: str
+) -> None:
+    timeouts = []
+
+    async def answer(request: web.Request) -> web.Response:
+        timeouts.append(float(request.query["timeout_s"]))
+        return web.json_response(body, status=status)
+
+    params = {"url": await serve(web.get("/health_generate", answer))}
+    check = create_check(
+        "rank", CheckSpec("generate", period_s=30.0, timeout_s=25.0, params=params), create_context(http)
+    )
+    for _ in range(2):
+        result = await check.probe(RANK)
+        assert (result.status.value, text in result.detail) == (expected, True)
+    assert timeouts == [20.0] * (1 if status == 404 else 2)
+
+
+# A URL of a rank leads to the Unix socket of its `uds` flag.
+
+
+@pytest.fixture
+def directory() -> Iterator[Path]:
+    """A socket needs a short path."""
+    with tempfile.TemporaryDirectory(dir="/tmp") as name:
+        yield Path(name)
+
+
+async def check_health(directory: Path, args: str) -> CheckResult:
+    file = directory / "cluster.yaml"
+    group = f"{{ranks: {{n0: 1}}, model: m, args: {{root-path: /v, {args}}}}}"
+    file.write_text(f"cluster: c\nnodes: {{n0: {{address: 127.0.0.1}}}}\ngroups: {{serve: {group}}}\n", "utf-8")
+    (backend,) = layout.list_group_backends(load_cluster(file), "serve")
+    spec = CheckSpec("health", period_s=1.0, timeout_s=5.0, params={"url": f"{backend.url}/health"})
+    async with open_session(ServerConnector()) as http:
+        return await HttpCheck(spec, create_context(http)).probe(RANK)
+
+
+@pytest.mark.parametrize(("name", "has_tls"), [("api.sock", False), ("My API:%41@模型#?", False), ("api.sock", True)])
+async def test_the_server_is_reached(serve, directory: Path, name: str, has_tls: bool) -> None:
+    async def health(_: web.Request) -> web.Response:
+        return web.Response()
+
+    tls, args = None, f"uds: '{directory / name}'"
+    if has_tls:
+        key = ["-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:prime256v1", "-nodes", "-subj", "/CN=x"]
+        files = ["-keyout", directory / "key", "-out", directory / "cert"]
+        subprocess.run(["openssl", "req", "-x509", *key, *files], check=True, capture_output=True)
+        tls, args = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), f"{args}, ssl-certfile: {directory}/cert"
+        tls.load_cert_chain(directory / "cert", directory / "key")
+    await serve(web.get("/v/health", health), ssl_context=tls, path=directory / name)
+    assert (await check_health(directory, args)).status is CheckStatus.OK
+
+
+async def test_a_missing_socket_is_a_failure(directory: Path) -> None:
+    result = await check_health(directory, f"uds: {directory}/api.sock")
+    assert result.status is CheckStatus.FAIL
+    assert result.detail.endswith("api.sock/v/health: No such file or directory")

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import os
+import socket
+import subprocess
 import threading
 import time
 from pathlib import Path
@@ -13,8 +15,10 @@ from tests.programs.checks.conftest import SUBJECT, Clock, create_context
 from tests.support.waiting import until
 from yrnode.model.check_result import CheckStatus
 from yrnode.model.spec import CheckSpec
+from yrnode.programs.base.checks.check_context import CheckSubject
 from yrnode.programs.datasystem import worker_liveness
 from yrnode.programs.datasystem.worker_liveness import WorkerLivenessCheck
+from yrnode.programs.datasystem.worker_sockets import WorkerSocketsCheck, list_listening_sockets
 
 OK, FAIL = CheckStatus.OK, CheckStatus.FAIL
 
@@ -130,3 +134,31 @@ async def test_a_stale_file_on_a_full_or_read_only_disk_is_no_sign_of_a_hang(
     assert (result.status, result.measurements) == (FAIL, {})
     assert reason in result.detail
     assert str(path.parent) in result.detail
+
+
+# The files of the sockets that a process listens on.
+
+
+async def test_a_removed_socket_is_found_also_by_a_later_daemon(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    first, later = (WorkerSocketsCheck(CheckSpec("x", period_s=1, timeout_s=1), create_context()) for _ in range(2))
+    with socket.socket(socket.AF_UNIX) as server:
+        server.bind("a b")
+        server.listen()
+        with subprocess.Popen(["cat"], stdin=subprocess.PIPE, pass_fds=[server.fileno()]) as worker:
+            subject = CheckSubject("worker", "i1", worker.pid)
+            assert (await first.probe(subject)).status == "ok"
+            os.unlink("a b")
+            for check in (first, later):
+                result = await check.probe(subject)
+                assert (result.status, "/a b" in result.detail) == ("fail", True)
+    assert (await first.probe(subject)).status == "unknown"
+
+
+@pytest.mark.parametrize("family", [socket.AF_UNIX, socket.AF_INET])
+def test_a_forged_row_of_the_kernels_table_is_ignored(family: int) -> None:
+    with socket.socket(family) as own, socket.socket(socket.AF_UNIX) as forged:
+        forged.bind(f"\0\n0: 2 0 00010000 0001 01 {os.fstat(own.fileno()).st_ino} /forged")
+        assert Path("/forged") not in list_listening_sockets(os.getpid())
