@@ -15,6 +15,7 @@ import pytest
 
 from tests.api.fake_node_handle import OK, snapshot, view
 from tests.api.incident_states import KILLED, PORT_IN_USE, create_restart, emit_incident
+from tests.support.pages import ROOT
 from yrnode.api import cache_stats, web_page
 from yrnode.api.config_notices import NOTICES
 from yrnode.api.routes import get_current_status
@@ -35,7 +36,6 @@ from yrnode.model.incident import Certainty
 from yrnode.model.lifecycle import ComponentState, Tier
 from yrnode.model.rank_start import StartPhase
 
-ROOT = Path(__file__).parents[2]
 WEB = Path(web_page.__file__).parent / "web"
 HOSTILE = "{{script}}</main></script><script>alert(1)</script>\"'><svg/onload=alert(2)>"
 

@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import re
-from pathlib import Path
 
 import pytest
 
+from tests.support.pages import ROOT
 from yrnode.explain.incidents.advice import ADVICE, CANNOT_START, GENERAL_SECTION, AdviceTemplate
 from yrnode.explain.incidents.repetition_advice import PATTERN_ADVICE
 
-ROOT = Path(__file__).resolve().parents[2]
 RUNBOOK = (ROOT / "docs/runbook.md").read_text("utf-8")
 TEMPLATES = (*ADVICE.values(), *PATTERN_ADVICE.values(), CANNOT_START, AdviceTemplate(True, "", GENERAL_SECTION))
 ALERTS = (ROOT / "packaging/prometheus/alerts.yaml").read_text("utf-8")

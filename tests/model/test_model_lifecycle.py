@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import re
-from pathlib import Path
 
 import pytest
 
+from tests.support.pages import ROOT
 from yrnode.model.lifecycle import (
     RUNNING,
     TRANSITIONS,
@@ -17,8 +17,6 @@ from yrnode.model.lifecycle import (
     get_next_state,
     render_diagram,
 )
-
-ROOT = Path(__file__).resolve().parents[2]
 
 
 def test_every_state_can_be_reached() -> None:

@@ -11,7 +11,7 @@ import tempfile
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import cast
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
@@ -24,7 +24,6 @@ from yrnode.node import background
 from yrnode.node.coordination.etcd_monitor import EtcdMonitor
 from yrnode.node.state import NodeState
 from yrnode.store.errors import StoreUnavailable
-from yrnode.store.etcd import Store
 from yrnode.store.operations import Alarm, Status
 from yrnode.telemetry.events import EventLog
 
@@ -167,45 +166,28 @@ def test_a_rank_that_exits_during_an_outage_waits_for_etcd(lab: NodeBehindProxy)
 # alarms of a fake etcd
 
 
-class FakeStore:
-    """Has the alarms that a test sets, or raises an error."""
-
-    def __init__(self) -> None:
-        self.current: tuple[Alarm, ...] | Exception = ()
-        self.alarm_reads = self.status_reads = 0
-
-    async def alarms(self) -> tuple[Alarm, ...]:
-        self.alarm_reads += 1
-        if isinstance(self.current, Exception):
-            raise self.current
-        return self.current
-
-    async def status(self) -> Status:
-        self.status_reads += 1
-        return Status(35, 1)
-
-
 async def test_an_alarm_is_one_event_and_remains_during_an_outage() -> None:
-    store, state, events = FakeStore(), NodeState({}), EventLog(None)
-    monitor = EtcdMonitor(cast(Store, store), "key", lambda: "etcdctl", state, events)
+    store = Mock(alarms=AsyncMock(return_value=()), status=AsyncMock(return_value=Status(35, 1)))
+    state, events = NodeState({}), EventLog(None)
+    monitor = EtcdMonitor(store, "key", lambda: "etcdctl", state, events)
     task = background.start_periodic_task("alarms", monitor.check_alarms, 0.01)
     try:
-        await until(lambda: store.alarm_reads >= 3)
-        assert (state.write_rejection, state.wake.is_set(), store.status_reads) == (None, False, 0)
-        store.current = (Alarm(10, "NOSPACE"),)
+        await until(lambda: store.alarms.await_count >= 3)
+        assert (state.write_rejection, state.wake.is_set(), store.status.await_count) == (None, False, 0)
+        store.alarms.return_value = (Alarm(10, "NOSPACE"),)
         await until(lambda: state.write_rejection is not None)
         first = state.write_rejection
         assert first is not None
         assert (first.message, len(first.advice), state.wake.is_set()) == ("alarm NOSPACE on member a", 3, True)
         state.wake.clear()
         for error in (StoreUnavailable("unreachable"), ZeroDivisionError("a defect")):
-            store.current, reads = error, store.alarm_reads
+            store.alarms.side_effect, reads = error, store.alarms.await_count
             # after a defect, the task is started again after a second
-            await until(lambda reads=reads: store.alarm_reads >= reads + 2)
+            await until(lambda reads=reads: store.alarms.await_count >= reads + 2)
             assert state.write_rejection is not None
             assert state.write_rejection.since == first.since
         assert not state.wake.is_set()
-        store.current = ()
+        store.alarms.side_effect, store.alarms.return_value = None, ()
         await until(lambda: state.write_rejection is None)
         rejected, *_, accepted = events.list_events_after(0)
         assert (rejected.type, accepted.type) == ("etcd-writes-rejected", "etcd-writes-accepted")

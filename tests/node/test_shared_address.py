@@ -11,15 +11,14 @@ import pytest
 from yrnode.node.routing import shared_address
 
 
-class ImmediateLane:
-    def submit(self, function: Callable[..., None], *arguments: object) -> Future[None]:
-        future: Future[None] = Future()
-        try:
-            function(*arguments)
-            future.set_result(None)
-        except OSError as e:
-            future.set_exception(e)
-        return future
+def run_at_once(function: Callable[..., None], *arguments: object) -> Future[None]:
+    future: Future[None] = Future()
+    try:
+        function(*arguments)
+        future.set_result(None)
+    except OSError as e:
+        future.set_exception(e)
+    return future
 
 
 @pytest.mark.parametrize(
@@ -41,7 +40,7 @@ def test_a_failed_update_waits_unless_it_has_changed(
         if len(calls) <= failures:
             raise OSError("nft has failed")
 
-    monkeypatch.setattr(shared_address, "Lane", ImmediateLane)
+    monkeypatch.setattr(shared_address.Lane, "submit", staticmethod(run_at_once))
     update = shared_address._Update(reload)
     for now in range(30):
         with contextlib.suppress(OSError):

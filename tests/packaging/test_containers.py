@@ -13,6 +13,7 @@ import pytest
 from ruamel.yaml import YAML
 
 from tests.support.node_state import create_node_state
+from tests.support.pages import ROOT
 from yrnode.api.routes import READ_ROUTES
 from yrnode.cli import probe, run
 from yrnode.cli.daemon import estimate_stop_time
@@ -27,7 +28,6 @@ from yrnode.programs import specs as components
 from yrnode.programs.specs import create_host
 from yrnode.programs.vllm.preflight.rank_memory import BROADCAST, RESPONSE
 
-ROOT = Path(__file__).resolve().parents[2]
 PACKAGING = ROOT / "packaging"
 DOCKERFILE = (PACKAGING / "container/Dockerfile").read_text("utf-8")
 UNIT = PACKAGING / "container/yrnode-container.service"

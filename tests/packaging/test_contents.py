@@ -13,11 +13,10 @@ import packages
 import pytest
 import wheelhouse
 
-from tests.support.pages import FILE, list_code_lines, list_links
+from tests.support.pages import FILE, ROOT, list_code_lines, list_links
 from tests.support.prometheus import load
 from yrnode.config.cluster import Cluster
 
-ROOT = Path(__file__).resolve().parents[2]
 NFPM = load(ROOT / "packaging/nfpm.yaml")
 UNIT = (ROOT / "systemd/yrnode.service").read_text()
 

@@ -3,11 +3,11 @@
 import shutil
 import subprocess
 import sys
-from pathlib import Path
 
 import pytest
 
-ROOT = Path(__file__).resolve().parents[2]
+from tests.support.pages import ROOT
+
 # This interpreter with another version, and without some modules.
 PYTHON = """#!{executable} -I
 import sys

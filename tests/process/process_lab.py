@@ -23,6 +23,12 @@ from yrnode.process.process_table import InstanceMarks
 
 NAME = "test/n0"
 PATH = {"PATH": os.defpath}
+HOLD_PORT = """
+import socket, sys, time
+s = socket.create_server(("127.0.0.1", int(sys.argv[1])))
+print("up", flush=True)
+time.sleep(60)
+"""
 
 
 def read_pid(path: Path) -> int:

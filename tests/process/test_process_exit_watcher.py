@@ -10,11 +10,11 @@ import signal
 import subprocess
 import sys
 from collections.abc import Callable
-from pathlib import Path
 
 import pytest
 
 from tests.process.process_lab import ProcessLab, state_of
+from tests.support.pages import ROOT
 from tests.support.python_builds import remove_pidfd_functions
 from tests.support.waiting import until
 from yrnode.model.spec import ComponentSpec
@@ -25,8 +25,6 @@ from yrnode.process.exit_watcher import ExitWatcher
 from yrnode.process.instance import Instance
 from yrnode.process.pidfd import open_pidfd
 from yrnode.process.termination import signal_processes
-
-ROOT = Path(__file__).resolve().parents[2]
 
 
 def child(*argv: str) -> process_table.ProcessInfo:

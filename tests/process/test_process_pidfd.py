@@ -6,16 +6,14 @@ import os
 import re
 import signal
 import subprocess
-from pathlib import Path
 
 import pytest
 
+from tests.support.pages import ROOT
 from tests.support.python_builds import remove_pidfd_functions
 from yrnode.process import pidfd, process_table
 from yrnode.process.stalled_connections import end_stalled_connections
 from yrnode.process.termination import signal_processes
-
-ROOT = Path(__file__).resolve().parents[2]
 
 
 @pytest.fixture

@@ -7,12 +7,12 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.pages import ROOT
 from yrnode.config.load import load_cluster
 from yrnode.model.spec import ComponentSpec
 from yrnode.programs import specs
 from yrnode.programs.base.spec.host import Host
 
-ROOT = Path(__file__).resolve().parents[2]
 CALLER = {"PATH": "/usr/bin:/bin", "HOME": "/root"}
 
 BASE = """

@@ -16,13 +16,12 @@ from tests.simulation.faults import ALL_FAULTS, WITHOUT_OPERATORS, simulate
 from tests.simulation.invariants import InvariantViolation
 from tests.simulation.mutants import MUTANTS, Mutant
 from tests.simulation.scenarios import SCENARIOS, Scenario, miss_a_pause, start_second_ring, use_outdated_fence
-from tests.simulation.seeds import with_seeds
+from tests.simulation.seeds import describe, find_violation, with_seeds
 from tests.simulation.simulated_cluster import SyncRules
 
 FIRST_SEED = int(os.environ.get("YRNODE_SIM_FIRST_SEED", "0"))
 SEED_COUNT = int(os.environ.get("YRNODE_SIM_SEEDS", "800"))
 SEEDS_PER_TEST = 50
-HISTORY_LINES = 60
 pytestmark = pytest.mark.timeout(600)
 
 
@@ -30,10 +29,6 @@ def run_seed(seed: int, nodes: int, rules: SyncRules | None = None) -> dict[str,
     # Without operators, every stop needs a failure as its reason.
     kinds = WITHOUT_OPERATORS if seed % 3 == 0 else ALL_FAULTS
     return simulate(seed, nodes, kinds, 1 + seed % 6, coupled=seed % 4 == 1, rules=rules)
-
-
-def describe(violation: InvariantViolation, command: str = "", lines: int = HISTORY_LINES) -> str:
-    return "\n".join([*violation.history[-lines:], str(violation), command])
 
 
 def run_seeds(seeds: range, nodes: int) -> Counter[str]:
@@ -100,14 +95,6 @@ def test_every_mutant_is_detected(mutant: Mutant, monkeypatch: pytest.MonkeyPatc
     detected = next(filter(None, violations), None)
     assert detected is not None
     assert detected.startswith(mutant.violates)
-
-
-def find_violation(mutant: Mutant, seed: int) -> str:
-    try:
-        mutant.run(seed)
-    except InvariantViolation as violation:
-        return str(violation)
-    return ""
 
 
 def test_replay() -> None:

@@ -11,13 +11,13 @@ import urllib.request
 from tests.support import netns
 from tests.support.ascend import RANK_ENV, AscendLab
 from tests.support.cluster import cluster_of, name_nodes
+from tests.support.node import open_url
 
 READY_S = 600.0
 """For a few ranks on two busy cores."""
 MODEL = "tiny"
 ROUTER = f"http://{netns.address(0)}:8000"
 RANK_PORT = 6600
-_OPEN = urllib.request.build_opener(urllib.request.ProxyHandler({})).open
 
 
 def build_group(lab: AscendLab, ranks, *, model="glm5", args=None, **keys):
@@ -59,7 +59,7 @@ class LabNode(netns.NetNode):
         request = urllib.request.Request(url, data, {"Content-Type": "application/json"})
         with self.namespace.entered():
             try:
-                with _OPEN(request, timeout=seconds) as answer:
+                with open_url(request, timeout=seconds) as answer:
                     return answer.status, answer.read().decode()
             except urllib.error.HTTPError as error:
                 return error.code, error.read().decode()

@@ -36,7 +36,8 @@ checks:
 """
 """The same, if the engines must be idle: those that step notice the exit of another one, and exit too."""
 Stack = TypeVar("Stack", bound=Any)
-_OPEN = urllib.request.build_opener(urllib.request.ProxyHandler({})).open
+open_url = urllib.request.build_opener(urllib.request.ProxyHandler({})).open
+"""Ignores the proxies of the environment."""
 
 
 class RunningNode:
@@ -84,7 +85,7 @@ class RunningNode:
     def get(self, path: str) -> tuple[int, str]:
         """HTTP status and body, or (0, "") if no process listens."""
         try:
-            with _OPEN(f"http://{self.api}{path}", timeout=5) as response:
+            with open_url(f"http://{self.api}{path}", timeout=5) as response:
                 return response.status, response.read().decode()
         except urllib.error.HTTPError as e:
             return e.code, e.read().decode()

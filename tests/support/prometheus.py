@@ -7,7 +7,6 @@ import json
 import re
 import subprocess
 import tempfile
-import urllib.request
 from collections.abc import Iterator, Mapping
 from functools import cache
 from pathlib import Path
@@ -18,9 +17,9 @@ from prometheus_client.parser import text_string_to_metric_families
 from ruamel.yaml import YAML
 
 from tests.support.etcd import PARTS, free_port
+from tests.support.node import open_url
 from tests.support.waiting import wait_until
 
-_OPEN = urllib.request.build_opener(urllib.request.ProxyHandler({})).open
 PACKAGING = Path(__file__).parents[2] / "packaging"
 ALERTS = PACKAGING / "prometheus/alerts.yaml"
 ALERTS_TEST = PACKAGING / "prometheus/alerts_test.yaml"
@@ -113,7 +112,7 @@ class Prometheus:
         whole.rename(self._targets)
 
     def _get(self, path: str) -> Any:
-        with _OPEN(self.url + path, timeout=5) as response:
+        with open_url(self.url + path, timeout=5) as response:
             return json.load(response)["data"]
 
     def firing(self) -> list[dict[str, str]]:

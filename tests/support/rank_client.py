@@ -9,12 +9,11 @@ import time
 import urllib.request
 from typing import Any
 
-from tests.support.node import RunningNode
+from tests.support.node import RunningNode, open_url
 from yrnode.policy.ranks.calibration import EARLY_RIGHT
 from yrnode.process import process_table
 
 RANK = "rank/serve/1"
-_OPEN = urllib.request.build_opener(urllib.request.ProxyHandler({})).open
 
 
 def url(node: RunningNode, name: str = RANK) -> str:
@@ -25,7 +24,7 @@ def ask(base: str, seconds: float, **body: Any) -> dict[str, Any]:
     request = {"model": "demo", "prompt": f"{time.time_ns()}", "max_tokens": 4, "ignore_eos": True, **body}
     data = json.dumps(request).encode()
     headers = {"Content-Type": "application/json"}
-    with _OPEN(urllib.request.Request(f"{base}/v1/completions", data, headers), timeout=seconds) as answer:
+    with open_url(urllib.request.Request(f"{base}/v1/completions", data, headers), timeout=seconds) as answer:
         return json.load(answer)
 
 

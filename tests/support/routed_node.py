@@ -10,14 +10,13 @@ from contextlib import AbstractContextManager
 from pathlib import Path
 
 from tests.support.cluster import cluster_of, free_everywhere
-from tests.support.node import RunningNode, manage
+from tests.support.node import RunningNode, manage, open_url
 
 FAKE_PROXY = Path(__file__).with_name("ascend_proxy.py")
 PROXY = os.environ.get("YRNODE_ASCEND_PROXY", str(FAKE_PROXY))
 """May be the path of the real proxy. YRNODE_ASCEND_PYTHON then is an interpreter with its dependencies."""
 PYTHON = os.environ.get("YRNODE_ASCEND_PYTHON", "python")
 P, D = "rank/p/0", "rank/d/0"
-_OPEN = urllib.request.build_opener(urllib.request.ProxyHandler({})).open
 
 
 def two_groups(kind: str, router_args: str, args: str = "") -> str:
@@ -39,7 +38,7 @@ def list_proxy_servers(url: str) -> set[str]:
     """The servers that the proxy itself lists."""
     data = json.dumps({"type": "prefill", "instances": []}).encode()
     headers = {"Content-Type": "application/json"}
-    with _OPEN(urllib.request.Request(f"{url}/instances/add", data, headers), timeout=30) as answer:
+    with open_url(urllib.request.Request(f"{url}/instances/add", data, headers), timeout=30) as answer:
         found = json.load(answer)
     return {*found["current_prefill_instances"], *found["current_decode_instances"]}
 

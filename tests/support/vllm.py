@@ -16,14 +16,13 @@ from typing import Any
 
 import pytest
 
-from tests.support.node import RunningNode, cluster_text
+from tests.support.node import RunningNode, cluster_text, open_url
 from yrnode.process import process_table
 from yrnode.process.instance import SHARED_MEMORY_PREFIXES, list_mapped_memory
 
 LAB = os.environ.get("YRNODE_VLLM_LAB", "")
 READY_S = 600.0
 """For a group of two ranks on two busy cores."""
-_OPEN = urllib.request.build_opener(urllib.request.ProxyHandler({})).open
 _NOT_FOR_RANKS = ("PATH", "MODELS", "COMMON", "PWD", "SHLVL", "_")
 ARGS = {"max-model-len": 512, "max-num-seqs": 4, "max-num-batched-tokens": 512, "enforce-eager": True}
 
@@ -76,12 +75,12 @@ def ask(base: str, seconds: float, **body: Any) -> dict[str, Any]:
     request = {"model": "tiny", "prompt": f"{time.time_ns()}", "max_tokens": 4, "ignore_eos": True, **body}
     headers = {"Content-Type": "application/json"}
     call = urllib.request.Request(f"{base}/v1/completions", json.dumps(request).encode(), headers)
-    with _OPEN(call, timeout=seconds) as answer:
+    with open_url(call, timeout=seconds) as answer:
         return json.load(answer)
 
 
 def page(base: str) -> bytes:
-    with _OPEN(f"{base}/metrics", timeout=10) as answer:
+    with open_url(f"{base}/metrics", timeout=10) as answer:
         return answer.read()
 
 
@@ -92,7 +91,7 @@ def series(text: bytes) -> dict[str, str]:
 
 
 def load(base: str) -> int:
-    with _OPEN(f"{base}/load", timeout=10) as answer:
+    with open_url(f"{base}/load", timeout=10) as answer:
         return json.load(answer)["server_load"]
 
 

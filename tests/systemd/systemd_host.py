@@ -20,14 +20,13 @@ from typing import Any
 
 import pytest
 
-from tests.support.node import BIN, RunningNode
+from tests.support.node import BIN, RunningNode, open_url
 
 ROOT = Path(__file__).resolve().parents[2]
 SCRIPT = ROOT / "tests/tools/systemd_boot.sh"
 UNIT = "yrnode.service"
 _UNSUPPORTED = 77
 _NEW_NET = 0x40000000
-_OPEN = urllib.request.build_opener(urllib.request.ProxyHandler({})).open
 
 
 class SystemdHost:
@@ -156,7 +155,7 @@ class Service(RunningNode):
             while not over.is_set():
                 request = urllib.request.Request(url, body, {"Content-Type": "application/json"})
                 try:
-                    with _OPEN(request, timeout=10) as response:
+                    with open_url(request, timeout=10) as response:
                         answers.append("ok" if json.load(response)["choices"] else "empty")
                 except OSError as e:
                     answers.append(repr(e))

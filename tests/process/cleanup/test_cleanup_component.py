@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.process.process_lab import PATH, clean_up, gone, marks_of
+from tests.process.process_lab import HOLD_PORT, PATH, clean_up, gone, marks_of
 from tests.support.etcd import free_port
 from tests.support.waiting import until
 from yrnode.model.cause import Reason
@@ -51,20 +51,12 @@ async def test_a_start_without_leftovers_changes_nothing(tmp_path: Path) -> None
     assert list(tmp_path.iterdir()) == []
 
 
-HOLD = """
-import socket, sys, time
-s = socket.create_server(("127.0.0.1", int(sys.argv[1])))
-print("up", flush=True)
-time.sleep(60)
-"""
-
-
 async def test_an_orphan_is_ended_and_its_files_are_removed(tmp_path: Path) -> None:
     port, liveness = free_port(), tmp_path / "worker/liveness"
     liveness.parent.mkdir()
     liveness.write_text("liveness check success")
     env = {**PATH, **marks_of(tmp_path, "c/n0/worker/1")}
-    argv = [sys.executable, "-S", "-c", HOLD, str(port)]
+    argv = [sys.executable, "-S", "-c", HOLD_PORT, str(port)]
     with subprocess.Popen(argv, env=env, cwd=liveness.parent, stdout=subprocess.PIPE) as child:
         assert child.stdout is not None
         assert child.stdout.readline() == b"up\n"

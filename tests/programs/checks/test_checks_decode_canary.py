@@ -2,15 +2,14 @@
 
 from __future__ import annotations
 
-import asyncio
-from dataclasses import dataclass, field, replace
+from dataclasses import replace
 from typing import Any
 
 import pytest
 import pytest_asyncio
 from aiohttp import web
 
-from tests.programs.checks.conftest import COMPLETION, RANK, Clock, create_context
+from tests.programs.checks.conftest import RANK, Clock, Server, create_answer, create_context
 from tests.support.etcd import free_port
 from yrnode.model.check_result import CheckStatus
 from yrnode.model.spec import CheckSpec
@@ -30,28 +29,6 @@ PLACE = {
     "key_of_a_later_release": {"a": 1},
 }
 ANSWER_S = 0.5
-
-
-@dataclass
-class Server:
-    """`statuses`: of the next answers. None is no answer."""
-
-    place: Any = None
-    statuses: list[int | None] = field(default_factory=list)
-    requests: list[dict] = field(default_factory=list)
-    keys: list[str | None] = field(default_factory=list)
-    url: str = ""
-
-    async def complete(self, request: web.Request) -> web.Response:
-        self.requests.append(await request.json())
-        self.keys.append(request.headers.get("Authorization"))
-        status = self.statuses.pop(0) if self.statuses else 200
-        if status is None:
-            await asyncio.Event().wait()
-        return web.json_response({**COMPLETION, "kv_transfer_params": self.place}, status=status)
-
-    async def report_health(self, _: web.Request) -> web.Response:
-        return web.Response()
 
 
 class Pair:
@@ -78,9 +55,12 @@ class Pair:
 
 @pytest_asyncio.fixture
 async def pair(http, serve) -> Pair:
-    servers = [Server(PLACE), Server(PLACE), Server()]
+    async def report_health(_: web.Request) -> web.Response:
+        return web.Response()
+
+    servers = [Server(create_answer(place)) for place in (PLACE, PLACE, None)]
     for each in servers:
-        each.url = await serve(web.post("/v1/completions", each.complete), web.get("/health", each.report_health))
+        each.url = await serve(web.post("/v1/completions", each.handle), web.get("/health", report_health))
     return Pair(http, servers[:2], servers[2])
 
 
@@ -108,7 +88,7 @@ INCOMPLETE = [
 @pytest.mark.parametrize("place", INCOMPLETE, ids=str)
 async def test_an_incomplete_place_is_never_sent(pair: Pair, place: Any) -> None:
     for server in pair.prefill:
-        server.place = place
+        server.body = create_answer(place)
     result = await pair.probe()
     assert (result.status, result.passes_gate, pair.decode.requests) == (UNKNOWN, True, [])
 

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-import asyncio
-from dataclasses import dataclass, field, replace
+from dataclasses import replace
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -11,7 +11,7 @@ import pytest_asyncio
 from aiohttp import web
 
 from tests.programs.checks.cached_ranks import PROMPT_WORDS, CachedRanks
-from tests.programs.checks.conftest import COMPLETION, Serve
+from tests.programs.checks.conftest import COMPLETION, Serve, Server
 from tests.support.etcd import free_port
 from yrnode.explain.status.cache_stats import CacheCounts
 from yrnode.model.check_result import CheckStatus
@@ -269,45 +269,27 @@ def test_a_completion_through_a_router_may_lack_its_usage(status: int, body: Any
     assert evaluate_completion(status, body, by_router=True).status is expected
 
 
-@dataclass
-class Router:
-    """`chat`, `completion`: the status and body of each answer."""
-
-    url: str = ""
-    chat: tuple[int, Any] = (200, None)
-    completion: tuple[int, Any] = (200, None)
-    requests: list[tuple[str, str]] = field(default_factory=list)
-    hangs: bool = False
-
-    async def respond(self, request: web.Request) -> web.Response:
-        self.requests.append((request.path, request.headers.get("Authorization", "")))
-        if self.hangs:
-            await asyncio.sleep(60)
-        status, body = self.chat if "chat" in request.path else self.completion
-        return web.json_response(body, status=status) if body is not None else web.Response(status=status)
-
-
 @pytest_asyncio.fixture
-async def router(serve: Serve) -> Router:
-    router = Router()
-    paths = ("/v1/chat/completions", "/v1/completions")
-    router.url = await serve(*(web.post(path, router.respond) for path in paths))
-    return router
+async def router(serve: Serve) -> SimpleNamespace:
+    """`chat`, `completion`: the server behind each of its paths."""
+    chat, completion = Server(None), Server(None)
+    url = await serve(web.post("/v1/chat/completions", chat.handle), web.post("/v1/completions", completion.handle))
+    return SimpleNamespace(url=url, chat=chat, completion=completion)
 
 
-async def verify_router(router: Router, key: str = "") -> VerificationReport:
+async def verify_router(router, key: str = "") -> VerificationReport:
     return await verify_ranks([], ModelServer(router.url, "m", key))
 
 
-async def test_a_chat_whose_content_is_null_passes(router: Router) -> None:
-    router.chat = (200, create_chat(None, "Let me"))
+async def test_a_chat_whose_content_is_null_passes(router) -> None:
+    router.chat.body = create_chat(None, "Let me")
     report = await verify_router(router, "secret")
     assert (report.passed, report.router, report.to_dict()["router"]) == (True, "ok", "ok")
-    assert router.requests == [("/v1/chat/completions", "Bearer secret")]
+    assert (router.chat.keys, router.completion.keys) == (["Bearer secret"], [])
 
 
-async def test_of_several_routers_the_one_that_fails_is_named(router: Router) -> None:
-    router.chat = (200, create_chat(None, "Let me"))
+async def test_of_several_routers_the_one_that_fails_is_named(router) -> None:
+    router.chat.body = create_chat(None, "Let me")
     other = f"{router.url}/other"
     report = await verify_ranks([], ModelServer(router.url, "m", ""), ModelServer(other, "m", ""))
     assert not report.passed
@@ -315,25 +297,26 @@ async def test_of_several_routers_the_one_that_fails_is_named(router: Router) ->
     assert ";" not in report.router
 
 
-async def test_a_model_without_a_chat_template_gets_a_completion(router: Router) -> None:
-    router.chat = (400, {"error": {"message": "no chat template"}})
-    router.completion = (200, COMPLETION)
+async def test_a_model_without_a_chat_template_gets_a_completion(router) -> None:
+    router.chat.status, router.chat.body = 400, {"error": {"message": "no chat template"}}
+    router.completion.body = COMPLETION
     assert (await verify_router(router)).passed
 
 
 @pytest.mark.parametrize(
     ("answer", "detail"), [((200, None), "HTTP 200"), ((500, None), "HTTP 500"), ((401, {}), "HTTP 401")]
 )
-async def test_a_router_that_returns_an_error_fails(router: Router, answer: tuple[int, Any], detail: str) -> None:
-    router.chat = router.completion = answer
+async def test_a_router_that_returns_an_error_fails(router, answer: tuple[int, Any], detail: str) -> None:
+    for server in (router.chat, router.completion):
+        server.status, server.body = answer
     report = await verify_router(router)
     assert not report.passed
     assert detail in report.router
 
 
-async def test_a_router_that_does_not_respond_fails(router: Router, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_router_that_does_not_respond_fails(router, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(verification, "TIMEOUT_S", 0.3)
-    router.hangs = True
+    router.chat.status = router.completion.status = None
     assert not (await verify_router(router)).passed
     router.url = f"http://127.0.0.1:{free_port()}"
     assert (await verify_router(router)).router == "Connection refused"

@@ -2,15 +2,13 @@
 
 from __future__ import annotations
 
-import asyncio
-from dataclasses import dataclass, field, replace
-from typing import Any
+from dataclasses import replace
 
 import pytest
 import pytest_asyncio
 from aiohttp import web
 
-from tests.programs.checks.conftest import COMPLETION, RANK, Clock, create_context
+from tests.programs.checks.conftest import RANK, Clock, Server, create_answer, create_context
 from yrnode.model.check_result import CheckResult, CheckStatus
 from yrnode.model.remedy import RequestRoute
 from yrnode.model.spec import CheckSpec
@@ -28,35 +26,7 @@ PLACE = {
     "remote_host": "h",
     "remote_port": 1,
 }
-
-
-@dataclass
-class Server:
-    """`status`: None for no answer. `rates`: by how much each metric rises between two readings."""
-
-    status: int | None = 200
-    body: Any = field(default_factory=lambda: {**COMPLETION, "kv_transfer_params": PLACE})
-    load: int = 0
-    waiting: int = 0
-    rates: dict[str, int] = field(default_factory=dict)
-    requests: list[dict] = field(default_factory=list)
-    readings: int = 0
-    url: str = ""
-
-    async def handle(self, request: web.Request) -> web.Response:
-        if request.path == "/load":
-            return web.json_response({"server_load": self.load})
-        if request.path == "/metrics":
-            self.readings += 1
-            values = {name: rate * self.readings for name, rate in self.rates.items()}
-            values["num_requests_waiting"] = self.waiting
-            return web.Response(
-                text="".join(f'vllm:{k}{{finished_reason="length"}} {v}\n' for k, v in values.items())
-            )
-        self.requests.append(await request.json() if request.content_type == "application/json" else {})
-        if self.status is None:
-            await asyncio.Event().wait()
-        return web.json_response(self.body, status=self.status) if self.body else web.Response()
+ANSWER = create_answer(PLACE)
 
 
 class Service:
@@ -91,7 +61,7 @@ class Service:
 @pytest_asyncio.fixture
 async def service(http, serve, monkeypatch):
     """The test's clock alone decides what is late."""
-    servers = Server(), Server(), Server()
+    servers = [Server(ANSWER) for _ in range(3)]
     for server in servers:
         server.url = await serve(web.route("*", "/{path:.*}", server.handle))
     for name, value in (("ANSWER_WAIT_S", 60.0), ("READ_TIMEOUT_S", 60.0), ("WORK_WINDOW_S", 0.0)):
@@ -182,7 +152,7 @@ async def test_a_short_answer_to_another_check_does_not_end_a_failure(service):
 )
 async def test_decode_is_asked_directly_and_only_through_prefill(service, status, place, expected):
     service.router.status, service.decode.status = 500, status
-    service.prefill.body = {**COMPLETION, "kv_transfer_params": place}
+    service.prefill.body = create_answer(place)
     found = set((await service.run(3))[-1].measurements)
     assert found == {"route", "confirmed", "narrowed", "just_narrowed", *expected}
     assert all(request["kv_transfer_params"] == PLACE for request in service.decode.requests)
@@ -190,7 +160,7 @@ async def test_decode_is_asked_directly_and_only_through_prefill(service, status
 
 @pytest.mark.parametrize("full", ["prefill", "decode"])
 async def test_a_full_queue_is_left_to_the_checks_of_its_rank(service, full):
-    service.router.status, service.prefill.body = 503, {**COMPLETION, "kv_transfer_params": PLACE}
+    service.router.status, service.prefill.body = 503, ANSWER
     getattr(service, full).status = 503
     results = await service.run(6)
     assert getattr(service, full).requests
@@ -221,7 +191,7 @@ async def test_the_test_asks_for_the_model_that_serves(service: Service) -> None
 
 
 async def test_each_further_model_is_tested_and_a_failure_names_its_groups(service: Service, serve) -> None:
-    routers = {"dec": service.router, "b": Server(), "c": Server(status=500)}
+    routers = {"dec": service.router, "b": Server(ANSWER), "c": Server(ANSWER, status=500)}
     for name in "bc":
         routers[name].url = await serve(web.route("*", "/{path:.*}", routers[name].handle))
     groups = {name: {"url": router.url, "model": name, "key": ""} for name, router in routers.items()}
@@ -239,7 +209,7 @@ async def test_each_further_model_is_tested_and_a_failure_names_its_groups(servi
 
 @pytest.mark.parametrize(("lacks_group", "expected"), [(True, OK), (False, FAIL)])
 async def test_a_starting_router_may_answer_503_while_a_group_is_missing(http, serve, lacks_group, expected) -> None:
-    url = await serve(web.route("*", "/{path:.*}", Server(status=503).handle))
+    url = await serve(web.route("*", "/{path:.*}", Server(ANSWER, status=503).handle))
     context = create_context(http)
     context.shared[RouterContext] = RouterContext(lacks_group=lambda: lacks_group)
     check = create_check("router", CheckSpec("health", period_s=1.0, timeout_s=60.0, params={"url": url}), context)

@@ -15,7 +15,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.process.process_lab import PATH, marks_of
+from tests.process.process_lab import HOLD_PORT, PATH, marks_of
 from tests.support.etcd import ETCD_35, free_port, start_etcd
 from yrnode.config.load import load_cluster
 from yrnode.process.cleanup import inventory, orphans
@@ -161,28 +161,17 @@ def test_a_port_in_use_delays_the_start_of_its_component(place: Place, name: str
     assert f"; end that process, or change {PURPOSES[name]}; " in line
 
 
-HOLD = """
-import socket, sys, time
-s = socket.create_server(("127.0.0.1", int(sys.argv[1])))
-print("up", flush=True)
-time.sleep(60)
-"""
-
-
 @pytest.mark.parametrize(
     ("mark", "ours"), [("c/n0/etcd/1234", True), ("c/n1/etcd/1234", False), ("other/n0/etcd/1", False), ("", False)]
 )
-def test_a_port_of_an_own_leftover_is_free_for_the_start(place: Place, mark: str, ours: bool) -> None:
+def test_a_port_of_an_own_leftover_is_free_for_the_start(spawn, place: Place, mark: str, ours: bool) -> None:
     env = {**PATH, **marks_of(place.dir / "state", mark)}
-    argv = [sys.executable, "-S", "-c", HOLD, str(place.ports["client"])]
-    with subprocess.Popen(argv, env=env, stdout=subprocess.PIPE) as child:
-        assert child.stdout is not None
-        child.stdout.readline()
-        try:
-            host = place.host()
-            assert any("is in use by" in line for line in evaluate_start(host, node.build_specs(host))[1]) is not ours
-        finally:
-            child.kill()
+    argv = [sys.executable, "-S", "-c", HOLD_PORT, str(place.ports["client"])]
+    child = spawn(argv, env=env, stdout=subprocess.PIPE)
+    assert child.stdout is not None
+    child.stdout.readline()
+    host = place.host()
+    assert any("is in use by" in line for line in evaluate_start(host, node.build_specs(host))[1]) is not ours
 
 
 def test_a_missing_address_is_one_finding(place: Place) -> None:

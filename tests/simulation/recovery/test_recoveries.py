@@ -13,8 +13,7 @@ from tests.simulation.invariants import InvariantViolation
 from tests.simulation.mutants import Mutant
 from tests.simulation.processes import GROUP
 from tests.simulation.recovery.cluster import EngineFaults, TolerantCluster
-from tests.simulation.seeds import with_seeds
-from tests.simulation.test_simulation import describe, find_violation
+from tests.simulation.seeds import describe, find_violation, with_seeds
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.check_result import ok
 from yrnode.model.engine_recovery import EngineState

@@ -6,30 +6,20 @@ YRNODE_SIM_SEED=<seed> pytest tests/simulation/revisions -k replay
 from __future__ import annotations
 
 import os
-from collections import Counter
-from collections.abc import Iterable
+from functools import partial
 
 import pytest
 
-from tests.simulation.invariants import InvariantViolation
 from tests.simulation.mutants import Mutant
 from tests.simulation.revisions.faults import FAULTS, STEP_FAULTS, simulate_new_models, simulate_seed
 from tests.simulation.revisions.mutants import MUTANTS
 from tests.simulation.revisions.steps import Step
-from tests.simulation.test_simulation import HISTORY_LINES, describe, find_violation
+from tests.simulation.seeds import check_mutant, count_outcomes
 
 pytestmark = pytest.mark.timeout(600)
 
 
-def run_seeds(seeds: Iterable[int], lines: int = HISTORY_LINES) -> Counter[object]:
-    counts: Counter[object] = Counter()
-    for seed in seeds:
-        try:
-            counts += simulate_seed(seed)
-        except InvariantViolation as violation:
-            command = f"YRNODE_SIM_SEED={seed} pytest tests/simulation/revisions -k replay"
-            pytest.fail(describe(violation, command, lines), pytrace=False)
-    return counts
+run_seeds = partial(count_outcomes, simulate_seed, "revisions")
 
 
 @pytest.mark.long
@@ -56,14 +46,7 @@ def test_every_fault_in_every_step() -> None:
 
 @pytest.mark.parametrize("mutant", MUTANTS, ids=lambda mutant: mutant.name)
 def test_every_mutant_is_detected(mutant: Mutant) -> None:
-    for seed in range(50):
-        with pytest.MonkeyPatch.context() as patch:
-            mutant.apply(patch)
-            violation = find_violation(mutant, seed)
-        if violation:
-            break
-    assert violation.startswith(mutant.violates)
-    assert find_violation(mutant, seed) == ""
+    check_mutant(mutant, range(50))
 
 
 def test_a_node_that_has_left_a_group_does_not_count_as_replaced_when_etcd_is_restored() -> None:

@@ -6,29 +6,19 @@ YRNODE_SIM_SEED=<seed> pytest tests/simulation/spares -k replay
 from __future__ import annotations
 
 import os
-from collections import Counter
-from collections.abc import Iterable
+from functools import partial
 
 import pytest
 
-from tests.simulation.invariants import InvariantViolation
 from tests.simulation.mutants import Mutant
+from tests.simulation.seeds import check_mutant, count_outcomes
 from tests.simulation.spares.mutants import MUTANTS
 from tests.simulation.spares.scenarios import REPLACED_LOSSES, simulate_seed
-from tests.simulation.test_simulation import HISTORY_LINES, describe, find_violation
 
 pytestmark = pytest.mark.timeout(600)
 
 
-def run_seeds(seeds: Iterable[int], lines: int = HISTORY_LINES) -> Counter[object]:
-    counts: Counter[object] = Counter()
-    for seed in seeds:
-        try:
-            counts += simulate_seed(seed)
-        except InvariantViolation as violation:
-            command = f"YRNODE_SIM_SEED={seed} pytest tests/simulation/spares -k replay"
-            pytest.fail(describe(violation, command, lines), pytrace=False)
-    return counts
+run_seeds = partial(count_outcomes, simulate_seed, "spares")
 
 
 @pytest.mark.long
@@ -46,14 +36,7 @@ def test_many_losses() -> None:
 @pytest.mark.long
 @pytest.mark.parametrize("mutant", MUTANTS, ids=lambda mutant: mutant.name)
 def test_every_mutant_is_detected(mutant: Mutant) -> None:
-    for seed in range(25):
-        with pytest.MonkeyPatch.context() as patch:
-            mutant.apply(patch)
-            violation = find_violation(mutant, seed)
-        if violation:
-            break
-    assert violation.startswith(mutant.violates)
-    assert find_violation(mutant, seed) == ""
+    check_mutant(mutant, range(25))
 
 
 def test_replay() -> None:
