@@ -6,12 +6,14 @@ import asyncio
 import contextlib
 import os
 import signal
+import socket
 import subprocess
 import sys
 import time
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
+from urllib.parse import urlsplit
 
 import aiohttp
 import pytest
@@ -168,6 +170,30 @@ async def test_a_new_backend_that_does_not_answer_is_silently_forgotten(lab: Pro
     lab.models_status = 200
     await asyncio.sleep(1.0)
     assert (lab.polls, await lab.lists()) == (seen, left)
+
+
+@pytest.mark.long
+async def test_a_backend_returns_after_a_poll_without_an_answer(lab: ProxyWithServers) -> None:
+    if lab.is_old:
+        pytest.skip("0.18.0 polls within the request, and without a timeout")
+    await lab.client.remove_backend(lab.dead_d, 2.0)
+    with socket.create_server((HOST, urlsplit(lab.dead_d.url).port)) as silent:
+        await lab.client.add_backend(lab.dead_d, 2.0)
+        silent.settimeout(20)
+        connection, _ = await asyncio.to_thread(silent.accept)
+    with connection:
+        await lab.serve(lab.dead_d)
+        await lab.wait_for_backends({r.url for r in lab.routes})
+
+
+async def test_a_request_whose_client_has_left_does_not_keep_the_proxy_busy(lab: ProxyWithServers) -> None:
+    await lab.client.remove_backend(lab.dead_p, 2.0)
+    lab.release.clear()
+    busy = asyncio.create_task(lab.ask())
+    await lab.has_request.wait()
+    await lab.client.remove_backend(lab.dead_d, 2.0)
+    busy.cancel()
+    await lab.wait_for_backends({lab.p.url, lab.d.url})
 
 
 async def test_a_busy_proxy_removes_a_backend_later_even_if_it_is_added_again(lab: ProxyWithServers) -> None:

@@ -111,7 +111,7 @@ class Proxy:
             await asyncio.sleep(self.options.waiting_retry_interval)
 
     async def _answers(self, server: str) -> bool:
-        with contextlib.suppress(aiohttp.ClientError):
+        with contextlib.suppress(aiohttp.ClientError, asyncio.TimeoutError):
             url = f"http://{server}/v1/models"
             async with aiohttp.request("GET", url, timeout=aiohttp.ClientTimeout(5)) as answer:
                 return answer.status == 200
@@ -186,7 +186,9 @@ def main() -> None:
     app.router.add_post("/instances/{what}", proxy.adjust)
     for path in ("/v1/completions", "/v1/chat/completions"):
         app.router.add_post(path, proxy.complete)
-    web.run_app(app, host=options.host, port=options.port, print=None, shutdown_timeout=0.5)
+    web.run_app(
+        app, host=options.host, port=options.port, print=None, shutdown_timeout=0.5, handler_cancellation=True
+    )
 
 
 if __name__ == "__main__":
