@@ -27,7 +27,7 @@ from yrnode.api.server import ApiServer
 from yrnode.cli import logs, peer_client
 from yrnode.cli.peer_client import PeerClient, PeerError
 from yrnode.cli.remote_files import fetch_files
-from yrnode.cli.remote_ranks import RemoteRank, list_remote_ranks
+from yrnode.cli.verify import RemoteRank, list_remote_ranks
 from yrnode.config.load import load_cluster
 from yrnode.model.cluster import KnownNames
 from yrnode.model.event import EventType

@@ -14,7 +14,7 @@ from yrnode.config.layout import Server
 from yrnode.config.load import load_cluster
 from yrnode.config.ports import find_possible_overlaps, list_node_ports
 from yrnode.model.routing import Backend, Role
-from yrnode.programs.vllm.preflight import transfer_ports as check
+from yrnode.programs.vllm.preflight import rank_network as check
 
 EXAMPLES = Path(__file__).resolve().parents[2] / "config"
 TLS = {"ssl-certfile": "/c", "root-path": "/x"}

@@ -8,7 +8,7 @@ from aiohttp import web
 
 from tests.support.etcd import free_port
 from yrnode.config.cluster import Cluster
-from yrnode.node.routing.held_blocks import count_pending_transfers
+from yrnode.node.routing.draining import count_pending_transfers
 
 pytestmark = pytest.mark.asyncio
 RUNNING = 5
@@ -51,7 +51,7 @@ async def serve_metrics(serve, metrics: str | None) -> int:
 async def test_held_blocks_count_until_decode_has_admitted_the_requests_that_waited(
     http, serve, drained, usage, waiting, goal, expected, monkeypatch
 ):
-    monkeypatch.setattr("yrnode.node.routing.held_blocks.READ_TIMEOUT_S", 60.0)
+    monkeypatch.setattr("yrnode.node.routing.draining.REQUEST_TIMEOUT_S", 60.0)
     prefill = await serve_metrics(serve, f'vllm:kv_cache_usage_perc{{engine="0"}} {usage}\n')
     requests = f"vllm:num_requests_waiting{{}} {waiting}\nvllm:num_requests_running{{}} {RUNNING}\n"
     decode = await serve_metrics(serve, requests)
@@ -74,7 +74,7 @@ WAITS = "vllm:num_requests_waiting{} 3\n"
 async def test_a_server_that_answers_late_may_have_transfers(
     http, serve, prefill_metrics, decode_metrics, lost, expected, monkeypatch
 ):
-    monkeypatch.setattr("yrnode.node.routing.held_blocks.READ_TIMEOUT_S", 1.0)
+    monkeypatch.setattr("yrnode.node.routing.draining.REQUEST_TIMEOUT_S", 1.0)
     cluster = create_cluster(await serve_metrics(serve, prefill_metrics), await serve_metrics(serve, decode_metrics))
     count, goals = await count_pending_transfers(http, cluster, ["p"], {}, lost)
     assert count == expected

@@ -16,7 +16,7 @@ from yrnode.model.cause import Cause, Reason
 from yrnode.model.group import GroupState
 from yrnode.policy.group.serving import is_stopping_after_failure
 from yrnode.process.shared_memory import list_mapped_memory
-from yrnode.programs.vllm.spec.lockstep import works_in_lockstep
+from yrnode.programs.vllm.lifecycle.hooks import works_in_lockstep
 
 PARALLEL = ("--data-parallel-size", "2")
 

@@ -15,9 +15,8 @@ from yrnode.config.layout import list_backends
 from yrnode.config.load import load_cluster
 from yrnode.model.lifecycle import ComponentState
 from yrnode.model.routing import Backend, Desired, DesiredBackend, RouterStatus
-from yrnode.node.routing import router_backends, router_reconciler, routing
-from yrnode.node.routing.router_backends import ObservedBackends
-from yrnode.node.routing.router_reconciler import RouterReconciler
+from yrnode.node.routing import router_reconciler, routing
+from yrnode.node.routing.router_reconciler import ObservedBackends, RouterReconciler
 from yrnode.policy.routing.backends import Operation
 from yrnode.programs import specs
 from yrnode.programs.router.router_api import RouterError
@@ -256,7 +255,7 @@ async def test_a_draining_backend_is_added_again(serving_lab: RoutingNode, monke
     # Another version keeps it.
     await lab.reconcile(d=ABSENT)
     assert await lab.reconcile(d=PRESENT) == "+d"
-    monkeypatch.setattr(router_backends, "READD_CONFIRMED_S", 0.0)
+    monkeypatch.setattr(router_reconciler, "READD_CONFIRMED_S", 0.0)
     await lab.reconcile()
     assert lab.get_states()["d"] == "serving"
     assert lab.list_events()[-1] == "backend-added rank/d/0"

@@ -18,7 +18,7 @@ from yrnode.model.cause import Cause, Reason
 from yrnode.model.check_result import CheckHistory
 from yrnode.model.redaction import Redactor
 from yrnode.node.background import cancel_tasks
-from yrnode.node.incidents import system_details, system_tools
+from yrnode.node.incidents import system_details
 from yrnode.node.state import NodeState
 from yrnode.telemetry.events import EventLog
 
@@ -154,5 +154,5 @@ async def test_an_oom_kill_that_explains_no_failure_is_a_finding(reporting: Host
 
 def test_a_failing_npu_tool_is_a_finding(tmp_path: Path) -> None:
     tool(tmp_path, "npu-smi", "echo no driver; exit 3")
-    faults = system_tools.read_npu_faults([0], {"PATH": str(tmp_path)})
+    faults = system_details.read_npu_faults([0], {"PATH": str(tmp_path)})
     assert faults[0].startswith("health unknown (npu-smi: exit code 3: no driver)")

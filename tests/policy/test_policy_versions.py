@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 
 from tests.policy.snapshots import ME, record, serve, snapshot
-from yrnode.api.versions import build_versions
+from yrnode.api.status import build_versions
 from yrnode.cli.status_summary import describe_versions
 from yrnode.model.cluster import ClusterOperation, NodeRegistration
 from yrnode.model.layout import GroupLayout

@@ -20,7 +20,7 @@ from tests.support.vllm_package import install_fake_vllm
 from tests.support.waiting import wait_until
 from yrnode.model.spec import ComponentSpec
 from yrnode.programs.base.spec.account import find_account
-from yrnode.programs.vllm.preflight.compiled_files import check_compiled_files
+from yrnode.programs.vllm.preflight.fast_recovery import check_compiled_files
 from yrnode.programs.vllm.spec import compiled_files
 from yrnode.programs.vllm.spec.compiled_files import prepare_compile_dir
 

@@ -13,8 +13,8 @@ from tests.programs.conftest import BASE, PAIR, HostOf, by_name, flags
 from tests.programs.preflight.contexts import CLUSTER, create_context
 from yrnode.model.spec import RequiredPort
 from yrnode.programs.base.spec.host import Host
+from yrnode.programs.vllm.lifecycle.hooks import works_in_lockstep
 from yrnode.programs.vllm.spec import rank_spec
-from yrnode.programs.vllm.spec.lockstep import works_in_lockstep
 
 BIN = Path(sys.executable).parent
 

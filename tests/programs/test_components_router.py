@@ -17,7 +17,7 @@ from yrnode.programs.base.preflight import programs
 from yrnode.programs.base.preflight.finding import PreflightContext
 from yrnode.programs.host_checks import list_executables
 from yrnode.programs.router.host_checks import check_script
-from yrnode.programs.router.preflight_flags import check_router_flags
+from yrnode.programs.router.preflight_router import check_router_flags
 
 NODES = """
 cluster: c

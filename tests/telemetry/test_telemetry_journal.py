@@ -8,7 +8,7 @@ import pytest
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.event import EventType
 from yrnode.telemetry.events import EventLog, build_journal_fields
-from yrnode.telemetry.journal import Journal, encode_journal_record
+from yrnode.telemetry.log import Journal, encode_journal_record
 
 
 def decode(data: bytes) -> dict[str, str]:

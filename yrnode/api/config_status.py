@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import math
 from typing import TYPE_CHECKING
 
 from yrnode.api.config_notices import describe_open_etcd, list_config_notices
-from yrnode.api.spares import build_spares_status
 from yrnode.config.diff import format_config_change
 from yrnode.explain.incidents.commands import choose_apply_command
 from yrnode.model.layout import ETCD_COMPONENT
+from yrnode.model.replacement import find_successors
 from yrnode.model.revision import get_number
 from yrnode.model.rollout_target import RolloutProgress, TargetStatus
 from yrnode.model.snapshot import Snapshot
@@ -19,9 +20,11 @@ from yrnode.policy.revisions.report import collect_revision_reports, list_target
 from yrnode.policy.revisions.rollout_order import find_failed_twin
 from yrnode.policy.revisions.rollout_plan import evaluate_checks, find_rejection, plan_rollout
 from yrnode.policy.revisions.start_request import list_unapplied_notes
+from yrnode.policy.spares import automatic
 
 if TYPE_CHECKING:
     from yrnode.interface.revisions import ConfigJson, FlagCheckJson, TargetJson
+    from yrnode.interface.spares import SparesJson
 
 
 def build_config_status(snapshot: Snapshot) -> ConfigJson:
@@ -47,7 +50,7 @@ def build_config_status(snapshot: Snapshot) -> ConfigJson:
         "replica_sets": [list(names) for names in snapshot.router_layout.replica_sets],
         "notes": list_unapplied_notes(snapshot),
         "targets": [_build_target(status, statuses, flags.get(status.name), snapshot) for status in statuses],
-        "spares": build_spares_status(snapshot),
+        "spares": _build_spares_status(snapshot),
         "notices": [],
     }
     config["notices"] = list_config_notices(config, snapshot.node_name, choose_apply_command(snapshot))
@@ -100,4 +103,22 @@ def _build_target(
         "withdrawn": request.rollout.withdrawn if request and request.rollout and status.is_pending else "",
         "failed_on": twin.label if twin else "",
         "rejection": _find_rejection(status, snapshot),
+    }
+
+
+def _build_spares_status(snapshot: Snapshot) -> SparesJson:
+    revisions = snapshot.revisions
+    current = revisions.rendered.get(revisions.current)
+    return {
+        "nodes": {name: automatic.find_unavailability(name, snapshot) for name in revisions.spares.machines},
+        "successors": find_successors(current.replacements if current else ()),
+        "lost": {
+            plan.old: {
+                "spare": plan.new,
+                "due_in_s": None if plan.obstacle else max(0, math.ceil(plan.due_at - snapshot.now)),
+                "obstacle": plan.obstacle,
+                "can_replace": automatic.can_replace_now(plan, snapshot),
+            }
+            for plan in automatic.plan_replacements(snapshot)
+        },
     }

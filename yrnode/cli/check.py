@@ -30,7 +30,7 @@ from yrnode.programs.base.preflight.directories import is_node_running
 from yrnode.programs.base.preflight.finding import Finding, PreflightContext
 from yrnode.programs.base.spec.host import Host
 from yrnode.programs.base.spec.proxy_variables import describe_proxy_variables
-from yrnode.programs.etcd import preflight_access
+from yrnode.programs.etcd import host_checks
 from yrnode.programs.vllm.preflight import rank_devices, vllm_config
 from yrnode.store.connect import check_client_settings
 
@@ -155,7 +155,7 @@ def _check_host(cluster: Cluster, args: argparse.Namespace) -> tuple[list[Findin
 def _report_unchecked_host(cluster: Cluster, problem: str, *, is_node: bool) -> list[Finding]:
     """`is_node`: yrnode is meant to run here. On other hosts it is usual to check only the file."""
     create = Finding.blocker if is_node else Finding.warning
-    found = [preflight_access.evaluate_etcd_settings(cluster), *rank_devices.evaluate_rank_devices(cluster)]
+    found = [host_checks.evaluate_etcd_settings(cluster), *rank_devices.evaluate_rank_devices(cluster)]
     return [*found, create("this host", f"only the file was checked: {problem}")]
 
 

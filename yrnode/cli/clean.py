@@ -26,7 +26,7 @@ from yrnode.process.cleanup.inventory import InventoryScope
 from yrnode.process.cleanup.leftover import Leftover, LeftoverStatus
 from yrnode.process.launch import InstanceOwner
 from yrnode.process.lock import NodeLock, is_node_locked
-from yrnode.programs.etcd.leftovers import ETCD_DATA
+from yrnode.programs.etcd.etcd_data_dir import ETCD_DATA
 from yrnode.programs.leftovers import list_leftovers
 from yrnode.telemetry.event_file import EVENTS_FILE
 from yrnode.telemetry.events import EventLog

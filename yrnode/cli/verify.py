@@ -1,15 +1,22 @@
 """`yrnode verify`: checks with real requests that router and ranks serve, and that the external cache is used."""
 
+from __future__ import annotations
+
 import argparse
 import asyncio
 import os
 from collections.abc import Mapping
-from typing import Any
+from dataclasses import dataclass
+from typing import Any, TypeVar
 
-from yrnode.cli.remote_ranks import list_remote_ranks
+from pydantic import TypeAdapter, ValidationError
+
+from yrnode.cli.peer_client import PeerClient, PeerError
 from yrnode.cli.running_config import RunningConfig, find_running_config, list_configured_secrets
 from yrnode.cli.table import format_table, print_result
+from yrnode.config.cluster import Cluster
 from yrnode.config.layout import get_router_url, list_node_servers, list_router_groups, list_router_urls
+from yrnode.explain.status.cache_stats import CacheCounts
 from yrnode.model.errors import UsageError
 from yrnode.model.layout import ROUTER
 from yrnode.model.redaction import Redactor
@@ -18,9 +25,21 @@ from yrnode.programs import specs as components
 from yrnode.programs.base.spec_secrets import list_spec_secrets
 from yrnode.programs.router.router_spec import find_prompt_hazard, list_completion_params
 from yrnode.programs.vllm.client import verification
+from yrnode.programs.vllm.client.cache_verification import PromptResult
 from yrnode.programs.vllm.client.completion import ModelServer, create_server
-from yrnode.programs.vllm.client.verification import NOT_CONFIGURED, RankTester, VerificationReport
+from yrnode.programs.vllm.client.verification import (
+    NOT_CONFIGURED,
+    NOT_REACHED,
+    TIMEOUT_S,
+    RankReport,
+    RankTester,
+    VerificationReport,
+)
 from yrnode.programs.vllm.spec.verified_rank import describe_block_sharing, describe_rank
+
+STEP_TIMEOUT_S = 2 * TIMEOUT_S + 10.0
+"""The check of a rank has two requests."""
+T = TypeVar("T")
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -62,6 +81,56 @@ def run_verification(config: str | None, *nodes: str | None, all_nodes: bool = F
         cluster_ranks=sum(len(list_node_servers(cluster, node)) for node in cluster.nodes),
         gaps=gaps,
     )
+
+
+@dataclass(frozen=True)
+class RemoteRank:
+    """The `RankTester` of a rank on another node. That node's daemon sends the requests, because only it has the API
+    key and can reach the Unix socket.
+
+    `gaps`: by node, why it was not reached; all ranks share it, and skip these nodes.
+    """
+
+    name: str
+    group: str
+    node: str
+    client: PeerClient
+    gaps: dict[str, str]
+
+    async def check(self) -> RankReport:
+        report = await self._request_step("check", RankReport)
+        return report or RankReport(self.name, NOT_REACHED, "not tested", group=self.group)
+
+    async def read_counts(self) -> CacheCounts | None:
+        return await self._request_step("counts", CacheCounts)
+
+    async def send_prompt(self, seed: int, words: int, timeout_s: float) -> PromptResult:
+        query = {"seed": seed, "words": words, "timeout_ms": round(1000 * timeout_s)}
+        return await self._request_step("prompt", PromptResult, **query) or PromptResult(error=NOT_REACHED)
+
+    async def _request_step(self, step: str, kind: type[T], **query: Any) -> T | None:
+        return await asyncio.to_thread(self._post, f"/verify/{step}", kind, query)
+
+    def _post(self, path: str, kind: type[T], query: dict[str, Any]) -> T | None:
+        if self.node in self.gaps:
+            return None
+        try:
+            answer = self.client.post(self.node, path, STEP_TIMEOUT_S, name=self.name, **query)
+            return None if answer is None else TypeAdapter(kind).validate_python(answer)
+        except PeerError as e:
+            self.gaps[self.node] = e.reason
+        except ValidationError:
+            self.gaps[self.node] = "its answer is invalid; it may run another version of yrnode"
+        return None
+
+
+def list_remote_ranks(cluster: Cluster, own_node: str, gaps: dict[str, str]) -> list[RemoteRank]:
+    """UsageError if there are some, and the cluster has no certificates."""
+    servers = [server for node in cluster.nodes if node != own_node for server in list_node_servers(cluster, node)]
+    if not servers:
+        return []
+    client = PeerClient(cluster, "verify --all", "run yrnode verify on each node")
+    return [RemoteRank(server.name, server.group, server.node, client, gaps) for server in servers]
 
 
 def _create_router_servers(running: RunningConfig, url: str) -> list[ModelServer]:

@@ -9,14 +9,14 @@ from pydantic import AfterValidator, Field
 from yrnode.config.datasystem import Datasystem, DatasystemOrBoolean
 from yrnode.config.declarations import AddedIn
 from yrnode.config.etcd import Etcd
-from yrnode.config.fields import Address, Argv, Env, FilePath, Model, Name, Port, PositiveDuration, Seq
+from yrnode.config.fields import Address, Argv, Env, FilePath, Model, Name, Port, PositiveDuration, Seq, require
 from yrnode.config.group import Group
 from yrnode.config.notify import MAX_SENDERS, Notify
 from yrnode.config.paths import DEFAULT_RUN_DIR
-from yrnode.config.restarts import Network, Restarts
 from yrnode.config.router import Router
 from yrnode.config.service import Service
 from yrnode.config.spares import Spares, SparesOrList
+from yrnode.model.limits import DAY_S
 from yrnode.model.revision import Effect
 from yrnode.model.versions import SECOND_VERSION
 
@@ -24,6 +24,7 @@ CHECK_PATTERN = r"^[a-z]+\.[a-z0-9_-]+$"
 """Only the form. The programs know which checks exist."""
 _CheckName = Annotated[str, Field(pattern=CHECK_PATTERN)]
 NIC_PATTERN = r"^[^\s/:]{1,15}$"
+MaxDelay = Annotated[PositiveDuration, require(lambda s: s <= DAY_S, "it is longer than a day; write 24h or less")]
 
 
 def _check_listen(value: str) -> str:
@@ -90,6 +91,40 @@ class Programs(Model):
     """For `router.address`. Also searched in /usr/sbin and /sbin."""
     nft: Annotated[Argv, AddedIn(SECOND_VERSION)] = ("nft",)
     """The command of nftables, for `router.address`. Also searched in /usr/sbin and /sbin."""
+
+
+class Restarts(Model):
+    """Restarts after failures. The first one is immediate. Then the delay is 1 s, and doubles with each failure."""
+
+    max_delay: MaxDelay = Field(default="1m", validate_default=True)
+    """The longest delay for etcd, the worker, a service and the router."""
+    group_max_delay: MaxDelay = Field(default="10m", validate_default=True)
+    """The longest delay for a group of ranks. One that was ready waits for at most 10 s."""
+    limit: Annotated[int, Field(ge=0)] | None = None
+    """After this many consecutive restarts, the next failure leaves a component or group `failed` until an operator
+    restarts it. No limit when left out."""
+    read_ahead: bool = True
+    """Read the weights of a local model into free memory while its group stops and starts."""
+    compile_dir: FilePath | None = None
+    """Directory in which the ranks keep compiled graphs, kernels and bytecode for later starts. When left out:
+    `compiled` in `state_dir`. A rank uses a new value from its next start on."""
+    recovery_timeout: PositiveDuration = Field(default="90s", validate_default=True)
+    """For a group with `enable-fault-tolerance`: how long a recovery inside its engines may take. Then it restarts.
+    Should be less than vLLM's `engine_recovery_timeout_sec`."""
+
+
+class Network(Model):
+    """The network between the nodes."""
+
+    timeout: PositiveDuration = Field(default="45s", validate_default=True)
+    """A node that does not answer for this time counts as lost, and its groups stop. A shorter interruption restarts
+    nothing. Should be less than `datasystem.node_dead_timeout`."""
+    check_addresses: bool = True
+    """Look for other machines with this node's address, and for addresses of other nodes on this machine. Write false
+    if nodes share a machine, or if the network answers ARP requests in their place."""
+    trusted: Annotated[bool, AddedIn(SECOND_VERSION)] = False
+    """Write true to state that every host and user in the network may run programs as root on all nodes. It ends the
+    warnings about an etcd without `tls`, and protects nothing."""
 
 
 class CheckSettings(Model):

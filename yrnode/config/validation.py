@@ -18,7 +18,6 @@ from yrnode.config.notify import find_receiver_problems
 from yrnode.config.peers import find_peer_problems
 from yrnode.config.router_problems import find_router_problems
 from yrnode.config.service import ADDRESS_PLACEHOLDER
-from yrnode.config.spare_problems import find_spare_problems
 from yrnode.config.yaml import KeyPath, KeyProblem
 from yrnode.model.layout import KEEPALIVED, name_service
 
@@ -76,7 +75,7 @@ def _find_contradictions(cluster: Cluster) -> Iterator[KeyProblem]:
     if cluster.notify:
         yield from find_receiver_problems(cluster.notify)
         yield from _check_names_exist(("notify", "nodes"), "node", cluster.notify.nodes, cluster.nodes)
-    yield from find_spare_problems(cluster)
+    yield from _find_spare_problems(cluster)
     yield from group_problems.find_member_problems(cluster)
     for name, group in cluster.groups.items():
         yield from _check_group(cluster, name, group)
@@ -308,6 +307,23 @@ def _check_services(cluster: Cluster) -> Iterator[KeyProblem]:
         addresses = {cluster.nodes[node].address for node in service.nodes if node in cluster.nodes}
         if host not in (None, ADDRESS_PLACEHOLDER) and not IPv4Address(host).is_loopback and addresses - {host}:
             yield ("services", name, "check"), f"{host} is not the address of each of its nodes; write <address>"
+
+
+def _find_spare_problems(cluster: Cluster) -> Iterator[KeyProblem]:
+    roles = {f"groups.{name}.ranks": tuple(group.ranks) for name, group in cluster.groups.items()}
+    roles |= {f"services.{name}.nodes": service.nodes for name, service in cluster.services.items()}
+    roles["router"] = cluster.router.all_nodes if cluster.router else ()
+    roles["etcd.nodes"] = cluster.etcd.nodes
+    keys = {node: key for key, nodes in reversed(roles.items()) for node in nodes}
+    for node, count in Counter(cluster.spares.nodes).items():
+        if node not in cluster.nodes:
+            yield ("spares",), f"there is no node {node}; {suggest_word(node, cluster.nodes)}"
+        elif count > 1:
+            yield ("spares",), f"{node} is named twice; name each node once"
+        elif key := keys.get(node):
+            yield ("spares",), f"{node} is in {key}, and a spare has no role; remove it from one of the two"
+        elif node in layout.list_etcd_nodes(cluster):
+            yield ("spares",), f"{node} runs etcd, because it is the first node; write etcd.nodes"
 
 
 def _find_device_overlaps(cluster: Cluster) -> Iterator[KeyProblem]:

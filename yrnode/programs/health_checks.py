@@ -6,10 +6,10 @@ from dataclasses import replace
 
 from yrnode.config.cluster import CheckSettings, Cluster
 from yrnode.model.check_params import StallParams
+from yrnode.model.check_result import CheckResult, ok
 from yrnode.model.errors import UsageError
 from yrnode.model.spec import CheckSpec, ComponentSpec
-from yrnode.programs.base.checks.check_context import Check, CheckContext
-from yrnode.programs.base.checks.switched_off import SwitchedOffCheck
+from yrnode.programs.base.checks.check_context import Check, CheckContext, CheckSubject
 from yrnode.programs.base.program import CheckDescription
 from yrnode.programs.registry import PROGRAMS
 
@@ -23,10 +23,21 @@ def list_check_versions() -> dict[str, str]:
     return {key: check.added_in for key, check in list_checks().items()}
 
 
+class _SwitchedOffCheck(Check):
+    """Takes the place of a check that must send no test request. It passes, so that a start completes and an earlier
+    failure ends.
+
+    measurements: `refused`, because a hang must be found without test requests, as with a server that rejects them.
+    """
+
+    async def probe(self, subject: CheckSubject) -> CheckResult:
+        return ok(f"not tested: {self.spec.off_reason}", refused=1)
+
+
 def create_check(kind: str, spec: CheckSpec, context: CheckContext) -> Check:
     """`kind`: of the component."""
     if spec.off_reason is not None:
-        return SwitchedOffCheck(spec, context)
+        return _SwitchedOffCheck(spec, context)
     return list_checks()[f"{kind}.{spec.name}"].create(spec, context)
 
 

@@ -7,15 +7,15 @@ import logging
 import os
 import re
 import select
+import socket
 import stat
 import traceback
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from datetime import datetime, timezone
 
 from yrnode.model.limits import truncate_text
 from yrnode.model.redaction import Redactor
-from yrnode.telemetry.journal import SOCKET, Journal
 from yrnode.threads import Lane, ThreadPool
 
 JOURNAL_FIELDS = "journal_fields"
@@ -27,9 +27,10 @@ WRITE_TIMEOUT_MS = 100
 MAX_PENDING_LINES = 2000
 _CONTROL_CHARACTERS = re.compile(r"[\x00-\x1f\x7f-\x9f\u2028\u2029]")
 _PRIORITIES = ((logging.CRITICAL, 2), (logging.ERROR, 3), (logging.WARNING, 4), (logging.INFO, 6))
+JOURNAL_SOCKET = "/run/systemd/journal/socket"
 
 
-def configure_logging(journal_socket: str = SOCKET, redact: Callable[[str], str] | None = None) -> None:
+def configure_logging(journal_socket: str = JOURNAL_SOCKET, redact: Callable[[str], str] | None = None) -> None:
     """Send all log records to the journal if it reads stderr, otherwise to stderr with time and level."""
     journal = Journal(journal_socket) if is_journal(STDERR_FD) else None
     logging.basicConfig(level=logging.INFO, handlers=[_Handler(STDERR_FD, journal, redact or Redactor())], force=True)
@@ -50,6 +51,47 @@ def is_journal(fd: int) -> bool:
 def escape_control_characters(text: str) -> str:
     """Escape line breaks and control characters, which could forge log lines or move the cursor of a terminal."""
     return _CONTROL_CHARACTERS.sub(lambda match: repr(match[0])[1:-1], text)
+
+
+class Journal:
+    """Sends records with fields to systemd's journal, by its native protocol.
+
+    Never blocks. Records are dropped while the journal is not available or does not read.
+    """
+
+    def __init__(self, path: str = JOURNAL_SOCKET) -> None:
+        self._path = path
+        self._socket: socket.socket | None = None
+
+    def send(self, fields: Mapping[str, str]) -> bool:
+        """Return whether the record was sent. Names consist of capital letters, digits and underscores."""
+        try:
+            if self._socket is None:
+                kind = socket.SOCK_DGRAM | socket.SOCK_CLOEXEC | socket.SOCK_NONBLOCK
+                self._socket = socket.socket(socket.AF_UNIX, kind)
+                self._socket.connect(self._path)
+            self._socket.send(encode_journal_record(fields))
+        except OSError:
+            # The next record connects again, because the journal creates a new socket when it restarts.
+            self.close()
+            return False
+        return True
+
+    def close(self) -> None:
+        if self._socket is not None:
+            self._socket.close()
+            self._socket = None
+
+
+def encode_journal_record(fields: Mapping[str, str]) -> bytes:
+    """One datagram of `NAME=value` lines. A value with a line break is written as the name, a line break, the length
+    as 64 bits little-endian, and the value."""
+    lines = []
+    for name, text in fields.items():
+        value = text.encode("utf-8", "backslashreplace")
+        separator = b"\n" + len(value).to_bytes(8, "little") if b"\n" in value else b"="
+        lines.append(name.encode() + separator + value + b"\n")
+    return b"".join(lines)
 
 
 class _FileOutput:

@@ -9,51 +9,50 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from yrnode.node.container.contract import EXIT_DETACHED, INIT_PID_VARIABLE, is_child_of_init
-from yrnode.node.container.daemon_restart import (
+from yrnode.node.container.init_process import (
     MAX_DELAY_S,
     SHUTDOWN_RESTART_LIMIT,
-    ExitInit,
-    RestartDaemon,
     compute_restart_delay,
-    decide_daemon_restart,
+    decide_exit_code,
 )
 
 KILLED = None
 
 
 @pytest.mark.parametrize(
-    ("code", "served", "stopping", "failures", "found"),
+    ("code", "served", "stopping", "failures", "exit_code", "delay_s"),
     [
-        (0, True, True, 1, ExitInit(0)),
-        (0, True, False, 1, ExitInit(0)),
-        (2, False, False, 1, ExitInit(2)),
-        (1, False, True, 1, ExitInit(1)),
-        (127, False, False, 1, ExitInit(127)),
+        (0, True, True, 1, 0, None),
+        (0, True, False, 1, 0, None),
+        (2, False, False, 1, 2, None),
+        (1, False, True, 1, 1, None),
+        (127, False, False, 1, 127, None),
         # An error in the cluster file after the first start.
-        (2, True, False, 1, RestartDaemon(0.2)),
-        (KILLED, False, False, 1, RestartDaemon(0.2)),
-        (KILLED, True, False, 1, RestartDaemon(0.2)),
-        (KILLED, True, False, 3, RestartDaemon(0.8)),
-        (KILLED, True, False, 1000, RestartDaemon(MAX_DELAY_S)),
-        (EXIT_DETACHED, True, False, 0, RestartDaemon(0)),
-        (EXIT_DETACHED, False, False, 0, RestartDaemon(0)),
+        (2, True, False, 1, None, 0.2),
+        (KILLED, False, False, 1, None, 0.2),
+        (KILLED, True, False, 1, None, 0.2),
+        (KILLED, True, False, 3, None, 0.8),
+        (KILLED, True, False, 1000, None, MAX_DELAY_S),
+        (EXIT_DETACHED, True, False, 0, None, 0),
+        (EXIT_DETACHED, False, False, 0, None, 0),
         # Another daemon continues the stop, up to a limit.
-        (KILLED, True, True, 1, RestartDaemon(0.2)),
-        (2, True, True, SHUTDOWN_RESTART_LIMIT, RestartDaemon(1)),
-        (2, True, True, SHUTDOWN_RESTART_LIMIT + 1, ExitInit(1)),
+        (KILLED, True, True, 1, None, 0.2),
+        (2, True, True, SHUTDOWN_RESTART_LIMIT, None, 1),
+        (2, True, True, SHUTDOWN_RESTART_LIMIT + 1, 1, None),
     ],
 )
 def test_what_follows_the_exit_of_the_daemon(
-    code: int | None, served: bool, stopping: bool, failures: int, found: RestartDaemon | ExitInit
+    code: int | None, served: bool, stopping: bool, failures: int, exit_code: int | None, delay_s: float | None
 ) -> None:
-    assert decide_daemon_restart(code, served=served, stopping=stopping, failures=failures) == found
+    assert decide_exit_code(code, served=served, stopping=stopping, failures=failures) == exit_code
+    if exit_code is None:
+        assert compute_restart_delay(failures, stopping) == delay_s
 
 
 @given(st.one_of(st.none(), st.integers(1, 255)), st.integers(0, 10**9))
 def test_a_daemon_that_has_served_is_always_restarted_with_a_delay(code: int | None, failures: int) -> None:
-    found = decide_daemon_restart(code, served=True, stopping=False, failures=failures)
-    assert isinstance(found, RestartDaemon)
-    assert found.delay_s == compute_restart_delay(failures) <= MAX_DELAY_S
+    assert decide_exit_code(code, served=True, stopping=False, failures=failures) is None
+    assert compute_restart_delay(failures) <= MAX_DELAY_S
 
 
 @given(st.integers(0, 10**9))

@@ -21,7 +21,7 @@ from yrnode.model.versions import FIRST_VERSION, SECOND_VERSION, ClusterVersion
 from yrnode.node.operator.operator_requests import apply_request
 from yrnode.node.operator.rollout import RolloutStep, request_rollout
 from yrnode.node.revisions.installation import follow_revisions
-from yrnode.node.revisions.weights_time import read_change_times
+from yrnode.node.revisions.validation import read_change_times
 from yrnode.policy.components.cached_blocks import MAX_KINDS, describe_start_blocker
 from yrnode.policy.plan import decide_actions
 from yrnode.store import codec

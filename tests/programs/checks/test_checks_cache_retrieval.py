@@ -50,9 +50,7 @@ class RankCheck:
 
     @property
     def activity(self) -> EngineActivity:
-        return self.checks.context.get_shared(RankContext).activities.get_activity(
-            self.subject.component, self.subject.instance
-        )
+        return self.checks.context.get_shared(RankContext).get_activity(self.subject.component, self.subject.instance)
 
     async def probe(self, after_s: float = PERIOD_S) -> CheckResult:
         self.checks.clock.now += after_s
@@ -113,7 +111,7 @@ async def test_a_rank_that_may_hang_gets_no_long_prompt(checks: Checks, values: 
 
 async def test_a_rank_gets_no_long_prompt_while_another_gets_a_canary(checks: Checks) -> None:
     a = await checks.start("a")
-    async with checks.context.get_shared(RankContext).activities.canary_locks["serve"]:
+    async with checks.context.get_shared(RankContext).canary_locks["serve"]:
         assert (await a.probe()).status is OK
     assert len(checks.ranks.requests) == 2
 

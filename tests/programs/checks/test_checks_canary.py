@@ -54,7 +54,7 @@ class Checks:
 
     @property
     def activity(self) -> EngineActivity:
-        return self.context.get_shared(RankContext).activities.get_activity(RANK.component, RANK.instance)
+        return self.context.get_shared(RankContext).get_activity(RANK.component, RANK.instance)
 
     async def probe_progress(self, after_s: float = 2.0) -> CheckResult:
         self.clock.now += after_s
@@ -140,7 +140,7 @@ async def test_an_idle_rank_gets_a_canary_periodically(rank: Rank) -> None:
 
 
 async def test_one_idle_rank_of_a_group_gets_a_canary_at_a_time(rank: Rank) -> None:
-    async with rank.checks.context.get_shared(RankContext).activities.canary_locks["serve"]:
+    async with rank.checks.context.get_shared(RankContext).canary_locks["serve"]:
         assert (await rank.checks.probe_canary(60.0)).status is OK
         assert rank.completions == 1
     await rank.checks.probe_canary()

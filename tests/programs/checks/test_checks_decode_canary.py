@@ -38,7 +38,7 @@ class Pair:
         self.prefill, self.decode, self.clock = prefill, decode, Clock()
         self.ready = [ModelServer(server.url, "prefill-model", "") for server in prefill]
         self.context = create_context(http, clock=self.clock, list_prefill_servers=lambda _: self.ready)
-        self.activity = self.context.get_shared(RankContext).activities.get_activity(RANK.component, RANK.instance)
+        self.activity = self.context.get_shared(RankContext).get_activity(RANK.component, RANK.instance)
         self.params = {"url": decode.url, "model": "m", "key": "k", "group": "d", "is_decode": True}
         self.params |= {"idle_s": 30.0, "answer_s": ANSWER_S}
         self.check = create_check(

@@ -9,8 +9,9 @@ import pytest
 from aiohttp import web
 
 from tests.programs.checks.conftest import create_context
-from yrnode.programs.vllm.checks.balance_scheduling import FullRanks
-from yrnode.programs.vllm.checks.engine_activity import BACKLOG_REQUESTS, EngineActivities, EngineActivity
+from yrnode.programs.vllm.checks.engine_activity import BACKLOG_REQUESTS, EngineActivity
+from yrnode.programs.vllm.checks.engine_progress import FullRanks
+from yrnode.programs.vllm.checks.rank_check import RankContext
 from yrnode.programs.vllm.client.engine_metrics import (
     EngineReading,
     distribute_load,
@@ -217,14 +218,14 @@ def test_errors_of_tests_are_not_those_of_clients_and_old_ones_are_forgotten() -
 
 
 def test_a_new_instance_keeps_the_longest_stall_that_ended_by_itself() -> None:
-    activities = EngineActivities()
-    activity = activities.get_activity("rank", "i1")
+    ranks = RankContext()
+    activity = ranks.get_activity("rank", "i1")
     for now, tokens in ((0, 0), (71, 1), (75, 2)):
         read(activity, now, 1, tokens=tokens)
     assert activity.longest_stall_s == 71, "a short pause is not a stall"
-    assert activities.get_activity("rank", "i1") is activity
-    assert activities.get_activity("rank", "i2").longest_stall_s == 71
-    assert activities.get_activity("other", "i1").longest_stall_s == 0
+    assert ranks.get_activity("rank", "i1") is activity
+    assert ranks.get_activity("rank", "i2").longest_stall_s == 71
+    assert ranks.get_activity("other", "i1").longest_stall_s == 0
 
 
 def test_the_backlog_lasts_while_several_requests_are_unfinished() -> None:

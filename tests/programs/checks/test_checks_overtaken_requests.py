@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from yrnode.programs.vllm.checks.overtaken_requests import OvertakenRequests
+from yrnode.programs.vllm.checks.engine_activity import OvertakenRequests
 
 Requests = list[tuple[float, float]]
 """The arrival of each, and its time to the first token."""

@@ -83,7 +83,7 @@ def test_a_process_is_blocked_while_it_is_stopped_or_waits_for_the_kernel_withou
 async def test_an_engine_fails_only_if_its_process_stays_stopped(child: subprocess.Popen[bytes]) -> None:
     clock = Clock()
     context = create_context(clock=clock)
-    activity = context.get_shared(RankContext).activities.get_activity(RANK.component, RANK.instance)
+    activity = context.get_shared(RankContext).get_activity(RANK.component, RANK.instance)
     check = EngineCheck(CheckSpec("engine", period_s=1.0, timeout_s=1.0, params={"alone": True}), context)
     assert (await check.probe(RANK)).status is UNKNOWN
     process = process_table.read_process(child.pid)

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from tests.programs.preflight.contexts import CLUSTER, create_context, list_severities
-from yrnode.programs.etcd import preflight_access, preflight_certificates
+from yrnode.programs.etcd import host_checks, preflight_certificates
 from yrnode.programs.etcd.certificate_authority import issue_certificates
 
 OPEN = CLUSTER.replace(
@@ -33,7 +33,7 @@ FILE = Path("/c/node.crt")
     ],
 )
 def test_access_to_etcd(tmp_path: Path, text: str, verdict: str, words: str) -> None:
-    (found,) = preflight_access.check_etcd_access(create_context(tmp_path, text))
+    (found,) = host_checks.check_etcd_access(create_context(tmp_path, text))
     assert (found.severity.value, words in found.message) == (verdict, True), found
     if verdict == "warning":
         assert "web page" in found.needed

@@ -10,7 +10,7 @@ import pytest
 from tests.programs.preflight.contexts import CLUSTER, create_context, install_distribution, write_files
 from yrnode.programs import host_checks
 from yrnode.programs.datasystem.preflight_client import check_datasystem_client
-from yrnode.programs.router.preflight_imports import check_router_imports
+from yrnode.programs.router.preflight_router import check_router_imports
 from yrnode.programs.vllm.preflight import backend_source
 from yrnode.programs.vllm.preflight.yuanrong_backend import check_yuanrong_backend
 

@@ -15,7 +15,7 @@ from yrnode.model.spec import NIC_PLACEHOLDER
 from yrnode.programs.base.preflight import clock_sync, file_systems, network, ports
 from yrnode.programs.datasystem import preflight_memory as memory
 from yrnode.programs.datasystem import preflight_worker
-from yrnode.programs.vllm.preflight import hash_seed, npu_copy, rank_memory, rank_network
+from yrnode.programs.vllm.preflight import kv_settings, rank_memory, rank_network
 
 MIB = 1024**2
 GIB = 1024**3
@@ -326,10 +326,10 @@ def test_the_path_of_the_liveness_file(tmp_path: Path) -> None:
 
 def test_variables_without_an_effect(tmp_path: Path) -> None:
     text = CLUSTER + "env: {DS_H2D_MEMCPY_POLICY: direct, DS_H2D_FFTS_PARALLEL_WORKER_NUM: 4}\n"
-    (found,) = npu_copy.check_npu_copy(create_context(tmp_path, text))
+    (found,) = kv_settings.check_npu_copy(create_context(tmp_path, text))
     assert found.severity == "warning"
     assert found.message.startswith("DS_H2D_FFTS_PARALLEL_WORKER_NUM of rank/serve/0, rank/serve/1: ")
-    assert list_severities(npu_copy.check_npu_copy(create_context(tmp_path))) == ["good"]
+    assert list_severities(kv_settings.check_npu_copy(create_context(tmp_path))) == ["good"]
 
 
 # the seed
@@ -358,7 +358,7 @@ bin: {vllm: [python, -m, x]}
 def test_ranks_that_share_blocks_need_one_seed(
     tmp_path: Path, env: str, unset: str, verdict: str, words: str
 ) -> None:
-    (found,) = hash_seed.check_hash_seed(create_context(tmp_path, SEEDS.replace("N0", env).replace("UNSET", unset)))
+    (found,) = kv_settings.check_hash_seed(create_context(tmp_path, SEEDS.replace("N0", env).replace("UNSET", unset)))
     assert (found.severity, found.blocks_start) == (verdict, False)
     assert words in found.message
 
@@ -376,14 +376,14 @@ def test_groups_that_share_no_blocks_may_have_other_seeds(tmp_path: Path, old: s
     text = SEEDS.replace(old, new).replace("N0", '{PYTHONHASHSEED: "7"}').replace("UNSET", "")
     if "peer" in new:
         text = text.replace("n1: 1}, model: m", "n1: 1}, model: m, role: consumer, peer: prefill")
-    (found,) = hash_seed.check_hash_seed(create_context(tmp_path, text))
+    (found,) = kv_settings.check_hash_seed(create_context(tmp_path, text))
     assert found.severity == verdict
     # The ranks of one group always share blocks.
     text = text.replace("port: 7100", "port: 7100, devices: {n1: [1]}")
     within = text.replace("ranks: {n0: 1}", "ranks: {n0: 1, n1: 1}")
-    assert list_severities(hash_seed.check_hash_seed(create_context(tmp_path, within))) == ["blocker"]
+    assert list_severities(kv_settings.check_hash_seed(create_context(tmp_path, within))) == ["blocker"]
 
 
 def test_without_the_external_cache_no_seed_is_needed(tmp_path: Path) -> None:
     text = SEEDS.replace("kv_connector: {ascend_store: {}}", "").replace("N0", "{}").replace("UNSET", "")
-    assert list_severities(hash_seed.check_hash_seed(create_context(tmp_path, text))) == ["not here"]
+    assert list_severities(kv_settings.check_hash_seed(create_context(tmp_path, text))) == ["not here"]

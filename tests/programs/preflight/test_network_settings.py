@@ -10,7 +10,7 @@ import pytest
 from tests.programs.preflight.contexts import CLUSTER, create_context, list_severities
 from yrnode.config import local_node
 from yrnode.process import stalled_connections
-from yrnode.programs.base.checks import arp
+from yrnode.programs.base.checks import address
 from yrnode.programs.base.preflight import network, oom_killer
 from yrnode.programs.datasystem import preflight_worker
 from yrnode.programs.vllm.preflight import rank_network
@@ -36,7 +36,7 @@ def test_the_network_timeout_must_be_the_shortest(tmp_path: Path, text: str, tim
         (("192.0.2.9",), (), "blocker"),
         (("192.0.2.1", "192.0.2.2"), (), "blocker"),
         (("192.0.2.1",), ("192.0.2.1",), "blocker"),
-        (("192.0.2.1",), ("192.0.2.1", arp.UNUSED_ADDRESS), "good"),
+        (("192.0.2.1",), ("192.0.2.1", address.UNUSED_ADDRESS), "good"),
     ],
 )
 def test_the_address_must_be_here_and_nowhere_else(
@@ -48,7 +48,7 @@ def test_the_address_must_be_here_and_nowhere_else(
 ) -> None:
     monkeypatch.setattr(local_node, "list_interfaces", lambda: {"eth0": addresses})
     monkeypatch.setattr(
-        arp, "_probe_address", lambda address, _: {"02:00:00:00:00:07"} if address in answered else set()
+        address, "_probe_address", lambda probed, _: {"02:00:00:00:00:07"} if probed in answered else set()
     )
     assert list_severities(network.check_node_address(create_context(tmp_path, TWO_NODES))) == [severity]
 

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from tests.programs.preflight.contexts import CLUSTER, create_context
-from yrnode.programs.vllm.preflight.fault_tolerance import (
+from yrnode.programs.vllm.preflight.fast_recovery import (
     ENGINE_TIMEOUT,
     PEER_TIMEOUT,
     check_fault_tolerance,

@@ -4,7 +4,7 @@ import pytest
 
 from tests.programs.preflight.contexts import CLUSTER, create_context, list_severities
 from yrnode.programs.vllm.preflight.rank_devices import check_rank_devices
-from yrnode.programs.vllm.preflight.transfer_ports import check_mooncake_ports
+from yrnode.programs.vllm.preflight.rank_network import check_mooncake_ports
 
 PAIR = """groups:
   p: {ranks: {n0: 1}, model: m, role: producer, peer: d, kv_connector: {mooncake: {kv_port: PORT}}}

@@ -4,29 +4,32 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import json
 import logging
 import os
 import signal
 import socket
 import ssl
+import uuid
 from collections.abc import Awaitable, Callable
 
 from aiohttp import web
 from prometheus_client import Counter
 
 from yrnode.extras.fake_vllm.completions import BadRequest, Completions, build_error_body
-from yrnode.extras.fake_vllm.fault_tolerance_api import BASE_PATH, FaultToleranceApi
 from yrnode.extras.fake_vllm.faults import Faults
 from yrnode.extras.fake_vllm.frontend import EngineDeadError, Frontend
-from yrnode.extras.fake_vllm.link import Link
+from yrnode.extras.fake_vllm.link import Link, Message
 from yrnode.extras.fake_vllm.metrics_page import MetricsPage
-from yrnode.extras.fake_vllm.options import RELEASE, VERSION, VllmOptions
+from yrnode.extras.fake_vllm.options import HAS_SCALE_DOWN, RELEASE, VERSION, VllmOptions
 from yrnode.extras.fake_vllm.other_tasks import OtherTasks
 from yrnode.extras.fake_vllm.process_titles import write_access_line, write_log_record
 from yrnode.extras.fake_vllm.transfers import Transfers
 
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 UNCOUNTED_ROUTES = ("/metrics", "/health", "/load", "/ping", "/version")
+FAULT_TOLERANCE_PATH = "/v1/fault_tolerance" if HAS_SCALE_DOWN else "/fault_tolerance"
+INSTRUCTIONS = ("retry", "scale_down") if HAS_SCALE_DOWN else ("retry",)
 
 
 class VllmApiServer:
@@ -70,9 +73,8 @@ class VllmApiServer:
                 add_post(f"{prefix}/wake_up", self._wake_up)
                 add_get(f"{prefix}/is_sleeping", self._get_sleep_state)
             if self._options.enable_fault_tolerance:
-                fault_tolerance = FaultToleranceApi(self._frontend)
-                add_get(f"{prefix}{BASE_PATH}/status", fault_tolerance.get_status)
-                add_post(f"{prefix}{BASE_PATH}/apply", fault_tolerance.apply_instruction)
+                add_get(f"{prefix}{FAULT_TOLERANCE_PATH}/status", self._get_engine_status)
+                add_post(f"{prefix}{FAULT_TOLERANCE_PATH}/apply", self._apply_instruction)
 
     @web.middleware
     async def _count_response(self, request: web.Request, handler: Handler) -> web.StreamResponse:
@@ -156,6 +158,30 @@ class VllmApiServer:
     async def _get_sleep_state(self, _: web.Request) -> web.Response:
         return web.json_response({"is_sleeping": await self._frontend.call_sleep(None)})
 
+    async def _get_engine_status(self, _: web.Request) -> web.Response:
+        """The last one that each engine has sent."""
+        engines = [{"id": engine.metrics.rank, **engine.status_entry} for engine in self._frontend.engines]
+        return web.json_response({"schema_version": 1, "total_engines": len(engines), "engines": engines})
+
+    async def _apply_instruction(self, request: web.Request) -> web.Response:
+        try:
+            body = json.loads(await request.read())
+        except ValueError:
+            body = None
+        if problem := _find_instruction_problem(body) if isinstance(body, dict) else "Invalid JSON format":
+            raise BadRequest(problem, "Bad Request")
+        request_id = body["request_id"] if HAS_SCALE_DOWN else str(uuid.uuid4())
+        for engine in self._frontend.engines:
+            if engine.status_entry.get("ft_state") == "recovering":
+                write_log_record("WARNING", f"[FT] Rejecting {request_id}: another recovery is in progress")
+                continue
+            if HAS_SCALE_DOWN:
+                engine.status_entry.pop("ft_error", None)
+                engine.status_entry.update(ft_state="recovering", last_ft_request_id=request_id)
+            engine.send({"params": {}, **body, "op": "instruction", "request_id": request_id})
+        message = f"Request accepted; poll {FAULT_TOLERANCE_PATH}/status for updates."
+        return web.json_response({"message": message, "request_id": request_id}, status=202)
+
     async def _get_version(self, _: web.Request) -> web.Response:
         return web.json_response({"version": f"{VERSION}+fake"})
 
@@ -230,3 +256,19 @@ async def serve_requests(
 ) -> None:
     logging.getLogger("asyncio").setLevel(logging.CRITICAL)
     await VllmApiServer(options, stop_engines).run(links, http_socket)
+
+
+def _find_instruction_problem(body: Message) -> str | None:
+    params = body.get("params", {})
+    request_id = body.get("request_id")
+    if not body.get("instruction"):
+        return "'instruction' is required."
+    if body["instruction"] not in INSTRUCTIONS:
+        return f"Invalid instruction: '{body['instruction']}'."
+    if not isinstance(params, dict):
+        return "'params' must be an object."
+    if HAS_SCALE_DOWN and not (isinstance(request_id, str) and request_id):
+        return "'request_id' must be a non-empty string."
+    if RELEASE >= (0, 35) and not isinstance(params.get("abort", False), bool):
+        return "'abort' must be a boolean."
+    return None

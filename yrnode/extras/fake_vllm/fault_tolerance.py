@@ -13,7 +13,7 @@ import math
 import socket
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from pathlib import Path
 from typing import Any
 
@@ -21,11 +21,13 @@ from yrnode.extras.fake_vllm.data_parallel import DataParallelGroup
 from yrnode.extras.fake_vllm.link import Link, Message
 from yrnode.extras.fake_vllm.options import HAS_SCALE_DOWN, RELEASE, VllmOptions
 from yrnode.extras.fake_vllm.process_titles import write_log_record
-from yrnode.extras.fake_vllm.recovery_store import Address, exchange_values, is_reachable, start_store
 
 DIAGNOSIS_S = 0.1
 RETRY_S = 0.3
 WORKER_ERROR = "Worker failed with error '', please check the stack trace above for the root cause"
+Address = tuple[str, int]
+ANSWER_TIMEOUT_S = 3.0
+POLL_PERIOD_S = 0.02
 
 
 class FaultTolerance:
@@ -46,7 +48,7 @@ class FaultTolerance:
         self._send = send
         self._one_instruction = threading.Lock()
         self._attempts = 0
-        own = start_store((group.own_host if group else "127.0.0.1", 0), self._answer_probe)
+        own = _start_store((group.own_host if group else "127.0.0.1", 0), self._answer_probe)
         stores: list[Any] = group.gather([rank, *own]) if group else [[rank, *own]]
         self._members: dict[int, Address] = {member: (host, port) for member, host, port in stores}
         self._master = self._members[min(self._members)]
@@ -72,7 +74,7 @@ class FaultTolerance:
 
     def _diagnose(self) -> None:
         time.sleep(DIAGNOSIS_S)
-        reached = {rank for rank, store in self._members.items() if rank == self._rank or is_reachable(store)}
+        reached = {rank for rank, store in self._members.items() if rank == self._rank or _is_reachable(store)}
         ranks = range(self._options.data_parallel_size)
         workers = range(self._options.tensor_parallel_size)
         mask = [int(rank not in reached) for rank in ranks for _ in workers]
@@ -108,11 +110,11 @@ class FaultTolerance:
         key = request_id if HAS_SCALE_DOWN else str(self._attempts)
         timeout_s = self._options.fake_join_timeout if HAS_SCALE_DOWN else math.inf
         with socket.create_server((members[self._rank][0], 0)) as listener:
-            ports = exchange_values(master, f"join/{key}", self._rank, listener.getsockname()[1], members, timeout_s)
+            ports = _exchange_values(master, f"join/{key}", self._rank, listener.getsockname()[1], members, timeout_s)
             if ports is None:
                 raise RuntimeError(f"[FT] Not all engines joined recovery round {request_id}")
             vote = self._simulate_rebuild(self._options.fake_scale_down_time if scales_down else RETRY_S)
-            votes = exchange_values(master, f"vote/{key}", self._rank, vote, members, timeout_s)
+            votes = _exchange_values(master, f"vote/{key}", self._rank, vote, members, timeout_s)
             if votes is None or not all(votes.values()):
                 if scales_down:
                     self._set_status("dead")
@@ -147,7 +149,7 @@ class FaultTolerance:
         if not isinstance(host, str) or not isinstance(port, int):
             raise RuntimeError("[FT] dp_master_ip and dp_store_port are required to remove the lowest rank")
         if self._rank == min(members) and (host, port) not in self._own_stores:
-            self._own_stores.add(start_store((host, port), self._answer_probe))
+            self._own_stores.add(_start_store((host, port), self._answer_probe))
         return members, (host, port)
 
     def _simulate_rebuild(self, duration_s: float) -> bool:
@@ -158,3 +160,53 @@ class FaultTolerance:
                 time.sleep(0.05)
             return outcome != "fail"
         return True
+
+
+def _start_store(address: Address, answer_probe: Callable[[], bool]) -> Address:
+    """Serve the store through which the ranks find each other again after a fault, and return its address.
+
+    It runs in a thread until the process ends, and keeps the values of old attempts.
+    """
+    listener = socket.create_server(address)
+    values: dict[str, dict[int, Any]] = {}
+
+    def serve() -> None:
+        while True:
+            with contextlib.suppress(OSError, ValueError), listener.accept()[0] as sock:
+                link = Link(sock)
+                match link.receive(ANSWER_TIMEOUT_S):
+                    case {"op": "probe"}:
+                        link.send({"is_alive": answer_probe()})
+                    case {"key": key, "rank": rank, "value": value}:
+                        values.setdefault(key, {})[rank] = value
+                        link.send({"values": list(values[key].items())})
+
+    threading.Thread(target=serve, daemon=True).start()
+    return address[0], listener.getsockname()[1]
+
+
+def _is_reachable(store: Address) -> bool:
+    return bool(_request(store, {"op": "probe"}).get("is_alive"))
+
+
+def _exchange_values(
+    store: Address, key: str, rank: int, value: Any, ranks: Collection[int], timeout_s: float
+) -> dict[int, Any] | None:
+    """Store the value of one rank, and return those of all ranks. Return None if one is missing after the timeout."""
+    deadline = time.monotonic() + timeout_s
+    while time.monotonic() < deadline:
+        values = dict(_request(store, {"key": key, "rank": rank, "value": value}).get("values", ()))
+        if values.keys() >= set(ranks):
+            return values
+        time.sleep(POLL_PERIOD_S)
+    return None
+
+
+def _request(store: Address, message: Message) -> Message:
+    try:
+        with socket.create_connection(store, ANSWER_TIMEOUT_S) as sock:
+            link = Link(sock)
+            link.send(message)
+            return link.receive(ANSWER_TIMEOUT_S) or {}
+    except OSError:
+        return {}

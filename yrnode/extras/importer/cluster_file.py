@@ -13,7 +13,7 @@ becomes
       serve: {ranks: {n0: 1}, tensor_parallel: 2, port: 8000, model: /models/a}
 
 shell/ lists the processes that the scripts start, rank_placement.py finds their nodes, script_reader.py sorts them,
-grouping.py combines the servers of one group, and this module writes the sections of the file.
+groups.py combines the servers of one group, and this module writes the sections of the file.
 """
 
 import os
@@ -26,9 +26,7 @@ from typing import Any
 from yrnode.config.group import Group
 from yrnode.config.yaml import KeyPath
 from yrnode.extras.importer.cluster_services import ServiceSections
-from yrnode.extras.importer.group_connectors import convert_group_connectors
-from yrnode.extras.importer.grouping import group_servers
-from yrnode.extras.importer.groups import GroupEntry, YamlTable
+from yrnode.extras.importer.groups import GroupEntry, YamlTable, convert_group_connectors, group_servers
 from yrnode.extras.importer.model import partial_values
 from yrnode.extras.importer.model.import_notes import ImportNotes
 from yrnode.extras.importer.model.started_process import StartedProcess

@@ -1,4 +1,4 @@
-"""Build an entry of `groups` from the `vllm serve` commands that belong together.
+"""Find the `vllm serve` commands that belong together, and build their entry of `groups`.
 
 Two commands with `--data-parallel-size 2`, the same `--data-parallel-address` and the ranks 0 and 1 become
 
@@ -8,12 +8,13 @@ Two commands with `--data-parallel-size 2`, the same `--data-parallel-address` a
 """
 
 from collections import Counter, defaultdict
-from collections.abc import Mapping, Sequence
+from collections.abc import Hashable, Mapping, Sequence
 from typing import Any, TypeAlias
 
 from yrnode.config.kv_connectors import KV_TRANSFER_KEY
-from yrnode.extras.importer.addresses import ALL_ADDRESSES
+from yrnode.extras.importer.addresses import ALL_ADDRESSES, is_address, is_loopback
 from yrnode.extras.importer.flags import format_flag_value, get_flag_words, parse_number
+from yrnode.extras.importer.kv_connectors import ConnectorSettings, convert_connectors, list_connectors
 from yrnode.extras.importer.model import partial_values
 from yrnode.extras.importer.model.import_notes import ImportNotes
 from yrnode.extras.importer.nodes import NodeDrafts
@@ -28,6 +29,55 @@ from yrnode.extras.importer.vllm import API_SERVERS, DEVICES, ServeCommand, Vllm
 YamlTable: TypeAlias = dict[str, Any]
 
 DEFAULT_START_TIMEOUT_S = 1800
+_ROLE_ORDER = ("producer", "consumer", "both")
+_SIDES = {"producer": "prefill", "consumer": "decode"}
+
+
+def group_servers(servers: Sequence[ServeCommand], notes: ImportNotes) -> list[list[ServeCommand]]:
+    """Group the servers that connect to the same rank 0. Prefill groups come first, each in the order of ranks."""
+    by_key: dict[Hashable, list[dict[tuple[int, int], ServeCommand]]] = {}
+    for server in servers:
+        position = server.first_rank, server.part
+        twins = by_key.setdefault(_identify_group(server), [])
+        group = next((group for group in twins if position not in group), None)
+        if group is not None:
+            group[position] = server
+        elif twins and is_address(server.first_node_address):
+            reason = "left out, because another script starts the same rank of the same group"
+            notes.not_read.add(server.source, f"rank {server.first_rank}", reason)
+        else:
+            twins.append({position: server})
+    groups = [[group[position] for position in sorted(group)] for twins in by_key.values() for group in twins]
+    for members in groups:
+        _report_missing_ranks(members, notes)
+    return sorted(groups, key=lambda group: _ROLE_ORDER.index(group[0].role))
+
+
+def _identify_group(server: ServeCommand) -> Hashable:
+    if server.rank_count >= server.group_size and server.nodes_per_rank == 1:
+        return server
+    address = server.first_node_address
+    # vLLM's default is a loopback address, which only the ranks of one node share.
+    node = server.process.address if not address or is_loopback(address) else ""
+    return address, node, server.rpc_port, str(server.args.get("master-port")), server.group_size, server.role
+
+
+def _report_missing_ranks(group: Sequence[ServeCommand], notes: ImportNotes) -> None:
+    reason = "no script starts them; import the scripts of all nodes together"
+    size = group[0].group_size
+    ranks = [server for server in group if server.part == 0] or group[:1]
+    ends = [0, *(server.first_rank + server.rank_count for server in ranks)]
+    starts = [*(server.first_rank for server in ranks), size]
+    for server, first, end in zip((*ranks, ranks[-1]), ends, starts, strict=True):
+        if first < end:
+            text = f"rank {first}" if first == end - 1 else f"ranks {first} to {end - 1}"
+            notes.unresolved.add(server.source, f"{text} of {size}", reason)
+        elif first > end:
+            reason_of_overlap = "started twice, or beyond --data-parallel-size; correct ranks in the cluster file"
+            notes.unresolved.add(server.source, f"rank {end} of {size}", reason_of_overlap)
+    node_count = len(ranks) * group[0].nodes_per_rank
+    if len(group) < node_count:
+        notes.unresolved.add(group[0].source, f"{node_count - len(group)} of the nodes of --nnodes", reason)
 
 
 class GroupEntry:
@@ -173,3 +223,62 @@ def _find_usual_values(tables: Sequence[YamlTable]) -> YamlTable:
 
 def _subtract(table: YamlTable, inherited: YamlTable) -> YamlTable:
     return {key: value for key, value in table.items() if key not in inherited or repr(inherited[key]) != repr(value)}
+
+
+def convert_group_connectors(
+    groups: Mapping[str, Sequence[ServeCommand]], notes: ImportNotes
+) -> dict[str, YamlTable]:
+    """Return the value of `kv_connector` for each group to which it gives the same connectors as vLLM's JSON."""
+    heads = {name: servers[0] for name, servers in groups.items()}
+    _compare_widths(list(heads.values()), notes)
+    found = {name: settings for name, servers in groups.items() if (settings := _convert_common(servers))}
+    # yrnode derives Mooncake's sizes from the groups of both roles.
+    paired = {name: head for name, head in heads.items() if head.role in _SIDES}
+    sizes = {head.role: _get_size(head) for head in paired.values()}
+    expected = sizes.get("producer"), sizes.get("consumer")
+    fits = len(sizes) == len(_SIDES) and all(
+        name in found and found[name].sizes == expected and _get_size(head) == sizes[head.role]
+        for name, head in paired.items()
+    )
+    usable = {name: s.keys for name, s in found.items() if "mooncake" not in s.keys or (fits and name in paired)}
+    for name in usable:
+        _report_lookup_port(groups[name], notes)
+    return usable
+
+
+def _convert_common(servers: Sequence[ServeCommand]) -> ConnectorSettings | None:
+    """Return None unless all servers have the same connectors."""
+    first = convert_connectors(servers[0].transfer_config)
+    for server in servers:
+        own = convert_connectors(server.transfer_config)
+        if first is None or own is None or (own.keys, own.sizes) != (first.keys, first.sizes):
+            return None
+        if any(flag.startswith("kv-transfer-config.") for flag in server.args):
+            return None
+    return first
+
+
+def _get_size(head: ServeCommand) -> dict[str, int]:
+    return {"dp_size": head.group_size, "tp_size": head.tensor_parallel}
+
+
+def _report_lookup_port(servers: Sequence[ServeCommand], notes: ImportNotes) -> None:
+    for server in servers:
+        settings = convert_connectors(server.transfer_config)
+        if settings and settings.lookup_port not in ("", str(server.first_rank)):
+            reason = f"becomes {server.first_rank}, because each rank of a node needs its own number"
+            notes.dropped.add(server.source, f'"lookup_rpc_port": "{settings.lookup_port}"', reason)
+            return
+
+
+def _compare_widths(heads: Sequence[ServeCommand], notes: ImportNotes) -> None:
+    """Mooncake splits the blocks by the `tp_size` of both roles."""
+    for role, side in _SIDES.items():
+        actual = {str(head.tensor_parallel) for head in heads if head.role == role}
+        for head in heads if actual else ():
+            for connector in list_connectors(head.transfer_config):
+                extra = connector.get("kv_connector_extra_config")
+                sizes = extra.get(side) if isinstance(extra, dict) else None
+                if isinstance(sizes, dict) and "tp_size" in sizes and str(sizes["tp_size"]) not in actual:
+                    text = f"Mooncake's tp_size of the {role}: {sizes['tp_size']}"
+                    notes.unresolved.add(head.source, text, f"no {side} group has this size; correct it")

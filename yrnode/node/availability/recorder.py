@@ -7,15 +7,20 @@ import contextlib
 import logging
 import math
 import time
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from yrnode.explain.availability import sharing
 from yrnode.explain.availability.journal import MAX_DETECTION_S, Observation, add_observation
-from yrnode.explain.availability.timeline import cut_timeline, limit_timeline, merge_timelines, shift_timeline
+from yrnode.explain.availability.timeline import (
+    continue_timeline,
+    cut_timeline,
+    limit_timeline,
+    merge_timelines,
+    shift_timeline,
+)
 from yrnode.model.availability import History, Timeline
 from yrnode.model.snapshot import Snapshot
-from yrnode.node.availability.local_history import LocalHistory
 from yrnode.node.state import NodeState
 from yrnode.saved_file import SavedFile
 from yrnode.store.availability import HistoryStore, StoredHistory
@@ -36,6 +41,24 @@ MAX_BYTES_PER_S = 10_000
 """Of the writes to etcd, which keeps every value for an hour."""
 
 
+@dataclass(frozen=True)
+class _LocalHistory:
+    """What this node knows: its own journal, and its copy of the shared history.
+
+    `journal`: in monotonic seconds. `epoch_s`: the clock of the history minus the monotonic clock.
+    `corrects_from`: on the recorder, where its own part of the history begins.
+    """
+
+    copy: History
+    epoch_s: float
+    journal: Timeline = ()
+    corrects_from: float = math.inf
+
+    def build_timeline(self) -> Timeline:
+        own = shift_timeline(self.journal, self.epoch_s)
+        return limit_timeline(merge_timelines(continue_timeline(self.copy.intervals, own), own, self.corrects_from))
+
+
 class AvailabilityRecorder:
     """`add_observation` is called on each reconcile, and `synchronize` once per `PERIOD_S`."""
 
@@ -47,7 +70,7 @@ class AvailabilityRecorder:
         saved = (
             self._file.load(lambda damage: log.warning("the saved availability is ignored: %s", damage)) or History()
         )
-        self._local = LocalHistory(saved, node_state.wall_offset_s + saved.offset_s)
+        self._local = _LocalHistory(saved, node_state.wall_offset_s + saved.offset_s)
         self._keep_clock_ahead()
         self._stored = StoredHistory()
         self._is_aligned = False
@@ -104,7 +127,7 @@ class AvailabilityRecorder:
             self._local = replace(self._local, journal=limit_timeline(self._local.journal))
             self._lane.submit(self._write_file, self._local, self._offset_s)
 
-    def _write_file(self, local: LocalHistory, offset_s: float) -> None:
+    def _write_file(self, local: _LocalHistory, offset_s: float) -> None:
         """In a thread, since a long timeline takes time to build. The check of `state_dir` reports a full disk."""
         self._file.write(replace(local.copy, intervals=local.build_timeline(), offset_s=offset_s))
 

@@ -12,19 +12,14 @@ import contextlib
 import logging
 import os
 import signal
+import socket
+import struct
 import time
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import NoReturn
 
 from yrnode.node.container.contract import BLOCKED_SIGNALS, EXIT_DETACHED, INIT_PID_VARIABLE
-from yrnode.node.container.daemon_restart import (
-    STABLE_RUNTIME_S,
-    ExitInit,
-    compute_restart_delay,
-    decide_daemon_restart,
-)
-from yrnode.node.container.notify_socket import NotifySocket
 from yrnode.process.exit import ProcessExit
 from yrnode.process.subreaper import become_subreaper
 
@@ -41,6 +36,16 @@ _MAX_REAPED = 256
 """In one pass, so that many orphans do not delay the handling of signals."""
 _SYSTEMD_VARIABLES = ("INVOCATION_ID", "SYSTEMD_EXEC_PID", "WATCHDOG_PID")
 """Set by a systemd that started this process. They are not valid for the daemon."""
+MIN_DELAY_S = 0.2
+MAX_DELAY_S = 30.0
+STABLE_RUNTIME_S = 60.0
+"""After a daemon has run for this long, its exit counts as the first failure again."""
+MAX_SHUTDOWN_DELAY_S = 1.0
+SHUTDOWN_RESTART_LIMIT = 5
+_MAX_MESSAGE_BYTES = 4096
+_MAX_MESSAGES = 100
+"""Per call: a sender that never pauses must not keep the init process busy."""
+_CREDENTIALS = struct.Struct("3i")
 
 
 @dataclass
@@ -81,7 +86,7 @@ class InitProcess:
             become_subreaper()
         except OSError as e:
             log.warning("cannot adopt orphaned processes: %s", e)
-        self._notify_socket = NotifySocket()
+        self._notify_socket = _NotifySocket()
         self._checked_at = time.monotonic()
         while self._exit_code is None:
             try:
@@ -211,14 +216,77 @@ class InitProcess:
         if code != EXIT_DETACHED:
             self._failures += 1
         exit_code = code if code >= 0 else None
-        decision = decide_daemon_restart(exit_code, self._served, self._stopping, self._failures)
-        if isinstance(decision, ExitInit):
-            self._exit_code = decision.exit_code
-            if self._stopping and decision.exit_code:
+        self._exit_code = decide_exit_code(exit_code, self._served, self._stopping, self._failures)
+        if self._exit_code is not None:
+            if self._stopping and self._exit_code:
                 log.error("stopping the components failed; those that still run end with the container")
             return
-        self._start_at = now + decision.delay_s
+        delay_s = compute_restart_delay(self._failures, self._stopping)
+        self._start_at = now + delay_s
         if code != EXIT_DETACHED:
             reason = ProcessExit(code=code) if code >= 0 else ProcessExit(signal=-code)
             text = "yrnode (pid %d) %s; restarting it in %.1f s, components keep running"
-            log.warning(text, daemon.pid, reason, decision.delay_s)
+            log.warning(text, daemon.pid, reason, delay_s)
+
+
+def decide_exit_code(code: int | None, served: bool, stopping: bool, failures: int) -> int | None:
+    """Return the exit code of the init process after that of the daemon, or None if another daemon follows.
+
+    `code`: the daemon's exit code, None after a signal. `served`: a daemon has supervised components before.
+    `stopping`: the container is to stop. `failures`: consecutive unexpected exits, with this one.
+
+    If the first daemon refuses to start, for example because of an error in the cluster file, the container ends with
+    its exit code. Once components may run, there is always another daemon: neither a later error in the file nor a
+    full disk is a reason to end the engines.
+    """
+    if code == 0:
+        return 0
+    if code is not None and code != EXIT_DETACHED and not served:
+        return code
+    return 1 if stopping and failures > SHUTDOWN_RESTART_LIMIT else None
+
+
+def compute_restart_delay(failures: int, stopping: bool = False) -> float:
+    """0 without a failure, then doubled with each one up to a limit."""
+    limit_s = MAX_SHUTDOWN_DELAY_S if stopping else MAX_DELAY_S
+    return float(min(limit_s, MIN_DELAY_S * 2 ** (min(failures, 20) - 1))) if failures > 0 else 0.0
+
+
+class _NotifySocket:
+    """Receives what the daemon would send to systemd, such as READY=1 and WATCHDOG=1 (see sd_notify(3)).
+
+    It is a datagram socket in the abstract namespace, which needs no directory and ends with its process.
+
+    If the container uses the host's network, any process of the host can send to it. The kernel adds the sender's pid
+    to each message, so only the daemon's are read.
+    """
+
+    def __init__(self) -> None:
+        self._socket = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM | socket.SOCK_CLOEXEC | socket.SOCK_NONBLOCK)
+        self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_PASSCRED, 1)
+        # The kernel chooses a free name.
+        self._socket.bind("")
+
+    @property
+    def address(self) -> str:
+        """The value of NOTIFY_SOCKET."""
+        name: bytes = self._socket.getsockname()
+        return "@" + name[1:].decode("ascii")
+
+    def read_messages(self, pid: int) -> set[str]:
+        """The lines that this process has sent since the last call, such as `{"WATCHDOG=1"}`. Does not wait."""
+        lines: set[str] = set()
+        for _ in range(_MAX_MESSAGES):
+            try:
+                data, ancillary, _, _ = self._socket.recvmsg(_MAX_MESSAGE_BYTES, socket.CMSG_SPACE(_CREDENTIALS.size))
+            except OSError:
+                break
+            for level, kind, credentials in ancillary:
+                if (level, kind) == (socket.SOL_SOCKET, socket.SCM_CREDENTIALS):
+                    with contextlib.suppress(struct.error):
+                        if _CREDENTIALS.unpack(credentials)[0] == pid:
+                            lines.update(data.decode("utf-8", "replace").split("\n"))
+        return lines
+
+    def close(self) -> None:
+        self._socket.close()

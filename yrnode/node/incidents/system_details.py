@@ -12,10 +12,11 @@ The stop may come long after the exit, for example while healing is paused. So t
 from __future__ import annotations
 
 import asyncio
+import re
 import signal
 import time
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import replace
 
 from yrnode.model.cause import MAX_DETAIL_LENGTH, Cause, Reason
@@ -24,9 +25,11 @@ from yrnode.model.known_errors import PROCESS_DIED, name_error
 from yrnode.model.lifecycle import Tier
 from yrnode.model.redaction import shorten_text
 from yrnode.model.snapshot import ComponentView
-from yrnode.node.incidents import system_tools
 from yrnode.node.state import NodeState
 from yrnode.process.control_group import ControlGroup
+from yrnode.programs.base.preflight.command import run_command, run_commands
+from yrnode.programs.vllm.preflight import npus
+from yrnode.programs.vllm.preflight.npu_smi import parse_npu_info
 from yrnode.telemetry.events import EventLog
 
 SAMPLE_PERIOD_S = 1.0
@@ -38,6 +41,16 @@ REPORT_DELAY_S = 2.0
 REPORT_PAUSE_S = 30.0
 KERNEL_LOG_S = 60.0
 MAX_INCREMENTS = 256
+MAX_KERNEL_LINES = 5000
+_UPTIME = re.compile(r"\[\s*(\d+\.\d+)\]")
+_KERNEL_FAULTS = (
+    r"out of memory.*killed process",
+    r"fork rejected by pids controller",
+    r"segfault at|general protection|unhandled .*(fault|exception)",
+    r"blocked for more than \d+ seconds|soft lockup|nfs: server .* not responding",
+    r"\b(ascend|davinci|devdrv|devmm).*\b(error|fault|failed|lost)\b",
+    r"\blink (is )?down\b",
+)
 
 
 class CounterHistory:
@@ -151,7 +164,7 @@ class SystemDetails:
             self._has_unreported.clear()
             # Findings about the whole host are reported once.
             target = min(failures, key=lambda name: failures[name].reason is not Reason.OUT_OF_MEMORY)
-            lines = await asyncio.to_thread(system_tools.read_kernel_faults, KERNEL_LOG_S + postponed_s)
+            lines = await asyncio.to_thread(read_kernel_faults, KERNEL_LOG_S + postponed_s)
             findings = [*lines, *self._describe_other_oom_kills()]
             for finding in findings:
                 if finding not in reported:
@@ -173,7 +186,7 @@ class SystemDetails:
         if not ranks:
             return
         numbers = {number for rank in ranks for number in rank.device_shares}
-        faults = await asyncio.to_thread(system_tools.read_npu_faults, numbers, ranks[0].env)
+        faults = await asyncio.to_thread(read_npu_faults, numbers, ranks[0].env)
         for rank in ranks:
             if found := [f"NPU {number}: {faults[number]}" for number in rank.device_shares if number in faults]:
                 self._emit(rank.name, failures[rank.name], "; ".join(found))
@@ -202,3 +215,41 @@ def _may_have_been_killed(view: ComponentView, cause: Cause) -> bool:
 
 def _prepend_detail(cause: Cause, text: str) -> Cause:
     return replace(cause, detail=shorten_text(f"{text}; {cause.detail}" if cause.detail else text, MAX_DETAIL_LENGTH))
+
+
+# The system's tools. Each runs for a limited time, in a thread. A missing one finds nothing.
+
+
+def read_kernel_faults(last_s: float) -> list[str]:
+    """The newest line for each kind of fault, with its time. The lines may be about any process of the host."""
+    options = f"--since=-{last_s:.0f}s", f"--lines={MAX_KERNEL_LINES}", "--reverse", "--output=short-iso"
+    lines = run_command(["journalctl", "-k", "--quiet", "--no-hostname", *options]).output.splitlines()
+    lines = lines or _read_kernel_buffer(last_s)
+    patterns = (re.compile(fault, re.IGNORECASE) for fault in _KERNEL_FAULTS)
+    return sorted({line for pattern in patterns if (line := next(filter(pattern.search, lines), ""))})
+
+
+def _read_kernel_buffer(last_s: float) -> list[str]:
+    """For a host or container without a journal. The newest line is the first."""
+    since = time.monotonic() - last_s
+    stamps = map(_UPTIME.match, reversed(run_command(["dmesg"]).output.splitlines()[-MAX_KERNEL_LINES:]))
+    return [stamp.string for stamp in stamps if stamp and float(stamp[1]) >= since]
+
+
+def read_npu_faults(numbers: Collection[int], env: Mapping[str, str]) -> dict[int, str]:
+    """What is wrong with these devices, by number. Example: `{3: "health Alarm, link DOWN"}`."""
+    faults: dict[int, list[str]] = {number: [] for number in numbers}
+    if numbers and (tool := npus.find_driver_tool(env, npus.TOOL)):
+        result = run_command([tool, "info"], env)
+        devices = parse_npu_info(result.output)
+        for number in numbers:
+            if number in devices and devices[number].health != "OK":
+                faults[number].append(f"health {devices[number].health}")
+            elif number not in devices and result.error:
+                faults[number].append(f"health unknown ({npus.TOOL}: {result.error})")
+    if numbers and (tool := npus.find_driver_tool(env, npus.LINK_TOOL)):
+        results = run_commands([npus.build_link_command(tool, number) for number in numbers], env)
+        for number, result in zip(numbers, results, strict=True):
+            if npus.parse_link_status(result.output) == "DOWN":
+                faults[number].append("link DOWN")
+    return {number: ", ".join(found) for number, found in faults.items() if found}

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator
@@ -10,6 +11,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from yrnode import threads
 from yrnode.config.cluster import Cluster
 from yrnode.explain.incidents import situation
 from yrnode.explain.incidents.headline import ServingState
@@ -17,14 +19,22 @@ from yrnode.explain.incidents.overview import build_overview
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.errors import RequestRejected
 from yrnode.model.event import EventType
-from yrnode.model.notification import Delivery, Notification, NotifyFault, NotifyStatus, SenderReport, Situation
+from yrnode.model.notification import (
+    Delivery,
+    DeliveryLog,
+    Notification,
+    NotifyFault,
+    NotifyStatus,
+    SenderReport,
+    Situation,
+)
 from yrnode.model.snapshot import Snapshot
 from yrnode.node import background
-from yrnode.node.notifications.delivery_file import DeliveryFile
 from yrnode.node.notifications.sender_links import SenderAddresses, SenderLinks
 from yrnode.node.notifications.webhook_client import DeliveryFailed, WebhookClient
 from yrnode.node.state import NodeState
 from yrnode.policy.cluster import notifications as policy
+from yrnode.saved_file import SavedFile
 from yrnode.telemetry.events import EventLog
 
 if TYPE_CHECKING:
@@ -40,6 +50,39 @@ CLOSE_TIMEOUT_S = 3.0
 
 WriteText = Callable[[Notification, Snapshot, str], str]
 """Returns the text of a message in a language."""
+DELIVERIES_FILE = "notifications.json"
+SAVE_TIMEOUT_S = 1.0
+"""A full or frozen disk must not prevent the message about it."""
+
+
+class _DeliveryFile:
+    """This node's copy of the delivery log, and its file in `state_dir`.
+
+    The constructor reads the file. A damaged one counts as absent: the other senders have its content too.
+    """
+
+    def __init__(self, state_dir: Path) -> None:
+        self._file = SavedFile(state_dir / DELIVERIES_FILE, DeliveryLog, "which notifications were sent")
+        self._changed_at: dict[str, float] = {}
+        self.log = self._file.load() or DeliveryLog()
+
+    def get_unchanged_s(self, receiver: str, now: float) -> float:
+        """Since this daemon has last seen an attempt of any node."""
+        return now - self._changed_at.get(receiver, -math.inf)
+
+    def update_log(self, new: DeliveryLog) -> None:
+        if new != self.log:
+            changed = [name for name, delivery in new.deliveries.items() if delivery != self.log.get_delivery(name)]
+            self._changed_at |= dict.fromkeys(changed, time.monotonic())
+            self.log = new
+            self._file.save(self.log)
+
+    def update_delivery(self, receiver: str, delivery: Delivery) -> None:
+        if delivery != self.log.get_delivery(receiver):
+            self.update_log(replace(self.log, deliveries={**self.log.deliveries, receiver: delivery}))
+
+    async def wait_until_saved(self) -> None:
+        await threads.wait_until_done(self._file.save(self.log), SAVE_TIMEOUT_S)
 
 
 class Notifier:
@@ -57,7 +100,7 @@ class Notifier:
         self._events = events
         self._get_cluster = get_cluster
         self._write_text = write_text
-        self._file = DeliveryFile(state_dir)
+        self._file = _DeliveryFile(state_dir)
         self._clients: dict[str, WebhookClient] = {}
         self._links: SenderLinks | None = None
         self._report = SenderReport(get_cluster().cluster, node_state.node_name)

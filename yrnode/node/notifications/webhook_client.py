@@ -140,7 +140,7 @@ def _read_secret(file: Path | None) -> str:
 
 @functools.cache
 def _create_tls_context() -> ssl.SSLContext:
-    """With the system's CAs, which aiohttp's own context lacks: see `cli/fast_imports.py`."""
+    """With the system's CAs, which aiohttp's own context lacks: see `cli/run.py`."""
     return ssl.create_default_context()
 
 

@@ -4,28 +4,32 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Callable, Iterable
+import os
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import replace
 from functools import partial
+from pathlib import Path
 
 from yrnode.config.load import read_text
+from yrnode.config.replacements import exchange_roles, list_distinct_nodes
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.errors import UsageError
 from yrnode.model.event import CONFIG, EventType
 from yrnode.model.flag_check import FlagCheck, FlagResult
 from yrnode.model.lifecycle import Tier
+from yrnode.model.limits import END
 from yrnode.model.rendered import RevisionView
 from yrnode.model.revision import RevisionCheck, get_number, list_hashes, name_revision
 from yrnode.model.snapshot import Snapshot
 from yrnode.model.spec import ComponentSpec
 from yrnode.node import background
 from yrnode.node.revisions.library import RevisionLibrary
-from yrnode.node.revisions.spare_check import find_spare_problem
-from yrnode.node.revisions.weights_time import read_change_times
+from yrnode.node.revisions.rendering import LoadedRevision, Renderer
 from yrnode.policy.revisions.current import choose_current
 from yrnode.programs.base.preflight.finding import PreflightContext
 from yrnode.programs.host_checks import find_revision_problem
 from yrnode.programs.registry import PROGRAMS
+from yrnode.programs.specs import build_specs
 from yrnode.telemetry.events import EventLog
 from yrnode.threads import Lane
 from yrnode.timing import run_with_timeout
@@ -85,7 +89,7 @@ class RevisionValidator:
 
     async def _check_revision(self, revision: str) -> None:
         await self.compare_own_file()
-        while problem := await asyncio.to_thread(find_spare_problem, self._library.renderer, self._library.current):
+        while problem := await asyncio.to_thread(_find_spare_problem, self._library.renderer, self._library.current):
             self._record_check(RevisionCheck(revision, self._state.redact(problem)))
             await asyncio.sleep(RETRY_DELAY_S)
         running = sorted(set(self._state.revisions.installed.values()) - {revision}, key=get_number)
@@ -194,3 +198,45 @@ class RevisionValidator:
 
     async def close(self) -> None:
         await background.cancel_tasks(*self._tasks.values())
+
+
+def _find_spare_problem(renderer: Renderer, current: LoadedRevision) -> str:
+    """Return what would certainly prevent this spare from starting the components of another node. Blocks.
+
+    An empty string if there is nothing, or if this node is no spare.
+    """
+    if renderer.node not in current.cluster.spares.nodes:
+        return ""
+    for node in list_distinct_nodes(current.cluster):
+        cluster = exchange_roles(current.cluster, node, renderer.node)
+        try:
+            host = renderer.create_host(replace(current, cluster=cluster), cluster)
+            problem = find_revision_problem(PreflightContext(host, build_specs(host), node_running=True), None, ())
+        except UsageError as e:
+            problem = e.lines[0]
+        if problem:
+            return f"in place of {node}: {problem}"
+    return ""
+
+
+def read_change_times(models: Mapping[str, str]) -> dict[str, float]:
+    """When the files of the models were last changed. Older KV blocks may be from other weights.
+
+    `models` and the result are by group. A model that is no local path is left out. Blocks.
+    """
+    times = {group: max(_list_change_times(Path(model)), default=0.0) for group, model in models.items()}
+    return {group: min(time, END - 1) for group, time in times.items() if time > 0}
+
+
+def _list_change_times(model: Path) -> Iterator[float]:
+    """A copy can keep the time of modification, but not that of the inode. A link may have got another target."""
+    if not model.is_absolute():
+        return
+    paths = [model, *filter(os.path.islink, model.parents)]
+    with contextlib.suppress(OSError):
+        paths += model.iterdir()
+    for path in paths:
+        with contextlib.suppress(OSError):
+            yield path.lstat().st_ctime
+            if path.is_relative_to(model):
+                yield path.stat().st_ctime

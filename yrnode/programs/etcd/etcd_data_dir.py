@@ -1,4 +1,4 @@
-"""Check that an etcd data directory belongs to this node. etcd starts on any data, and takes the cluster from it."""
+"""Find data directories with which etcd must not start. etcd starts on any data, and takes the cluster from it."""
 
 from __future__ import annotations
 
@@ -6,11 +6,15 @@ import contextlib
 import fcntl
 import json
 import os
+from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.etcd_member import EtcdDataState
 from yrnode.model.spec import ComponentSpec
+from yrnode.process.cleanup import inventory
+from yrnode.process.cleanup.leftover import Leftover, LeftoverStatus
 from yrnode.process.directories import list_foreign_entries
 from yrnode.process.instance_output import read_end
 from yrnode.process.paths import create_file, open_regular, rename_aside
@@ -20,6 +24,7 @@ OWNER_FILE = "yrnode.json"
 _MAX_OWNER_BYTES = 4096
 _MEMBER = "member"
 _DATABASE = "member/snap/db"
+ETCD_DATA = "etcd data"
 
 
 def find_other_owner(data_dir: Path, cluster: str, node: str) -> str:
@@ -151,3 +156,25 @@ def claim_data_dir(spec: ComponentSpec, owner: str) -> Cause | None:
         except OSError as e:
             problem = f"cannot write {e.filename}: {e.strerror}"
     return Cause(Reason.LEFTOVERS, f"cannot start: {problem}", "", spec.name) if problem else None
+
+
+def find_unusable_data(scope: inventory.InventoryScope) -> Iterator[Leftover]:
+    cluster, _, node = scope.owner.name.partition("/")
+    for spec in scope.specs:
+        if spec.data_dir is None:
+            continue
+        problem = find_other_owner(spec.data_dir, cluster, node)
+        if problem := problem or find_member_removal(spec.log_file):
+            user = find_lock_holder(spec.data_dir)
+            status = LeftoverStatus.IN_USE if user else LeftoverStatus.NOT_OURS
+            removal = partial(_move_data, spec.data_dir)
+            yield inventory.describe_files(
+                ETCD_DATA, [spec.data_dir], spec.name, status, user or problem, blocks_start=True, removal=removal
+            )
+
+
+def _move_data(data_dir: Path) -> str:
+    user = find_lock_holder(data_dir)
+    if not user:
+        rename_aside(data_dir, "moved")
+    return user

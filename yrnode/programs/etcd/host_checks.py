@@ -4,19 +4,26 @@ from __future__ import annotations
 
 from collections.abc import Collection
 
+from yrnode.config.cluster import Cluster
+from yrnode.config.etcd_access import ACCEPTANCE, DANGER, list_open_endpoints
 from yrnode.model.spec import ComponentSpec
-from yrnode.programs.base.preflight.finding import Checks, Stage
+from yrnode.process.cleanup import orphans
+from yrnode.programs.base.preflight.finding import Checks, Finding, PreflightContext, Stage
 from yrnode.programs.base.spec.host import Host
-from yrnode.programs.etcd import preflight_access, preflight_certificates, preflight_data_dir, preflight_version
+from yrnode.programs.etcd import etcd_data_dir, preflight_certificates, preflight_version
+
+DATA = "etcd data"
+ACCESS = "etcd access"
+NEEDED_ACCESS = "client certificates, which also keep out a web page that is open in a browser in this network"
 
 
 def list_checks(stage: Stage) -> Checks:
     match stage:
         case Stage.START:
-            return {preflight_data_dir.NAME: preflight_data_dir.check_etcd_data_dir}
+            return {DATA: _check_etcd_data_dir}
         case Stage.QUICK:
             return {
-                preflight_access.NAME: preflight_access.check_etcd_access,
+                ACCESS: check_etcd_access,
                 preflight_certificates.NAME: preflight_certificates.check_certificates,
             }
         case Stage.REVISION:
@@ -32,3 +39,47 @@ def describe_ignored_variables(host: Host, _: Collection[ComponentSpec]) -> list
     names = sorted(name for name in host.engine_env if name.startswith(("ETCD_", "ETCDCTL_")))
     effect = "ranks and the router get it, etcd does not: its settings are in etcd of the cluster file"
     return [f"env_from sets {', '.join(names)}: {effect}"] if names else []
+
+
+def _check_etcd_data_dir(context: PreflightContext) -> list[Finding]:
+    """It must be new or belong to this node, and no other etcd may use it."""
+    host = context.host
+    owner = context.host.owner
+    found = []
+    for spec in context.specs:
+        directory = spec.data_dir
+        if directory is None:
+            continue
+        problem = (
+            etcd_data_dir.find_other_owner(directory, host.cluster.cluster, host.node)
+            or etcd_data_dir.find_unwritable_files(directory)
+            or etcd_data_dir.find_shared_use(spec)
+        )
+        own_processes = orphans.build_mark_prefix(owner.name, spec.name)
+        if not problem and not orphans.find_own_processes(own_processes, owner.state_dir):
+            problem = etcd_data_dir.find_lock_holder(directory)
+        if problem:
+            # The problem ends with the advice.
+            found.append(Finding.start_blocker(DATA, f"etcd.data_dir: {problem}"))
+    return found or [Finding.ok(DATA, "belongs to this node, or does not exist yet")]
+
+
+def check_etcd_access(context: PreflightContext) -> list[Finding]:
+    return [evaluate_etcd_settings(context.host.cluster)]
+
+
+def evaluate_etcd_settings(cluster: Cluster) -> Finding:
+    """This needs only the cluster file, so it works on any host."""
+    if cluster.etcd.tls is not None and cluster.etcd.tls.cert is not None:
+        return Finding.ok(ACCESS, "with a client certificate")
+    endpoints = list_open_endpoints(cluster)
+    if not endpoints:
+        return Finding.ok(ACCESS, "from this host only, by all of its users; `yrnode certs` makes it private")
+    if cluster.network.trusted:
+        return Finding.ok(ACCESS, "from every host in the network, which the file states to be trusted")
+    advice = "run `yrnode certs --shared`: it creates the certificates and prints where to copy them"
+    if cluster.etcd.external:
+        advice = "configure this etcd to require client certificates, and name this node's in etcd.tls"
+    effect = "only the passwords of its users protect it" if cluster.etcd.auth else DANGER
+    message = f"{', '.join(endpoints)} accepts requests without a client certificate, so {effect}"
+    return Finding.warning(ACCESS, message, NEEDED_ACCESS, f"{advice}; to accept the risk, {ACCEPTANCE}")

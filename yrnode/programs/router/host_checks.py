@@ -28,11 +28,11 @@ def list_checks(stage: Stage) -> Checks:
 
             return {preflight_keepalived.NAME: preflight_keepalived.check_keepalived}
         case Stage.QUERY:
-            from yrnode.programs.router import preflight_flags, preflight_imports
+            from yrnode.programs.router import preflight_router
 
             return {
-                preflight_imports.NAME: preflight_imports.check_router_imports,
-                preflight_flags.NAME: preflight_flags.check_router_flags,
+                preflight_router.IMPORTS: preflight_router.check_router_imports,
+                preflight_router.FLAGS: preflight_router.check_router_flags,
             }
     return {}
 

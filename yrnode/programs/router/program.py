@@ -12,9 +12,8 @@ from yrnode.programs.base.process_check import PROCESS
 from yrnode.programs.base.program import CheckDescription, Program
 from yrnode.programs.base.spec.host import Host
 from yrnode.programs.router import host_checks, keepalived_spec, router_spec
-from yrnode.programs.router.other_models import OtherModelsCheck
 from yrnode.programs.router.rollout import ROLLOUT
-from yrnode.programs.router.router_completion import PROBE_TIMEOUT_S, RouterCompletionCheck
+from yrnode.programs.router.router_completion import PROBE_TIMEOUT_S, OtherModelsCheck, RouterCompletionCheck
 from yrnode.programs.router.router_health import RouterHealthCheck
 from yrnode.programs.vllm.checks.prompt_timing import schedule_prompts
 

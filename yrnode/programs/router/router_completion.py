@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
+from itertools import zip_longest
 
 import aiohttp
 
@@ -39,6 +40,7 @@ QUEUED_FACTOR = 8
 """A test that got no place is repeated so many times as often, unless it may hold a block of prefill."""
 FAILING_PERIODS = 3
 """Between two tests that fail with prefill and decode. Each may hold a block of prefill for minutes."""
+_WORST_FIRST = (CheckStatus.FAIL, CheckStatus.UNKNOWN, CheckStatus.OK)
 
 
 @dataclass(frozen=True)
@@ -249,3 +251,30 @@ class RouterCompletionCheck(Check):
             return fail("no answer", unavailable=1)
         except aiohttp.ClientError as e:
             return classify_request_error(e, describe_request_error(e))
+
+
+class OtherModelsCheck(Check):
+    """Tests the further models of a router; `completion` tests the first one that serves.
+
+    It only reports, because a restart of the router would interrupt the models that work.
+    """
+
+    def __init__(self, spec: CheckSpec, context: CheckContext) -> None:
+        super().__init__(spec, context)
+        self._tests: list[RouterCompletionCheck] = []
+
+    async def probe(self, subject: CheckSubject) -> CheckResult:
+        routes = self.context.get_shared(RouterContext).list_routes()[1:]
+        while len(self._tests) < len(routes):
+            self._tests.append(RouterCompletionCheck(self.spec, self.context))
+        # A test without a route withdraws its request.
+        results = await asyncio.gather(*(test.test_route(route) for test, route in zip_longest(self._tests, routes)))
+        named = (
+            replace(result, detail=f"{', '.join(route.answering)}: {result.detail}")
+            for route, result in zip(routes, results, strict=False)
+        )
+        return min(named, key=lambda result: _WORST_FIRST.index(result.status), default=ok("no further model serves"))
+
+    async def close(self) -> None:
+        for test in self._tests:
+            await test.close()

@@ -3,34 +3,61 @@
 A difference is either in the table of intended.py, or it becomes an `unresolved` note.
 """
 
+import os
 import re
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
+from pathlib import Path
 
+from yrnode.config.cluster import Cluster
+from yrnode.config.layout import list_backends
 from yrnode.config.limits import AboveLimit
+from yrnode.config.load import parse_cluster_file
 from yrnode.extras.importer.model.import_notes import ALL_SCRIPTS, ImportNote, ImportNotes, ScriptLine
-from yrnode.extras.importer.model.partial_values import format_unknown, has_only_variables, is_known
+from yrnode.extras.importer.model.partial_values import (
+    VARIABLE,
+    format_unknown,
+    has_only_variables,
+    is_known,
+    list_unknown_variables,
+    mark_unknown,
+)
 from yrnode.extras.importer.model.started_process import StartedProcess
 from yrnode.extras.importer.proof.compared_process import (
     COMMAND,
     ETCD,
     PROGRAM,
     VLLM,
+    VLLM_ROUTER_LISTS,
     WORKER,
     ComparedProcess,
     describe_process,
 )
 from yrnode.extras.importer.proof.differences import SettingDifference, list_differences, pair_processes
 from yrnode.extras.importer.proof.intended import ADDED_PROCESSES, ScriptFacts, find_intention
-from yrnode.extras.importer.proof.relative_paths import explain_relative_path
-from yrnode.extras.importer.proof.rendered_processes import FILE_NAME, list_rendered_processes
 from yrnode.extras.importer.proof.vllm_settings import read_config_file
 from yrnode.model.errors import UsageError
+from yrnode.model.layout import ROUTER
+from yrnode.model.lifecycle import Tier
 from yrnode.model.redaction import Redactor, find_secret_values, find_service_secrets, redact_service
+from yrnode.model.spec import ComponentSpec
+from yrnode.programs.base.spec.environment import filter_environment
+from yrnode.programs.base.spec.host import Host
+from yrnode.programs.specs import build_specs
 
 MAX_VALUE_LENGTH = 200
 _OWN_INSTALLATION = re.compile(r"(?!/usr/local/Ascend/|(/usr(/local)?)?/bin$).*/bin/?")
 """Such as a virtual environment."""
+FILE_NAME = "cluster.yaml"
+_RELATIVE_PATH = re.compile(
+    r"(^|[:= ])\.\.?/|(^|:)\.\.?(:|$)|^[\w-][\w./-]*\.(ya?ml|json|jinja2?|py|sh|conf|toml|txt|pem|crt|key)$"
+)
+"""Also as a part of a search path, or of `--lora-modules name=path`."""
+_PATH_SETTING = re.compile(r"(?i)((?<!module_)(?<!model_)path|[-_.](dir|folder|home|root)|file|certs|chat-template)$")
+"""The guides export MODEL_PATH only for their own command, often with a name on a model hub."""
+_MODEL_SETTING = re.compile(r"--(.*\.)?(model|tokenizer)|--lora-modules")
+_BARE_PATH = re.compile(r"(?i)(?!(true|false|on|off|yes|no|none|null|auto|[0-9]+)$)[\w.][\w./+@-]*")
+_PATH_ADVICE = "each component runs in a directory of its own; write an absolute path"
 
 
 @dataclass
@@ -59,7 +86,7 @@ def prove_import(text: str, started: Sequence[StartedProcess], notes: ImportNote
     Raises UsageError if the file exceeds a limit.
     """
     try:
-        rendered = list_rendered_processes(text, started)
+        rendered = _list_rendered_processes(text, started)
     except AboveLimit as error:
         # The file is not written, so its name and line would lead nowhere.
         problem = re.sub(rf"^{re.escape(FILE_NAME)}(:\d+)?: ", "", str(error))
@@ -69,6 +96,47 @@ def prove_import(text: str, started: Sequence[StartedProcess], notes: ImportNote
             notes.unresolved.add(ALL_SCRIPTS, "", f"yrnode check will reject the file: {line}")
         return ImportProof()
     return _Comparison(started, rendered, notes).run()
+
+
+def _list_rendered_processes(text: str, started: Sequence[StartedProcess]) -> list[StartedProcess]:
+    """List what a cluster file would start. No program runs, and no script of `env_from` is sourced.
+
+    `text` of each process is the name of its component. Raises UsageError for an invalid file.
+
+    `started`: the processes of the scripts. A variable that they read or remove, but do not set, is in yrnode's own
+    environment with its mark as the value, so that both sides have the same unknown parts.
+    """
+    cluster = parse_cluster_file(text.encode(), FILE_NAME, Path.cwd()).cluster
+    removed = {name for process in started for name in process.unset}
+    outside = {name: mark_unknown(VARIABLE, name) for name in {"PATH", *removed, *_list_read_variables(started)}}
+    # A sourced script may set any variable.
+    from_sourced = _list_read_variables([process for process in started if process.sourced])
+    engine_env = filter_environment(outside, engine=True) | {name: outside[name] for name in from_sourced}
+    sourced = tuple(map(str, cluster.env_from))
+    return [
+        StartedProcess(
+            ALL_SCRIPTS,
+            (*spec.argv, *_list_registered_servers(cluster, spec)),
+            spec.env,
+            address=node.address,
+            text=spec.rollout_target,
+            sourced=() if spec.tier in (Tier.ETCD, Tier.CACHE) else sourced,
+        )
+        for name, node in cluster.nodes.items()
+        for spec in build_specs(Host(cluster, name, outside, engine_env, node.nic))
+    ]
+
+
+def _list_registered_servers(cluster: Cluster, spec: ComponentSpec) -> list[str]:
+    """Return as flags the servers that vllm-router gets through its API."""
+    if spec.name != ROUTER or cluster.router is None or cluster.router.kind != "vllm-router":
+        return []
+    return [word for backend in list_backends(cluster) for word in (VLLM_ROUTER_LISTS[backend.role], backend.url)]
+
+
+def _list_read_variables(processes: Sequence[StartedProcess]) -> set[str]:
+    values = {value for process in processes for value in (*process.argv, *process.env.values())}
+    return {name for value in values for name in list_unknown_variables(value)}
 
 
 class _Comparison:
@@ -121,7 +189,7 @@ class _Comparison:
         """Report the settings that are equal as text, but may not have the same effect."""
         for name, value in script.settings.items():
             reason = (
-                explain_relative_path(name, value, script.started) if rendered.settings.get(name) == value else ""
+                _explain_relative_path(name, value, script.started) if rendered.settings.get(name) == value else ""
             )
             if reason and not self._record_if_intended(SettingDifference(name, value, value, script, rendered)):
                 self._report_setting(script, name, f"{self._format_value(name, value)} {reason}")
@@ -182,6 +250,26 @@ class _Comparison:
             self._proof.unintended += 1
             text = f"{rendered.started.text} on {rendered.started.address}"
             self._notes.unresolved.add(ALL_SCRIPTS, text, "no script starts this process; remove it, or accept it")
+
+
+def _explain_relative_path(name: str, value: str, process: StartedProcess) -> str:
+    """Return an empty string unless the value of this flag or variable seems to depend on the script's directory."""
+    words = [word.rpartition("=")[2] for word in value.split()] if name == "--lora-modules" else value.split(":")
+    paths = [] if "://" in value else list(filter(_BARE_PATH.fullmatch, words))
+    if _RELATIVE_PATH.search(value) or (paths and _PATH_SETTING.search(name)):
+        return f"is relative, but {_PATH_ADVICE}"
+    if _MODEL_SETTING.fullmatch(name) and not all(_is_hub_name(path, process) for path in paths):
+        return f"may be a relative path, but {_PATH_ADVICE}, unless it is a name on a model hub"
+    is_flag = name.startswith("--") and not name.endswith("name")
+    if is_flag and process.directory and any("/" in path for path in paths):
+        return f"may be a relative path, but {_PATH_ADVICE}"
+    return ""
+
+
+def _is_hub_name(path: str, process: StartedProcess) -> bool:
+    """Whether it has the form of `Qwen/Qwen3-8B`, and nothing indicates a folder of this name."""
+    folder = os.path.join(os.path.dirname(process.origin.file), path)
+    return path.count("/") == 1 and not path.endswith("/") and not process.directory and not os.path.isdir(folder)
 
 
 def _index_notes(notes: Iterable[ImportNote]) -> set[tuple[ScriptLine, str]]:

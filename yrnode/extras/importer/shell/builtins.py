@@ -13,9 +13,8 @@ from yrnode.extras.importer.shell.conditions import run_test
 from yrnode.extras.importer.shell.context import UNKNOWN_OUTPUT, RunContext, ShellJump
 from yrnode.extras.importer.shell.expansion import ShellExpander, split_fields
 from yrnode.extras.importer.shell.options import NOT_FOLLOWED, split_options
-from yrnode.extras.importer.shell.printing import format_echo, format_printf
 from yrnode.extras.importer.shell.state import EXPECTED, FAILURE, SUCCESS, ExitStatus, ShellVariable, StandardInput
-from yrnode.extras.importer.shell.utilities import compute_output
+from yrnode.extras.importer.shell.utilities import compute_output, format_echo, format_printf
 from yrnode.extras.importer.shell.word_parser import NAME
 
 _NOT_READ = "its input is not known before the script runs; write the value"

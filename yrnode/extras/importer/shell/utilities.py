@@ -14,6 +14,8 @@ from yrnode.extras.importer.shell.limits import StepBudget
 _INTEGER = re.compile(r"-?[0-9]{1,15}")
 _AWK_FIELD = re.compile(r"\s*(NR\s*==\s*1\s*)?\{\s*print\s*\$([0-9]{1,3}|NF)\s*(;\s*exit\s*)?;?\s*\}\s*")
 _SED_LITERAL = re.compile(r"s([/|#])(\^?)([\w ,:=/-]+?)(\$?)\1([\w ,:=./-]*?)\1(g?)")
+_CONVERSION = re.compile(r"(%[-0]{0,2}[0-9]{0,4}.?)", re.DOTALL)
+_PRINTF_INTEGER = re.compile(r"-?(0|[1-9][0-9]{0,17})|")
 
 
 def compute_output(program: str, arguments: Sequence[str], text: str | None, budget: StepBudget) -> str | None:
@@ -175,3 +177,45 @@ _FILTERS: dict[str, Callable[[Sequence[str], str], str | None]] = {
         None if arguments or re.search("['\"\\\\]", text) else " ".join(text.split()) + "\n"
     ),
 }
+
+
+def format_echo(arguments: Sequence[str]) -> str:
+    count = next((at for at, word in enumerate(arguments) if not re.fullmatch("-[neE]+", word)), len(arguments))
+    options = "".join(arguments[:count])
+    text = " ".join(arguments[count:])
+    return (replace_escapes(text) if "e" in options else text) + ("" if "n" in options else "\n")
+
+
+def format_printf(arguments: Sequence[str], budget: StepBudget) -> str | None:
+    """Return None for a format that is not supported, or a value that is not known."""
+    template, *values = (arguments[1:] if arguments[:1] == ["--"] else arguments) or [""]
+    if "%" in template and not is_known(template):
+        return None
+    values.reverse()
+    output = []
+    length = 0
+    while True:
+        count = len(values)
+        for at, piece in enumerate(_CONVERSION.split(template)):
+            if at % 2 == 0 or piece == "%%":
+                text: str | None = "%" if at % 2 else replace_escapes(piece)
+            else:
+                text = _convert(piece, values.pop() if values else "")
+            if text is None:
+                return None
+            output.append(text)
+            length += len(text)
+            budget.spend()
+            budget.check_chars(length)
+        if len(values) in (0, count):
+            return "".join(output)
+
+
+def _convert(conversion: str, value: str) -> str | None:
+    if conversion == "%b":
+        return replace_escapes(value)
+    if conversion == "%s" or (conversion[-1] == "s" and is_known(value)):
+        return conversion % value
+    if conversion[-1] in "di" and _PRINTF_INTEGER.fullmatch(value):
+        return conversion % int(value or 0)
+    return None

@@ -46,14 +46,18 @@ class CheckContext:
     """This and `member_client` reach this node's own etcd member, if it has one."""
     member_client: EtcdMemberClient | None = None
     redact: Callable[[str], str] = field(default_factory=Redactor)
-    shared: dict[type, Any] = field(default_factory=dict)
-    """What only the checks of one program share, by its class."""
+    shared: dict[Any, Any] = field(default_factory=dict)
+    """What only the checks of one program share, by its class, or by its class and names."""
 
-    def get_shared(self, shared_class: type[T]) -> T:
-        """This node's one object of the class. It is created without arguments unless the daemon has provided it."""
-        if shared_class not in self.shared:
-            self.shared[shared_class] = shared_class()
-        return cast("T", self.shared[shared_class])
+    def get_shared(self, shared_class: type[T], *names: str) -> T:
+        """This node's one object of the class, or its one for `names`, such as that of a group.
+
+        It is created without arguments unless the daemon has provided it.
+        """
+        key = (shared_class, *names) if names else shared_class
+        if key not in self.shared:
+            self.shared[key] = shared_class()
+        return cast("T", self.shared[key])
 
 
 class Check(ABC):

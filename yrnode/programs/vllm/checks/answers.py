@@ -19,7 +19,7 @@ from yrnode.policy.ranks.calibration import Calibration, Outcome
 from yrnode.programs.base.checks.check_context import CheckContext, CheckSubject
 from yrnode.programs.vllm.checks.answer_probes import CHAT, PROBES, select_sentences
 from yrnode.programs.vllm.checks.answer_requests import STEP_TIMEOUT_FACTOR, Answer, ProbingCheck
-from yrnode.programs.vllm.checks.recall import Recalls
+from yrnode.programs.vllm.checks.recall import Recall
 from yrnode.programs.vllm.client.prompt_length import NOT_TESTED
 from yrnode.timing import run_with_timeout
 
@@ -55,8 +55,8 @@ class AnswersCheck(ProbingCheck):
         self._kinds = [kind for kind in PROBES if kind != CHAT or not self.params["is_prefill"]]
         if not self.server.is_decode:
             self._kinds += [CACHE, SHARED_CACHE] if self.params["shares_cache"] else [CACHE]
-        recalls = context.get_shared(Recalls)
-        self._recalls = {kind: recalls[self.params["group"], kind] for kind in self._kinds if kind not in PROBES}
+        group = self.params["group"]
+        self._recalls = {kind: context.get_shared(Recall, group, kind) for kind in self._kinds if kind not in PROBES}
         for recall in self._recalls.values():
             recall.length.record_start()
         self._turn = self._random.randrange(len(self._kinds))

@@ -11,7 +11,6 @@ import asyncio
 import contextlib
 import math
 import time
-from collections import defaultdict
 from collections.abc import Collection
 from dataclasses import dataclass, field, replace
 
@@ -58,11 +57,6 @@ class _GroupPrompts:
     lock: asyncio.Lock = field(default_factory=asyncio.Lock)
 
 
-class _PromptsByGroup(defaultdict[str, _GroupPrompts]):
-    def __init__(self) -> None:
-        super().__init__(_GroupPrompts)
-
-
 class CacheRetrievalCheck(PeriodicCompletionCheck):
     """measurements: `lost`, the number of consecutive long prompts without an answer while short ones were answered.
     A prompt that the cache no longer holds is not a failure.
@@ -76,7 +70,7 @@ class CacheRetrievalCheck(PeriodicCompletionCheck):
 
     def __init__(self, spec: CheckSpec, context: CheckContext) -> None:
         super().__init__(spec, context)
-        self._group = context.get_shared(_PromptsByGroup)[self.params["group"]]
+        self._group = context.get_shared(_GroupPrompts, self.params["group"])
         self._length = self._group.length
         self._length.record_start()
 
@@ -103,7 +97,7 @@ class CacheRetrievalCheck(PeriodicCompletionCheck):
         elapsed_s = now - self._sent_at
         group = self.params["group"]
         words = self._length.words
-        lock = self._group.lock if self._length.is_long else self.shared.activities.canary_locks[group]
+        lock = self._group.lock if self._length.is_long else self.shared.canary_locks[group]
         period_s = self.params["idle_s"] * min(MAX_PERIOD_FACTOR, 2 ** max(0, activity.lost_retrievals - 1))
         waiting = self.repeat_result(f", {elapsed_s:.0f} s ago")
         # The canary check detects engines that do not answer short prompts either.

@@ -8,9 +8,11 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import secrets
 import time
 from collections import deque
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
 from yrnode.model.check_result import CheckResult, CheckStatus, Measurements, fail, ok, unknown
@@ -20,6 +22,7 @@ from yrnode.programs.vllm.checks.engine_activity import EngineActivity
 from yrnode.programs.vllm.checks.periodic_completion import PeriodicCompletionCheck
 from yrnode.programs.vllm.client.completion import Prompt, create_short_prompt
 from yrnode.programs.vllm.client.engine_metrics import READ_ERRORS, read_engines
+from yrnode.programs.vllm.client.handshake import NotTested, PrefillTimeout, send_through_prefill
 from yrnode.programs.vllm.logs.stack_dumps import describe_dumps
 from yrnode.timing import run_with_timeout
 
@@ -38,6 +41,8 @@ READ_HEAD_TIMEOUT_S = 2.0
 # Without metrics, only a late answer distinguishes a long queue from a hang, so missed canaries stay in it.
 MAX_LATE_CANARIES = 40
 LATE_ANSWER_S = 720.0
+MAX_RETRY_DELAY_S = 30.0
+"""Each canary that decode does not answer may hold a block of prefill for minutes, so retries become rarer."""
 
 
 class CanaryCheck(PeriodicCompletionCheck):
@@ -108,7 +113,7 @@ class CanaryCheck(PeriodicCompletionCheck):
             # If another part of this rank is gone with its node, nothing else may show that.
             if not self.params.get("is_split") and (unready := self.shared.describe_other_unready_nodes(group)):
                 return self.repeat_result(f"; next canary postponed: {unready}")
-            lock = self.shared.activities.canary_locks[group]
+            lock = self.shared.canary_locks[group]
             if not lock.locked():
                 async with lock:
                     return await self._test_engine(subject, activity)
@@ -176,3 +181,53 @@ class CanaryCheck(PeriodicCompletionCheck):
         self._reading_dumps = asyncio.create_task(asyncio.to_thread(describe_dumps, Path(directory), pids, since))
         done, _ = await asyncio.wait([self._reading_dumps], timeout=READ_DUMPS_TIMEOUT_S)
         return self._reading_dumps.result() if done else ""
+
+
+class DecodeCanaryCheck(CanaryCheck):
+    """The canary of a decode rank, which a prefill rank computes first (`handshake.py`).
+
+    measurements: those of `CanaryCheck`. A rank that is not tested counts as `refused`.
+    """
+
+    def __init__(self, spec: CheckSpec, context: CheckContext) -> None:
+        super().__init__(spec, context)
+        # Decode ranks begin with different prefill ranks, and each uses all of them in turn.
+        self._turn = secrets.randbelow(1 << 16)
+        self._retry_at = 0.0
+        self._retry_delay_s = 0.0
+
+    async def _test_engine(self, subject: CheckSubject, activity: EngineActivity) -> CheckResult:
+        if self.get_time() < self._retry_at:
+            return self._last
+        try:
+            result = await self._send_handshake(subject, activity)
+        except NotTested as e:
+            result = self._evaluate_untested(e, activity)
+        self._schedule_retry(result)
+        return self.save_result(result)
+
+    async def _send_handshake(self, subject: CheckSubject, activity: EngineActivity) -> CheckResult:
+        servers = self.shared.list_prefill_servers(self.params["group"])
+        self._turn += 1
+        first = self._turn % len(servers) if servers else 0
+        send = partial(self._send_prompt, subject, activity)
+        in_turn = [*servers[first:], *servers[:first]]
+        return await send_through_prefill(self.context.http, self.server, in_turn, send, self.params["answer_s"])
+
+    def _evaluate_untested(self, error: NotTested, activity: EngineActivity) -> CheckResult:
+        is_stalled = activity.get_stalled_s(self.get_time()) >= activity.stall_threshold_s
+        if isinstance(error, PrefillTimeout) and activity.client_requests and is_stalled:
+            # A decode rank that hangs fills the cache of prefill, which must not hide the hang.
+            activity.missed_canaries += 1
+            detail = f"canary: this rank's requests do not move, which may have filled the cache of {error}"
+            return fail(detail, missed=activity.missed_canaries)
+        # The earlier canaries may have waited for a prefill rank that has failed.
+        activity.missed_canaries = 0
+        return error.result
+
+    def _schedule_retry(self, result: CheckResult) -> None:
+        if result.status is CheckStatus.OK:
+            self._retry_delay_s = 0.0
+            return
+        self._retry_at = self.get_time() + self._retry_delay_s
+        self._retry_delay_s = min(2 * self._retry_delay_s + 1, MAX_RETRY_DELAY_S)

@@ -21,9 +21,8 @@ from yrnode.programs.vllm.checks.cache_retrieval import (
     MAX_TIMEOUT_FACTOR,
     CacheRetrievalCheck,
 )
-from yrnode.programs.vllm.checks.canary import FIRST_CANARY_TIMEOUT_S, CanaryCheck
+from yrnode.programs.vllm.checks.canary import FIRST_CANARY_TIMEOUT_S, CanaryCheck, DecodeCanaryCheck
 from yrnode.programs.vllm.checks.chat_template import ChatTemplateCheck
-from yrnode.programs.vllm.checks.decode_canary import DecodeCanaryCheck
 from yrnode.programs.vllm.checks.engine import EngineCheck
 from yrnode.programs.vllm.checks.engine_processes import EngineProcessesCheck
 from yrnode.programs.vllm.checks.engine_progress import EngineProgressCheck

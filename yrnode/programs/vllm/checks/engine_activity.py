@@ -2,16 +2,13 @@
 
 from __future__ import annotations
 
-import asyncio
 import math
-from collections import defaultdict
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from yrnode.process.process_table import ProcessInfo
-from yrnode.programs.vllm.checks.overtaken_requests import OvertakenRequests
 
 if TYPE_CHECKING:
     from yrnode.programs.vllm.client.engine_metrics import EngineReading
@@ -31,6 +28,39 @@ class _Test:
     tokens: float
     outcomes: float = 1
     readings: float = math.inf
+
+
+@dataclass
+class OvertakenRequests:
+    """Finds a request of one engine that waits while later ones get their first token, as after a lost KV transfer.
+
+    vLLM reports how many requests wait, but not since when, and a busy engine always has some. It also reports how
+    long the answered ones have waited. Example: for 70 s there was always a waiting request, and those that were
+    answered in this time have waited for 2 s in total. So one that is not answered has waited for at least 68 s. In a
+    queue that is only long, the answered requests account for all of the time.
+
+    `waited_s`: the least age of the oldest waiting request, when another one was last answered.
+    """
+
+    waited_s: float = 0.0
+    _updated_at: float | None = None
+    _answered_wait_s: float = 0.0
+
+    def add_reading(self, waiting: int, answered_wait_s: float, now: float, tests: int = 0) -> None:
+        """`answered_wait_s`: the engine's sum of all times to the first token.
+
+        The engine may not count yrnode's `tests` in flight as waiting, so they neither begin nor end a wait.
+        """
+        explained_s = answered_wait_s - self._answered_wait_s
+        self._answered_wait_s = answered_wait_s
+        if not waiting:
+            self.waited_s = 0.0
+            self._updated_at = None
+        elif self._updated_at is None:
+            self._updated_at = now if waiting > tests else None
+        elif explained_s > 0:
+            self.waited_s = max(0.0, self.waited_s + now - self._updated_at - explained_s)
+            self._updated_at = now
 
 
 @dataclass
@@ -193,20 +223,3 @@ def _cancel_out(rise: float, share: float) -> tuple[float, float]:
     """Return what remains of a counter's rise, and of the share in it that a test may have."""
     common = max(0.0, min(rise, share))
     return rise - common, share - common
-
-
-class EngineActivities:
-    """The activity of all engines of this node, and what the ranks of a group share."""
-
-    def __init__(self) -> None:
-        self._activities: dict[str, EngineActivity] = {}
-        self.canary_locks: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
-        """By group. Held while an idle rank gets a canary, so that only one rank of the group does at a time."""
-
-    def get_activity(self, component: str, instance: str) -> EngineActivity:
-        """The activity of this instance. A new instance keeps only the longest stall of the previous one."""
-        activity = self._activities.get(component)
-        if activity is None or activity.instance != instance:
-            longest_stall_s = activity.longest_stall_s if activity else 0.0
-            activity = self._activities[component] = EngineActivity(instance, longest_stall_s=longest_stall_s)
-        return activity

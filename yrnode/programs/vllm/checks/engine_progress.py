@@ -11,19 +11,21 @@ from yrnode.model.check_params import ProgressParams
 from yrnode.model.check_result import CheckResult, Measurements, fail, ok, unknown
 from yrnode.model.spec import CheckSpec
 from yrnode.policy.ranks import stall_limit
+from yrnode.policy.ranks.stall_limit import FULL_CACHE
 from yrnode.programs.base.checks.check_context import CheckContext, CheckSubject
 from yrnode.programs.base.checks.http import describe_request_error
-from yrnode.programs.vllm.checks.balance_scheduling import FullRanks, may_wait_for_full_rank
 from yrnode.programs.vllm.checks.engine_activity import EngineActivity
 from yrnode.programs.vllm.checks.per_engine import select_worst_result
-from yrnode.programs.vllm.checks.rank_check import RankCheck
+from yrnode.programs.vllm.checks.rank_check import RankCheck, RankContext
 from yrnode.programs.vllm.client import cache_counters
 from yrnode.programs.vllm.client.engine_metrics import (
     READ_ERRORS,
     EngineReading,
     counts_rejections_as_errors,
     distribute_load,
+    may_be_before,
     parse_metrics_by_engine,
+    read_engines,
     read_load,
     read_metrics,
 )
@@ -38,6 +40,9 @@ LATE_READING_S = 60.0
 """An overloaded API server answers late, so a reading continues beyond its probe, for up to this time."""
 WAIT_SHARE = 0.8
 """Of the check's timeout. The rest is for its result."""
+SERVERS_AT_ONCE = 16
+READ_TIMEOUT_S = 2.0
+VARIABLE_IGNORED_SINCE = "0.35.0"
 
 
 class EngineProgressCheck(RankCheck):
@@ -113,7 +118,7 @@ class EngineProgressCheck(RankCheck):
             self._record_cache_counters(subject, page, now)
         if any(activity.client_errors >= CLIENT_ERRORS for activity in activities):
             self._errors_may_be_rejections = await counts_rejections_as_errors(http, url)
-        starved = [activity for activity in activities if may_wait_for_full_rank(activity, now)]
+        starved = [activity for activity in activities if _may_wait_for_full_rank(activity, now)]
         if starved and await self._full_ranks.is_any_working():
             for activity in starved:
                 activity.record_client_work(self.get_time())
@@ -175,3 +180,50 @@ class EngineProgressCheck(RankCheck):
         if self._reading is not None:
             self._reading.cancel()
             await asyncio.gather(self._reading, return_exceptions=True)
+
+
+def _may_wait_for_full_rank(activity: EngineActivity, now: float) -> bool:
+    """A full KV cache and a stuck transfer belong to one rank, so the work of others does not explain them."""
+    reading = activity.reading
+    if reading is None or activity.get_stalled_s(now) < activity.stall_threshold_s / 2:
+        return False
+    return reading.waiting > 0 and not reading.running and not reading.deferred and reading.cache_usage < FULL_CACHE
+
+
+class FullRanks:
+    """With balance scheduling, no rank admits a request while any rank of the group is full. The requests of a rank
+    are then queued, although its own metrics stand still."""
+
+    def __init__(self, context: CheckContext, params: ProgressParams) -> None:
+        self._context = context
+        self._params = params
+        self._full: dict[str, list[EngineReading]] = {}
+        """By URL: the last readings of servers with a full engine."""
+        self._turn = 0
+
+    async def is_any_working(self) -> bool:
+        """Whether a full rank has computed since the previous call. Until one is known, the servers take turns."""
+        urls = list(self._full)[:1]
+        if not urls:
+            servers = self._context.get_shared(RankContext).list_group_urls(self._params["group"])
+            self._turn = self._turn if self._turn < len(servers) else 0
+            urls = list(servers[self._turn : self._turn + SERVERS_AT_ONCE])
+            self._turn += SERVERS_AT_ONCE
+        readings = dict(zip(urls, await asyncio.gather(*map(self._read, urls)), strict=True))
+        before = self._full
+        seats = await self._count_seats()
+        self._full = {url: engines for url, engines in readings.items() if any(e.running >= seats for e in engines)}
+        pairs = (pair for url in before.keys() & self._full for pair in zip(before[url], readings[url], strict=True))
+        return any(new.running >= seats and new.has_computed_since(old) for old, new in pairs)
+
+    async def _count_seats(self) -> int:
+        is_set = self._params.get("balances_by_variable")
+        if is_set and await may_be_before(self._context.http, self._params["url"], VARIABLE_IGNORED_SINCE):
+            return 1
+        return self._params["seats"]
+
+    async def _read(self, url: str) -> list[EngineReading]:
+        try:
+            return await read_engines(self._context.http, url, self._params.get("ranks", ()), READ_TIMEOUT_S)
+        except READ_ERRORS:
+            return []

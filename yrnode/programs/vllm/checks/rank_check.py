@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
 import math
+from collections import defaultdict
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
@@ -12,16 +14,18 @@ from yrnode.model.check_params import EnginesParams, PromptParams
 from yrnode.model.check_result import CheckResult, unknown
 from yrnode.programs.base.checks.check_context import Check, CheckSubject
 from yrnode.programs.vllm.checks.answer_records import AnswerRecords
-from yrnode.programs.vllm.checks.engine_activity import EngineActivities, EngineActivity
+from yrnode.programs.vllm.checks.engine_activity import EngineActivity
 from yrnode.programs.vllm.client.cache_counters import read_cache_counts
 from yrnode.programs.vllm.client.completion import ModelServer, create_server
 
 
 @dataclass
 class RankContext:
-    """What the checks of a node's ranks know together. Each function takes the name of a group."""
+    """What the checks of a node's ranks know together. Each `Callable` takes the name of a group."""
 
-    activities: EngineActivities = field(default_factory=EngineActivities)
+    activities: dict[str, EngineActivity] = field(default_factory=dict)
+    canary_locks: defaultdict[str, asyncio.Lock] = field(default_factory=lambda: defaultdict(asyncio.Lock))
+    """By group. Held while an idle rank gets a canary, so that only one rank of the group does at a time."""
     answer_records: AnswerRecords = field(default_factory=AnswerRecords)
     cache_history: CacheHistory = field(default_factory=CacheHistory)
     describe_other_unready_nodes: Callable[[str], str] = lambda _: ""
@@ -42,6 +46,14 @@ class RankContext:
     has_sleeping_rank: Callable[[str], bool] = lambda _: False
     """On any node."""
 
+    def get_activity(self, component: str, instance: str) -> EngineActivity:
+        """The activity of this instance. A new instance keeps only the longest stall of the previous one."""
+        activity = self.activities.get(component)
+        if activity is None or activity.instance != instance:
+            longest_stall_s = activity.longest_stall_s if activity else 0.0
+            activity = self.activities[component] = EngineActivity(instance, longest_stall_s=longest_stall_s)
+        return activity
+
 
 class RankCheck(Check):
     params: EnginesParams
@@ -55,7 +67,7 @@ class RankCheck(Check):
 
     def get_engine_activity(self, subject: CheckSubject, engine: int | None) -> EngineActivity:
         """`engine`: its data-parallel rank, or None for the whole server."""
-        return self.shared.activities.get_activity(_name_engine(subject, engine), subject.instance)
+        return self.shared.get_activity(_name_engine(subject, engine), subject.instance)
 
     def get_engine_name(self, subject: CheckSubject) -> str:
         return _name_engine(subject, self.params.get("rank"))

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections import defaultdict
 from dataclasses import dataclass, field
 from random import Random
 
@@ -95,10 +94,3 @@ class Recall:
             self.length.record_rejection(words)
             return _UNTESTED
         return _UNTESTED if answer.outcome is Outcome.UNANSWERED and words > FIRST_WORDS else answer
-
-
-class Recalls(defaultdict[tuple[str, str], Recall]):
-    """By group and kind."""
-
-    def __init__(self) -> None:
-        super().__init__(Recall)

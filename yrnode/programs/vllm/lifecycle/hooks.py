@@ -2,20 +2,29 @@
 
 from __future__ import annotations
 
+import json
+import os
 from collections.abc import Mapping, Sequence
 from concurrent.futures import Future
 from dataclasses import replace
+from pathlib import Path
 
 from yrnode import threads
+from yrnode.config.group import FAULT_TOLERANCE_FLAGS
 from yrnode.model.spec import ComponentSpec
 from yrnode.policy.group.serving import is_stopping_after_failure
 from yrnode.process.instance import Instance
+from yrnode.process.paths import open_regular
 from yrnode.programs.base.hooks import HookContext, LifecycleHooks, StartCondition
 from yrnode.programs.vllm.lifecycle.devices import DeviceMonitor
 from yrnode.programs.vllm.logs.engine_errors import find_fatal_exception, find_last_exception, read_failure_output
 from yrnode.programs.vllm.spec.compiled_files import prepare_compile_dir
-from yrnode.programs.vllm.spec.lockstep import works_in_lockstep
 from yrnode.programs.vllm.spec.vllm_watchdog import prepare_stack_dumps
+
+_EXPERT_FLAGS = frozenset(f"--{flag}" for flag in ("enable-expert-parallel", *FAULT_TOLERANCE_FLAGS))
+_MAX_CONFIG_BYTES = 16 * 1024**2
+_EXPERT_KEY_SUFFIX = "_experts"
+"""Each family of models has a key of its own for their number, such as `num_experts` or `n_routed_experts`."""
 
 
 class RankHooks(LifecycleHooks):
@@ -49,3 +58,25 @@ class RankHooks(LifecycleHooks):
     def must_kill(self) -> bool:
         in_lockstep = self._lockstep.done() and not self._lockstep.exception() and self._lockstep.result()
         return in_lockstep and is_stopping_after_failure(self._view, self._context.node_state.groups)
+
+
+def works_in_lockstep(arguments: Sequence[str]) -> bool:
+    """Data-parallel ranks of a model with experts do. A single rank counts as well: after a failure in its group, it
+    cannot finish a request either.
+
+    `arguments`: of a rank, from `serve` on. May read the model's config.json. False if its kind is not known.
+    """
+    if "--data-parallel-size" not in arguments:
+        return True
+    return not _EXPERT_FLAGS.isdisjoint(arguments) or _has_experts(Path(arguments[1]))
+
+
+def _has_experts(model: Path) -> bool:
+    try:
+        # The user of the ranks may own the file.
+        with open_regular(Path(os.path.realpath(model / "config.json"))) as file:
+            config = json.loads(file.read(_MAX_CONFIG_BYTES))
+        parts = (config, config.get("text_config") or {})
+        return any(value for part in parts for key, value in part.items() if key.endswith(_EXPERT_KEY_SUFFIX))
+    except (OSError, ValueError, AttributeError):
+        return False

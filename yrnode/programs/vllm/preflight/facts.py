@@ -10,7 +10,7 @@ from yrnode.config.layout import list_node_groups
 from yrnode.programs.base.preflight.finding import PreflightContext
 from yrnode.programs.base.preflight.query import NoResult
 from yrnode.programs.vllm.preflight import ascend_versions, model_files, python_packages
-from yrnode.programs.vllm.preflight.hash_seed import HASH_SEED_VARIABLE
+from yrnode.programs.vllm.preflight.kv_settings import HASH_SEED_VARIABLE
 
 
 def collect_facts(context: PreflightContext) -> dict[str, str]:

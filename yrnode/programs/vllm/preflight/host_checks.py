@@ -9,19 +9,15 @@ from yrnode.programs.base.preflight.parallel import QUICK_TIMEOUT_S, run_concurr
 from yrnode.programs.base.spec.host import Host
 from yrnode.programs.vllm.preflight import (
     ascend_versions,
-    compiled_files,
     config_files,
-    fault_tolerance,
-    hash_seed,
+    fast_recovery,
+    kv_settings,
     model_files,
-    npu_copy,
     npus,
     rank_devices,
     rank_memory,
     rank_network,
     rank_servers,
-    transfer_ports,
-    unknown_connectors,
 )
 
 
@@ -38,17 +34,17 @@ def list_checks(stage: Stage) -> Checks:
             return {
                 rank_memory.SHM: rank_memory.check_queue_memory,
                 rank_memory.STANDBY: rank_memory.check_standbys,
-                transfer_ports.HCCL: transfer_ports.check_hccl_ports,
-                transfer_ports.MOONCAKE: transfer_ports.check_mooncake_ports,
+                rank_network.HCCL: rank_network.check_hccl_ports,
+                rank_network.MOONCAKE: rank_network.check_mooncake_ports,
                 rank_devices.NAME: rank_devices.check_rank_devices,
                 config_files.NAME: config_files.check_config_files,
                 rank_servers.ADDRESS: rank_servers.check_listen_addresses,
                 rank_servers.METRICS: rank_servers.check_metrics,
                 "network": rank_network.check_network_variables,
                 network.TIMEOUT: rank_network.check_stall_timeout,
-                unknown_connectors.NAME: unknown_connectors.check_connectors,
-                "hash seed": hash_seed.check_hash_seed,
-                "copying": npu_copy.check_npu_copy,
+                kv_settings.CONNECTORS: kv_settings.check_connectors,
+                "hash seed": kv_settings.check_hash_seed,
+                "copying": kv_settings.check_npu_copy,
                 "models": model_files.check_model_files,
                 "CANN and driver": ascend_versions.check_ascend_versions,
                 ascend_versions.CANN_ENVIRONMENT: ascend_versions.check_cann_environment,
@@ -62,8 +58,8 @@ def list_checks(stage: Stage) -> Checks:
         case Stage.FULL:
             return {
                 "NPU links": npus.check_npu_links,
-                compiled_files.NAME: compiled_files.check_compiled_files,
-                fault_tolerance.NAME: fault_tolerance.check_fault_tolerance,
+                fast_recovery.COMPILED_FILES: fast_recovery.check_compiled_files,
+                fast_recovery.FAULT_TOLERANCE: fast_recovery.check_fault_tolerance,
             }
         case Stage.QUERY:
             from yrnode.programs.vllm.preflight import python_packages, yuanrong_backend

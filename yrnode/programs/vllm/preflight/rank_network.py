@@ -1,18 +1,26 @@
-"""Check the interfaces and addresses that ranks use, and their timeout."""
+"""Check the network of the ranks: their interfaces and addresses, their timeout, and the ports of their transfers."""
 
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
+from itertools import pairwise
 
+from yrnode.config.cluster import Cluster
+from yrnode.config.hccl import BASE_PORT
 from yrnode.config.local_node import Interfaces, list_interfaces
+from yrnode.config.ports import PortUsage, find_possible_overlaps, get_random_mooncake_ports, list_node_ports
+from yrnode.config.yaml import format_key_path
 from yrnode.model.check_params import StallParams
 from yrnode.model.spec import NIC_PLACEHOLDER
-from yrnode.programs.base.preflight.finding import Finding, PreflightContext
+from yrnode.programs.base.preflight.finding import UNVERIFIED_ON_HARDWARE, Finding, PreflightContext
 from yrnode.programs.base.preflight.network import NAME, compare_timeout
+from yrnode.programs.vllm.spec.cache_use import KV_TRANSFER_FLAG
 from yrnode.programs.vllm.spec.network import INTERFACES
 
 ADDRESS_VARIABLES = ("HCCL_IF_IP", "VLLM_HOST_IP")
+HCCL = "HCCL's ports"
+MOONCAKE = "Mooncake's ports"
 
 
 def check_network_variables(context: PreflightContext) -> list[Finding]:
@@ -46,3 +54,42 @@ def evaluate_network_variables(envs: Mapping[str, Mapping[str, str]], interfaces
 def check_stall_timeout(context: PreflightContext) -> list[Finding]:
     stalls = (spec.get_params("progress", StallParams).get("stall_timeout_s", math.inf) for spec in context.specs)
     return compare_timeout(context, "the stall_timeout of rank.progress", min(stalls, default=math.inf))
+
+
+def check_hccl_ports(context: PreflightContext) -> list[Finding]:
+    """HCCL must not be able to take a port of the cluster file, and neither must Mooncake below."""
+    return evaluate_hccl_ports(context.host.cluster, context.host.node)
+
+
+def evaluate_hccl_ports(cluster: Cluster, node: str) -> list[Finding]:
+    found = []
+    for hccl, other, port in find_possible_overlaps(cluster, node):
+        message = f"{hccl.what} and {other.what} ({format_key_path(other.path)}) may both take port {port}"
+        advice = f"write another port, or {BASE_PORT} under {format_key_path((*hccl.path, 'env'))}"
+        if other.hccl:
+            advice = f"write {BASE_PORT} of its own for each group"
+        found.append(Finding.warning(HCCL, message, f"ports of its own for each ({UNVERIFIED_ON_HARDWARE})", advice))
+    return found or [Finding.ok(HCCL, "no other component uses them")]
+
+
+def check_mooncake_ports(context: PreflightContext) -> list[Finding]:
+    values = (value for spec in context.specs for flag, value in pairwise(spec.argv) if flag == KV_TRANSFER_FLAG)
+    if not any("mooncake" in value.lower() for value in values):
+        return []
+    # A container may have only some devices of the host, so the highest number counts.
+    present = (path.name.removeprefix("davinci") for path in (context.root / "dev").glob("davinci*"))
+    used = (device for spec in context.specs for device in spec.device_shares)
+    highest = max([0, *used, *(int(number) for number in present if number.isdecimal())])
+    return [_evaluate_mooncake_ports(list_node_ports(context.host.cluster, context.host.node), highest)]
+
+
+def _evaluate_mooncake_ports(usages: Iterable[PortUsage], highest_device: int) -> Finding:
+    taken = get_random_mooncake_ports(highest_device)
+    span = f"{taken[0]}-{taken[-1]}"
+    inside = [usage for usage in usages if usage.first <= taken[-1] and usage.last >= taken[0]]
+    if not inside:
+        return Finding.ok(MOONCAKE, f"no port of the cluster file is in {span}")
+    names = ", ".join(f"{usage.first} ({usage.what})" for usage in inside)
+    message = f"Mooncake takes random ports in {span} on this node, so a start can fail now and then: {names}"
+    keys = ", ".join(dict.fromkeys(format_key_path(usage.path) for usage in inside))
+    return Finding.warning(MOONCAKE, message, "", f"write {taken.stop} or more as {keys}")

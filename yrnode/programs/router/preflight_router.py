@@ -1,9 +1,12 @@
-"""Check that the installed router has the flags that it gets, and that they fit its servers."""
+"""Check that the installed router can start: its imports work, and it has the flags that it gets."""
 
 from __future__ import annotations
 
+import os
 import re
+import shlex
 from collections.abc import Iterator
+from pathlib import Path
 
 from yrnode.config import layout
 from yrnode.config.cluster import Cluster
@@ -11,15 +14,42 @@ from yrnode.config.router import Router
 from yrnode.model.spec import ComponentSpec
 from yrnode.process.paths import read_text
 from yrnode.programs.base.preflight.finding import Finding, PreflightContext
-from yrnode.programs.base.preflight.query import NoResult, run_as_component
+from yrnode.programs.base.preflight.query import NoResult, Query, run_as_component, run_query
 from yrnode.programs.base.spec.environment import find_program
 from yrnode.programs.base.spec.host import Host
+from yrnode.programs.base.spec.python_programs import find_python_command, locate_word
 from yrnode.programs.router import router_spec
 from yrnode.programs.router.vllm_router import ENGINES_FLAG, count_engines
 
-NAME = "router's flags"
+FLAGS = "router's flags"
 _FLAG = re.compile(r"--[a-z][\w-]*")
 _VALIDATION_VARIABLE = "API_KEY_VALIDATION_URLS"
+QUERY = Query(Path(__file__).with_name("imports_query.py"), "import_for_script")
+IMPORTS = "router's imports"
+
+
+def check_router_imports(context: PreflightContext) -> list[Finding]:
+    router = context.host.cluster.router
+    spec = next((spec for spec in context.specs if spec.kind == "router"), None)
+    if router is None or spec is None:
+        return []
+    key, command = router_spec.find_program(context.host, router)
+    program = find_program(command, context.host.engine_env)
+    if router.is_sample_proxy:
+        program = (*program, str(router.script))
+    python = () if router.kind == "command" else find_python_command(program, spec.env)
+    script = locate_word(program[-1], program, spec.env)
+    # Missing programs are reported by another check.
+    if not python or not os.path.isfile(script):
+        return [Finding.not_applicable(IMPORTS, "the router is not a Python script on this host")]
+    try:
+        error = run_query(QUERY, python, spec, script=script)
+    except NoResult as e:
+        return [Finding.warning(IMPORTS, f"the imports of {script} could not be tried: {e}", "", f"see {key}")]
+    if not error:
+        return [Finding.ok(IMPORTS, f"{shlex.join(python)} has the packages of {script}")]
+    advice = f"install what is missing for that Python, or name another program as {key}"
+    return [Finding.blocker(IMPORTS, f"{shlex.join(python)} cannot run {script}: {error}", "", advice)]
 
 
 def check_router_flags(context: PreflightContext) -> list[Finding]:
@@ -31,8 +61,8 @@ def check_router_flags(context: PreflightContext) -> list[Finding]:
     try:
         found += _compare_flags(spec, _list_known_flags(context.host, router, spec))
     except NoResult as e:
-        found.append(Finding.not_applicable(NAME, f"not tested, because the router's flags cannot be listed: {e}"))
-    return found or [Finding.ok(NAME, "the installed router has all of them")]
+        found.append(Finding.not_applicable(FLAGS, f"not tested, because the router's flags cannot be listed: {e}"))
+    return found or [Finding.ok(FLAGS, "the installed router has all of them")]
 
 
 def _list_known_flags(host: Host, router: Router, spec: ComponentSpec) -> set[str]:
@@ -54,10 +84,10 @@ def _compare_flags(spec: ComponentSpec, known: set[str]) -> Iterator[Finding]:
     unknown = [word for word in filter(_FLAG.fullmatch, spec.argv) if not any(f.startswith(word) for f in known)]
     if unknown:
         message = f"the installed router does not list {', '.join(unknown)}, and probably exits at its start"
-        yield Finding.warning(NAME, message, "", "correct router.args, or install a router that has it")
+        yield Finding.warning(FLAGS, message, "", "correct router.args, or install a router that has it")
     if spec.env.get(_VALIDATION_VARIABLE) and "--api-key-validation-urls" not in known:
         message = f"the installed router ignores {_VALIDATION_VARIABLE}, and accepts requests without a key"
-        yield Finding.warning(NAME, message, "", "name the program that cargo builds as bin.vllm_router")
+        yield Finding.warning(FLAGS, message, "", "name the program that cargo builds as bin.vllm_router")
 
 
 def _compare_engines(cluster: Cluster, router: Router) -> Iterator[Finding]:
@@ -71,4 +101,4 @@ def _compare_engines(cluster: Cluster, router: Router) -> Iterator[Finding]:
                 f"router.args.{ENGINES_FLAG} is {assumed}, but a server of {name} reaches {min(others)} of its ranks"
             )
             needed = "the same number, or else requests fail or ranks stay idle"
-            yield Finding.warning(NAME, message, needed, f"correct it, or groups.{name}.mode")
+            yield Finding.warning(FLAGS, message, needed, f"correct it, or groups.{name}.mode")

@@ -1,9 +1,10 @@
-"""Check PYTHONHASHSEED. Ranks with different seeds do not find each other's blocks in the external cache."""
+"""Check the settings with which ranks store and exchange KV blocks: connectors, hash seeds, and copying."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 
+from yrnode.config import npu_copy
 from yrnode.config.arguments import merge_rank_env
 from yrnode.config.cluster import Cluster
 from yrnode.config.layout import list_distinct_servers
@@ -11,11 +12,21 @@ from yrnode.policy.group.coupling import resolve_coupled_groups
 from yrnode.programs.base.preflight.finding import Finding, PreflightContext
 from yrnode.programs.vllm.spec import rank_spec
 
-NAME = "hash seed"
+SEED = "hash seed"
 HASH_SEED_VARIABLE = "PYTHONHASHSEED"
+CONNECTORS = "connectors"
+COPYING = "copying"
+
+
+def check_connectors(context: PreflightContext) -> list[Finding]:
+    """Name those that yrnode does not know. vLLM may know them, so that is no reason to reject them."""
+    notes = dict.fromkeys((spec.group, spec.not_tested) for spec in context.select_specs("rank") if spec.not_tested)
+    advice = "check its spelling; if it is right, send a request through the router to test it"
+    return [Finding.warning(CONNECTORS, f"group {group}: {note}", advice=advice) for group, note in notes]
 
 
 def check_hash_seed(context: PreflightContext) -> list[Finding]:
+    """Ranks with different seeds do not find each other's blocks in the external cache."""
     cluster = context.host.cluster
     return evaluate_hash_seeds([list_hash_seeds(cluster, groups) for groups in list_sharing_groups(cluster)])
 
@@ -52,7 +63,7 @@ def evaluate_hash_seeds(sets: Iterable[Mapping[str, str]]) -> list[Finding]:
     """`sets`: for each set of groups that share blocks, their seeds."""
     sets = [seeds for seeds in sets if seeds]
     if not sets:
-        return [Finding.not_applicable(NAME, "no group uses the external cache")]
+        return [Finding.not_applicable(SEED, "no group uses the external cache")]
     problems = []
     for seeds in sets:
         if random := [place for place, seed in seeds.items() if seed in ("", "random")]:
@@ -63,6 +74,26 @@ def evaluate_hash_seeds(sets: Iterable[Mapping[str, str]]) -> list[Finding]:
     needed = "one number for all ranks that share blocks"
     advice = f"remove {HASH_SEED_VARIABLE} from env and unset: yrnode sets {rank_spec.HASH_SEED}"
     values = " and ".join(dict.fromkeys(seed for seeds in sets for seed in seeds.values()))
-    return [Finding.blocker(NAME, problem, needed, advice) for problem in problems] or [
-        Finding.ok(NAME, f"{HASH_SEED_VARIABLE} is {values} for all ranks that share blocks")
+    return [Finding.blocker(SEED, problem, needed, advice) for problem in problems] or [
+        Finding.ok(SEED, f"{HASH_SEED_VARIABLE} is {values} for all ranks that share blocks")
     ]
+
+
+def check_npu_copy(context: PreflightContext) -> list[Finding]:
+    """Warn of variables for copies between host and NPU that have no effect in the datasystem's client."""
+    envs = {spec.name: spec.env for spec in context.select_specs("rank")}
+    return _evaluate_npu_copy(envs, context.host.cluster.datasystem.huge_pages)
+
+
+def _evaluate_npu_copy(envs: Mapping[str, Mapping[str, str]], huge_pages: bool) -> list[Finding]:
+    """`envs`: the variables of each rank."""
+    if not envs:
+        return [Finding.not_applicable(COPYING, "no rank on this node")]
+    ranks_by_note: dict[npu_copy.CopyNote, list[str]] = {}
+    for rank, env in envs.items():
+        for note in npu_copy.describe_unused_settings(env, huge_pages):
+            ranks_by_note.setdefault(note, []).append(rank)
+    return [
+        Finding.warning(COPYING, f"{variable} of {', '.join(ranks)}: {problem}", "", advice)
+        for (variable, problem, advice), ranks in ranks_by_note.items()
+    ] or [Finding.ok(COPYING, "every variable has an effect")]
