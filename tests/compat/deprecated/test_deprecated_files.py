@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.node.test_operator_requests import CLUSTER_FILE, RequestedNode
+from tests.node.operator.test_operator_requests import CLUSTER_FILE, RequestedNode
 from tests.support.releases import FORMAT_1, build_release
 from yrnode.compat.deprecated import fake_engine
 from yrnode.config.load import load_cluster, parse_cluster_file
