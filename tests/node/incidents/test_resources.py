@@ -14,11 +14,13 @@ from pathlib import Path
 import pytest
 
 from tests.policy.incident_snapshots import cluster, get_status
-from tests.policy.snapshots import RANKS
+from tests.policy.snapshots import RANKS, view
 from yrnode.explain.incidents.low_resources import RULES, explain_low_resource, mark_low
+from yrnode.model.memory import MemoryRequirement
 from yrnode.model.resources import Resource, ResourceUse
+from yrnode.model.snapshot import ComponentView
 from yrnode.node.incidents.resource_monitor import ResourceMonitor
-from yrnode.node.incidents.resource_readings import RunningInstance, read_resources
+from yrnode.node.incidents.resource_readings import read_resources
 from yrnode.node.state import NodeState
 from yrnode.process.control_group import ControlGroup
 from yrnode.telemetry.events import EventLog
@@ -51,17 +53,17 @@ HEALTHY_HOST = {
 
 
 @contextlib.contextmanager
-def run_child(code: str) -> Iterator[tuple[RunningInstance, int]]:
+def run_child(code: str) -> Iterator[tuple[ComponentView, int]]:
     """An instance whose child has run the code, and the pid of that child."""
     argv, pipe = [sys.executable, "-c", PROGRAM.format(code)], subprocess.PIPE
     with subprocess.Popen(argv, stdin=pipe, stdout=pipe, start_new_session=True) as process:
         try:
-            yield RunningInstance("rank/serve/0", "i1", process.pid), int(process.stdout.readline())
+            yield view("rank/serve/0", instance="i1", pid=process.pid), int(process.stdout.readline())
         finally:
             os.killpg(process.pid, signal.SIGKILL)
 
 
-def find_low(root: Path, files: dict[str, str], *instances: RunningInstance) -> dict[Resource, ResourceUse]:
+def find_low(root: Path, files: dict[str, str], *instances: ComponentView) -> dict[Resource, ResourceUse]:
     for name, text in (HEALTHY_HOST | files).items():
         (root / name).parent.mkdir(parents=True, exist_ok=True)
         (root / name).write_text(text)
@@ -144,7 +146,8 @@ def test_the_limits_that_all_components_share(
 def test_shared_memory_counts_unless_the_worker_has_reserved_it(tmp_path: Path) -> None:
     with run_child(f"kept = mmap.mmap(-1, {70 * MIB}); kept.write(bytes({70 * MIB}))") as (instance, _):
         assert list(find_low(tmp_path, FULL_GROUP, instance)) == [Resource.GROUP_MEMORY]
-        assert not find_low(tmp_path, FULL_GROUP, replace(instance, reserves_memory=True))
+        worker = replace(instance.spec, required_memory=MemoryRequirement(MIB, False))
+        assert not find_low(tmp_path, FULL_GROUP, replace(instance, spec=worker))
 
 
 def test_a_full_dev_shm_is_named(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -13,7 +13,8 @@ from yrnode.model.cause import Cause, Reason
 from yrnode.model.event import EventType
 from yrnode.model.lifecycle import RUNNING
 from yrnode.model.resources import ResourceUse
-from yrnode.node.incidents.resource_readings import RunningInstance, read_resources
+from yrnode.model.snapshot import ComponentView
+from yrnode.node.incidents.resource_readings import read_resources
 from yrnode.node.state import NodeState
 from yrnode.process.control_group import ControlGroup
 from yrnode.telemetry.events import EventLog
@@ -34,16 +35,13 @@ class ResourceMonitor:
         period_s = MIN_PERIOD_S
         while True:
             await asyncio.sleep(period_s)
-            instances = [
-                RunningInstance(view.name, view.instance, view.pid, view.spec.required_memory is not None)
-                for view in self._node_state.components.values()
-                if view.pid and view.state in RUNNING and view.exit_cause is None
-            ]
+            views = self._node_state.components.values()
+            instances = [view for view in views if view.pid and view.state in RUNNING and view.exit_cause is None]
             uses, cpu_s = await asyncio.to_thread(self._read_resources, instances)
             self.record_uses(uses)
             period_s = min(max(cpu_s / CPU_SHARE, MIN_PERIOD_S), MAX_PERIOD_S)
 
-    def _read_resources(self, instances: Sequence[RunningInstance]) -> tuple[list[ResourceUse], float]:
+    def _read_resources(self, instances: Sequence[ComponentView]) -> tuple[list[ResourceUse], float]:
         began_s = time.thread_time()
         return read_resources(instances, self._control_group), time.thread_time() - began_s
 

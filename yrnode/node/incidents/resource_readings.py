@@ -14,6 +14,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from yrnode.model.resources import Resource, ResourceUse
+from yrnode.model.snapshot import ComponentView
 from yrnode.model.units import MB
 from yrnode.process import process_table
 from yrnode.process.control_group import ControlGroup, read_numbers
@@ -29,20 +30,10 @@ _FILE_KINDS = {"socket": "sockets", "pipe": "pipes", "anon_inode": "event or tim
 
 
 @dataclass(frozen=True)
-class RunningInstance:
-    """`reserves_memory`: its shared memory has the size that the cluster file requests."""
-
-    component: str
-    instance: str
-    pid: int
-    reserves_memory: bool = False
-
-
-@dataclass(frozen=True)
 class _Member:
     """One process of an instance. `status`: the numbers of /proc/PID/status, with sizes in KiB."""
 
-    owner: RunningInstance
+    owner: ComponentView
     process: ProcessInfo
     status: Mapping[str, int]
     limits: Mapping[str, int]
@@ -51,11 +42,11 @@ class _Member:
         return f"pid {self.process.pid} ({self.process.comm})"
 
     def create_use(self, resource: Resource, used: int, limit: int) -> ResourceUse:
-        return ResourceUse(resource, used, limit, str(self), self.owner.component, self.owner.instance)
+        return ResourceUse(resource, used, limit, str(self), self.owner.name, self.owner.instance)
 
 
 def read_resources(
-    instances: Sequence[RunningInstance], control_group: ControlGroup, root: Path = Path("/")
+    instances: Sequence[ComponentView], control_group: ControlGroup, root: Path = Path("/")
 ) -> list[ResourceUse]:
     """For each component and for the node, the fullest limit of each kind. `root`: where the host's figures are."""
     processes = [process for process in process_table.list_processes() if not process.has_exited]
@@ -68,7 +59,7 @@ def read_resources(
     return sorted(fullest.values(), key=lambda use: use.key)
 
 
-def _read_members(instances: Iterable[RunningInstance], processes: Sequence[ProcessInfo]) -> Iterator[_Member]:
+def _read_members(instances: Iterable[ComponentView], processes: Sequence[ProcessInfo]) -> Iterator[_Member]:
     """The main process, its session and their descendants. No signal depends on it, so nothing has to be proven."""
     related: dict[int, list[int]] = defaultdict(list)
     for process in processes:
@@ -76,7 +67,7 @@ def _read_members(instances: Iterable[RunningInstance], processes: Sequence[Proc
         related[process.session_id].append(process.pid)
     unassigned = {process.pid: process for process in processes}
     for owner in instances:
-        pids = [owner.pid]
+        pids = [owner.pid] if owner.pid else []
         while pids:
             if (found := unassigned.pop(pids.pop(), None)) is not None:
                 pids += related[found.pid]
@@ -113,7 +104,7 @@ def _read_tasks(
 ) -> Iterator[ResourceUse]:
     threads: Counter[str] = Counter()
     for member in members:
-        threads[member.owner.component] += member.status.get("Threads", 0)
+        threads[member.owner.name] += member.status.get("Threads", 0)
     note = "".join(f"of the components, {name} has most: {count}" for name, count in threads.most_common(1))
     for limit in control_group.read_limits("pids"):
         yield ResourceUse(Resource.GROUP_TASKS, limit.used, limit.maximum, f"cgroup {limit.directory}", note=note)
@@ -141,8 +132,8 @@ def _read_memory(members: Sequence[_Member], root: Path) -> Iterator[ResourceUse
     note = ""
     if largest := max(members, key=lambda member: member.status.get("RssAnon", 0), default=None):
         size = largest.status.get("RssAnon", 0) * _KIB // MB
-        note = f"of the components, {largest} of {largest.owner.component} has most: {size} MiB"
-    reserved = sum(_read_reserved_bytes(member) for member in members if member.owner.reserves_memory)
+        note = f"of the components, {largest} of {largest.owner.name} has most: {size} MiB"
+    reserved = sum(_read_reserved_bytes(member) for member in members if member.owner.spec.required_memory)
     for group, limit, used in read_memory_limits(root):
         yield ResourceUse(Resource.GROUP_MEMORY, used, limit, f"cgroup {group}", note=note, reserved=reserved)
     info = read_numbers(root / "proc/meminfo")
