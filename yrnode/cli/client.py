@@ -44,10 +44,6 @@ class DaemonTimeout(DaemonUnreachable):
     """The daemon accepted the connection, but did not answer in time."""
 
 
-class MountTimeout(DaemonUnreachable):
-    """The file system of the control socket does not answer."""
-
-
 @dataclass(frozen=True)
 class DaemonLocation:
     """Where a node's daemon answers, and where it keeps its files."""
@@ -203,7 +199,7 @@ class UnixConnection(http.client.HTTPConnection):
         search.start()
         search.join(self.timeout)
         if search.is_alive():
-            raise MountTimeout(f"the mount of {self._path} does not answer; check its server or disk")
+            raise DaemonUnreachable(f"the mount of {self._path} does not answer; check its server or disk")
         self.sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
         self.sock.settimeout(self.timeout)
         self.sock.connect(str(self._path))
@@ -297,7 +293,7 @@ class DaemonClient:
             try:
                 connection.connect()
                 return connection
-            except MountTimeout as e:
+            except DaemonUnreachable as e:
                 blocked = e
             except OSError:
                 connection.close()

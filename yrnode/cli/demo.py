@@ -18,7 +18,7 @@ from yrnode.cli.status import format_text
 from yrnode.cli.table import format_table, print_result
 from yrnode.cli.verify import run_verification
 from yrnode.extras.demo.stack import MAX_NODES, DemoStack
-from yrnode.model.errors import EXIT_INTERRUPTED, EXIT_USAGE, CommandFailed, UsageError
+from yrnode.model.errors import EXIT_USAGE, CommandFailed, UsageError
 from yrnode.process.python_command import build_yrnode_command
 from yrnode.programs.vllm.client.verification import VerificationReport
 
@@ -42,10 +42,6 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("extra", nargs="*", metavar="-- FLAG", help="with --model: more flags for vllm serve")
 
 
-class _Interrupted(Exception):
-    pass
-
-
 def run(args: argparse.Namespace) -> int:
     if not 1 <= args.nodes <= MAX_NODES:
         raise UsageError(f"--nodes {args.nodes}: write a number from 1 to {MAX_NODES}")
@@ -56,17 +52,12 @@ def run(args: argparse.Namespace) -> int:
     if args.model and not Path(args.model).is_dir():
         raise UsageError(f"--model {args.model}: no such directory; give the directory of the model's weights")
 
-    def interrupt(*_: object) -> None:
-        raise _Interrupted
-
     for number in _SIGNALS:
-        signal.signal(number, interrupt)
+        signal.signal(number, signal.default_int_handler)
     stack = DemoStack(Path(args.model) if args.model else None, args.extra, args.nodes)
     timeout_s = READY_TIMEOUT_WITH_MODEL_S if args.model else READY_TIMEOUT_S + READY_TIMEOUT_PER_NODE_S * args.nodes
     try:
         return _run_once(stack, args, timeout_s) if args.once else _run_until_interrupted(stack)
-    except _Interrupted:
-        return EXIT_INTERRUPTED
     finally:
         _ignore_signals()
         stack.stop()
@@ -158,7 +149,7 @@ def _run_until_interrupted(stack: DemoStack) -> int:
     stack.start()
     try:
         _show_status(stack)
-    except _Interrupted:
+    except KeyboardInterrupt:
         _ignore_signals()
         _print_progress("yrnode demo: stopping")
     stopped = stack.stop()

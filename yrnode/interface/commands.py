@@ -108,16 +108,15 @@ class RolloutJson(TypedDict):
     skipped: Annotated[list[str], Doc("targets that were left out because this revision has failed")]
 
 
-class _Rollout(TypedDict):
-    rollout: NotRequired[Annotated[RolloutJson, Doc("the result of `--rollout`")]]
+_Rollout = Annotated[RolloutJson, Doc("the result of `--rollout`")]
 
 
-class ComparedFileJson(ComparisonJson, _Rollout):
-    pass
+class ComparedFileJson(ComparisonJson):
+    rollout: NotRequired[_Rollout]
 
 
-class AppliedFileJson(AppliedJson, _Rollout):
-    pass
+class AppliedFileJson(AppliedJson):
+    rollout: NotRequired[_Rollout]
 
 
 class LocalApplyJson(TypedDict):

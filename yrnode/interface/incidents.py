@@ -108,13 +108,12 @@ class CurrentTimelineJson(CurrentIncidentJson, _Timeline):
     pass
 
 
-class _Card(TypedDict):
-    card: Annotated[dict[str, CardJson], Doc("by language, its entry in the history of the web page")]
+_Card = Annotated[dict[str, CardJson], Doc("by language, its entry in the history of the web page")]
 
 
-class PastEntryJson(PastIncidentJson, _Card):
-    pass
+class PastEntryJson(PastIncidentJson):
+    card: _Card
 
 
-class CurrentEntryJson(CurrentIncidentJson, _Card):
-    pass
+class CurrentEntryJson(CurrentIncidentJson):
+    card: _Card
