@@ -53,7 +53,7 @@ class RevisionLibrary:
         self.loaded = loaded
         """By ID. It is replaced and never changed in place, because threads read it."""
         self.scripts_digest = ""
-        self._next_current = ""
+        self.next_current = ""
         """Saved as the current revision, although this daemon does not use it yet."""
         self._secrets = secrets
         self._saving: tuple[SavedRevisions, Future[None]] | None = None
@@ -63,10 +63,6 @@ class RevisionLibrary:
     @property
     def current(self) -> LoadedRevision:
         return self.loaded[self.node_state.revisions.current]
-
-    @property
-    def next_current(self) -> str:
-        return self._next_current
 
     def render_revisions(
         self, loaded: Mapping[str, LoadedRevision], current: str, renderer: Renderer | None = None
@@ -93,7 +89,7 @@ class RevisionLibrary:
         if is_other and (keys := list_fixed_changes(self.current.cluster, loaded[chosen].cluster)):
             advice = "stop yrnode here and start it again"
             unavailable[chosen] = f"it has another {keys[0]} than yrnode was started with; {advice}"
-            self._next_current = chosen
+            self.next_current = chosen
             del loaded[chosen]
         current = chosen if chosen in loaded else view.current
         if current == view.current and loaded == self.loaded and loaded.keys() == view.rendered.keys():
@@ -103,7 +99,7 @@ class RevisionLibrary:
         if current in prepared.unavailable:
             prepared = await asyncio.to_thread(self.render_revisions, loaded, view.current)
             # Otherwise it would block `apply` and the next daemon. Its scripts run again with the next attempt.
-            self._next_current = ""
+            self.next_current = ""
         return replace(prepared, unavailable=unavailable)
 
     async def use_replacements(self, replacements: Replacements) -> str:
@@ -139,7 +135,7 @@ class RevisionLibrary:
         """The text is saved first. Then all state changes without a wait, so no reconcile sees a part of it."""
         await asyncio.to_thread(self._save_texts, prepared, file_hashes)
         set_current_revision(self.node_state, prepared.current, prepared.rendered)
-        self._next_current = ""
+        self.next_current = ""
         self.use_revisions(prepared)
 
     def _save_texts(self, prepared: RevisionSet, file_hashes: tuple[str, ...]) -> None:
@@ -161,12 +157,12 @@ class RevisionLibrary:
         vanish when etcd loses its last writes. OSError and RequestRejected take that back."""
         try:
             await asyncio.to_thread(self.files.save_text, revision)
-            self._next_current = revision.id
+            self.next_current = revision.id
             await threads.wait_until_done(save := self.save_state())
             save.result()
             yield
         except (OSError, RequestRejected):
-            self._next_current = ""
+            self.next_current = ""
             await threads.wait_until_done(self.save_state())
             await asyncio.to_thread(self.files.remove_text, revision.id)
             raise
@@ -192,7 +188,7 @@ class RevisionLibrary:
         """Begin to save which revisions are in use, unless exactly that is saved or being saved."""
         revisions = self.node_state.revisions
         renderer = self.renderer
-        current = self._next_current or ("" if revisions.is_provisional else revisions.current)
+        current = self.next_current or ("" if revisions.is_provisional else revisions.current)
         state = SavedRevisions(
             current,
             revisions.installed,

@@ -7,6 +7,7 @@ import contextlib
 import logging
 import time
 from collections.abc import Iterable
+from dataclasses import dataclass
 from pathlib import Path
 
 from yrnode.model.check_result import CheckResult, fail, ok
@@ -29,27 +30,25 @@ MAX_OWN_LOG_BYTES = 2 * 1024**3
 _MB = 1024**2
 
 
+@dataclass
 class LogMonitor:
     """Its result is a check of the node."""
 
-    def __init__(
-        self, node_state: NodeState, runners: Runners, events: EventLog, disk_growth: disk.DiskGrowth
-    ) -> None:
-        self._node_state = node_state
-        self._runners = runners
-        self._events = events
-        self._disk_growth = disk_growth
+    node_state: NodeState
+    runners: Runners
+    events: EventLog
+    disk_growth: disk.DiskGrowth
 
     async def limit_logs(self) -> None:
-        components = [(runner.view.spec, runner.instance) for runner in self._runners.values()]
+        components = [(runner.view.spec, runner.instance) for runner in self.runners.values()]
         result = await asyncio.to_thread(self._check_logs, components)
-        record_node_check(self._node_state, self._events, "logs", result)
+        record_node_check(self.node_state, self.events, "logs", result)
 
     def _check_logs(self, components: list[tuple[ComponentSpec, Instance | None]]) -> CheckResult:
         """Rotate the logs and measure the growth of all files. Runs in a thread."""
         problems = [problem for component in components for problem in self._maintain_logs(*component)]
         files = {spec.name: _list_files(spec) for spec, _ in components}
-        self._disk_growth.add_sample(time.monotonic(), files)
+        self.disk_growth.add_sample(time.monotonic(), files)
         return fail("; ".join(problems)) if problems else ok("within their size limits")
 
     def _maintain_logs(self, spec: ComponentSpec, instance: Instance | None) -> Iterable[str]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from dataclasses import dataclass
 
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.lifecycle import ComponentState
@@ -23,43 +24,36 @@ MIN_CLEANUP_DELAY_S = 0.2
 MAX_CLEANUP_DELAY_S = 5.0
 
 
+@dataclass
 class StartPreparation:
     """Goes through the conditions of every start, and those that the program's hooks add."""
 
-    def __init__(
-        self,
-        name: str,
-        node_state: NodeState,
-        owner: InstanceOwner,
-        hooks: LifecycleHooks,
-        count_removed: CountRemoved,
-    ) -> None:
-        self._name = name
-        self._node_state = node_state
-        self._owner = owner
-        self._hooks = hooks
-        self._count_removed = count_removed
+    name: str
+    node_state: NodeState
+    owner: InstanceOwner
+    hooks: LifecycleHooks
+    count_removed: CountRemoved
 
     @property
     def _view(self) -> ComponentView:
-        return self._node_state.components[self._name]
+        return self.node_state.components[self.name]
 
     async def clean_up(self) -> None:
         """Remove leftovers, and wait for what the start needs. Only a configuration error ends the waiting."""
         conditions = (
             StartCondition(self._find_disk_problem),
             StartCondition(self._remove_leftovers, MAX_CLEANUP_DELAY_S),
-            *self._hooks.list_start_conditions(),
+            *self.hooks.list_start_conditions(),
             StartCondition(lambda: asyncio.to_thread(self._prepare_files)),
         )
         for condition in conditions:
             if blocker := await self._wait_while_blocked(condition):
                 break
-        self._node_state.record_cleanup(self._name, blocker)
+        self.node_state.record_cleanup(self.name, blocker)
 
     def _prepare_files(self) -> None:
         directories.prepare_directories(self._view.spec)
-        self._hooks.prepare_files()
+        self.hooks.prepare_files()
 
     async def _wait_while_blocked(self, condition: StartCondition) -> Cause | None:
         """Wait until nothing is found that prevents the start. Meanwhile it is shown as the component's cause.
@@ -72,23 +66,23 @@ class StartPreparation:
             try:
                 blocker = await condition.find_blocker()
             except Exception as e:
-                blocker = Cause(Reason.INTERNAL_ERROR, f"cannot start: {e!r}; retrying", "", self._name)
-                background.report_error(f"{self._name} clean-up", e, "retrying")
+                blocker = Cause(Reason.INTERNAL_ERROR, f"cannot start: {e!r}; retrying", "", self.name)
+                background.report_error(f"{self.name} clean-up", e, "retrying")
             is_permanent = blocker is not None and blocker.reason is Reason.CONFIGURATION
             if self._view.state is ComponentState.CLEANING:
-                self._node_state.set_cause(self._name, cause if blocker is None or is_permanent else blocker)
+                self.node_state.set_cause(self.name, cause if blocker is None or is_permanent else blocker)
             if blocker is None or is_permanent:
                 return blocker
-            self._node_state.wake.set()
+            self.node_state.wake.set()
             await asyncio.sleep(backoff.next_s())
         return None
 
     async def _find_disk_problem(self) -> Cause | None:
         spec = self._view.spec
-        paths = (self._owner.run_dir, spec.log_file.parent, spec.working_dir)
+        paths = (self.owner.run_dir, spec.log_file.parent, spec.working_dir)
         problem = await asyncio.to_thread(disk.find_unwritable, paths)
-        return Cause(Reason.DISK_FULL, f"cannot start: {problem}", "", self._name) if problem else None
+        return Cause(Reason.DISK_FULL, f"cannot start: {problem}", "", self.name) if problem else None
 
     async def _remove_leftovers(self) -> Cause | None:
-        names = list_marked_names(view.spec for view in self._node_state.components.values())
-        return await component_cleanup.clean_up_component(self._view.spec, self._owner, names, self._count_removed)
+        names = list_marked_names(view.spec for view in self.node_state.components.values())
+        return await component_cleanup.clean_up_component(self._view.spec, self.owner, names, self.count_removed)
