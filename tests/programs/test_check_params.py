@@ -35,5 +35,5 @@ async def test_each_check_of_the_examples_gets_the_params_that_it_declares():
 def test_optional_keys_that_are_read_are_declared():
     declared = {key for kind in vars(check_params).values() if is_typeddict(kind) for key in kind.__annotations__}
     source = "".join(path.read_text() for path in (ROOT / "yrnode").rglob("*.py") if "extras" not in path.parts)
-    read = re.findall(r'(?:params|Params\)|Timing\))\.get\("(\w+)"|"(\w+)" in self\.params', source)
+    read = re.findall(r'(?:params|Params\))\.get\("(\w+)"|"(\w+)" in self\.params', source)
     assert set() < {by_get or by_in for by_get, by_in in read} <= declared

@@ -42,7 +42,9 @@ def test_a_single_member_has_no_quorum_check(create_host: HostOf) -> None:
     spec = by_name(create_host(BASE))["etcd"]
     assert spec.replicas == 1
     assert [c.name for c in spec.gates] == ["write"]
-    assert [c.params for c in spec.checks if c.name == "read"] == [{"key": "/yrnode/c/probe/n0"}]
+    assert [(c.params["key"], c.params.get("url")) for c in spec.checks if c.name == "read"] == [
+        ("/yrnode/c/probe/n0", None)
+    ]
 
 
 @pytest.mark.parametrize(

@@ -13,58 +13,37 @@ class HttpParams(TypedDict):
     headers: NotRequired[Mapping[str, str]]
 
 
-class PromptTiming(TypedDict, total=False):
+class TimingParams(TypedDict, total=False):
     idle: bool  # whether an idle rank gets prompts at all
     idle_s: float  # their period
     answer_s: float  # the timeout of one prompt
-
-
-class StallParams(TypedDict, total=False):
     stall_timeout_s: float
 
 
-# etcd
-
-
-class EtcdKeyParams(TypedDict):
+class EtcdParams(TypedDict):
     key: str  # only this member's checks write it
     url: NotRequired[str]  # for clients of this member, only if there are others
+    quota: int  # in bytes, used if etcd does not report its own
 
 
 class QuorumParams(TypedDict):
+    """Apart from `EtcdParams`, so that a change of the members replaces no other check."""
+
     peer: str  # this member's peer URL
     others: Mapping[str, str]  # peer URLs by node
 
 
-class AlarmParams(TypedDict):
-    quota: int  # in bytes, used if etcd does not report its own
-
-
-# The datasystem's worker
-
-
-class LivenessParams(TypedDict):
-    path: str
-
-
-class RingParams(TypedDict):
+class WorkerParams(TypedDict):
     address: str
     cluster_name: str
-
-
-class SdkParams(TypedDict):
+    path: str  # of the liveness file
     python: str  # an interpreter with the SDK
-    address: str
     env: Mapping[str, str]
     log: str
 
 
-class PeersParams(SdkParams):
-    cluster_name: str
+class PeersParams(WorkerParams):
     nodes: Mapping[str, str]  # the other nodes, by the address of their worker
-
-
-# Ranks and routers
 
 
 class EnginesParams(TypedDict, total=False):
@@ -72,7 +51,7 @@ class EnginesParams(TypedDict, total=False):
     rank: int  # the one that this check is for, set by `PerEngineCheck`
 
 
-class ServerParams(EnginesParams, PromptTiming):
+class ServerParams(EnginesParams, TimingParams):
     """The fields of `ModelServer`."""
 
     url: str  # with the root path
@@ -91,29 +70,23 @@ class PromptParams(ServerParams):
     group: str
     stack_dir: str  # may be empty
     is_split: NotRequired[bool]  # the rank has several nodes
+    is_prefill: NotRequired[bool]  # only for the checks of answers
 
 
-class ProbingParams(PromptParams):
-    is_prefill: bool
-
-
-class AnswersParams(ProbingParams):
+class AnswersParams(PromptParams):
     weights: str  # under which the calibration is saved
     nodes: int  # how many calibrate the group
     uses_external_cache: bool
     shares_cache: bool
 
 
-class SpeedParams(ProbingParams):
+class SpeedParams(PromptParams):
     command: str  # a hash, because another command has another speed
     replicas: tuple[str, ...]  # the other groups
 
 
 class ProcessesParams(EnginesParams):
     log_file: str  # an engine that has exited may have left its exception there
-
-
-class EngineParams(EnginesParams):
     alone: bool  # all ranks of the group are on this node
 
 
@@ -122,7 +95,7 @@ class SleepParams(EnginesParams):
     group: str
 
 
-class ProgressParams(EnginesParams, StallParams):
+class ProgressParams(EnginesParams, TimingParams):
     url: str
     group: str
     load: bool  # the server counts its load

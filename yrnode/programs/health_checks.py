@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 from yrnode.config.cluster import CheckSettings, Cluster
-from yrnode.model.check_params import StallParams
+from yrnode.model.check_params import TimingParams
 from yrnode.model.check_result import CheckResult, ok
 from yrnode.model.errors import UsageError
 from yrnode.model.spec import CheckSpec, ComponentSpec
@@ -81,7 +81,7 @@ def _configure_check(cluster: Cluster, kind: str, check: CheckSpec, description:
 
 def _apply_settings(check: CheckSpec, settings: CheckSettings) -> CheckSpec:
     if settings.stall_timeout is not None:
-        check = replace(check, params={**check.params, **StallParams(stall_timeout_s=settings.stall_timeout)})
+        check = replace(check, params={**check.params, **TimingParams(stall_timeout_s=settings.stall_timeout)})
     return replace(
         check,
         period_s=settings.period or check.period_s,

@@ -57,7 +57,7 @@ class RevisionNode(SimulatedNode):
         saved = self.saved_revisions
         current = self.texts.get(saved.current) or Revision(1, self.own_text)
         self.loaded = {current.id: current} | {r: self.texts[r] for r in saved.installed.values() if r in self.texts}
-        self._next_current, self._is_locked = "", False
+        self.next_current, self._is_locked = "", False
         self._inputs: object = None
         self._drains: dict[tuple[str, int], float] = {}
         """By group and number of the request: when the drain ends."""
@@ -112,7 +112,7 @@ class RevisionNode(SimulatedNode):
 
     def _save_revisions(self) -> None:
         view = self.state.revisions
-        current = self._next_current or ("" if view.is_provisional else view.current)
+        current = self.next_current or ("" if view.is_provisional else view.current)
         self.saved_revisions = SavedRevisions(current, view.installed, view.rollouts)
 
     def _publish_report(self, snapshot: Snapshot) -> None:
@@ -178,7 +178,7 @@ class RevisionNode(SimulatedNode):
             yield IO_S
             rendered = self._render(loaded, current)
         if current == chosen and policy.should_make_current(chosen, before, is_stored=is_stored):
-            self.texts[current], self._next_current = loaded[current], ""
+            self.texts[current], self.next_current = loaded[current], ""
             installation.set_current_revision(self.state, current, rendered)
             self.cluster.log(f"{self.name}: {current} is current")
             self.cluster.reach_step(Step.LOADED, self)
@@ -229,10 +229,10 @@ class RevisionNode(SimulatedNode):
             return
         self.cluster.log(f"{self.name}: apply {revision.id} is rejected")
         self.cluster.ledger.applied.discard(revision)
-        self._next_current = ""
+        self.next_current = ""
         self._save_revisions()
         self.texts.pop(revision.id, None)
 
     def save_applied(self, revision: Revision) -> None:
-        self.texts[revision.id], self._next_current = revision, revision.id
+        self.texts[revision.id], self.next_current = revision, revision.id
         self._save_revisions()

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import replace
 
-from yrnode.model.check_params import PromptTiming, StallParams
+from yrnode.model.check_params import TimingParams
 from yrnode.model.check_result import CheckResult, CheckStatus
 from yrnode.model.snapshot import ComponentView
 from yrnode.model.spec import CheckLimits, CheckSpec, ComponentSpec
@@ -21,8 +21,8 @@ TIMEOUT_SHARE = 0.5
 
 
 def get_limits(check: CheckSpec) -> CheckLimits:
-    answer_s = check.get_params(PromptTiming).get("answer_s", 0.0)
-    stall_s = check.get_params(StallParams).get("stall_timeout_s", 0.0)
+    answer_s = check.get_params(TimingParams).get("answer_s", 0.0)
+    stall_s = check.get_params(TimingParams).get("stall_timeout_s", 0.0)
     return CheckLimits(check.timeout_s, answer_s, stall_s, check.failure_threshold, check.triggers_restart)
 
 
@@ -65,9 +65,8 @@ def _has_passed(check: CheckSpec, old: CheckLimits, result: CheckResult | None) 
 
 def _loosen_check(check: CheckSpec, old: CheckLimits) -> CheckSpec:
     new = get_limits(check)
-    answer = PromptTiming(answer_s=max(new.answer_s, old.answer_s))
-    stall = StallParams(stall_timeout_s=max(new.stall_timeout_s, old.stall_timeout_s))
-    limits = {**answer, **stall}
+    stall_s = max(new.stall_timeout_s, old.stall_timeout_s)
+    limits = TimingParams(answer_s=max(new.answer_s, old.answer_s), stall_timeout_s=stall_s)
     loose = replace(
         check,
         timeout_s=max(check.timeout_s, old.timeout_s),

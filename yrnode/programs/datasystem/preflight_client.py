@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 from pathlib import Path
 
-from yrnode.model.check_params import SdkParams
+from yrnode.model.check_params import WorkerParams
 from yrnode.programs.base.preflight.finding import Finding, PreflightContext
 from yrnode.programs.base.preflight.query import NoResult, Query, run_query
 from yrnode.programs.datasystem.worker_kv import HELPER
@@ -18,7 +18,7 @@ def check_datasystem_client(context: PreflightContext) -> list[Finding]:
     worker = next((spec for spec in context.specs if spec.kind == "worker"), None)
     if worker is None:
         return []
-    client = worker.get_params("kv", SdkParams)
+    client = worker.get_params("kv", WorkerParams)
     python = client["python"]
     try:
         error = run_query(

@@ -17,7 +17,7 @@ from concurrent.futures import Future
 from pathlib import Path
 from typing import IO, Any, cast
 
-from yrnode.model.check_params import SdkParams
+from yrnode.model.check_params import WorkerParams
 from yrnode.model.check_result import CheckResult, CheckStatus, fail, ok, unknown
 from yrnode.process.python_command import build_isolated_command
 from yrnode.process.spawn import spawn_process
@@ -34,7 +34,7 @@ SDK_LOAD_TIMEOUT_S = 30.0
 class SdkCheck(Check):
     """A check with a client of the worker."""
 
-    params: SdkParams
+    params: WorkerParams
     request_share = 0.8
     """The part of the probe's timeout that one request may take."""
 

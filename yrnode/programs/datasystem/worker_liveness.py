@@ -11,7 +11,7 @@ import time
 from dataclasses import replace
 from pathlib import Path
 
-from yrnode.model.check_params import LivenessParams
+from yrnode.model.check_params import WorkerParams
 from yrnode.model.check_result import CheckResult, fail, ok, unknown
 from yrnode.model.spec import CheckSpec
 from yrnode.programs.base.checks.check_context import Check, CheckContext, CheckSubject
@@ -27,7 +27,7 @@ class WorkerLivenessCheck(Check):
     measurements: `stale_s`, unless the disk is the reason.
     """
 
-    params: LivenessParams
+    params: WorkerParams
 
     def __init__(self, spec: CheckSpec, context: CheckContext) -> None:
         super().__init__(spec, context)

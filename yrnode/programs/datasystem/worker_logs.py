@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from yrnode.model.check_params import SdkParams
+from yrnode.model.check_params import WorkerParams
 from yrnode.model.spec import ComponentSpec
 from yrnode.process.instance_output import read_end
 
@@ -38,7 +38,7 @@ def find_log_line(worker: ComponentSpec, text: str, pid: int | None) -> str:
 
 def list_client_logs(spec: ComponentSpec) -> list[Path]:
     """The logs of the SDK, which runs in the ranks and in the worker's checks."""
-    client = spec.get_params("kv", SdkParams)
+    client = spec.get_params("kv", WorkerParams)
     envs = [spec.env, client["env"]] if client else [spec.env]
     directories = {Path(env["DATASYSTEM_CLIENT_LOG_DIR"]) for env in envs if "DATASYSTEM_CLIENT_LOG_DIR" in env}
     # A user may have set another directory, whose files are not ours.

@@ -10,7 +10,7 @@ import asyncio
 from abc import abstractmethod
 from dataclasses import replace
 
-from yrnode.model.check_params import RingParams
+from yrnode.model.check_params import WorkerParams
 from yrnode.model.check_result import CheckResult, CheckStatus, fail, ok, unknown
 from yrnode.programs.base.checks.check_context import Check, CheckContext, CheckSubject
 from yrnode.store.datasystem import DatasystemKeys, RingMember, parse_ring, parse_topology, parse_worker_state
@@ -23,7 +23,7 @@ REREAD_S = 60.0
 
 
 class _RegistrationCheck(Check):
-    params: RingParams
+    params: WorkerParams
 
     async def probe(self, subject: CheckSubject) -> CheckResult:
         keys = DatasystemKeys(self.params["cluster_name"])

@@ -17,7 +17,7 @@ from yrnode.config.cluster import Cluster
 from yrnode.config.etcd import CERTIFICATE_DNS_NAME, Tls
 from yrnode.config.layout import get_worker_address, list_etcd_endpoints, list_node_groups
 from yrnode.model.cause import Cause, Reason
-from yrnode.model.check_params import LivenessParams, PeersParams, RingParams, SdkParams
+from yrnode.model.check_params import PeersParams, WorkerParams
 from yrnode.model.derived import derive_once
 from yrnode.model.layout import CACHE_GROUP
 from yrnode.model.lifecycle import Tier
@@ -111,10 +111,11 @@ def _build_checks(host: Host, python: str, env: dict[str, str], liveness_file: P
     settings = host.cluster.datasystem
     logs = host.directories.log_dir
     address = get_worker_address(host.cluster, host.node)
-    ring: RingParams = {"address": address, "cluster_name": settings.cluster_name}
-    client: SdkParams = {
-        "python": python,
+    params: WorkerParams = {
         "address": address,
+        "cluster_name": settings.cluster_name,
+        "path": str(liveness_file),
+        "python": python,
         "env": {**env, "DATASYSTEM_CLIENT_LOG_DIR": str(logs / "datasystem-probe")},
         "log": str(logs / "datasystem-probe.log"),
     }
@@ -131,12 +132,12 @@ def _build_checks(host: Host, python: str, env: dict[str, str], liveness_file: P
         # If the file cannot be written, the worker is not to blame.
         hang_measurement="stale_s",
         depends_on=("kv",),
-        params=LivenessParams(path=str(liveness_file)),
+        params=params,
     )
     # A worker that has not been registered as ready for 30 s is restarted alone. That does not help one that is
     # missing in the ring: the ring check only observes, and the cache group decides.
     registration = CheckSpec(
-        "registration", period_s=2.0, timeout_s=2.0, failure_threshold=15, gate=True, params=ring
+        "registration", period_s=2.0, timeout_s=2.0, failure_threshold=15, gate=True, params=params
     )
     yield registration
     yield replace(registration, name="ring", triggers_restart=False)
@@ -149,7 +150,7 @@ def _build_checks(host: Host, python: str, env: dict[str, str], liveness_file: P
         failure_threshold=10 if others else 3,
         gate=True,
         depends_on=("registration", "ring"),
-        params=client,
+        params=params,
     )
     yield CheckSpec("sockets", period_s=2.0, timeout_s=2.0, failure_threshold=2, host_only=True, depends_on=("kv",))
     if others:
@@ -160,7 +161,7 @@ def _build_checks(host: Host, python: str, env: dict[str, str], liveness_file: P
             failure_threshold=2,
             triggers_restart=False,
             depends_on=("kv",),
-            params=PeersParams(**client, cluster_name=settings.cluster_name, nodes=others),
+            params=PeersParams(**params, nodes=others),
         )
 
 

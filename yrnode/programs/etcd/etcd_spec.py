@@ -8,10 +8,11 @@ import re
 import signal
 from collections.abc import Iterator
 from dataclasses import replace
+from functools import partial
 
 from yrnode.config.layout import get_etcd_client_urls, get_etcd_listen_address, get_etcd_peer_urls
 from yrnode.model.cause import Cause, Reason
-from yrnode.model.check_params import AlarmParams, EtcdKeyParams, QuorumParams
+from yrnode.model.check_params import EtcdParams, QuorumParams
 from yrnode.model.layout import ETCD_COMPONENT
 from yrnode.model.lifecycle import Tier
 from yrnode.model.spec import CheckSpec, ComponentSpec, RequiredPort
@@ -112,27 +113,20 @@ def build_spec(host: Host) -> ComponentSpec:
 
 
 def _build_checks(host: Host, peer_urls: dict[str, str], client_url: str, quota: int) -> Iterator[CheckSpec]:
-    key = EtcdKeyParams(key=ClusterKeys(host.cluster.cluster).check_key(host.node))
+    key = ClusterKeys(host.cluster.cluster).check_key(host.node)
+    params = EtcdParams(key=key, quota=quota)
+    check = partial(CheckSpec, params=params)
     yield build_process_check(confirmed_by=("read",))
     # A failed read alone may be due to a slow disk, which a restart does not make faster.
-    read = CheckSpec("read", period_s=1.0, timeout_s=1.0, failure_threshold=10, params=key)
+    read = check("read", period_s=1.0, timeout_s=1.0, failure_threshold=10)
     if others := {node: url for node, url in peer_urls.items() if node != host.node}:
         peers = QuorumParams(peer=peer_urls[host.node], others=others)
-        yield CheckSpec("quorum", period_s=1.0, timeout_s=3.0, gate=True, triggers_restart=False, params=peers)
+        yield check("quorum", period_s=1.0, timeout_s=3.0, gate=True, triggers_restart=False, params=peers)
         # A member that does not answer for its quorum is asked again, for its own data.
-        read = replace(read, timeout_s=2.0, params=EtcdKeyParams(key=key["key"], url=client_url))
+        read = replace(read, timeout_s=2.0, params={**params, "url": client_url})
     yield read
-    yield CheckSpec(
-        "write", period_s=10.0, timeout_s=2.0, gate=True, gate_period_s=0.1, runs_when_ready=False, params=key
-    )
-    yield CheckSpec(
-        "alarms",
-        period_s=5.0,
-        timeout_s=5.0,
-        failure_threshold=1,
-        triggers_restart=False,
-        params=AlarmParams(quota=quota),
-    )
+    yield check("write", period_s=10.0, timeout_s=2.0, gate=True, gate_period_s=0.1, runs_when_ready=False)
+    yield check("alarms", period_s=5.0, timeout_s=5.0, failure_threshold=1, triggers_restart=False)
 
 
 def explain_exit(ended: UnexpectedExit) -> Cause:

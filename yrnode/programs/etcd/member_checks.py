@@ -10,7 +10,7 @@ import time
 from collections import defaultdict
 from collections.abc import Sequence
 
-from yrnode.model.check_params import AlarmParams, EtcdKeyParams, QuorumParams
+from yrnode.model.check_params import EtcdParams, QuorumParams
 from yrnode.model.check_result import CheckResult, fail, ok, unknown
 from yrnode.policy.components.etcd_member import get_quorum_size
 from yrnode.programs.base.checks.check_context import Check, CheckSubject
@@ -26,6 +26,8 @@ _ALARM_ERRORS = ("database space exceeded", "corrupt cluster")
 
 
 class _EtcdCheck(Check):
+    params: EtcdParams
+
     @property
     def _member(self) -> Store:
         """A client of this node's member alone: the answers of other members do not count."""
@@ -34,8 +36,6 @@ class _EtcdCheck(Check):
 
 class EtcdReadCheck(_EtcdCheck):
     """A member that responds without a quorum or a leader has not failed: a restart brings no other one back."""
-
-    params: EtcdKeyParams
 
     async def probe(self, subject: CheckSubject) -> CheckResult:
         url = self.params.get("url")
@@ -94,8 +94,6 @@ class EtcdQuorumCheck(Check):
 
 
 class EtcdWriteCheck(_EtcdCheck):
-    params: EtcdKeyParams
-
     async def probe(self, subject: CheckSubject) -> CheckResult:
         key = self.params["key"]
         value = f"{subject.instance} {time.time_ns()}".encode()
@@ -120,8 +118,6 @@ class EtcdWriteCheck(_EtcdCheck):
 
 class EtcdAlarmCheck(_EtcdCheck):
     """Alarms of all members and the database size. A restart does not help: an alarm remains until it is disarmed."""
-
-    params: AlarmParams
 
     async def probe(self, subject: CheckSubject) -> CheckResult:
         try:

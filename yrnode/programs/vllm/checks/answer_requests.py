@@ -11,7 +11,6 @@ from typing import Any
 
 import aiohttp
 
-from yrnode.model.check_params import ProbingParams
 from yrnode.policy.ranks.calibration import Outcome
 from yrnode.programs.base.checks.check_context import CheckSubject
 from yrnode.programs.vllm.checks.answer_probes import AnswerProbe, is_paraphrase_closer
@@ -49,8 +48,6 @@ class Answer:
 
 
 class ProbingCheck(PromptCheck):
-    params: ProbingParams
-
     def may_send(self, subject: CheckSubject) -> bool:
         """Not while the group is incomplete: after the death of one vLLM rank, the next request kills the others."""
         name = self.params["group"]

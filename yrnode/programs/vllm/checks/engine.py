@@ -6,7 +6,7 @@ import math
 from collections import deque
 from dataclasses import replace
 
-from yrnode.model.check_params import EngineParams
+from yrnode.model.check_params import ProcessesParams
 from yrnode.model.check_result import CheckResult, Measurements, fail, ok, unknown
 from yrnode.model.spec import CheckSpec
 from yrnode.process import process_table
@@ -31,7 +31,7 @@ class EngineCheck(ProcessStateCheck, RankCheck):
     or with `server_busy`.
     """
 
-    params: EngineParams
+    params: ProcessesParams
     _cpu_ticks = -1
     _cpu_used_at = 0.0
     _busy_at = -math.inf

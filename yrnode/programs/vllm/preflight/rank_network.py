@@ -11,7 +11,7 @@ from yrnode.config.hccl import BASE_PORT
 from yrnode.config.local_node import Interfaces, list_interfaces
 from yrnode.config.ports import PortUsage, find_possible_overlaps, get_random_mooncake_ports, list_node_ports
 from yrnode.config.yaml import format_key_path
-from yrnode.model.check_params import StallParams
+from yrnode.model.check_params import TimingParams
 from yrnode.model.spec import NIC_PLACEHOLDER
 from yrnode.programs.base.preflight.finding import UNVERIFIED_ON_HARDWARE, Finding, PreflightContext
 from yrnode.programs.base.preflight.network import NAME, compare_timeout
@@ -52,7 +52,7 @@ def evaluate_network_variables(envs: Mapping[str, Mapping[str, str]], interfaces
 
 
 def check_stall_timeout(context: PreflightContext) -> list[Finding]:
-    stalls = (spec.get_params("progress", StallParams).get("stall_timeout_s", math.inf) for spec in context.specs)
+    stalls = (spec.get_params("progress", TimingParams).get("stall_timeout_s", math.inf) for spec in context.specs)
     return compare_timeout(context, "the stall_timeout of rank.progress", min(stalls, default=math.inf))
 
 

@@ -10,7 +10,7 @@ from yrnode.config import layout
 from yrnode.config.cluster import Cluster
 from yrnode.config.group import Group
 from yrnode.config.routed_groups import build_router_layout
-from yrnode.model.check_params import AnswersParams, EnginesParams, ProbingParams, PromptParams, SpeedParams
+from yrnode.model.check_params import AnswersParams, EnginesParams, PromptParams, SpeedParams
 from yrnode.model.derived import derive_once
 from yrnode.model.spec import CheckSpec, ComponentSpec
 from yrnode.programs.vllm.spec.decode_ranks import is_prefill_group
@@ -27,7 +27,7 @@ def build_answer_checks(cluster: Cluster, spec: ComponentSpec, canary: CheckSpec
     size = layout.get_data_parallel_size(group)
     has_own_servers = group.mode != "headless"
     is_prefill = is_prefill_group(group)
-    params = ProbingParams(**prompts, is_prefill=is_prefill)
+    params: PromptParams = {**prompts, "is_prefill": is_prefill}
     role = " (decode)" if params["is_decode"] else " (prefill)" if is_prefill else ""
     node = _index_servers(group, name)[spec.name]
     answers = AnswersParams(

@@ -21,7 +21,6 @@ from yrnode.config.vllm_arguments import is_encoder_group, parse_flags
 from yrnode.config.yaml import format_key_path
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.check_params import (
-    EngineParams,
     EnginesParams,
     HttpParams,
     ProcessesParams,
@@ -279,14 +278,14 @@ def _build_checks(
     # None of these signals is reliable alone. `policy.ranks.delivery` combines them.
     signal = partial(CheckSpec, failure_threshold=1, is_signal=True)
     test = partial(CheckSpec, period_s=30.0, timeout_s=10.0, failure_threshold=2, gate=True, is_signal=True)
-    log = ProcessesParams(log_file=str(spec.log_file))
+    processes = ProcessesParams(**by_rank, log_file=str(spec.log_file), alone=alone)
     yield build_process_check(confirmed_by=("health",))
-    yield CheckSpec("processes", period_s=0.5, timeout_s=1.0, failure_threshold=1, host_only=True, params=log)
+    yield CheckSpec("processes", period_s=0.5, timeout_s=1.0, failure_threshold=1, host_only=True, params=processes)
     health = HttpParams(url=f"{url}/health")
     yield signal(
         "health", period_s=5.0, timeout_s=5.0, failure_threshold=3, gate=True, runs_when_ready=is_head, params=health
     )
-    yield signal("engine", period_s=1.0, timeout_s=1.0, host_only=True, params=EngineParams(**by_rank, alone=alone))
+    yield signal("engine", period_s=1.0, timeout_s=1.0, host_only=True, params=processes)
     if is_head:
         yield signal("progress", period_s=2.0, timeout_s=5.0, depends_on=("health",), params=load)
         yield signal(
