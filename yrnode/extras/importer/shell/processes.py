@@ -17,7 +17,7 @@ from yrnode.extras.importer.shell import deploy_env, launch_online_dp
 from yrnode.extras.importer.shell.context import FoundProcess, RunContext
 from yrnode.extras.importer.shell.limits import StepBudget
 from yrnode.extras.importer.shell.script_files import GIVE_SCRIPTS, GivenScript, GivenScripts
-from yrnode.extras.importer.shell.script_run import ScriptRun, list_unused_variables, run_script
+from yrnode.extras.importer.shell.script_run import list_unused_variables, run_script
 from yrnode.extras.importer.shell.state import Doubt, ShellState, ShellVariable
 from yrnode.model.errors import UsageError
 
@@ -34,7 +34,7 @@ class _Launch:
     ranks: RankLaunch
     template: GivenScript
     address: str
-    runs: list[ScriptRun] = field(default_factory=list)
+    runs: list[RunContext] = field(default_factory=list)
     """Of the template, one for each rank."""
 
 
@@ -42,7 +42,7 @@ class _Launch:
 class _Entry:
     """A script that the operator runs. Its notes do not count if another script turns out to call it."""
 
-    run: ScriptRun
+    run: RunContext
     notes: ImportNotes = field(default_factory=ImportNotes)
     started: list[FoundProcess | _Launch] = field(default_factory=list)
 
@@ -89,7 +89,7 @@ class _Reader:
         self._run_templates([item for entry in entries for item in entry.started if isinstance(item, _Launch)])
         processes = []
         for entry in entries:
-            if entry.run.context.origin.file not in self._called:
+            if entry.run.origin.file not in self._called:
                 processes += self._list_processes(entry, deployment)
         self._notes.dropped.extend(dict.fromkeys(map(self._format, self._dropped)))
         self._notes.not_read.extend(dict.fromkeys(map(self._format, self._unread)))
@@ -113,14 +113,15 @@ class _Reader:
             if script.file not in self._called:
                 state = ShellState(script.file, os.path.dirname(os.path.abspath(script.file)), script.address)
                 run = run_script(scripts, self._budget, state, ScriptLine(script.file, 0))
-                self._called |= run.context.called - {script.file}
+                self._called |= run.called - {script.file}
                 entries[script.file] = self._find_launches(run)
         return [entries[file] for file in scripts if file not in self._called]
 
-    def _find_launches(self, run: ScriptRun) -> _Entry:
+    def _find_launches(self, run: RunContext) -> _Entry:
         entry = _Entry(run)
-        launch_count = sum(launch_online_dp.find_launcher(found.process.argv) is not None for found in run.processes)
-        for found in run.processes:
+        processes = run.findings.processes
+        launch_count = sum(launch_online_dp.find_launcher(found.process.argv) is not None for found in processes)
+        for found in processes:
             process = found.process
             if process.serve_arguments is not None and any(map(partial_values.has_parameters, process.argv)):
                 entry.notes.not_read.add(process.source, "vllm serve with parameters", _NO_CALLER)
@@ -141,18 +142,18 @@ class _Reader:
             for state in _build_rank_shells(launch, is_shared=len(nodes[launch.template.file]) > 1):
                 self._budget.spend(len(state.variables) / 100 + launch.ranks.tensor_parallel / 20)
                 launch.runs.append(run_script(self._scripts, self._budget, state, launch.ranks.source))
-                self._called |= launch.runs[-1].context.called
+                self._called |= launch.runs[-1].called
 
     def _list_processes(self, entry: _Entry, deployment: str | None) -> list[StartedProcess]:
-        context = entry.run.context
+        context = entry.run
         processes = []
-        if deploy_env.is_deploy_env(context.state, [found.process for found in entry.run.processes]):
+        if deploy_env.is_deploy_env(context.state, [found.process for found in context.findings.processes]):
             processes += deploy_env.list_tool_processes(context.state, deployment, self._notes)
             context.used.update(context.state.variables)
             context.findings.unread.extend(_list_variable_doubts(context))
-        elif not entry.run.processes and context.findings.unread:
+        elif not context.findings.processes and context.findings.unread:
             raise UsageError(str(self._format(context.findings.unread[0])))
-        elif not entry.run.processes:
+        elif not context.findings.processes:
             if _may_be_needed(context):
                 self._notes.not_read.add(context.origin, "", _MAY_BE_NEEDED)
             else:
@@ -168,13 +169,13 @@ class _Reader:
     def _list_ranks(self, launch: _Launch) -> Iterator[FoundProcess]:
         caller = launch.caller
         for run in launch.runs:
-            self._collect_notes(run.context)
-            state = run.context.state
+            self._collect_notes(run)
+            state = run.state
             for name in state.fixed.keys() & state.variables.keys():
                 self._dropped[Doubt(state.get(name).source, name, _SHARED_ADDRESS)] = None
-            if not run.processes:
+            if not run.findings.processes:
                 self._unread[Doubt(launch.ranks.source, launch.template.file, "it starts nothing for a rank")] = None
-            for found in run.processes:
+            for found in run.findings.processes:
                 wrappers = caller.process.wrappers + found.process.wrappers
                 process = replace(found.process, launch=launch.ranks, wrappers=wrappers)
                 yield found._replace(process=process, doubts=found.doubts | caller.doubts)

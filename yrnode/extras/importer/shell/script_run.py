@@ -1,7 +1,6 @@
 """Follow one script from its first line, and complete the notes that need all of it."""
 
 import re
-from dataclasses import dataclass
 
 from yrnode.extras.importer.model.import_notes import ScriptLine
 from yrnode.extras.importer.shell.context import FoundProcess, RunContext, ShellJump
@@ -21,18 +20,13 @@ _NO_KEY = (
 _API_KEY = re.compile(r"--api[-_]key|VLLM_API_KEY")
 
 
-@dataclass
-class ScriptRun:
-    context: RunContext
-    processes: list[FoundProcess]
-
-
-def run_script(scripts: GivenScripts, budget: StepBudget, state: ShellState, origin: ScriptLine) -> ScriptRun:
+def run_script(scripts: GivenScripts, budget: StepBudget, state: ShellState, origin: ScriptLine) -> RunContext:
     context = RunContext(scripts, budget, state, origin, source=ScriptLine(state.script, 0))
     _report_error(context, follow_script(context))
     _report_missing_key(context)
     context.findings.output.clear()
-    return ScriptRun(context, _remove_repetitions(context))
+    context.findings.processes[:] = _remove_repetitions(context)
+    return context
 
 
 def list_unused_variables(context: RunContext) -> list[Doubt]:
