@@ -103,7 +103,8 @@ class RunningNode:
         return {name: c["pid"] for name, c in self.status()["components"].items()}
 
     def events(self) -> list[dict[str, Any]]:
-        return json.loads(self.get("/events?since=0")[1])
+        """Waits for the daemon, which may be starting."""
+        return json.loads(self.wait("the events", lambda: self.get("/events?since=0")[1]))
 
     def find_events(self, type: str) -> list[dict[str, Any]]:
         return [event for event in self.events() if event["type"] == type]

@@ -42,7 +42,9 @@ def test_the_age_of_the_oldest_request(requests: Requests, age_s: float) -> None
 
 def test_a_test_in_flight_neither_ends_nor_begins_a_wait():
     assert measure_age(STUCK + LIGHT, tests=lambda now: int(now % 10 == 5)) == measure_age(STUCK + LIGHT)
-    assert measure_age(STUCK + LIGHT, tests=lambda now: 1) == 0
+    between_readings = [(at + 0.1, wait_s) for at, wait_s in LIGHT]
+    assert measure_age(STUCK + between_readings) > 190
+    assert measure_age(STUCK + between_readings, tests=lambda now: 1) == 0
 
 
 @given(st.lists(st.tuples(st.integers(0, 40), st.integers(1, 40))))
