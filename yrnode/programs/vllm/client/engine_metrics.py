@@ -18,6 +18,7 @@ from yrnode.store.http_responses import MAX_PAGE_BYTES, parse_json
 from yrnode.timing import run_with_timeout
 
 READ_ERRORS = (aiohttp.ClientError, asyncio.TimeoutError, ValueError, KeyError, TypeError)
+_RUNNING = b"vllm:num_requests_running{"
 _FINISHED = b"vllm:request_success_total{"
 _HTTP = b"http_requests_total{"
 _COUNTS_REJECTIONS_SINCE = "0.26.0"
@@ -93,7 +94,8 @@ def _parse_engine(lines: list[bytes]) -> EngineReading:
     posts = [line for line in lines if line.startswith(_HTTP) and b'method="POST"' in line]
     engine_errors = add(_FINISHED, b'"error"')
     return EngineReading(
-        has_metrics=any(line.startswith(b"vllm:") for line in lines),
+        # With --disable-log-stats, the API server still has some `vllm:` metrics of its own.
+        has_metrics=any(line.startswith(_RUNNING) for line in lines),
         tokens=add(b"vllm:generation_tokens_total{"),
         flops=add(b"vllm:estimated_flops_per_gpu_total{"),
         successes=add(_FINISHED, b'"stop"') + add(_FINISHED, b'"length"'),
@@ -101,7 +103,7 @@ def _parse_engine(lines: list[bytes]) -> EngineReading:
         engine_errors=engine_errors,
         answers=sum_values(posts, _HTTP, b'status="2') if posts else None,
         answered_wait_s=add(b"vllm:time_to_first_token_seconds_sum{"),
-        running=int(add(b"vllm:num_requests_running{")),
+        running=int(add(_RUNNING)),
         waiting=int(add(b"vllm:num_requests_waiting{")),
         deferred=int(add(b"vllm:num_requests_waiting_by_reason{", b'"deferred"')),
         cache_usage=add(b"vllm:kv_cache_usage_perc{"),
