@@ -1,6 +1,8 @@
 from __future__ import annotations
 
+from dataclasses import astuple
 from pathlib import Path
+from unittest.mock import ANY
 
 import pytest
 from hypothesis import given
@@ -12,7 +14,7 @@ from yrnode.config.cluster import Cluster
 from yrnode.config.group import Group
 from yrnode.config.layout import Server
 from yrnode.config.load import load_cluster
-from yrnode.config.ports import find_possible_overlaps, list_node_ports
+from yrnode.config.ports import find_hccl_ports, find_possible_overlaps, list_node_ports
 from yrnode.model.routing import Backend, Role
 from yrnode.programs.vllm.preflight import rank_network as check
 
@@ -216,7 +218,7 @@ def one(tmp_path: Path, port: int, env: str = "") -> Cluster:
 
 def test_the_default_range_of_hccl_is_only_a_warning(tmp_path: Path) -> None:
     near = one(tmp_path, 60003)
-    assert hccl.get_port_range(near, "serve", "n0") == hccl.HcclPortRange(60000, 4, ("groups", "serve"), implied=True)
+    assert astuple(find_hccl_ports(near, "serve", "n0")) == (60000, 60003, ANY, ("groups", "serve"), True, True)
     assert [(first.what, use.what, port) for first, use, port in find_possible_overlaps(near, "n0")] == [
         ("HCCL of serve", "group serve", 60003)
     ]

@@ -9,6 +9,7 @@ import pytest
 from tests.programs.conftest import BASE, CALLER, HostOf, by_name
 from yrnode.cli.main import main
 from yrnode.config import hccl
+from yrnode.config.ports import find_hccl_ports
 from yrnode.model.spec import NIC_PLACEHOLDER
 from yrnode.process.instance_record import InstanceRecord
 from yrnode.process.launch import build_environment
@@ -68,7 +69,7 @@ def test_with_a_loopback_address_only_gloo_gets_the_interface(demo_host: Host, c
     # several nodes and groups on one host
     loopback = TWO.replace("10.0.0.", "127.0.0.").replace(", nic: eth1", "")
     assert get_variables(create_host(loopback, "n1"), "rank/b/0") == {"GLOO_SOCKET_IFNAME": "lo"}
-    assert hccl.get_port_range(create_host(loopback, "n1").cluster, "b", "n1") is None
+    assert find_hccl_ports(create_host(loopback, "n1").cluster, "b", "n1") is None
 
 
 def test_for_another_address_of_lo_no_interface_is_set(create_host: HostOf, monkeypatch: pytest.MonkeyPatch) -> None:

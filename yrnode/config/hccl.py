@@ -1,7 +1,6 @@
 """Choose the host ports of HCCL, at which the devices of a group connect. Groups on one node need separate ranges."""
 
 from collections import Counter, defaultdict
-from dataclasses import dataclass
 from ipaddress import IPv4Address
 
 from yrnode.config import layout
@@ -21,16 +20,6 @@ HIGHEST = 65520
 _FIRST_DERIVED_PORT = 61000
 """Above the ephemeral ports of Linux."""
 _DERIVED_BASES = range(_FIRST_DERIVED_PORT, 2**16 - PORTS_PER_GROUP + 1, PORTS_PER_GROUP)
-
-
-@dataclass(frozen=True)
-class HcclPortRange:
-    """`path`: the key that defines the range. `implied`: no key does, so HCCL uses its default."""
-
-    first: int
-    count: int
-    path: KeyPath
-    implied: bool = False
 
 
 def uses_hccl(cluster: Cluster, name: str, node: str) -> bool:
@@ -86,22 +75,6 @@ def find_configured_port(cluster: Cluster, name: str, node: str, variable: str) 
         return None
     layers = reversed(list_env_layers(cluster, name, node))
     return next((((*path, variable), env[variable]) for path, env in layers if variable in env), None)
-
-
-def get_port_range(cluster: Cluster, name: str, node: str) -> HcclPortRange | None:
-    """Return the group's ports on a node, or None if it has none or they are known only on the host."""
-    if not uses_hccl(cluster, name, node) or find_configured_port(cluster, name, node, PORT_RANGE):
-        return None
-    configured = find_configured_port(cluster, name, node, BASE_PORT)
-    if configured is not None:
-        path, value = configured
-        return HcclPortRange(int(value), PORTS_PER_GROUP, path) if value.isdecimal() else None
-    base = get_derived_base(cluster, name)
-    if base is not None:
-        return HcclPortRange(base, PORTS_PER_GROUP, ("groups", name))
-    # A device uses the base port plus its own number.
-    count = min(PORTS_PER_GROUP, max(layout.list_node_devices(cluster.groups[name], node)) + 1)
-    return HcclPortRange(DEFAULT_BASE_PORT, count, ("groups", name), implied=True)
 
 
 def describe_invalid_port(value: str) -> str:

@@ -2,6 +2,7 @@
 
 from collections.abc import Iterator
 from dataclasses import dataclass
+from functools import partial
 
 from yrnode.config import hccl, layout
 from yrnode.config.arguments import get_rank_settings
@@ -38,10 +39,8 @@ def list_node_ports(cluster: Cluster, node: str) -> list[PortUsage]:
 
     # HCCL comes first, because an overlap is reported at the later one: HCCL's ports often have no key.
     for name in layout.list_node_groups(cluster, node):
-        ports = hccl.get_port_range(cluster, name, node)
-        if ports is not None:
-            last = ports.first + ports.count - 1
-            uses.append(PortUsage(ports.first, last, f"HCCL of {name}", ports.path, hccl=True, implied=ports.implied))
+        if ports := find_hccl_ports(cluster, name, node):
+            uses.append(ports)
     if node in layout.list_etcd_nodes(cluster):
         add(cluster.etcd.client_port, "etcd's client port", "etcd", "client_port")
         add(cluster.etcd.peer_port, "etcd's peer port", "etcd", "peer_port")
@@ -64,6 +63,22 @@ def list_node_ports(cluster: Cluster, node: str) -> list[PortUsage]:
     if cluster.etcd.tls and cluster.etcd.tls.cert and (is_free or "peer_port" in api.model_fields_set):
         add(api.peer_port, PEER_API, *api_path, "peer_port")
     return uses
+
+
+def find_hccl_ports(cluster: Cluster, name: str, node: str) -> PortUsage | None:
+    """Return the group's ports on a node, or None if it has none or they are known only on the host."""
+    if not hccl.uses_hccl(cluster, name, node) or hccl.find_configured_port(cluster, name, node, hccl.PORT_RANGE):
+        return None
+    create = partial(PortUsage, what=f"HCCL of {name}", path=("groups", name), hccl=True)
+    highest = hccl.PORTS_PER_GROUP - 1
+    if configured := hccl.find_configured_port(cluster, name, node, hccl.BASE_PORT):
+        path, value = configured
+        return create(int(value), int(value) + highest, path=path) if value.isdecimal() else None
+    if base := hccl.get_derived_base(cluster, name):
+        return create(base, base + highest)
+    # A device uses the base port plus its own number.
+    highest = min(highest, max(layout.list_node_devices(cluster.groups[name], node)))
+    return create(hccl.DEFAULT_BASE_PORT, hccl.DEFAULT_BASE_PORT + highest, implied=True)
 
 
 def find_peer_port(cluster: Cluster, node: str) -> int | None:
