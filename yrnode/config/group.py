@@ -153,14 +153,13 @@ class Group(Model):
         """Whether it has vLLM's `--config` and gets all default flags nevertheless, as in a revision of 0.1.0."""
         return self._overrides_config_file
 
+    def list_settings(self) -> "list[Group | GroupNode | RankSettings]":
+        """The mappings with `args` and `env`."""
+        return [self, *self.nodes.values(), *self.per_rank.values()]
+
     @property
     def has_config_file(self) -> bool:
-        tables = (
-            self.args,
-            *(own.args for own in self.nodes.values()),
-            *(own.args for own in self.per_rank.values()),
-        )
-        return any(args.get(CONFIG_FLAG) for args in tables)
+        return any(part.args.get(CONFIG_FLAG) for part in self.list_settings())
 
     def model_post_init(self, context: Any, /) -> None:
         self._overrides_config_file = is_first_reading(context) and self.has_config_file

@@ -33,10 +33,7 @@ def find_part_problems(name: str, group: Group) -> Iterator[KeyProblem]:
             yield (*table, flag), "it follows from nodes_per_rank and ranks; remove it"
         for flag in filter(args.get, FAULT_TOLERANCE_FLAGS):
             yield (*table, flag), "yrnode cannot recover a rank on several nodes inside the engines; remove it"
-        if args is not group.args and args.get(layout.EXECUTOR_FLAG) not in (
-            None,
-            group.args.get(layout.EXECUTOR_FLAG),
-        ):
+        if args.get(layout.EXECUTOR_FLAG) not in (None, group.args.get(layout.EXECUTOR_FLAG)):
             yield (*table, layout.EXECUTOR_FLAG), "all parts of a rank need the same; write it in the group's args"
 
 

@@ -59,7 +59,7 @@ def _list_problems(group: Group, args: Mapping[str, Any], key: str) -> Iterator[
         flag = _expand_flag(written)
         if flag in layout.PARALLEL_FLAGS and flag != key:
             yield f"yrnode does not count its NPUs in this spelling; write {flag} in the group's args"
-        elif flag in GROUP_KEYS and parsed != _get_assumed(group, flag):
+        elif flag in GROUP_KEYS and parsed != get_assumed(group, flag):
             yield f"yrnode ignores it when it places the ranks; instead, write {GROUP_KEYS[flag]} of the group"
         elif (flag, parsed) == ("data-parallel-backend", "ray") and layout.get_data_parallel_size(group) > 1:
             yield "ray starts the other ranks itself, and yrnode starts them too; remove it"
@@ -71,7 +71,7 @@ def _expand_flag(written: str) -> str:
     return _SHORT_NAMES.get(written) or next(known, written)
 
 
-def _get_assumed(group: Group, flag: str) -> int | None:
+def get_assumed(group: Group, flag: str) -> int | None:
     """Return the value with which the flag changes nothing."""
     return {
         "tensor-parallel-size": group.tensor_parallel,

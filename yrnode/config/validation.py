@@ -7,7 +7,7 @@ from itertools import chain, islice
 from pathlib import Path
 from urllib.parse import urlsplit
 
-from yrnode.config import group_problems, hccl, kv_connectors, layout, npu_copy, ports
+from yrnode.config import group_problems, hccl, kv_connectors, layout, layout_flags, npu_copy, ports
 from yrnode.config.arguments import list_arg_tables, list_env_tables
 from yrnode.config.cluster import Cluster
 from yrnode.config.datasystem import ETCD_TABLES
@@ -30,6 +30,12 @@ _NOT_HEADLESS = (
     *FAULT_TOLERANCE_FLAGS,
 )
 """Flags of vLLM that need a server for each rank."""
+_LAYOUT_FLAGS = (
+    *("tensor-parallel-size", "data-parallel-size", "data-parallel-size-local", "data-parallel-rank"),
+    *("data-parallel-start-rank", "data-parallel-rpc-port", "headless", "port"),
+)
+_VLLM_FLAGS = {"model": "model"} | {flag: layout_flags.GROUP_KEYS[flag] for flag in _LAYOUT_FLAGS}
+"""Flags of `vllm serve` that must not contradict a key of the group. Those that 0.1.0 accepts only get a warning."""
 _OWN_KEY = "it has its own key; write"
 _FIXED = "yrnode sets it and needs its value; remove it"
 _WORKER_FLAGS = {
@@ -230,8 +236,7 @@ def _check_group(cluster: Cluster, name: str, group: Group) -> Iterator[KeyProbl
     yield from _check_names_exist((*path, "restart_with"), "group", group.restart_with, cluster.groups)
     if name in group.restart_with:
         yield (*path, "restart_with", group.restart_with.index(name)), "the group names itself; remove it"
-    variables = set(group.env).union(*(own.env for own in group.nodes.values()))
-    variables.update(*(own.env for own in group.per_rank.values()))
+    variables = {variable for part in group.list_settings() for variable in part.env}
     for index, variable in enumerate(group.unset):
         if variable in variables:
             yield (*path, "unset", index), f"{variable} is set in this group's env too; keep one of the two"
@@ -240,21 +245,11 @@ def _check_group(cluster: Cluster, name: str, group: Group) -> Iterator[KeyProbl
 
 def _check_args(path: KeyPath, group: Group) -> Iterator[KeyProblem]:
     """Find flags of `vllm serve` that contradict a key of the group or its mode."""
-    own = {
-        "tensor-parallel-size": ("tensor_parallel", group.tensor_parallel),
-        "data-parallel-size": ("ranks", layout.get_data_parallel_size(group)),
-        "data-parallel-rpc-port": ("rpc_port", group.rpc_port),
-        "port": ("port", None),
-        "data-parallel-rank": ("ranks", None),
-        "data-parallel-start-rank": ("ranks", None),
-        "data-parallel-size-local": ("ranks", None),
-        "headless": ("mode", None),
-        "model": ("model", None),
-    }
     has_connector = group.kv_connector.mooncake or group.kv_connector.ascend_store
     for table, args in list_arg_tables(path, group):
         for flag, value in args.items():
-            key, expected = own.get(flag, ("", None))
+            key = _VLLM_FLAGS.get(flag)
+            expected = layout_flags.get_assumed(group, flag) if key else None
             if key == "port" and args is not group.args:
                 rank = table[3] if table[2] == "per_rank" else "RANK"
                 yield (*table, flag), f"{_OWN_KEY} per_rank.{rank}.port"
