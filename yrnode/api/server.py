@@ -21,6 +21,7 @@ from yrnode.api.peer_listener import PeerListener
 from yrnode.api.rejected_requests import RateLimitFilter
 from yrnode.api.request_limits import create_connection
 from yrnode.api.routes import LIMITS, create_read_app
+from yrnode.config.limits import MAX_SOCKET_PATH_BYTES
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.errors import UsageError
 from yrnode.model.event import EventType
@@ -41,7 +42,6 @@ PORT_RETRY_S = 1.0
 REMOVE_TIMEOUT_S = 2.0
 IDLE_TIMEOUT_S = 15.0
 SHUTDOWN_TIMEOUT_S = 0.5
-MAX_SOCKET_PATH_BYTES = 107
 
 ConnectionFactory = Callable[[], asyncio.Protocol]
 

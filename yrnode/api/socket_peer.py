@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import os
-import pwd
 import shlex
 import socket
 import struct
@@ -14,6 +13,7 @@ from pathlib import Path
 
 from aiohttp import web
 
+from yrnode.config.file_permissions import find_user_name
 from yrnode.model.identity import Requester
 from yrnode.model.redaction import shorten_text
 from yrnode.process import process_table
@@ -44,11 +44,11 @@ class SocketPeer:
             return Requester(f"uid {self.uid}", str(self))
 
     def _identify(self) -> Requester:
-        user = _get_user_name(self.uid)
+        user = find_user_name(self.uid)
         users = user
         login = _read_login_uid(self.pid)
         if login is not None and login != self.uid:
-            user = _get_user_name(login) or f"uid {login}"
+            user = find_user_name(login) or f"uid {login}"
             users += f", logged in as {user}"
         ids = f"{self}: {_format_command(self.pid)}"
         return Requester(user or f"uid {self.uid}", f"{users} ({ids})" if users else ids)
@@ -61,12 +61,6 @@ def get_socket_peer(request: web.Request) -> SocketPeer:
     client: socket.socket = request.transport.get_extra_info("socket")
     pid, uid, _ = struct.unpack("3i", client.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))
     return SocketPeer(pid, uid)
-
-
-def _get_user_name(uid: int) -> str:
-    with suppress(KeyError):
-        return pwd.getpwuid(uid).pw_name
-    return ""
 
 
 def _read_login_uid(pid: int) -> int | None:

@@ -12,17 +12,15 @@ INVISIBLE = re.compile(r"[\r\xa0\xad\u2000-\u200f\u2028-\u202f\u205f-\u2069\u300
 _LOOK_ALIKE = re.compile(r"[\u2010-\u2015\u2018-\u201f\u2212\u3001\u3002\u3010\u3011\uff01-\uff5b\uff5d\uff5e]")
 _CHINESE = re.compile(r"[\u4e00-\u9fff]")
 _ROUND_BRACKETS = "\uff08\uff09"
-_QUOTED = re.compile(r""""[^"]*"|'[^']*'""")
+QUOTED = re.compile(r""""[^"]*"|'[^']*'""")
 _PATH = re.compile(r"\.{0,2}/")
 _QUOTED_OR_COMMENT = re.compile(r"""("[^"]*"|'[^']*')|(?<![^ \t])#.*""")
 
 
 def find_misleading_character(text: str) -> re.Match[str] | None:
     """Find an invisible or look-alike character. After Chinese text, look-alikes are ordinary punctuation."""
-    if look_alike := _LOOK_ALIKE.search(text):
-        is_punctuation = any("\u4e00" <= char <= "\u9fff" for char in text[: look_alike.start()])
-        look_alike = None if is_punctuation else look_alike
-    return INVISIBLE.search(text) or look_alike
+    before_chinese = _CHINESE.split(text, maxsplit=1)[0]
+    return INVISIBLE.search(text) or _LOOK_ALIKE.search(before_chinese)
 
 
 def find_punctuation(word: str) -> re.Match[str] | None:
@@ -44,7 +42,7 @@ def _hide_names(code: str) -> str:
 
         return _LOOK_ALIKE.sub(hide, text)
 
-    return re.sub(f"\uff08(?={_CHINESE.pattern})", "x", _QUOTED.sub(hide_quoted, code))
+    return re.sub(f"\uff08(?={_CHINESE.pattern})", "x", QUOTED.sub(hide_quoted, code))
 
 
 def describe_character(char: str) -> str:

@@ -12,7 +12,7 @@ from pydantic.fields import FieldInfo
 
 from yrnode.config.cluster import CHECK_PATTERN, NIC_PATTERN, Cluster
 from yrnode.config.datasystem import NODE_LIST_PATTERN
-from yrnode.config.fields import NAME_PATTERN, USER_PATTERN
+from yrnode.config.fields import NAME_PATTERN, USER_PATTERN, to_text
 from yrnode.config.limits import MAX_PROBLEMS
 from yrnode.config.router import URL_PATH_PATTERN
 from yrnode.config.yaml import Document, KeyPath
@@ -128,7 +128,7 @@ def _describe_error(path: KeyPath, item: Any) -> str:
 def format_value(value: object) -> str:
     """Format a value in at most 60 characters on one line."""
     if isinstance(value, bool):
-        return "true" if value else "false"
+        return to_text(value)
     if isinstance(value, dict | list | tuple):
         return "this value"
     text = " ".join(str(getattr(value, "text", value)).split())

@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-from ipaddress import ip_address
 from urllib.parse import urlsplit
 
 from yrnode.config.cluster import Cluster
-from yrnode.config.layout import list_etcd_endpoints
+from yrnode.config.layout import is_loopback, list_etcd_endpoints
 
 DANGER = "any host in the network can run programs as root on all nodes"
 ACCEPTANCE = "set network.trusted to true"
@@ -17,7 +16,7 @@ def list_open_endpoints(cluster: Cluster) -> list[str]:
     if cluster.etcd.tls is not None and cluster.etcd.tls.cert is not None:
         # The etcd that yrnode starts then accepts no client without one.
         return []
-    return [url for url in list_etcd_endpoints(cluster) if not _is_loopback(urlsplit(url).hostname or "")]
+    return [url for url in list_etcd_endpoints(cluster) if not is_loopback(urlsplit(url).hostname or "")]
 
 
 def needs_warning(cluster: Cluster) -> bool:
@@ -30,10 +29,3 @@ def describe_opening(old: Cluster, new: Cluster) -> str:
     if not needs_warning(new) or needs_warning(old):
         return ""
     return f"without etcd.tls in this file, {DANGER}: see yrnode certs --shared"
-
-
-def _is_loopback(host: str) -> bool:
-    try:
-        return ip_address(host).is_loopback
-    except ValueError:
-        return host == "localhost"

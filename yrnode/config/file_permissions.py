@@ -64,7 +64,7 @@ def _list_path_parts(file: Path) -> Iterator[Path]:
 
 def _describe_writers(status: os.stat_result) -> Iterator[str]:
     mode = status.st_mode
-    owner = _get_user_name(status.st_uid)
+    owner = find_user_name(status.st_uid) or str(status.st_uid)
     sticky = stat.S_ISDIR(mode) and mode & stat.S_ISVTX
     if not (stat.S_ISLNK(mode) or sticky):
         if mode & stat.S_IWOTH:
@@ -75,10 +75,11 @@ def _describe_writers(status: os.stat_result) -> Iterator[str]:
         yield f"{{}} belongs to user {owner}"
 
 
-def _get_user_name(uid: int) -> str:
+def find_user_name(uid: int) -> str:
+    """Empty if the user has none."""
     with suppress(KeyError):
         return pwd.getpwuid(uid).pw_name
-    return str(uid)
+    return ""
 
 
 def _members(gid: int) -> set[str]:

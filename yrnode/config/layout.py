@@ -5,7 +5,7 @@ import re
 import shlex
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
-from ipaddress import IPv4Address, ip_address
+from ipaddress import ip_address
 from itertools import accumulate
 from math import prod
 from pathlib import Path
@@ -142,7 +142,6 @@ def is_spread_by_vllm(group: Group) -> bool:
     return group.nodes_per_rank > 1 and not is_spread_by_ray(group)
 
 
-@derive_once
 def list_group_services(cluster: Cluster, name: str) -> dict[str, Service]:
     """Return the services that are a part of the group, by their key."""
     return _index_group_services(cluster).get(name, {})
@@ -234,6 +233,13 @@ def list_node_servers(cluster: Cluster, node: str) -> tuple[Server, ...]:
     return tuple(server for name, group in groups for server in list_group_servers(name, group, node))
 
 
+def is_loopback(host: str) -> bool:
+    try:
+        return ip_address(host).is_loopback
+    except ValueError:
+        return host == "localhost"
+
+
 def list_etcd_nodes(cluster: Cluster) -> tuple[str, ...]:
     """List the nodes that run etcd. There are none if it is external."""
     if cluster.etcd.external:
@@ -244,7 +250,7 @@ def list_etcd_nodes(cluster: Cluster) -> tuple[str, ...]:
 def get_etcd_listen_address(cluster: Cluster, node: str) -> str:
     """Return the address that a node's etcd listens on: loopback for a single node without certificates."""
     address = cluster.nodes[node].address
-    single = cluster.has_one_node and cluster.etcd.tls is None and not IPv4Address(address).is_loopback
+    single = cluster.has_one_node and cluster.etcd.tls is None and not is_loopback(address)
     return LOOPBACK if single else address
 
 
@@ -303,7 +309,6 @@ def list_router_groups(cluster: Cluster) -> tuple[str, ...]:
     return named or tuple(cluster.groups)[:1]
 
 
-@derive_once
 def get_router_health(router: Router) -> str:
     """Return the path of the router's health URL."""
     return router.health or ("/healthcheck" if router.is_sample_proxy else "/health")

@@ -1,7 +1,6 @@
 """Find out which node of the cluster this host is, and which network interface has its address."""
 
 import contextlib
-import ipaddress
 import os
 from collections.abc import Mapping
 from pathlib import Path
@@ -9,6 +8,7 @@ from pathlib import Path
 from yrnode.config.characters import describe_character, find_misleading_character
 from yrnode.config.cluster import Cluster
 from yrnode.config.error_messages import suggest_word
+from yrnode.config.layout import is_loopback
 from yrnode.model.errors import UsageError
 
 NAME_FILE = "node-name"
@@ -56,7 +56,7 @@ def identify_node(cluster: Cluster, name: str | None = None, *, prefer_saved: bo
 def list_local_nodes(cluster: Cluster) -> list[str]:
     """List the nodes whose addresses this host has."""
     own = {address for addresses in list_interfaces().values() for address in addresses}
-    return [name for name, node in cluster.nodes.items() if node.address in own or _is_loopback(node.address)]
+    return [name for name, node in cluster.nodes.items() if node.address in own or is_loopback(node.address)]
 
 
 def save_node_name(state_dir: Path, node: str) -> None:
@@ -83,9 +83,5 @@ def find_interface(address: str, host: Interfaces | None = None) -> str | None:
     """Return the network interface that has this address, or None. The loopback interface has all of 127.0.0.0/8."""
     host = list_interfaces() if host is None else host
     exact = (nic for nic, addresses in host.items() if address in addresses)
-    loopback = (nic for nic, addresses in host.items() if any(map(_is_loopback, addresses)))
-    return next(exact, None) or (next(loopback, None) if _is_loopback(address) else None)
-
-
-def _is_loopback(address: str) -> bool:
-    return ipaddress.IPv4Address(address).is_loopback
+    loopback = (nic for nic, addresses in host.items() if any(map(is_loopback, addresses)))
+    return next(exact, None) or (next(loopback, None) if is_loopback(address) else None)

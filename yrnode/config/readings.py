@@ -9,7 +9,7 @@ from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any
 
-from yrnode.config.fields import ValueKind, normalize_vllm_flag
+from yrnode.config.fields import ValueKind, normalize_vllm_flag, to_text
 from yrnode.config.spellings import BOOLEAN_WORDS
 from yrnode.config.value_kinds import convert_values, list_values
 from yrnode.config.vllm_switches import ON_BY_DEFAULT, is_switch
@@ -114,7 +114,7 @@ class SecondReading(Reading):
             self._add_difference(path, text, is_surprise=False)
         switch = _parse_switch(value)
         if is_switch(flag) and switch is not None and not isinstance(value, bool):
-            advice = f"no-{flag}: true" if flag in ON_BY_DEFAULT and not switch else _format(switch)
+            advice = f"no-{flag}: true" if flag in ON_BY_DEFAULT and not switch else to_text(switch)
             # vLLM did not start with it.
             self._add_difference(path, f"{value} is passed as a value; write {advice}", is_surprise=False)
             return switch
@@ -129,10 +129,10 @@ class SecondReading(Reading):
         if not isinstance(value, bool) or (not value and str(of_group).lower() not in BOOLEAN_WORDS):
             return value
         if isinstance(self._written.get(path), bool):
-            text = f'{_format(value)} is not passed as a value; write "{_format(value)}"'
+            text = f'{to_text(value)} is not passed as a value; write "{to_text(value)}"'
             # vLLM did not start with a dotted key alone.
             self._add_difference(path, text, is_surprise=not value)
-        return _format(value)
+        return to_text(value)
 
     def _read_json(self, path: KeyPath, value: Any) -> Any:
         if isinstance(value, dict):
@@ -142,9 +142,9 @@ class SecondReading(Reading):
         meant = BOOLEAN_WORDS.get(self._written.unquoted.get(path, "").lower())
         if meant is None or isinstance(value, bool):
             return value
-        advice = f'write {_format(meant)}, or "{value}" for the text'
+        advice = f'write {to_text(meant)}, or "{value}" for the text'
         self._add_difference(path, f"{value} is passed as text, which counts as true; {advice}", is_surprise=False)
-        self.guesses.append((path, f"{value} is read as {_format(meant)}; {advice}"))
+        self.guesses.append((path, f"{value} is read as {to_text(meant)}; {advice}"))
         return meant
 
     def _add_negations(self, path: KeyPath, args: Mapping[str, Any]) -> dict[str, Any]:
@@ -190,7 +190,3 @@ def list_readings(written: Document) -> dict[str, Reading]:
 
 def _parse_switch(value: object) -> bool | None:
     return _SWITCH_WORDS.get(str(value).lower()) if isinstance(value, str | int) else None
-
-
-def _format(switch: bool) -> str:
-    return "true" if switch else "false"

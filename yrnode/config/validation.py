@@ -13,7 +13,7 @@ from yrnode.config.cluster import Cluster
 from yrnode.config.datasystem import ETCD_TABLES
 from yrnode.config.error_messages import suggest_word
 from yrnode.config.group import FAULT_TOLERANCE_FLAGS, Group
-from yrnode.config.limits import MAX_PROBLEMS
+from yrnode.config.limits import MAX_PROBLEMS, MAX_SOCKET_PATH_BYTES
 from yrnode.config.notify import find_receiver_problems
 from yrnode.config.peers import find_peer_problems
 from yrnode.config.router_problems import find_router_problems
@@ -21,7 +21,6 @@ from yrnode.config.service import ADDRESS_PLACEHOLDER
 from yrnode.config.yaml import KeyPath, KeyProblem
 from yrnode.model.layout import KEEPALIVED, name_service
 
-_MAX_SOCKET_PATH_BYTES = 107
 _TARGETS = frozenset({"all", "cache", "etcd", "worker", "router"})
 """Targets of commands such as `yrnode stop`. No node and no group can have these names."""
 _RESERVED_GROUPS = _TARGETS | {"rank", "node"}
@@ -114,8 +113,8 @@ def _check_nodes(cluster: Cluster) -> Iterator[KeyProblem]:
             text = f"other nodes cannot reach {node.address}; write the address of its network interface"
             yield ("nodes", name, "address"), text
     for path, run_dir in run_dirs.items():
-        if run_dir and len(str(run_dir / "yrnode.sock").encode()) > _MAX_SOCKET_PATH_BYTES:
-            text = f"write a path of at most {_MAX_SOCKET_PATH_BYTES - 12} bytes"
+        if run_dir and len(str(run_dir / "yrnode.sock").encode()) > MAX_SOCKET_PATH_BYTES:
+            text = f"write a path of at most {MAX_SOCKET_PATH_BYTES - 12} bytes"
             yield path, f"{run_dir} is too long for a socket in it; {text}"
 
 

@@ -3,12 +3,12 @@
 import re
 from typing import Any
 
+from yrnode.config.characters import QUOTED
 from yrnode.config.limits import MAX_DEPTH, MAX_VALUES
 
 GLUED_KEY = re.compile(r"[A-Za-z_-][\w.-]*(?::(?!//)\S|=)")
 """The beginning of `port:8000` or `PORT=8000`, which YAML reads as one word."""
 _GLUED_KEY_IN_LINE = re.compile(rf"(?:^ *(?:- +|export +)?|[{{,] *){GLUED_KEY.pattern}")
-_QUOTED = re.compile(r""""[^"]*"|'[^']*'""")
 TOO_DEEP = f"the values are nested in more than {MAX_DEPTH} levels; write them flatter"
 TOO_MANY_VALUES = f"the file has more than {MAX_VALUES:,} values, counting each use of an alias; write fewer"
 
@@ -45,7 +45,7 @@ def explain_yaml_error(error: Any, text: str) -> tuple[int, str]:
         # The name is left out, because it may be a secret without quotes.
         return line, "an alias is not defined; define it with & above this line, or quote a text that begins with *"
     for number in _list_suspect_lines(rows, line, opened, problem, context):
-        if found := _GLUED_KEY_IN_LINE.search(_QUOTED.sub("x", rows[number - 1]).partition(" #")[0]):
+        if found := _GLUED_KEY_IN_LINE.search(QUOTED.sub("x", rows[number - 1]).partition(" #")[0]):
             return number, f"a key and its value are one word; {describe_glued_key(found[0])}"
     if "simple key" in context:
         return opened, "this line has no key; write a name, a colon and a space before the value"

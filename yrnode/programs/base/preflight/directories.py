@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 from pathlib import Path
 
+from yrnode.config.limits import MAX_SOCKET_PATH_BYTES
 from yrnode.process.cleanup import inventory
 from yrnode.process.paths import find_existing_parent
 from yrnode.programs.base.preflight.finding import Finding, PreflightContext
@@ -13,7 +14,6 @@ from yrnode.programs.base.spec.host import Host
 NAME = "directories"
 MIN_FREE_BYTES = 64 * 1024**2
 MIN_FREE_INODES = 256
-MAX_SOCKET_PATH_BYTES = 107
 
 
 def is_node_running(host: Host) -> bool:

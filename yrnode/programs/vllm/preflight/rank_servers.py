@@ -11,10 +11,11 @@ from yrnode.config import layout
 from yrnode.config.arguments import merge_node_args
 from yrnode.config.cluster import Cluster
 from yrnode.config.layout import Server
+from yrnode.config.limits import MAX_SOCKET_PATH_BYTES
 from yrnode.config.peers import list_peers
 from yrnode.config.vllm_arguments import parse_flags
 from yrnode.model.derived import derive_once
-from yrnode.programs.base.preflight.directories import MAX_SOCKET_PATH_BYTES, check_socket_path
+from yrnode.programs.base.preflight.directories import check_socket_path
 from yrnode.programs.base.preflight.finding import Finding, PreflightContext
 from yrnode.programs.vllm.spec.decode_ranks import list_prefill_groups
 
