@@ -46,10 +46,6 @@ SHUTDOWN_TIMEOUT_S = 0.5
 ConnectionFactory = Callable[[], asyncio.Protocol]
 
 
-class PortInUse(UsageError):
-    """Another process listens on the port, perhaps only for a moment."""
-
-
 class ApiServer:
     """Serves `host`:`port` (0: any free port) and the Unix socket `path`.
 
@@ -78,9 +74,7 @@ class ApiServer:
             await self._open_control_socket(control)
             self._tasks.append(background.start_task("control socket", lambda: self._keep_control_socket(control)))
             reads = await self._create_factory(create_read_app(self._node))
-            try:
-                await self._open_port(reads)
-            except PortInUse:
+            if not await self._open_port(reads):
                 user = find_holder(self._host, self.port)
                 message = f"{self._host}:{self.port} is used by {user}; no metrics and status page until it is free"
                 self._node.events.emit("yrnode", EventType.API_PORT_IN_USE, Cause(Reason.START_FAILED, message))
@@ -154,22 +148,23 @@ class ApiServer:
                     log.warning("control socket %s was removed and cannot be created again: %s", self._path, e)
                 last_error = str(e)
 
-    async def _open_port(self, factory: ConnectionFactory) -> None:
-        sock = _bind_port(self._host, self.port)
-        self.port = sock.getsockname()[1]
-        self._servers["port"] = await asyncio.get_running_loop().create_server(factory, sock=sock)
+    async def _open_port(self, factory: ConnectionFactory) -> bool:
+        if sock := _bind_port(self._host, self.port):
+            self.port = sock.getsockname()[1]
+            self._servers["port"] = await asyncio.get_running_loop().create_server(factory, sock=sock)
+        return sock is not None
 
     async def _retry_port(self, factory: ConnectionFactory) -> None:
-        while True:
+        while "port" not in self._servers:
             await asyncio.sleep(PORT_RETRY_S)
             with contextlib.suppress(UsageError, OSError):
                 await self._open_port(factory)
-                message = f"{self._host}:{self.port} is free again"
-                self._node.events.emit("yrnode", EventType.API_LISTENING, Cause(Reason.RECOVERED, message))
-                return
+        message = f"{self._host}:{self.port} is free again"
+        self._node.events.emit("yrnode", EventType.API_LISTENING, Cause(Reason.RECOVERED, message))
 
 
-def _bind_port(host: str, port: int) -> socket.socket:
+def _bind_port(host: str, port: int) -> socket.socket | None:
+    """None if another process listens on the port, perhaps only for a moment."""
     try:
         is_ipv6 = ipaddress.ip_address(host).version == 6
     except ValueError:
@@ -181,7 +176,7 @@ def _bind_port(host: str, port: int) -> socket.socket:
         raise UsageError(f"api.listen: {host}:{port}: {e}") from None
     except OSError as e:
         if e.errno == errno.EADDRINUSE:
-            raise PortInUse(f"api.listen: {host}:{port} is in use") from None
+            return None
         reasons = {
             errno.EADDRNOTAVAIL: "this host does not have the address; use one of its own, or 127.0.0.1",
             errno.EACCES: "only root can use ports below 1024; use a higher one",
