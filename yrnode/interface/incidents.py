@@ -84,28 +84,26 @@ class OpenIncidentJson(IncidentFactsJson):
     advice: Annotated[AdviceJson, Doc("what to do")]
 
 
-class _Starts(TypedDict):
-    starts: Annotated[list[StartJson], Doc("the starts of this node's ranks in it; the last to end is first")]
+_Starts = Annotated[list[StartJson], Doc("the starts of this node's ranks in it; the last to end is first")]
 
 
-class PastIncidentJson(IncidentFactsJson, _Starts):
-    pass
+class PastIncidentJson(IncidentFactsJson):
+    starts: _Starts
 
 
-class CurrentIncidentJson(OpenIncidentJson, _Starts):
-    pass
+class CurrentIncidentJson(OpenIncidentJson):
+    starts: _Starts
 
 
-class _Timeline(TypedDict):
-    timeline: Annotated[list[Event], Doc("its events on this node")]
+_Timeline = Annotated[list[Event], Doc("its events on this node")]
 
 
-class PastTimelineJson(PastIncidentJson, _Timeline):
-    pass
+class PastTimelineJson(PastIncidentJson):
+    timeline: _Timeline
 
 
-class CurrentTimelineJson(CurrentIncidentJson, _Timeline):
-    pass
+class CurrentTimelineJson(CurrentIncidentJson):
+    timeline: _Timeline
 
 
 _Card = Annotated[dict[str, CardJson], Doc("by language, its entry in the history of the web page")]
