@@ -109,8 +109,7 @@ class CardWriter:
         else:
             title = f"{_describe_failed(repetition)} repeatedly, last {format_age(repetition['last_at'], now)} ago"
         lines += self._list_advice(repetition["advice"])
-        level = _get_level(repetition["advice"])
-        return {"kind": "repetition", "name": "repeats", "level": level, "title": title, "lines": lines}
+        return _create_card("repetition", "repeats", _get_level(repetition["advice"]), title, lines)
 
     def list_patterns(self, repetition: RepetitionJson) -> list[CardLineJson]:
         label = self._choose("{0} of {1} incidents", "{1} 次故障中有 {0} 次")
@@ -127,31 +126,19 @@ class CardWriter:
         if notice["omitted"]:
             omitted = self._choose("{0} more" if self.for_page else "and {0} more", "另有 {0} 项")
             lines.append(_create_line("more", omitted.format(notice["omitted"])))
-        return {
-            "kind": "notice",
-            "name": "spare" if notice["kind"] in _SPARE_NOTICES else "config",
-            "level": "warn" if notice["kind"] in _FAILURE_NOTICES else "",
-            "title": self._describe_notice(notice),
-            "lines": [*lines, *_list_commands(notice)],
-        }
+        name = "spare" if notice["kind"] in _SPARE_NOTICES else "config"
+        level = "warn" if notice["kind"] in _FAILURE_NOTICES else ""
+        return _create_card("notice", name, level, self._describe_notice(notice), lines + _list_commands(notice))
 
     def _write_incident(self, incident: IncidentFactsJson, level: str, lines: list[CardLineJson]) -> CardJson:
         details = [_create_line("detail", detail) for detail in self._list_details(*incident["culprits"])]
         title = self._describe_culprits(incident)
-        return {
-            "kind": "incident",
-            "name": incident["name"],
-            "level": level,
-            "title": title,
-            "lines": details + lines,
-        }
+        return _create_card("incident", incident["name"], level, title, details + lines)
 
     def _write_problem(self, problem: ProblemJson) -> CardJson:
         lines = [_create_line("detail", detail) for detail in self._list_details(problem)]
         lines += [self._write_beginning(problem["since"]), *self._list_advice(problem["advice"])]
-        title = self._describe_cause(problem)
-        level = _get_level(problem["advice"])
-        return {"kind": "problem", "name": "problem", "level": level, "title": title, "lines": lines}
+        return _create_card("problem", "problem", _get_level(problem["advice"]), self._describe_cause(problem), lines)
 
     def _write_beginning(self, at: str) -> CardLineJson:
         return _create_line("since", "", self._choose("since" if self.for_page else "began at", "开始时间"), at)
@@ -248,6 +235,10 @@ def format_incident_length(incident: IncidentFactsJson) -> str:
     """The end of an incident in the state `unknown` was not seen by this node."""
     length = format_time_span(incident["duration_s"])
     return f"at least {length}" if incident["state"] == "unknown" else length
+
+
+def _create_card(kind: str, name: str, level: str, title: str, lines: list[CardLineJson]) -> CardJson:
+    return {"kind": kind, "name": name, "level": level, "title": title, "lines": lines}
 
 
 def _create_line(

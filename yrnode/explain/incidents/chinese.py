@@ -101,32 +101,27 @@ FAULT_NOTICES_ZH = {
     "returned": "修订版本 {failed} 运行失败，{target} 已自动回滚到修订版本 {running}；请应用修正后的文件，或重试。",
 }
 """The notices of `api/config_notices.py` that show how a fault goes on. A notification has only these."""
-
+_PENDING = "{target} 正在运行修订版本 {running}，修订版本 {current} 待上线"
+_OPEN_ETCD = "etcd 不要求证书，网络中的任何主机都能在所有节点上以 root 身份运行程序"
 NOTICES_ZH = {
     **FAULT_NOTICES_ZH,
     "rejected": "修订版本 {current} 未通过 {nodes} 的校验；请在相应节点上排除问题，或应用修正后的文件。",
-    "flags-rejected": "{target} 正在运行修订版本 {running}，修订版本 {current} 待上线，"
-    "但参数未通过 {node} 上 vLLM 的校验；请应用修正后的文件。",
-    "held": "{target} 正在运行修订版本 {running}，修订版本 {current} 待上线，但同一变更已在 {failed_on} 上失败。",
+    "flags-rejected": _PENDING + "，但参数未通过 {node} 上 vLLM 的校验；请应用修正后的文件。",
+    "held": _PENDING + "，但同一变更已在 {failed_on} 上失败。",
     "withdrawn": "{target} 的上线已撤回，继续运行修订版本 {running}。",
     "no-revision": "本节点尚未获得修订版本，暂不启动 etcd 以外的组件；请等待，或应用一份集群文件。",
     "requested": "{target} 仍在运行修订版本 {running}；上线已开始，将自动继续。",
-    "pending": "{target} 正在运行修订版本 {running}，修订版本 {current} 待上线。",
+    "pending": _PENDING + "。",
     "etcd-members": "{target} 的 worker 所用的 etcd 成员列表已过时，上线后更新。",
-    "flags-checking": "{target} 正在运行修订版本 {running}，修订版本 {current} 待上线；"
-    "{node} 上的 vLLM 正在校验参数。",
-    "flags-accepted": "{target} 正在运行修订版本 {running}，修订版本 {current} 待上线；"
-    "参数已通过 {node} 上 vLLM 的校验。",
-    "flags-not-checked": "{target} 正在运行修订版本 {running}，修订版本 {current} 待上线；"
-    "{node} 上的 vLLM 无法校验参数。",
+    "flags-checking": _PENDING + "；{node} 上的 vLLM 正在校验参数。",
+    "flags-accepted": _PENDING + "；参数已通过 {node} 上 vLLM 的校验。",
+    "flags-not-checked": _PENDING + "；{node} 上的 vLLM 无法校验参数。",
     "stopped": "{target} 已停止，启动时将使用修订版本 {current}。",
     "removed": "修订版本 {current} 已移除 {target}，该组将继续运行，直到手动停止。",
     "unapplied": "{nodes} 上的集群文件已修改，但尚未应用；请在相应节点上查看差异。",
     "unused": "{nodes} 可以关机：修订版本 {current} 和各组均已不再使用；以下命令只能在相应节点上执行。",
-    "open-etcd": "etcd 不要求证书，网络中的任何主机都能在所有节点上以 root 身份运行程序；"
-    "请启用证书，或将 network.trusted 设为 true。",
-    "open-external-etcd": "etcd 不要求证书，网络中的任何主机都能在所有节点上以 root 身份运行程序；"
-    "请让它要求证书并在 etcd.tls 中填写，或将 network.trusted 设为 true。",
+    "open-etcd": _OPEN_ETCD + "；请启用证书，或将 network.trusted 设为 true。",
+    "open-external-etcd": _OPEN_ETCD + "；请让它要求证书并在 etcd.tls 中填写，或将 network.trusted 设为 true。",
 }
 
 
