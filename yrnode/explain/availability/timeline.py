@@ -8,6 +8,7 @@ from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator
 from dataclasses import replace
 from itertools import groupby, pairwise
+from operator import attrgetter
 
 from yrnode.model.availability import Interval, Timeline
 from yrnode.model.limits import END
@@ -18,6 +19,7 @@ MAX_BYTES = 200_000
 """As JSON, so that a timeline fits into one value of etcd."""
 _INTERVAL_BYTES = 130
 _CAUSE_BYTES = 60
+_get_state = attrgetter("level", "evidence", "is_planned", "cause")
 
 
 def cut_timeline(timeline: Timeline, since: float = -math.inf, until: float = math.inf) -> Timeline:
@@ -43,20 +45,11 @@ def join_intervals(intervals: Iterable[Interval]) -> Timeline:
     for interval in intervals:
         if joined and 0 < interval.since - joined[-1].until < RESOLUTION_S:
             joined[-1] = replace(joined[-1], until=interval.since)
-        if joined and joined[-1].until == interval.since and _is_alike(joined[-1], interval):
+        if joined and joined[-1].until == interval.since and _get_state(joined[-1]) == _get_state(interval):
             joined[-1] = replace(joined[-1], until=interval.until)
         else:
             joined.append(interval)
     return tuple(joined)
-
-
-def _is_alike(one: Interval, other: Interval) -> bool:
-    return (one.level, one.evidence, one.is_planned, one.cause) == (
-        other.level,
-        other.evidence,
-        other.is_planned,
-        other.cause,
-    )
 
 
 def merge_timelines(base: Timeline, other: Timeline, corrects_from: float = math.inf) -> Timeline:

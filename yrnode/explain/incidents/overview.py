@@ -25,11 +25,10 @@ _EXPECTED_AT_START = (Reason.ETCD_UNAVAILABLE, Reason.DAEMON_ABSENT)
 
 @dataclass(frozen=True)
 class Overview:
-    """`groups`: with the cache. `routers`: by node. `router`: the best of them, None if there is none."""
+    """`groups`: with the cache. `routers`: by node."""
 
     headline: Headline
     groups: Mapping[str, HeadlinePart]
-    router: HeadlinePart | None
     incidents: Sequence[IncidentSummary]
     problems: Sequence[Problem]
     routers: Mapping[str, HeadlinePart]
@@ -50,13 +49,13 @@ def build_overview(snapshot: Snapshot) -> Overview:
     routers = evaluate_routers(snapshot, health, groups, incidents, problems)
     problems += routers.problems
     groups |= routers.unrouted
-    result = evaluate_headline({**groups, **routers.list_parts()}, snapshot)
+    result = evaluate_headline({**groups, **routers.parts}, snapshot)
     if result.state is ServingState.STARTING and not incidents:
         problems = [problem for problem in problems if not _is_expected_at_start(problem, snapshot)]
     if incidents or any(absence.unreachable_groups for absence in snapshot.absent_nodes.values()):
         # Every other worker reports the one that has failed.
         problems = [p for p in problems if not (p.cause.reason is Reason.CHECK_WARNING and p.cause.is_symptom)]
-    return Overview(result, caches | groups, routers.best, incidents, problems, routers.by_node)
+    return Overview(result, caches | groups, incidents, problems, routers.by_node)
 
 
 def _is_expected_at_start(problem: Problem, snapshot: Snapshot) -> bool:

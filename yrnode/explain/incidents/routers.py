@@ -33,19 +33,13 @@ _FAILURE_RANK = 3
 
 @dataclass(frozen=True)
 class Routers:
-    """`unrouted`: the ready replicas that even the best router lacks. `problems`: those that no node reports."""
+    """`parts`: for the headline. `unrouted`: the ready replicas that even the best router lacks. `problems`: those
+    that no node reports."""
 
     by_node: Mapping[str, HeadlinePart]
-    best: HeadlinePart | None
+    parts: Mapping[str, HeadlinePart]
     unrouted: Mapping[str, HeadlinePart]
     problems: Sequence[Problem]
-
-    def list_parts(self) -> dict[str, HeadlinePart]:
-        """The best router decides whether the cluster serves. The others can only make it reduced."""
-        if self.best is None:
-            return {}
-        others = {f"{ROUTER} on {node}": part for node, part in self.by_node.items() if part is not self.best}
-        return {ROUTER: self.best, **others}
 
 
 def evaluate_routers(
@@ -67,9 +61,11 @@ def evaluate_routers(
             part = _evaluate_keepalived(health[node])
         by_node[node] = part
     if not by_node:
-        return Routers({}, None, {}, ())
+        return Routers({}, {}, {}, ())
     best = min(by_node, key=lambda node: (_RANKS.get(by_node[node].condition, _FAILURE_RANK), len(unrouted[node])))
-    return Routers(by_node, by_node[best], unrouted[best], found)
+    # The best router decides whether the cluster serves. The others can only make it reduced.
+    others = {f"{ROUTER} on {node}": part for node, part in by_node.items() if part is not by_node[best]}
+    return Routers(by_node, {ROUTER: by_node[best], **others}, unrouted[best], found)
 
 
 def _evaluate_router(
