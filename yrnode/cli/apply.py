@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import argparse
-import json
 import time
 from collections import defaultdict
 from pathlib import Path
@@ -14,6 +13,7 @@ from yrnode.cli.argument_types import parse_revision
 from yrnode.cli.changes import format_changes, print_progress
 from yrnode.cli.client import DaemonClient, locate_daemon
 from yrnode.cli.control import require_confirmation
+from yrnode.cli.table import print_json
 from yrnode.config.file_permissions import find_world_writable_files
 from yrnode.config.load import read_cluster_file
 from yrnode.config.paths import find_file
@@ -64,8 +64,7 @@ def run(args: argparse.Namespace) -> int:
     rejected: dict[str, str] = {}
     print_progress(args, *_format_comparison(result), *result.get("replacements", ()))
     if result["changed"] and not args.dry_run:
-        if not args.yes:
-            require_confirmation("apply", f"Apply as revision {result['revision']}?")
+        require_confirmation(args, "apply", f"Apply as revision {result['revision']}?")
         applied: AppliedFileJson = client.post(
             "/control/apply", {**body, "compared": result["compared"]["id"] if result["compared"] else ""}
         )
@@ -76,8 +75,7 @@ def run(args: argparse.Namespace) -> int:
         result = applied
     if args.rollout and not args.dry_run and not rejected:
         result["rollout"] = rollout.roll_out_pending(args, client)
-    if args.output == "json":
-        print(json.dumps(result))
+    print_json(args, result)
     return 1 if rejected else 0
 
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import argparse
 import contextlib
 import getpass
-import json
 import time
 from dataclasses import replace
 from typing import TYPE_CHECKING
@@ -13,7 +12,7 @@ from typing import TYPE_CHECKING
 from yrnode import __version__
 from yrnode.cli.changes import format_changes, print_progress
 from yrnode.cli.control import require_confirmation
-from yrnode.cli.table import print_warnings
+from yrnode.cli.table import print_json, print_warnings
 from yrnode.config.cluster import Cluster
 from yrnode.config.diff import diff_clusters, format_config_change
 from yrnode.config.etcd_access import describe_opening
@@ -78,8 +77,7 @@ def apply_locally(args: argparse.Namespace, file: str, text: str) -> int:
         if new.etcd.auth:
             print_progress(args, "  the new etcd is open until you create its users and enable authentication again")
     if is_changed and not args.dry_run:
-        if not args.yes:
-            require_confirmation("apply", f"Apply as revision {revision.number} on this node?")
+        require_confirmation(args, "apply", f"Apply as revision {revision.number} on this node?")
         with NodeLock(renderer.state_dir):
             if needs_new_etcd:
                 _set_etcd_aside(renderer.keep_state_dir(new), renderer.node)
@@ -89,14 +87,8 @@ def apply_locally(args: argparse.Namespace, file: str, text: str) -> int:
             f"revision {revision.number} is current on {renderer.node}.",
             "Next: the same on every other node; start yrnode on all; yrnode rollout",
         )
-    if args.output == "json":
-        result: LocalApplyJson = {
-            "file": file,
-            "changed": is_changed,
-            "revision": revision.number,
-            "changes": changes,
-        }
-        print(json.dumps(result))
+    result: LocalApplyJson = {"file": file, "changed": is_changed, "revision": revision.number, "changes": changes}
+    print_json(args, result)
     return 0
 
 

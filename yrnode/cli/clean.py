@@ -74,8 +74,8 @@ def _clean_node(scope: InventoryScope, args: argparse.Namespace) -> int:
         to_remove = []
     if args.output == "text":
         print("\n".join(_format_leftovers(leftovers)) if leftovers else "no leftovers", flush=True)
-    if to_remove and not args.yes:
-        require_confirmation("clean", f"Remove {len(to_remove)} removable leftovers?")
+    if to_remove:
+        require_confirmation(args, "clean", f"Remove {len(to_remove)} removable leftovers?")
     errors = _remove_leftovers(to_remove, scope, args)
     removed = [item for item, error in errors.items() if not error]
     remaining = [item for item in leftovers if item.needs_attention and item not in removed]

@@ -1,7 +1,6 @@
 """`yrnode start|stop|restart|pause|resume|fence TARGET`: shows what the request affects, asks, and sends it."""
 
 import argparse
-import json
 import sys
 import time
 from collections.abc import Callable, Mapping
@@ -10,7 +9,7 @@ from typing import Any
 from yrnode.cli.argument_types import add_time_option
 from yrnode.cli.changes import print_progress
 from yrnode.cli.client import DaemonClient, locate_daemon
-from yrnode.cli.table import print_result
+from yrnode.cli.table import print_json, print_result
 from yrnode.model.errors import CommandFailed, UsageError
 from yrnode.model.event import EventType
 from yrnode.model.text import sanitize_text
@@ -168,17 +167,18 @@ def confirm_request(
     # A node without ranks can be stopped, but has nothing to drain.
     applies_anyway = args.verb == "drill" or (args.verb != "drain" and impact.get("applies_without_components"))
     if args.dry_run or not (impact["components"] or applies_anyway or impact.get("obstacles")):
-        if args.output == "json":
-            print(json.dumps(impact))
+        print_json(args, impact)
         return False
     # --confirm-off of a fence is a confirmation already.
-    if not args.yes and args.verb != "fence":
-        require_confirmation(args.verb, "Continue?")
+    if args.verb != "fence":
+        require_confirmation(args, args.verb, "Continue?")
     return True
 
 
-def require_confirmation(verb: str, question: str) -> None:
+def require_confirmation(args: argparse.Namespace, verb: str, question: str) -> None:
     """Raise CommandFailed if the answer is no, UsageError if there is no terminal to ask on."""
+    if args.yes:
+        return
     if not sys.stdin.isatty():
         raise UsageError(f"{verb}: stdin is not a terminal; pass --yes to confirm")
     print(f"{question} [y/N] ", end="", file=sys.stderr, flush=True)

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import argparse
-import json
 from typing import TYPE_CHECKING
 
 from yrnode.cli.changes import print_progress
 from yrnode.cli.client import DaemonClient, locate_daemon
 from yrnode.cli.control import add_request_options
+from yrnode.cli.table import print_json
 from yrnode.model.errors import UsageError
 
 if TYPE_CHECKING:
@@ -45,6 +45,5 @@ def run(args: argparse.Namespace) -> int:
         result = client.post(_PATH, body)
         steps = (f"Next: {line}" for line in result["next_steps"])
         print_progress(args, f"etcd runs on {result['node']}, and this node uses it.", *steps)
-    if args.output == "json":
-        print(json.dumps(result))
+    print_json(args, result)
     return 0

@@ -44,8 +44,7 @@ def run(args: argparse.Namespace) -> int:
     if args.dry_run:
         print_result(args, plan, [])
         return 0
-    if not args.yes:
-        require_confirmation("replace", "Continue?")
+    require_confirmation(args, "replace", "Continue?")
     result = _request_until_replaced(client, {**body, "new": plan["new"]}, args)
     print_result(
         args, result, [f"{result['new']} has the roles of {args.old}; follow it with: yrnode status --watch"]

@@ -7,7 +7,6 @@ The loop runs here, without state in etcd. If it is interrupted, the present tar
 from __future__ import annotations
 
 import argparse
-import json
 import time
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
@@ -16,6 +15,7 @@ from yrnode.cli.argument_types import add_time_option
 from yrnode.cli.changes import format_changes, print_progress
 from yrnode.cli.client import DaemonClient, DaemonUnreachable, locate_daemon
 from yrnode.cli.control import add_request_options, report_saved, require_confirmation
+from yrnode.cli.table import print_json
 from yrnode.model.errors import CommandFailed, UsageError
 from yrnode.model.event import EventType
 from yrnode.model.lifecycle import Tier
@@ -54,8 +54,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 def run(args: argparse.Namespace) -> int:
     """Return 0 once all targets are ready. CommandFailed at the first rejection, return or failure."""
     result = Rollout(args, DaemonClient(locate_daemon(args, warn=False), _REQUEST_TIMEOUT_S)).run()
-    if args.output == "json":
-        print(json.dumps(result))
+    print_json(args, result)
     return 0
 
 
@@ -129,8 +128,7 @@ class Rollout:
                 f"rollout of revision {number}:", *(line for step in steps for line in self._format_step(*step))
             )
         if steps and not args.dry_run:
-            if not args.yes:
-                require_confirmation("rollout", "Continue?")
+            require_confirmation(args, "rollout", "Continue?")
             for target, plan in steps:
                 self._roll_out(target, allow_outage=plan["has_outage"])
         return {"revision": number, "changed": bool(steps), "steps": [plan for _, plan in steps], "skipped": skipped}

@@ -16,6 +16,12 @@ def print_result(args: argparse.Namespace, result: object, lines: Sequence[str])
     print(json.dumps(add_deprecated_keys(args.verb, result)) if args.output == "json" else "\n".join(lines))
 
 
+def print_json(args: argparse.Namespace, result: object) -> None:
+    """For a command that has printed its text as progress."""
+    if args.output == "json":
+        print(json.dumps(result))
+
+
 def print_warnings(warnings: Iterable[str]) -> None:
     for warning in warnings:
         print(f"warning: {sanitize_text(warning)}", file=sys.stderr)
