@@ -16,12 +16,12 @@ Cards are made of the JSON status, so a command can also make them for a daemon 
 
 from __future__ import annotations
 
-from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import groupby
 from typing import TYPE_CHECKING, TypeVar
 
 from yrnode.api.timestamps import format_age
+from yrnode.model.grouping import group_pairs
 from yrnode.model.text import shorten_names
 from yrnode.model.units import format_time_span
 
@@ -182,9 +182,8 @@ class CardWriter:
         """In a text, those that need an operator are first."""
         if self.for_page:
             return [[finding] for finding in findings]
-        kinds = defaultdict(list)
-        for finding in sorted(findings, key=lambda finding: not finding["advice"]["action_needed"]):
-            kinds[finding["kind"], finding["advice"]["kind"]].append(finding)
+        ordered = sorted(findings, key=lambda finding: not finding["advice"]["action_needed"])
+        kinds = group_pairs(((finding["kind"], finding["advice"]["kind"]), finding) for finding in ordered)
         return [folded for equal in kinds.values() for folded in self._fold_many(equal)]
 
     def _fold_many(self, equal: list[T]) -> list[list[T]]:

@@ -6,12 +6,12 @@ There is none while everything runs the current revision, and etcd is protected.
 
 from __future__ import annotations
 
-from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING, Any
 
 from yrnode.config.etcd_access import ACCEPTANCE, DANGER
 from yrnode.model.change_text import describe_change
+from yrnode.model.grouping import group_pairs
 from yrnode.model.layout import ROUTER
 from yrnode.model.lifecycle import Tier
 from yrnode.model.units import format_time_span
@@ -96,10 +96,7 @@ def _list_node_notices(config: ConfigJson) -> Iterator[NoticeJson]:
     values = {"current": config["revision"]}
     if config["waiting_for"] and not config["blocker"]:
         yield _create_notice("no-revision", values, [f"waits for {config['waiting_for']}"])
-    by_problem = defaultdict(list)
-    for node, problem in config["rejected"].items():
-        by_problem[problem].append(node)
-    if by_problem:
+    if by_problem := group_pairs((problem, node) for node, problem in config["rejected"].items()):
         details = [f"{_name_nodes(nodes)}: {problem}" for problem, nodes in by_problem.items()]
         yield _create_notice("rejected", values, details, list(config["rejected"]))
     for kind, nodes in (("unapplied", config["unapplied_files"]), ("unused", config["unused_nodes"])):

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections import defaultdict
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
@@ -23,6 +22,7 @@ from yrnode.explain.status.operation_progress import estimate_remaining_time
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.event import Event, EventType
 from yrnode.model.group import GroupState, Phase
+from yrnode.model.grouping import group_pairs
 from yrnode.model.incident import IncidentSummary, Problem
 from yrnode.model.repetition import Repetition
 from yrnode.model.revision import get_number
@@ -217,9 +217,7 @@ def _build_group(name: str, overview: Overview, snapshot: Snapshot) -> ClusterGr
 
 def _build_nodes(overview: Overview, snapshot: Snapshot) -> dict[str, NodeJson]:
     phases = {name: _list_shown_phases(name, overview, snapshot) for name in overview.groups}
-    problems = defaultdict(list)
-    for problem in overview.problems:
-        problems[problem.cause.node].append(problem.cause.reason.value)
+    problems = group_pairs((problem.cause.node, problem.cause.reason.value) for problem in overview.problems)
     # In the order of the cluster file, which is the same on all nodes.
     names = [
         *(node for nodes in phases.values() for node in nodes),
@@ -229,7 +227,7 @@ def _build_nodes(overview: Overview, snapshot: Snapshot) -> dict[str, NodeJson]:
         node: {
             "state": _get_node_state(node, snapshot),
             "phases": {group: nodes[node] for group, nodes in phases.items() if node in nodes},
-            "problems": list(dict.fromkeys(problems[node])),
+            "problems": list(dict.fromkeys(problems.get(node, ()))),
         }
         for node in dict.fromkeys(names)
     }

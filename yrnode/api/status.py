@@ -15,6 +15,7 @@ from yrnode.explain.status import operation_progress, postponed_work, readiness
 from yrnode.explain.status.node_differences import compare_nodes
 from yrnode.model.check_result import CheckHistory
 from yrnode.model.group import GroupRecord, GroupState, Phase
+from yrnode.model.grouping import group_pairs
 from yrnode.model.identity import DaemonIdentity
 from yrnode.model.layout import CACHE_GROUP
 from yrnode.model.lifecycle import ComponentState
@@ -294,9 +295,8 @@ def _build_drain(drain: DrainStatus, clock: WallClock) -> DrainJson:
 
 def build_versions(snapshot: Snapshot) -> VersionsJson:
     reached = snapshot.cluster_version
-    nodes: dict[str, list[str]] = {}
-    for name, node in sorted(snapshot.cluster.nodes.items(), key=lambda n: (parse_version(n[1].version), n[0])):
-        nodes.setdefault(node.version, []).append(name)
+    ordered = sorted(snapshot.cluster.nodes.items(), key=lambda n: (parse_version(n[1].version), n[0]))
+    nodes = group_pairs((node.version, name) for name, node in ordered)
     highest = max(nodes, key=parse_version, default=reached.version)
     is_upgrade = len(nodes) > 1 or _has_earlier_start(highest, snapshot)
     awaited = versions.list_awaited_nodes(highest, snapshot) if is_upgrade and snapshot.cluster_synced else []

@@ -17,6 +17,7 @@ from yrnode.api.chinese_cards import ChineseCardWriter
 from yrnode.api.timestamps import format_timestamp
 from yrnode.explain.incidents import chinese
 from yrnode.model.event import Event, EventType
+from yrnode.model.grouping import group_pairs
 from yrnode.model.units import format_time_span
 
 if TYPE_CHECKING:
@@ -177,9 +178,7 @@ def _group_nodes(nodes: Mapping[str, Row]) -> Mapping[str, Row]:
     """In a large cluster, equal nodes share a row. Only the largest row does not name them."""
     if len(nodes) <= MAX_LISTED_NODES:
         return nodes
-    rows: dict[str, list[str]] = {}
-    for name, node in nodes.items():
-        rows.setdefault(repr(node), []).append(name)
+    rows = group_pairs((repr(node), name) for name, node in nodes.items())
     *rare, rest = sorted(rows.values(), key=len)
     return {" ".join(names): nodes[names[0]] for names in rare} | {f"{len(rest)} nodes": nodes[rest[0]]}
 

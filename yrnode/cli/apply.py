@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import argparse
 import time
-from collections import defaultdict
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -18,6 +17,7 @@ from yrnode.config.file_permissions import find_world_writable_files
 from yrnode.config.load import read_cluster_file
 from yrnode.config.paths import find_file
 from yrnode.model.errors import UsageError
+from yrnode.model.grouping import group_pairs
 from yrnode.model.text import sanitize_text, shorten_names
 from yrnode.model.units import format_time_span
 
@@ -109,11 +109,9 @@ def _format_answers(result: AppliedFileJson, targets: list[TargetJson]) -> list[
     rejected = result["rejected"]
     unanswered = result["unanswered"]
     count = len(accepted) + len(rejected) + len(unanswered)
-    by_problem = defaultdict(list)
     share = f"{len(accepted)} of {count} {'node' if count == 1 else 'nodes'}"
     title = f"revision {result['revision']} is current, accepted by {share}."
-    for node, problem in rejected.items():
-        by_problem[problem].append(node)
+    by_problem = group_pairs((problem, node) for node, problem in rejected.items())
     lines = [f"  rejected by {shorten_names(nodes)}: {problem}" for problem, nodes in by_problem.items()]
     if unanswered:
         lines.append(

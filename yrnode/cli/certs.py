@@ -5,7 +5,6 @@ from __future__ import annotations
 import argparse
 import shlex
 import time
-from collections import defaultdict
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -18,6 +17,7 @@ from yrnode.config.load import load_cluster
 from yrnode.config.local_node import find_interface
 from yrnode.config.paths import find_file
 from yrnode.model.errors import UsageError
+from yrnode.model.grouping import group_pairs
 from yrnode.programs.etcd.certificate_authority import CA_KEY, is_other_authority, issue_certificates
 
 if TYPE_CHECKING:
@@ -68,9 +68,7 @@ def run(args: argparse.Namespace) -> int:
     ca_dir = file.parent / "ca"
     is_shared = args.shared or (ca_dir / SHARED).exists()
     sources = {name: f"{SHARED if is_shared else name}/{destination.name}" for name in cluster.nodes}
-    addresses = defaultdict(list)
-    for name, source in sources.items():
-        addresses[source].append(cluster.nodes[name].address)
+    addresses = group_pairs((source, cluster.nodes[name].address) for name, source in sources.items())
     title = RENEWED if (ca_dir / CA_KEY).exists() else CREATED
     issue_certificates(ca_dir, addresses)
     valid_until = time.strftime("%Y-%m-%d", time.gmtime(read_expiry(ca_dir / CA)))

@@ -19,6 +19,7 @@ from yrnode.config.cluster import Cluster
 from yrnode.config.layout import get_node_directories
 from yrnode.config.local_node import identify_node
 from yrnode.model.derived import derive_once
+from yrnode.model.grouping import group_pairs
 from yrnode.model.layout import ROUTER, SERVICE, name_service
 from yrnode.model.redaction import Redactor, redact_service
 from yrnode.model.secrets import redact_argv, redact_env, redact_text
@@ -115,11 +116,8 @@ def _hide_command_secrets(spec: ComponentSpec) -> ComponentSpec:
 @derive_once
 def _index_needed_services(cluster: Cluster) -> dict[str | None, list[str]]:
     """By group."""
-    by_group: dict[str | None, list[str]] = {}
-    for key, service in cluster.services.items():
-        for group in set(service.needed_by):
-            by_group.setdefault(group, []).append(name_service(key))
-    return by_group
+    services = cluster.services.items()
+    return group_pairs((group, name_service(key)) for key, service in services for group in set(service.needed_by))
 
 
 def _render_additions(cluster: Cluster, node: str, spec: ComponentSpec) -> AdditionsJson:

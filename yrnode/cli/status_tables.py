@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from datetime import datetime, timedelta
@@ -10,6 +9,7 @@ from typing import TYPE_CHECKING, Final
 
 from yrnode.api.timestamps import format_age, format_local_time
 from yrnode.cli.table import format_bytes, format_table
+from yrnode.model.grouping import group_pairs
 from yrnode.model.text import MAX_NAMES, shorten_names
 from yrnode.model.units import format_time_span
 
@@ -88,12 +88,11 @@ def build_node_table(status: StatusJson, names: Iterable[str]) -> StatusTable:
     nodes = {name: status["nodes"][name] for name in names}
     groups = [group for group in status["cluster_groups"] if any(group in n["phases"] for n in nodes.values())]
     cells = {}
-    equal_nodes = defaultdict(list)
     for name, node in nodes.items():
         peer = status["peers"].get(name)
         differences = [f"differs: {text}" for text in peer["differences"]] if peer else []
         cells[name] = (node["state"], *map(node["phases"].get, groups), "; ".join(node["problems"] + differences))
-        equal_nodes[cells[name]].append(name)
+    equal_nodes = group_pairs((row, name) for name, row in cells.items())
     shared = {row: equal for row, equal in equal_nodes.items() if len(equal) > MAX_NAMES}
     rows = [(name, *row) for name, row in cells.items() if row not in shared]
     rows += [(f"{equal[0]} and {len(equal) - 1} more", *row) for row, equal in shared.items()]

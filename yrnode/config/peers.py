@@ -8,6 +8,7 @@ from yrnode.config.group import Group
 from yrnode.config.served_models import collect_served_names, divide_by_model
 from yrnode.config.yaml import KeyProblem
 from yrnode.model.derived import derive_once
+from yrnode.model.grouping import group_pairs
 
 
 def find_peer(cluster: Cluster, name: str) -> str | None:
@@ -25,12 +26,8 @@ def list_peers(cluster: Cluster, name: str) -> tuple[str, ...]:
 @derive_once
 def _index_named_peers(cluster: Cluster) -> dict[str, list[str]]:
     """Either group may name the other."""
-    peers: dict[str, list[str]] = {}
-    for name, group in cluster.groups.items():
-        if group.peer is not None:
-            peers.setdefault(name, []).append(group.peer)
-            peers.setdefault(group.peer, []).append(name)
-    return peers
+    named = [(name, group.peer) for name, group in cluster.groups.items() if group.peer is not None]
+    return group_pairs(pair for one, other in named for pair in ((one, other), (other, one)))
 
 
 @derive_once

@@ -8,6 +8,7 @@ from yrnode.config.cluster import Cluster
 from yrnode.config.group import Group
 from yrnode.config.yaml import KeyProblem
 from yrnode.model.derived import derive_once
+from yrnode.model.grouping import group_pairs
 
 _NAME_FLAG = "served-model-name"
 
@@ -31,9 +32,7 @@ def collect_api_keys(cluster: Cluster, group: Group) -> frozenset[str]:
 @derive_once
 def divide_by_model(cluster: Cluster, names: tuple[str, ...]) -> dict[frozenset[str], tuple[str, ...]]:
     """Return those of the groups that exist, by their served names."""
-    models: dict[frozenset[str], list[str]] = {}
-    for name in filter(cluster.groups.__contains__, names):
-        models.setdefault(collect_served_names(cluster.groups[name]), []).append(name)
+    models = group_pairs((collect_served_names(cluster.groups[n]), n) for n in names if n in cluster.groups)
     return {served: tuple(groups) for served, groups in models.items()}
 
 

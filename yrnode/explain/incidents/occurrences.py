@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import re
 from bisect import bisect_right
-from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
@@ -13,6 +12,7 @@ from yrnode.explain.incidents.neighbours import Neighbour
 from yrnode.explain.incidents.signature import Signature, compute_signature
 from yrnode.model.cause import Cause
 from yrnode.model.event import Event, EventType
+from yrnode.model.grouping import group_pairs
 from yrnode.model.incident import Affected, Certainty, IncidentSummary
 
 NEIGHBOUR_S = 300.0
@@ -41,9 +41,7 @@ class Occurrence:
 
 def list_occurrences(events: Sequence[Event], neighbours: Mapping[Neighbour, Sequence[float]]) -> list[Occurrence]:
     """The oldest one is first. Incidents that follow a drill on this node are left out."""
-    starts: dict[str, list[float]] = defaultdict(list)
-    for event in sorted((e for e in events if e.type is EventType.GROUP_STARTING), key=lambda e: e.at):
-        starts[event.target].append(event.at)
+    starts = group_pairs(sorted((e.target, e.at) for e in events if e.type is EventType.GROUP_STARTING))
     drills = sorted(event.at for event in events if event.type is EventType.DRILL)
     reports = [e for e in events if e.type is EventType.SYSTEM_DETAIL and _REPORTED_NPU.match(e.message)]
     occurrences = []
@@ -62,7 +60,7 @@ def list_occurrences(events: Sequence[Event], neighbours: Mapping[Neighbour, Seq
         if _find_last(drills, began_at + 1.0) > since:
             continue
         near = (n for n, times in neighbours.items() if _find_last(times, began_at) > since)
-        started_at = previous_end if target.node else _find_last(starts[target.name], began_at)
+        started_at = previous_end if target.node else _find_last(starts.get(target.name, ()), began_at)
         cause = summary.incident.culprits[0]
         signature = compute_signature(cause)
         (rank, node) = _find_place(summary)
