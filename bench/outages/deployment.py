@@ -17,7 +17,7 @@ from bench.about import ROOT
 from bench.outages.judge import MODEL
 from bench.outages.record import Restart
 from tests.support.cluster import address, cluster_of, free_everywhere
-from yrnode.config.load import load_cluster_to_run
+from yrnode.config.load import read_file_to_run
 from yrnode.model.spec import ComponentSpec
 from yrnode.programs import specs
 
@@ -121,7 +121,7 @@ class Deployment:
         self.nodes = [f"n{i}" for i in range(layout.nodes)]
         self.text = self._build_cluster_file(load)
         (self.dir / "cluster.yaml").write_text(self.text)
-        cluster = load_cluster_to_run(self.dir / "cluster.yaml")
+        cluster = read_file_to_run(self.dir / "cluster.yaml").cluster
         hosts = [specs.create_host(cluster, node, os.environ) for node in self.nodes]
         self.specs: dict[str, ComponentSpec] = {s.name: s for host in hosts for s in specs.build_specs(host)}
         self.ranks = [name for name, spec in self.specs.items() if spec.kind == "rank"]

@@ -22,7 +22,7 @@ from yrnode.cli.remote_files import Collector, collect_nodes, fetch_files, print
 from yrnode.cli.render import render_node
 from yrnode.cli.running_config import find_running_config, list_configured_secrets
 from yrnode.cli.table import format_bytes, print_result
-from yrnode.config.load import load_cluster_to_run
+from yrnode.config.load import read_file_to_run
 from yrnode.extras.collect.archive import AddFile, create_archive
 from yrnode.extras.collect.collector import MANIFEST, Entry, Source, SourceUnavailable, collect_sources, read_command
 from yrnode.extras.collect.sources import CollectedNode, list_sources
@@ -143,7 +143,7 @@ def _describe_node(args: argparse.Namespace, location: DaemonLocation) -> tuple[
     secrets += list_configured_secrets(location)
     errors = []
     try:
-        load_cluster_to_run(file)
+        read_file_to_run(file)
     except UsageError as e:
         errors.append(e.lines[0])
     try:

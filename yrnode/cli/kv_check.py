@@ -17,7 +17,7 @@ from yrnode.config.cluster import Cluster
 from yrnode.config.error_messages import suggest_word
 from yrnode.config.fixed_keys import merge_current_keys
 from yrnode.config.layout import get_worker_address
-from yrnode.config.load import load_cluster_to_run
+from yrnode.config.load import read_file_to_run
 from yrnode.model.errors import EXIT_INTERRUPTED, CommandFailed, UsageError
 from yrnode.model.layout import CACHE_GROUP
 from yrnode.model.text import sanitize_text
@@ -79,7 +79,7 @@ def _find_cache(args: argparse.Namespace) -> tuple[Cluster, str]:
         if not args.writer:
             raise
         # With --from, this host need not be a node.
-        return load_cluster_to_run(args.config), ""
+        return read_file_to_run(args.config).cluster, ""
     running.reject_writable_files()
     own = running.get_target_cluster(CACHE_GROUP)
     cluster = merge_current_keys(own, running.current)

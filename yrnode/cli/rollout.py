@@ -121,12 +121,10 @@ class Rollout:
         self._print(*self._config["notes"])
         targets, skipped = self._select_targets(self._config if args.dry_run else self._wait_for_earlier_rollout())
         steps = self._plan_steps(targets)
-        if not steps and not skipped:
+        if steps:
+            self._print(f"rollout of revision {number}:", *(line for step in steps for line in _format_step(*step)))
+        elif not skipped:
             self._print(f"nothing to roll out: no process differs from revision {number}")
-        elif steps:
-            self._print(
-                f"rollout of revision {number}:", *(line for step in steps for line in self._format_step(*step))
-            )
         if steps and not args.dry_run:
             require_confirmation(args, "rollout", "Continue?")
             for target, plan in steps:
@@ -136,9 +134,10 @@ class Rollout:
     def _print(self, *lines: str) -> None:
         print_progress(self._args, *lines)
 
-    def _print_once(self, line: str) -> None:
-        if line not in self._printed:
-            self._printed.add(line)
+    def _print_once(self, line: str, key: str = "") -> None:
+        """`key`: what identifies the line, if its text may change."""
+        if (key or line) not in self._printed:
+            self._printed.add(key or line)
             self._print(line)
 
     def _poll_status(self, subject: str) -> Iterator[StatusJson]:
@@ -213,33 +212,6 @@ class Rollout:
             self._print_once(f"waiting for {plan['waiting_for'][0]}")
         return plan
 
-    def _format_step(self, target: TargetJson, plan: RolloutPlanJson) -> Iterator[str]:
-        effects = [f"{', '.join(plan['substitutes'])} will serve meanwhile"] if plan["substitutes"] else []
-        effects += [f"OUTAGE, {plan['outage']}"] if plan["outage"] else []
-        effects += ["the cached blocks are lost"] if "cache" in (target["name"], *plan["joined"]) else []
-        effects += ["requests wait for the workers"] if target["name"] == "cache" and not plan["joined"] else []
-        if plan["interrupted"] or plan["drain_s"]:
-            drain_s = plan["drain_s"]
-            effects.append(
-                f"unfinished requests get up to {format_time_span(drain_s)}"
-                if drain_s
-                else "unfinished requests are cut"
-            )
-        if _parse_tier(target) is Tier.SERVICE:
-            effects.append(f"it {'stops' if target['removed'] else 'restarts'}, and no group restarts")
-        effect = "; ".join(effects) or "no request is affected"
-        yield f"  {_name_target(target)} (now revision {target['revision']}): {effect}"
-        yield from (f"  {line}" for line in format_changes(target["changes"]))
-        yield from (f"    also {name}, because {reason}" for name, reason in plan["joined"].items())
-        # A daemon of version 0.1.0 has none.
-        yield from (f"    {warning}" for warning in plan.get("warnings", ()))
-        if target["removed"]:
-            return
-        if any(change["key"] == "router.node" for change in target["changes"]):
-            yield "    its node changes, so it cannot return by itself"
-        elif target["good"] is None:
-            yield "    it has never been ready, so there is no revision to return to"
-
     def _roll_out(self, target: TargetJson, *, allow_outage: bool) -> None:
         name = _name_target(target)
         started_at = time.monotonic()
@@ -278,13 +250,9 @@ class Rollout:
                     self._print(f"{name}: {event['message']}")
             self._print_once(restarting)
         for problem in status["problems"]:
-            # The text of a problem may change every second.
-            if (
-                problem["advice"]["action_needed"]
-                and (key := f"{problem['kind']} {problem['node']}") not in self._printed
-            ):
-                self._printed.add(key)
-                self._print(f"  problem: {problem['text']}")
+            if problem["advice"]["action_needed"]:
+                # The text of a problem may change every second.
+                self._print_once(f"  problem: {problem['text']}", key=f"{problem['kind']} {problem['node']}")
 
     def _raise_failure(self, target: TargetJson, status: StatusJson) -> None:
         name = _name_target(target)
@@ -294,17 +262,36 @@ class Rollout:
                 f"rollout {name}: {failure}; {name} returns to revision {target['revision']} by itself"
             )
         if target["progress"] == "failing":
-            cause = next(
-                (
-                    f": {i['cause']}"
-                    for i in status["incidents"]
-                    if any(a.split()[0] == target["name"] for a in i["affected"])
-                ),
-                "",
-            )
+            own = [i for i in status["incidents"] if any(a.split()[0] == target["name"] for a in i["affected"])]
+            cause = f": {own[0]['cause']}" if own else ""
             raise CommandFailed(
                 f"rollout {name}: it has failed with revision {target['revision']}{cause}; see yrnode status"
             )
+
+
+def _format_step(target: TargetJson, plan: RolloutPlanJson) -> Iterator[str]:
+    effects = [f"{', '.join(plan['substitutes'])} will serve meanwhile"] if plan["substitutes"] else []
+    effects += [f"OUTAGE, {plan['outage']}"] if plan["outage"] else []
+    effects += ["the cached blocks are lost"] if "cache" in (target["name"], *plan["joined"]) else []
+    effects += ["requests wait for the workers"] if target["name"] == "cache" and not plan["joined"] else []
+    if plan["drain_s"]:
+        effects.append(f"unfinished requests get up to {format_time_span(plan['drain_s'])}")
+    elif plan["interrupted"]:
+        effects.append("unfinished requests are cut")
+    if _parse_tier(target) is Tier.SERVICE:
+        effects.append(f"it {'stops' if target['removed'] else 'restarts'}, and no group restarts")
+    effect = "; ".join(effects) or "no request is affected"
+    yield f"  {_name_target(target)} (now revision {target['revision']}): {effect}"
+    yield from (f"  {line}" for line in format_changes(target["changes"]))
+    yield from (f"    also {name}, because {reason}" for name, reason in plan["joined"].items())
+    # A daemon of version 0.1.0 has none.
+    yield from (f"    {warning}" for warning in plan.get("warnings", ()))
+    if target["removed"]:
+        return
+    if any(change["key"] == "router.node" for change in target["changes"]):
+        yield "    its node changes, so it cannot return by itself"
+    elif target["good"] is None:
+        yield "    it has never been ready, so there is no revision to return to"
 
 
 def _explain_missing_request(target: TargetJson, plan: RolloutPlanJson, status: StatusJson) -> str:

@@ -147,11 +147,6 @@ def _get_fields(path: KeyPath) -> dict[str, FieldInfo]:
 
 def _unwrap(annotation: Any) -> Any:
     """Remove Annotated and `| None` from a type."""
-    while True:
-        origin = typing.get_origin(annotation)
-        if origin is typing.Annotated:
-            annotation = typing.get_args(annotation)[0]
-        elif origin in (typing.Union, types.UnionType):
-            annotation = next(part for part in typing.get_args(annotation) if part is not type(None))
-        else:
-            return annotation
+    while typing.get_origin(annotation) in (typing.Annotated, typing.Union, types.UnionType):
+        annotation = next(part for part in typing.get_args(annotation) if part is not type(None))
+    return annotation

@@ -136,11 +136,6 @@ def read_file_to_run(given: str | os.PathLike[str] | None = None) -> ClusterFile
     return found
 
 
-def load_cluster_to_run(given: str | os.PathLike[str] | None = None) -> Cluster:
-    """Like `read_file_to_run`, but return only the values."""
-    return read_file_to_run(given).cluster
-
-
 def parse_leniently(file: str) -> Any:
     """Return the values of a file that may be invalid. Return an empty mapping if it is not YAML."""
     try:
