@@ -39,7 +39,7 @@ from yrnode.node.revisions.history import HistoryRequest
 from yrnode.store import codec
 
 if TYPE_CHECKING:
-    from yrnode.interface.control import DirectoriesJson, LocationJson, RecordedJson
+    from yrnode.interface.control import LocationJson, RecordedJson
     from yrnode.interface.notify import NotifyJson
     from yrnode.interface.revisions import ConfigJson, RevisionJson
 
@@ -53,11 +53,10 @@ _ANY_BODY = dict[str, Any]
 _FIELDS = get_type_hints(ControlRequest)
 
 
-def create_control_app(node: NodeHandle, location: DirectoriesJson | None = None) -> web.Application:
+def create_control_app(node: NodeHandle, location: LocationJson | None = None) -> web.Application:
     """The read-only routes, `POST /control/REQUEST`, and `location` for commands without the cluster file."""
     app = create_app(node, _require_owner, READ_ROUTES | CONTROL_ROUTES)
-    directories: DirectoriesJson = location or {}
-    answer: LocationJson = {"cluster": node.identity.cluster, "node": node.identity.node, **directories}
+    answer: LocationJson = location or {"cluster": node.identity.cluster, "node": node.identity.node}
     app[_LOCATION] = answer
     app.router.add_post("/control/{request}", _handle_control)
     return app

@@ -31,7 +31,7 @@ from yrnode.process.cleanup.ports import find_holder
 from yrnode.scheduling import wait_turn
 
 if TYPE_CHECKING:
-    from yrnode.interface.control import DirectoriesJson
+    from yrnode.interface.control import LocationJson
 
 log = logging.getLogger("yrnode.api")
 _request_log = logging.getLogger("yrnode.api.requests")
@@ -53,7 +53,7 @@ class ApiServer:
     soon as it is free."""
 
     def __init__(
-        self, node: NodeHandle, host: str, port: int, path: Path, location: DirectoriesJson | None = None
+        self, node: NodeHandle, host: str, port: int, path: Path, location: LocationJson | None = None
     ) -> None:
         self._node = node
         self._host = host

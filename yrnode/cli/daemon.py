@@ -59,7 +59,7 @@ from yrnode.telemetry.log import configure_logging
 from yrnode.telemetry.systemd_notify import SystemdNotifier, get_watchdog_s, send_notification
 
 if TYPE_CHECKING:
-    from yrnode.interface.control import DirectoriesJson
+    from yrnode.interface.control import LocationJson
 
 log = logging.getLogger("yrnode.run")
 
@@ -208,7 +208,9 @@ class _Daemon:
         listen = get_api_settings(self.cluster, renderer.node)
         own = get_node_directories(self.cluster, renderer.node)
         make_passable(own.run_dir)
-        location: DirectoriesJson = {
+        location: LocationJson = {
+            "cluster": node.identity.cluster,
+            "node": node.identity.node,
             "file": renderer.file,
             "state_dir": str(own.state_dir),
             "log_dir": str(own.log_dir),

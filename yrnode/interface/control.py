@@ -50,12 +50,9 @@ class RecordedJson(TypedDict):
     seq: Annotated[int, Doc("the number of the event")]
 
 
-class DirectoriesJson(TypedDict, total=False):
-    file: Annotated[str, Doc("the cluster file of the daemon")]
-    state_dir: Annotated[str, Doc("its `state_dir`")]
-    log_dir: Annotated[str, Doc("its `log_dir`")]
-
-
-class LocationJson(DirectoriesJson):
+class LocationJson(TypedDict):
+    file: NotRequired[Annotated[str, Doc("the cluster file of the daemon")]]
+    state_dir: NotRequired[Annotated[str, Doc("its `state_dir`")]]
+    log_dir: NotRequired[Annotated[str, Doc("its `log_dir`")]]
     cluster: Annotated[str, Doc("the name of the cluster")]
     node: Annotated[str, Doc("the name of the node")]
