@@ -21,7 +21,7 @@ from yrnode.api.peer_listener import PeerListener
 from yrnode.api.rejected_requests import RateLimitFilter
 from yrnode.api.request_limits import create_connection
 from yrnode.api.routes import LIMITS, create_read_app
-from yrnode.config.limits import MAX_SOCKET_PATH_BYTES
+from yrnode.config.paths import MAX_SOCKET_PATH_BYTES
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.errors import UsageError
 from yrnode.model.event import EventType

@@ -31,7 +31,6 @@ MAX_COMMAND_LENGTH = 2 * 1024**2
 MAX_COMMANDS_LENGTH = 128 * 1024**2
 """The same for all processes together."""
 
-MAX_SOCKET_PATH_BYTES = 107
 MAX_PROBLEMS = 100
 """That are reported at once. Each may compare a name with all known ones."""
 

@@ -12,6 +12,7 @@ from yrnode.config.limits import MAX_BYTES
 
 DEFAULT_FILE = "/etc/yrnode/cluster.yaml"
 DEFAULT_RUN_DIR = Path("/run/yrnode")
+MAX_SOCKET_PATH_BYTES = 107
 _RUN_DIR = re.compile(r"^run_dir: *([\w./-]+) *(?:#.*)?$", re.MULTILINE)
 
 

@@ -13,8 +13,9 @@ from yrnode.config.cluster import Cluster
 from yrnode.config.datasystem import ETCD_TABLES
 from yrnode.config.error_messages import suggest_word
 from yrnode.config.group import FAULT_TOLERANCE_FLAGS, Group
-from yrnode.config.limits import MAX_PROBLEMS, MAX_SOCKET_PATH_BYTES
+from yrnode.config.limits import MAX_PROBLEMS
 from yrnode.config.notify import find_receiver_problems
+from yrnode.config.paths import MAX_SOCKET_PATH_BYTES
 from yrnode.config.peers import find_peer_problems
 from yrnode.config.router_problems import find_router_problems
 from yrnode.config.service import ADDRESS_PLACEHOLDER

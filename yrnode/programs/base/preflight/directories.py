@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from pathlib import Path
 
-from yrnode.config.limits import MAX_SOCKET_PATH_BYTES
+from yrnode.config.paths import MAX_SOCKET_PATH_BYTES
 from yrnode.process.cleanup import inventory
 from yrnode.process.paths import find_existing_parent
 from yrnode.programs.base.preflight.finding import Finding, PreflightContext

@@ -11,7 +11,7 @@ from yrnode.config import layout
 from yrnode.config.arguments import merge_node_args
 from yrnode.config.cluster import Cluster
 from yrnode.config.layout import Server
-from yrnode.config.limits import MAX_SOCKET_PATH_BYTES
+from yrnode.config.paths import MAX_SOCKET_PATH_BYTES
 from yrnode.config.peers import list_peers
 from yrnode.config.vllm_arguments import parse_flags
 from yrnode.model.derived import derive_once
