@@ -351,7 +351,7 @@ class NodeView:
     shutting_down: bool = False
     # GroupCoordinator, and `restore_node`
     cluster_version: ClusterVersion = field(default_factory=ClusterVersion)
-    # AddressMonitor
+    # `start_address_checks`
     may_use_address: bool = True
     """False after a start without running components, until no other machine is found with this node's address."""
     # NodeRegistrar
@@ -399,7 +399,7 @@ class NodeView:
     # Notifier
     notify: NotifyStatus = field(default_factory=NotifyStatus)
     """Only shown."""
-    # ResourceMonitor
+    # `monitor_resources`
     resources: tuple[ResourceUse, ...] = ()
     """Only shown."""
 

@@ -19,7 +19,7 @@ from yrnode.explain.incidents.low_resources import RULES, explain_low_resource, 
 from yrnode.model.memory import MemoryRequirement
 from yrnode.model.resources import Resource, ResourceUse
 from yrnode.model.snapshot import ComponentView
-from yrnode.node.incidents.resource_monitor import ResourceMonitor
+from yrnode.node.incidents.resource_monitor import record_uses
 from yrnode.node.incidents.resource_readings import read_resources
 from yrnode.node.state import NodeState
 from yrnode.process.control_group import ControlGroup
@@ -159,9 +159,8 @@ def test_a_full_dev_shm_is_named(tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 
 def test_a_use_near_the_threshold_is_one_warning() -> None:
     events, state = EventLog(None), NodeState({})
-    monitor = ResourceMonitor(state, events, ControlGroup())
     for used in (79, 80, 78, 81, 74, 79):
-        monitor.record_uses([ResourceUse(Resource.GROUP_TASKS, used, 100, "cgroup x")])
+        record_uses(state, events, [ResourceUse(Resource.GROUP_TASKS, used, 100, "cgroup x")])
     found = [(event.type.value, event.reason) for event in events.list_events_after(0)]
     assert found == [("check-failed", "resource-low"), ("check-passed", "recovered")]
 

@@ -10,6 +10,7 @@ import asyncio
 
 from yrnode.config.cluster import Cluster
 from yrnode.model.check_result import CheckStatus
+from yrnode.node import background
 from yrnode.node.node_checks import record_node_check
 from yrnode.node.state import NodeState
 from yrnode.programs.base.checks.address import check_address
@@ -19,25 +20,22 @@ from yrnode.telemetry.events import EventLog
 PERIOD_S = 15.0
 
 
-class AddressMonitor:
-    """Must be created after the components were adopted, and before the first request to etcd."""
+def start_address_checks(cluster: Cluster, store: Store, state: NodeState, events: EventLog) -> asyncio.Task[None]:
+    """Must be called after the components were adopted, and before the first request to etcd."""
 
-    def __init__(self, cluster: Cluster, store: Store, node_state: NodeState, events: EventLog) -> None:
-        self._cluster = cluster
-        self._store = store
-        self._node_state = node_state
-        self._events = events
-        self._allow_address(any(component.pid for component in node_state.components.values()))
-
-    async def run(self) -> None:
+    async def check_regularly() -> None:
         while True:
-            result = await asyncio.to_thread(check_address, self._cluster, self._node_state.node_name)
-            record_node_check(self._node_state, self._events, "address", result)
+            result = await asyncio.to_thread(check_address, cluster, state.node_name)
+            record_node_check(state, events, "address", result)
             if result.status is not CheckStatus.FAIL:
-                self._allow_address(True)
+                _allow_address(store, state, True)
             await asyncio.sleep(PERIOD_S)
 
-    def _allow_address(self, is_allowed: bool) -> None:
-        self._node_state.may_use_address = is_allowed
-        self._store.set_suspended(not is_allowed)
-        self._node_state.wake.set()
+    _allow_address(store, state, any(component.pid for component in state.components.values()))
+    return background.start_task("address", check_regularly)
+
+
+def _allow_address(store: Store, state: NodeState, is_allowed: bool) -> None:
+    state.may_use_address = is_allowed
+    store.set_suspended(not is_allowed)
+    state.wake.set()

@@ -27,7 +27,7 @@ from yrnode.node.availability.headline_observer import HeadlineObserver
 from yrnode.node.availability.recorder import AVAILABILITY_FILE, AvailabilityRecorder
 from yrnode.node.clock_monitor import ClockMonitor
 from yrnode.node.coordination import etcd_finder, node_prober, silent_workers
-from yrnode.node.coordination.address_monitor import AddressMonitor
+from yrnode.node.coordination.address_monitor import start_address_checks
 from yrnode.node.coordination.cluster_sync import ClusterSync
 from yrnode.node.coordination.engine_recovery import EngineMonitors
 from yrnode.node.coordination.etcd_monitor import ALARM_PERIOD_S, EtcdMonitor
@@ -39,7 +39,7 @@ from yrnode.node.daemon.node_handle import NodeHandle
 from yrnode.node.daemon.restore import restore_node
 from yrnode.node.daemon.supervisor import Supervisor
 from yrnode.node.incidents.incident_tracker import IncidentTracker
-from yrnode.node.incidents.resource_monitor import ResourceMonitor
+from yrnode.node.incidents.resource_monitor import monitor_resources
 from yrnode.node.incidents.system_details import SAMPLE_PERIOD_S, SystemDetails
 from yrnode.node.notifications.notifier import Notifier, WriteText
 from yrnode.node.operator.drill import FaultInjector
@@ -55,7 +55,7 @@ from yrnode.node.routing.router_access import RouterAccess
 from yrnode.node.routing.routing import Routing
 from yrnode.node.runner.component_runner import RunnerContext
 from yrnode.node.runner.directory_monitor import DirectoryMonitor
-from yrnode.node.runner.log_monitor import LogMonitor
+from yrnode.node.runner.log_monitor import limit_logs
 from yrnode.node.runner.runner_set import RunnerSet
 from yrnode.node.runner.start_times import START_TIMES_FILE, StartTimeHistory
 from yrnode.node.state import NodeState
@@ -233,12 +233,9 @@ def _start_cluster_monitors(node: _Node, finder: etcd_finder.EtcdFinder) -> Etcd
     )
     prober = node_prober.NodeProber(node.state, node.get_running_cluster)
     start_probes = partial(background.start_periodic_task, period_s=node_prober.PERIOD_S, is_needed=prober.is_needed)
-    workers = silent_workers.SilentWorkers(node.store, node.state, node.get_running_cluster)
     node.add_tasks(
         background.start_task("etcd availability", monitor.run),
-        background.start_periodic_task(
-            "silent workers", workers.revoke_leases, silent_workers.PERIOD_S, is_needed=workers.is_needed
-        ),
+        silent_workers.start_revoking(node.store, node.state, node.get_running_cluster),
         background.start_periodic_task("etcd endpoints", finder.follow_cluster, etcd_finder.PERIOD_S),
         background.start_periodic_task("etcd alarms", monitor.check_alarms, ALARM_PERIOD_S),
         start_probes("absent nodes", prober.probe_absent_nodes),
@@ -372,12 +369,11 @@ def _build_runners(
 def _start_component_monitors(node: _Node, runners: RunnerSet, etcd_monitor: EtcdMonitor) -> None:
     directory_monitor = node.add_part(DirectoryMonitor(node.get_running_cluster, node.state, node.events))
     node.add_part(ReadAhead(node.state))
-    log_monitor = LogMonitor(node.state, runners, node.events, directory_monitor.disk_growth)
     start_times = StartTimeHistory(node.directories.state_dir / START_TIMES_FILE)
     start_file_task = partial(background.start_periodic_task, period_s=FILES_PERIOD_S, offset_s=FILES_OFFSET_S)
     # Separate tasks, so that instances are still recorded while the mount of the logs does not answer.
     node.add_tasks(
-        start_file_task("logs", log_monitor.limit_logs),
+        start_file_task("logs", partial(limit_logs, node.state, runners, node.events, directory_monitor.disk_growth)),
         start_file_task("start times", partial(start_times.publish_times, node.state)),
         start_file_task("instance records", runners.save_records),
         start_file_task("instances", runners.maintain_instances),
@@ -392,14 +388,13 @@ def _start_system_details(node: _Node) -> None:
     node.add_tasks(
         background.start_periodic_task("system counters", details.sample, SAMPLE_PERIOD_S),
         background.start_task("system findings", details.report_findings),
-        background.start_task("resources", ResourceMonitor(node.state, node.events, control_group).run),
+        background.start_task("resources", partial(monitor_resources, node.state, node.events, control_group)),
     )
 
 
 def _start_host_checks(node: _Node, validator: RevisionValidator, registrar: NodeRegistrar) -> None:
     if needs_address_check(node.cluster, node.state.node_name):
-        monitor = AddressMonitor(node.cluster, node.store, node.state, node.events)
-        node.add_tasks(background.start_task("address", monitor.run))
+        node.add_tasks(start_address_checks(node.cluster, node.store, node.state, node.events))
     revisions = node.state.revisions
     if revisions.check.revision and (context := validator.create_context(revisions.current)):
         _publish_facts(registrar, context)

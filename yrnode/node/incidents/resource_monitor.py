@@ -25,34 +25,28 @@ CPU_SHARE = 0.002
 """Between these limits, the period is so long that the readings take this share of one core."""
 
 
-class ResourceMonitor:
-    def __init__(self, node_state: NodeState, events: EventLog, control_group: ControlGroup) -> None:
-        self._node_state = node_state
-        self._events = events
-        self._control_group = control_group
+async def monitor_resources(state: NodeState, events: EventLog, control_group: ControlGroup) -> None:
+    period_s = MIN_PERIOD_S
+    while True:
+        await asyncio.sleep(period_s)
+        views = state.components.values()
+        instances = [view for view in views if view.pid and view.state in RUNNING and view.exit_cause is None]
+        uses, cpu_s = await asyncio.to_thread(_time_reading, instances, control_group)
+        record_uses(state, events, uses)
+        period_s = min(max(cpu_s / CPU_SHARE, MIN_PERIOD_S), MAX_PERIOD_S)
 
-    async def run(self) -> None:
-        period_s = MIN_PERIOD_S
-        while True:
-            await asyncio.sleep(period_s)
-            views = self._node_state.components.values()
-            instances = [view for view in views if view.pid and view.state in RUNNING and view.exit_cause is None]
-            uses, cpu_s = await asyncio.to_thread(self._read_resources, instances)
-            self.record_uses(uses)
-            period_s = min(max(cpu_s / CPU_SHARE, MIN_PERIOD_S), MAX_PERIOD_S)
 
-    def _read_resources(self, instances: Sequence[ComponentView]) -> tuple[list[ResourceUse], float]:
-        began_s = time.thread_time()
-        return read_resources(instances, self._control_group), time.thread_time() - began_s
+def _time_reading(instances: Sequence[ComponentView], group: ControlGroup) -> tuple[list[ResourceUse], float]:
+    began_s = time.thread_time()
+    return read_resources(instances, group), time.thread_time() - began_s
 
-    def record_uses(self, uses: Sequence[ResourceUse]) -> None:
-        state = self._node_state
-        was_low = {use.key for use in state.resources if use.low_since is not None}
-        redacted = (replace(use, holder=state.redact(use.holder), note=state.redact(use.note)) for use in uses)
-        state.resources = low_resources.mark_low(redacted, state.resources, time.monotonic())
-        for use in state.resources:
-            if use.low_since is not None and use.key not in was_low:
-                self._events.emit(NODE, EventType.CHECK_FAILED, low_resources.explain_low_resource(use))
-            elif use.low_since is None and use.key in was_low:
-                cause = Cause(Reason.RECOVERED, low_resources.describe_use(use))
-                self._events.emit(NODE, EventType.CHECK_PASSED, cause)
+
+def record_uses(state: NodeState, events: EventLog, uses: Sequence[ResourceUse]) -> None:
+    was_low = {use.key for use in state.resources if use.low_since is not None}
+    redacted = (replace(use, holder=state.redact(use.holder), note=state.redact(use.note)) for use in uses)
+    state.resources = low_resources.mark_low(redacted, state.resources, time.monotonic())
+    for use in state.resources:
+        if use.low_since is not None and use.key not in was_low:
+            events.emit(NODE, EventType.CHECK_FAILED, low_resources.explain_low_resource(use))
+        elif use.low_since is None and use.key in was_low:
+            events.emit(NODE, EventType.CHECK_PASSED, Cause(Reason.RECOVERED, low_resources.describe_use(use)))

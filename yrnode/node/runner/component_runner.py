@@ -34,7 +34,7 @@ from yrnode.model.snapshot import ComponentView
 from yrnode.model.spec import ComponentSpec
 from yrnode.node import background
 from yrnode.node.runner.prober import Prober
-from yrnode.node.runner.start_preparation import StartPreparation
+from yrnode.node.runner.start_preparation import prepare_start
 from yrnode.node.state import NodeState
 from yrnode.policy.components import mounts, routers
 from yrnode.process import process_table, termination
@@ -85,7 +85,6 @@ class ComponentRunner:
         self._node_state = context.node_state
         self._check_context = hooks.extend_check_context(context.checks)
         self._check_offset_s = next(context.check_offsets)
-        self._preparation = StartPreparation(name, context.node_state, context.owner, hooks, self._count_removed)
         self.instance: Instance | None = None
         """The present instance. None once it is being stopped."""
         self._stopping_instance: Instance | None = None
@@ -112,7 +111,10 @@ class ComponentRunner:
         """Begin an operation and return. `values` replace placeholders in the command line."""
         match operation:
             case ComponentOperation.CLEAN:
-                self._run_in_background("clean-up", self._preparation.clean_up)
+                prepare = partial(
+                    prepare_start, self.name, self._node_state, self.owner, self.hooks, self._count_removed
+                )
+                self._run_in_background("clean-up", prepare)
             case ComponentOperation.START:
                 # The event of the start names the instance.
                 self._node_state.record_launch(self.name, create_instance_id(), None, process_table.read_ticks())

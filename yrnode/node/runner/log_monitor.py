@@ -7,7 +7,6 @@ import contextlib
 import logging
 import time
 from collections.abc import Iterable
-from dataclasses import dataclass
 from pathlib import Path
 
 from yrnode.model.check_result import CheckResult, fail, ok
@@ -30,44 +29,37 @@ MAX_OWN_LOG_BYTES = 2 * 1024**3
 _MB = 1024**2
 
 
-@dataclass
-class LogMonitor:
-    """Its result is a check of the node."""
+async def limit_logs(node_state: NodeState, runners: Runners, events: EventLog, growth: disk.DiskGrowth) -> None:
+    """The result is a check of the node."""
+    components = [(runner.view.spec, runner.instance) for runner in runners.values()]
+    record_node_check(node_state, events, "logs", await asyncio.to_thread(_check_logs, components, growth))
 
-    node_state: NodeState
-    runners: Runners
-    events: EventLog
-    disk_growth: disk.DiskGrowth
 
-    async def limit_logs(self) -> None:
-        components = [(runner.view.spec, runner.instance) for runner in self.runners.values()]
-        result = await asyncio.to_thread(self._check_logs, components)
-        record_node_check(self.node_state, self.events, "logs", result)
+def _check_logs(components: list[tuple[ComponentSpec, Instance | None]], growth: disk.DiskGrowth) -> CheckResult:
+    """Rotate the logs and measure the growth of all files. Runs in a thread."""
+    problems = [problem for component in components for problem in _maintain_logs(*component)]
+    files = {spec.name: _list_files(spec) for spec, _ in components}
+    growth.add_sample(time.monotonic(), files)
+    return fail("; ".join(problems)) if problems else ok("within their size limits")
 
-    def _check_logs(self, components: list[tuple[ComponentSpec, Instance | None]]) -> CheckResult:
-        """Rotate the logs and measure the growth of all files. Runs in a thread."""
-        problems = [problem for component in components for problem in self._maintain_logs(*component)]
-        files = {spec.name: _list_files(spec) for spec, _ in components}
-        self.disk_growth.add_sample(time.monotonic(), files)
-        return fail("; ".join(problems)) if problems else ok("within their size limits")
 
-    def _maintain_logs(self, spec: ComponentSpec, instance: Instance | None) -> Iterable[str]:
-        """Rotate the logs of a component, and return what prevents that their size is limited."""
-        with use_rights_of(spec.account):
-            problems = [_rotate_log(path) for path in list_client_logs(spec)]
-        problems.append(_rotate_log(spec.log_file))
-        with contextlib.suppress(OSError):
-            # The next start reports what is wrong with the key.
-            renew_key_access(spec)
-        if instance is not None and instance.pid and instance.record.log_file:
-            size = log_rotation.check_removed_output(instance.pid, instance.record.log_file)
-            if size is not None:
-                problem = f"was removed while it is written: {size / _MB:.1f} MB of output cannot be read"
-                problems.append(f"{spec.log_file} of {spec.name} {problem}; restart {spec.name}")
-        size = disk.get_disk_usage(list_own_log_dirs(spec))
-        if size > MAX_OWN_LOG_BYTES:
-            problems.append(f"the logs that {spec.name} rotates itself have {size / _MB:.0f} MB; check its settings")
-        return filter(None, problems)
+def _maintain_logs(spec: ComponentSpec, instance: Instance | None) -> Iterable[str]:
+    """Rotate the logs of a component, and return what prevents that their size is limited."""
+    with use_rights_of(spec.account):
+        problems = [_rotate_log(path) for path in list_client_logs(spec)]
+    problems.append(_rotate_log(spec.log_file))
+    with contextlib.suppress(OSError):
+        # The next start reports what is wrong with the key.
+        renew_key_access(spec)
+    if instance is not None and instance.pid and instance.record.log_file:
+        size = log_rotation.check_removed_output(instance.pid, instance.record.log_file)
+        if size is not None:
+            problem = f"was removed while it is written: {size / _MB:.1f} MB of output cannot be read"
+            problems.append(f"{spec.log_file} of {spec.name} {problem}; restart {spec.name}")
+    size = disk.get_disk_usage(list_own_log_dirs(spec))
+    if size > MAX_OWN_LOG_BYTES:
+        problems.append(f"the logs that {spec.name} rotates itself have {size / _MB:.0f} MB; check its settings")
+    return filter(None, problems)
 
 
 def _rotate_log(path: Path) -> str:
