@@ -17,7 +17,7 @@ from yrnode.cli.main import COMMANDS, create_parser
 from yrnode.model.errors import RequestRejected, UsageError
 from yrnode.model.event import EventType
 from yrnode.policy.cluster.operator_requests import ACCEPT_TIMEOUT_S
-from yrnode.process.lock import NodeLock
+from yrnode.process.lock import lock_node
 from yrnode.telemetry.event_file import EVENTS_FILE, read_events
 
 RunRequest = Callable[..., tuple[int, str, str]]
@@ -126,7 +126,7 @@ async def clean_leftover(file: Path, *options: str) -> None:
 
 
 async def test_the_daemon_records_who_has_removed_leftovers(node: FakeNodeHandle, api: ApiServer, file: Path) -> None:
-    with NodeLock(file.parent / "state"):
+    with lock_node(file.parent / "state"):
         await clean_leftover(file, "--dry-run")
         assert node.events.list_events_after(0) == []
         await clean_leftover(file, "--yes")
@@ -151,7 +151,7 @@ async def test_a_daemon_that_cannot_record_it_is_reported(file: Path) -> None:
     state, leftover = file.parent / "state", file.parent / "run" / "worker.json.unreadable-1"
     leftover.parent.mkdir()
     leftover.write_text("{")
-    with NodeLock(state):
+    with lock_node(state):
         _, _, err = await run_command("clean", "--yes", "--config", file)
     assert not leftover.exists()
     assert "events" in err

@@ -20,7 +20,7 @@ from yrnode.api.server import ApiServer
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.event import EventType
 from yrnode.model.lifecycle import ComponentState, Tier
-from yrnode.process.lock import NodeLock
+from yrnode.process.lock import lock_node
 from yrnode.telemetry.event_file import EVENTS_FILE
 
 
@@ -86,7 +86,7 @@ async def test_without_a_daemon_one_line_says_how_to_start_it(file: Path) -> Non
 
 
 async def test_a_daemon_without_its_socket_is_reported_as_running(file: Path, tmp_path: Path) -> None:
-    with NodeLock(tmp_path / "state"):
+    with lock_node(tmp_path / "state"):
         for command in (("status",), ("stop", "all", "--yes")):
             code, out, err = await run_command(*command, "--config", file)
             assert (code, out) == (1, "")

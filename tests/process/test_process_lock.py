@@ -14,17 +14,17 @@ import pytest
 from tests.support.attacker import AS_ATTACKER, needs_root, open_directory
 from yrnode.model.errors import UsageError
 from yrnode.process import lock
-from yrnode.process.lock import NodeLock
+from yrnode.process.lock import lock_node
 
 
 def test_a_second_yrnode_is_rejected_with_the_pid_of_the_first(tmp_path: Path) -> None:
     state = tmp_path / "new/state"
     before = len(os.listdir("/proc/self/fd"))
-    with NodeLock(state):
+    with lock_node(state):
         with pytest.raises(UsageError, match=rf"another yrnode \(pid {os.getpid()}\) runs this node from {state}"):
-            NodeLock(state)
+            lock_node(state)
         assert len(os.listdir("/proc/self/fd")) == before + 1
-    with NodeLock(state):
+    with lock_node(state):
         assert (state / "yrnode.lock").read_text() == f"{os.getpid()}\n"
     assert len(os.listdir("/proc/self/fd")) == before
 
@@ -36,7 +36,7 @@ def test_checking_the_lock_does_not_reject_a_start(tmp_path: Path, monkeypatch: 
     fcntl.flock(fd, fcntl.LOCK_SH)
     looking = threading.Timer(0.05, os.close, [fd])
     looking.start()
-    with NodeLock(tmp_path):
+    with lock_node(tmp_path):
         assert lock.is_node_locked(tmp_path)
     looking.join()
 
@@ -44,7 +44,7 @@ def test_checking_the_lock_does_not_reject_a_start(tmp_path: Path, monkeypatch: 
 @needs_root
 def test_another_user_cannot_keep_yrnode_from_starting() -> None:
     with open_directory() as state:
-        with NodeLock(state):
+        with lock_node(state):
             pass
         path = state / lock.LOCK_FILE
         attack = subprocess.run(
@@ -57,8 +57,8 @@ def test_another_user_cannot_keep_yrnode_from_starting() -> None:
 HOLD = """
 import sys
 from pathlib import Path
-from yrnode.process.lock import NodeLock
-lock = NodeLock(Path(sys.argv[1]))
+from yrnode.process.lock import lock_node
+lock = lock_node(Path(sys.argv[1]))
 print("held", flush=True)
 sys.stdin.read()
 """
@@ -72,15 +72,15 @@ def test_the_lock_of_a_killed_yrnode_is_free(tmp_path: Path) -> None:
         assert child.stdout is not None
         assert child.stdout.readline() == b"held\n"
         with pytest.raises(UsageError, match=f"pid {child.pid}"):
-            NodeLock(tmp_path)
+            lock_node(tmp_path)
         child.kill()
         child.wait()
-        with NodeLock(tmp_path):
+        with lock_node(tmp_path):
             pass
 
 
 def test_child_processes_do_not_keep_the_lock(spawn, tmp_path: Path) -> None:
-    with NodeLock(tmp_path):
+    with lock_node(tmp_path):
         spawn(["sleep", "60"], close_fds=False)
-    with NodeLock(tmp_path):
+    with lock_node(tmp_path):
         pass

@@ -26,7 +26,7 @@ from yrnode.node.persisted_state import PersistedState
 from yrnode.node.revisions.files import RevisionFiles
 from yrnode.node.revisions.rendering import LoadedRevision
 from yrnode.node.revisions.startup import LocalConfig, find_local_config
-from yrnode.process.lock import NodeLock, is_node_locked
+from yrnode.process.lock import is_node_locked, lock_node
 from yrnode.programs.base.preflight.directories import is_node_running
 from yrnode.programs.etcd import etcd_data_dir
 from yrnode.programs.etcd.membership import MEMBERSHIP_FILE
@@ -78,7 +78,7 @@ def apply_locally(args: argparse.Namespace, file: str, text: str) -> int:
             print_progress(args, "  the new etcd is open until you create its users and enable authentication again")
     if is_changed and not args.dry_run:
         require_confirmation(args, "apply", f"Apply as revision {revision.number} on this node?")
-        with NodeLock(renderer.state_dir):
+        with lock_node(renderer.state_dir):
             if needs_new_etcd:
                 _set_etcd_aside(renderer.keep_state_dir(new), renderer.node)
             _save_revision(local, revision)

@@ -25,7 +25,7 @@ from yrnode.model.units import format_time_span
 from yrnode.process.cleanup.inventory import InventoryScope
 from yrnode.process.cleanup.leftover import Leftover, LeftoverStatus
 from yrnode.process.launch import InstanceOwner
-from yrnode.process.lock import NodeLock, is_node_locked
+from yrnode.process.lock import is_node_locked, lock_node
 from yrnode.programs.etcd.etcd_data_dir import ETCD_DATA
 from yrnode.programs.leftovers import list_leftovers
 from yrnode.telemetry.event_file import EVENTS_FILE
@@ -61,7 +61,7 @@ def run(args: argparse.Namespace) -> int:
     with contextlib.ExitStack() as stack:
         if not scope.daemon_running and not args.dry_run and state_dir.exists():
             # No daemon can start until the leftovers are removed.
-            stack.enter_context(NodeLock(state_dir))
+            stack.enter_context(lock_node(state_dir))
         return _clean_node(scope, args)
 
 

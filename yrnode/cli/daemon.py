@@ -43,7 +43,7 @@ from yrnode.node.revisions.library import RevisionLibrary
 from yrnode.node.revisions.rendering import LoadedRevision
 from yrnode.node.revisions.startup import LocalConfig, create_library, find_local_config, load_revisions
 from yrnode.process.launch import InstanceOwner
-from yrnode.process.lock import NodeLock
+from yrnode.process.lock import lock_node
 from yrnode.process.paths import make_passable
 from yrnode.process.systemd_job import STOP_JOB, SystemdUnit, get_unit_job
 from yrnode.process.termination import KILL_TIMEOUT_S
@@ -83,7 +83,7 @@ def run_daemon(
     own = get_node_directories(local.cluster, local.renderer.node)
     owner = InstanceOwner(f"{local.cluster.cluster}/{local.renderer.node}", own.state_dir, own.run_dir)
     loaded, warnings = _check_start(local, owner)
-    with NodeLock(local.renderer.state_dir):
+    with lock_node(local.renderer.state_dir):
         library = create_library(local, loaded, secrets)
         configure_logging(redact=secrets)
         migrate_state_dir(owner)

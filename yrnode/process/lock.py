@@ -8,6 +8,7 @@ import fcntl
 import os
 import time
 from pathlib import Path
+from typing import BinaryIO
 
 from yrnode.model.errors import UsageError
 from yrnode.process.paths import make_passable, open_fd
@@ -35,33 +36,26 @@ def _try_lock(fd: int, mode: int) -> bool:
     return True
 
 
-class NodeLock:
-    """Holds the lock until the end of the `with` block or of the process. UsageError if another yrnode holds it."""
-
-    def __init__(self, state_dir: Path) -> None:
-        make_passable(state_dir)
-        path = state_dir / LOCK_FILE
-        try:
-            # Only for this user: whoever can open the file can lock it, and prevent yrnode from starting.
-            self._fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW | os.O_CLOEXEC, 0o600)
-            os.fchmod(self._fd, 0o600)
-        except OSError as e:
-            raise UsageError(f"{path} cannot be opened: {e.strerror}; remove it, or use another state_dir") from None
-        deadline = time.monotonic() + LOCK_TIMEOUT_S
-        while not _try_lock(self._fd, fcntl.LOCK_EX):
-            if time.monotonic() >= deadline:
-                holder = os.pread(self._fd, 32, 0).decode("ascii", "replace").strip() or "unknown"
-                os.close(self._fd)
-                problem = f"another yrnode (pid {holder}) runs this node from {state_dir}"
-                raise UsageError(f"{problem}; stop it, or use another state_dir")
-            time.sleep(_RETRY_PERIOD_S)
-        # On a full disk the lock is valid all the same. Only the pid for the message above is missing.
-        with contextlib.suppress(OSError):
-            os.ftruncate(self._fd, 0)
-            os.pwrite(self._fd, f"{os.getpid()}\n".encode(), 0)
-
-    def __enter__(self) -> NodeLock:
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        os.close(self._fd)
+def lock_node(state_dir: Path) -> BinaryIO:
+    """Hold the lock until the returned file is closed, or the process ends. UsageError if another yrnode holds it."""
+    make_passable(state_dir)
+    path = state_dir / LOCK_FILE
+    try:
+        # Only for this user: whoever can open the file can lock it, and prevent yrnode from starting.
+        fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW | os.O_CLOEXEC, 0o600)
+        os.fchmod(fd, 0o600)
+    except OSError as e:
+        raise UsageError(f"{path} cannot be opened: {e.strerror}; remove it, or use another state_dir") from None
+    deadline = time.monotonic() + LOCK_TIMEOUT_S
+    while not _try_lock(fd, fcntl.LOCK_EX):
+        if time.monotonic() >= deadline:
+            holder = os.pread(fd, 32, 0).decode("ascii", "replace").strip() or "unknown"
+            os.close(fd)
+            problem = f"another yrnode (pid {holder}) runs this node from {state_dir}"
+            raise UsageError(f"{problem}; stop it, or use another state_dir")
+        time.sleep(_RETRY_PERIOD_S)
+    # On a full disk the lock is valid all the same. Only the pid for the message above is missing.
+    with contextlib.suppress(OSError):
+        os.ftruncate(fd, 0)
+        os.pwrite(fd, f"{os.getpid()}\n".encode(), 0)
+    return open(fd, "rb", buffering=0)
