@@ -5,6 +5,7 @@ Examples: the node becomes ready, a check fails that does not restart its compon
 
 from __future__ import annotations
 
+from yrnode.explain.incidents.headline import Headline, ServingState, describe_headline
 from yrnode.explain.status import operation_progress, readiness
 from yrnode.model.cause import HOST_PROBLEMS, Cause, Reason
 from yrnode.model.check_result import CheckStatus
@@ -28,6 +29,7 @@ class WarningEvents:
         self._is_ready = False
         self._silent_nodes: set[str] = set()
         self._unready_since: float | None = None
+        self._headline_outline: object = None
 
     def report_problem(self, name: str, cause: Cause | None) -> None:
         """Emit an event for an action that fails repeatedly, if its message has changed. None: it works again."""
@@ -51,6 +53,16 @@ class WarningEvents:
         self._compare_readiness(snapshot)
         instances = {component.instance for component in snapshot.components.values()}
         self._reported = {key for key in self._reported if key[1] in instances}
+
+    def compare_headline(self, headline: Headline) -> None:
+        """A change is another state, or another condition of a part."""
+        outline = headline.state, {name: part.condition for name, part in headline.parts.items()}
+        # A new daemon has not read etcd yet, which changes nothing for users.
+        is_unread = self._headline_outline is None and headline.state is ServingState.UNKNOWN
+        if outline != self._headline_outline and not is_unread:
+            self._headline_outline = outline
+            reason = Reason.READY if headline.state is ServingState.SERVING else Reason.CHECK_WARNING
+            self._events.emit("service", EventType.HEADLINE_CHANGED, Cause(reason, describe_headline(headline)))
 
     def _compare_check(self, component: ComponentView, check: str) -> None:
         history = component.checks[check]

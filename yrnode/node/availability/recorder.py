@@ -11,7 +11,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from yrnode.explain.availability import sharing
-from yrnode.explain.availability.journal import MAX_DETECTION_S, Observation, add_observation
+from yrnode.explain.availability.journal import CUT_OFF, MAX_DETECTION_S, Observation, add_observation
 from yrnode.explain.availability.timeline import (
     continue_timeline,
     cut_timeline,
@@ -19,9 +19,10 @@ from yrnode.explain.availability.timeline import (
     merge_timelines,
     shift_timeline,
 )
-from yrnode.model.availability import History, Timeline
+from yrnode.model.availability import History, ServingLevel, Timeline
 from yrnode.model.snapshot import Snapshot
 from yrnode.node.state import NodeState
+from yrnode.policy.cluster.cluster_sync import LEASE_TTL_S
 from yrnode.saved_file import SavedFile
 from yrnode.store.availability import HistoryStore, StoredHistory
 from yrnode.store.errors import StoreError
@@ -30,7 +31,7 @@ from yrnode.threads import FLUSH_TIMEOUT_S, Lane, wait_until_done
 log = logging.getLogger("yrnode.node")
 
 AVAILABILITY_FILE = "availability.json"
-PERIOD_S = 1.0
+SYNC_PERIOD_S = 1.0
 SAVE_PERIOD_S = 60.0
 """If all nodes lose their power, at most this time before becomes unknown."""
 SETTLE_S = 15.0
@@ -60,7 +61,7 @@ class _LocalHistory:
 
 
 class AvailabilityRecorder:
-    """`add_observation` is called on each reconcile, and `synchronize` once per `PERIOD_S`."""
+    """`add_observation` is called on each reconcile, and `synchronize` once per `SYNC_PERIOD_S`."""
 
     def __init__(self, node_state: NodeState, store: HistoryStore, path: Path) -> None:
         self._node_state = node_state
@@ -78,7 +79,7 @@ class AvailabilityRecorder:
         self._vacant_since: float | None = None
         self._lock = asyncio.Lock()
         self._lane = Lane()
-        self._read_at = self._paused_until = self._saved_at = -math.inf
+        self._read_at = self._paused_until = self._saved_at = self._cut_off_at = -math.inf
         self._changed_at = time.monotonic()
         self._shared_outline: object = None
         self._saved_outline: object = None
@@ -88,13 +89,18 @@ class AvailabilityRecorder:
         """When the write is due that follows a new daemon by `SETTLE_S`."""
 
     def add_observation(self, observation: Observation, snapshot: Snapshot) -> None:
+        if observation.cause == CUT_OFF:
+            self._cut_off_at = snapshot.now
+        elif observation.level is ServingLevel.NOT_SERVING and snapshot.now - self._cut_off_at < LEASE_TTL_S:
+            # After a cut, the other nodes register again one after another.
+            observation = Observation(ServingLevel.UNKNOWN, cause=CUT_OFF)
         synced_at = snapshot.now if snapshot.cluster_synced else snapshot.synced_at
         journal = add_observation(self._local.journal, observation, snapshot.now, synced_at)
         self._local = replace(self._local, journal=journal)
 
     async def refresh(self) -> None:
         """Read the shared history before it is shown, unless that was just done."""
-        is_due = time.monotonic() - self._read_at >= PERIOD_S
+        is_due = time.monotonic() - self._read_at >= SYNC_PERIOD_S
         if is_due and self._node_state.cluster_synced and not self._lock.locked():
             async with self._lock:
                 with contextlib.suppress(StoreError):

@@ -23,8 +23,7 @@ from yrnode.explain.status.cache_stats import CacheHistory
 from yrnode.model.cluster import NodeRegistration
 from yrnode.model.identity import DaemonIdentity
 from yrnode.node import background
-from yrnode.node.availability.headline_observer import HeadlineObserver
-from yrnode.node.availability.recorder import AVAILABILITY_FILE, AvailabilityRecorder
+from yrnode.node.availability.recorder import AVAILABILITY_FILE, SYNC_PERIOD_S, AvailabilityRecorder
 from yrnode.node.clock_monitor import ClockMonitor
 from yrnode.node.coordination import etcd_finder, node_prober, silent_workers
 from yrnode.node.coordination.address_monitor import start_address_checks
@@ -192,7 +191,7 @@ def build_node(
         routing,
         starts=node.add_part(StartTracker(state, node.directories.state_dir)),
         incidents=IncidentTracker(state, events),
-        headline=_build_observer(node),
+        recorder=_start_recorder(node),
         engines=node.add_part(EngineMonitors(state, node.get_running_cluster, http)),
         errors=step_errors,
     )
@@ -400,7 +399,10 @@ def _start_host_checks(node: _Node, validator: RevisionValidator, registrar: Nod
         _publish_facts(registrar, context)
 
 
-def _build_observer(node: _Node) -> HeadlineObserver:
+def _start_recorder(node: _Node) -> AvailabilityRecorder:
     history = HistoryStore(node.store, node.keys.availability)
-    recorder = AvailabilityRecorder(node.state, history, node.directories.state_dir / AVAILABILITY_FILE)
-    return node.add_part(HeadlineObserver(node.events, recorder))
+    recorder = node.add_part(
+        AvailabilityRecorder(node.state, history, node.directories.state_dir / AVAILABILITY_FILE)
+    )
+    node.add_tasks(background.start_periodic_task("availability", recorder.synchronize, SYNC_PERIOD_S))
+    return recorder

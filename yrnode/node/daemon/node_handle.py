@@ -65,11 +65,11 @@ class NodeHandle:
 
     async def refresh_availability(self) -> None:
         """Read what other nodes have recorded."""
-        await self.supervisor.headline.recorder.refresh()
+        await self.supervisor.recorder.refresh()
 
     def build_timeline(self) -> Timeline:
         """The availability of the cluster, on this node's wall clock."""
-        return self.supervisor.headline.recorder.build_timeline()
+        return self.supervisor.recorder.build_timeline()
 
     def log_paths(self, name: str) -> list[Path]:
         """The log files of a component, oldest first. UsageError for an unknown name. Called in a thread."""

@@ -8,7 +8,9 @@ import random
 import time
 from dataclasses import dataclass, field
 
+from yrnode.explain.availability.observation import observe_serving
 from yrnode.explain.incidents.node_health import add_details
+from yrnode.explain.incidents.overview import build_overview
 from yrnode.model.action import Action, ComponentAction
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.event import COMPONENT_EVENTS, EventType
@@ -16,7 +18,7 @@ from yrnode.model.layout import KEEPALIVED
 from yrnode.model.lifecycle import ComponentOperation
 from yrnode.model.snapshot import Snapshot
 from yrnode.model.spec import RPC_PORT_PLACEHOLDER
-from yrnode.node.availability.headline_observer import HeadlineObserver
+from yrnode.node.availability.recorder import AvailabilityRecorder
 from yrnode.node.clock_monitor import ClockMonitor
 from yrnode.node.coordination.cluster_sync import ClusterSync
 from yrnode.node.coordination.engine_recovery import EngineMonitors
@@ -64,7 +66,7 @@ class Supervisor:
     runners: RunnerSet
     routing: Routing
     incidents: IncidentTracker
-    headline: HeadlineObserver
+    recorder: AvailabilityRecorder
     starts: StartTracker
     engines: EngineMonitors
     errors: StepErrors
@@ -164,7 +166,7 @@ class Supervisor:
         with catch("node health"):
             self._publish_health(self.node_state.create_snapshot(now))
         with catch("headline"):
-            self.headline.record_headline(self.node_state.create_snapshot(now))
+            self._record_headline(self.node_state.create_snapshot(now))
         self.errors.update_failures(now)
         return any(completed)
 
@@ -173,6 +175,11 @@ class Supervisor:
         with self.errors.catch("problems of the host"):
             health = add_details(health, snapshot)
         self.groups.registrar.publish_health(health, snapshot.now)
+
+    def _record_headline(self, snapshot: Snapshot) -> None:
+        overview = build_overview(snapshot)
+        self.warnings.compare_headline(overview.headline)
+        self.recorder.add_observation(observe_serving(overview, snapshot), snapshot)
 
     def _perform_action(self, action: Action, now: float) -> bool:
         """Return whether the action was carried out. An error in one action does not affect the others."""
