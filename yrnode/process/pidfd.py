@@ -6,9 +6,11 @@ the system calls are made directly.
 
 from __future__ import annotations
 
+import contextlib
 import ctypes
 import os
 import signal
+from collections.abc import Iterator
 
 # These numbers are the same on x86_64 and aarch64.
 _PIDFD_SEND_SIGNAL = 424
@@ -25,6 +27,17 @@ def open_pidfd(pid: int) -> int | None:
         raise
     except OSError:
         return None
+
+
+@contextlib.contextmanager
+def use_pidfd(pid: int) -> Iterator[int | None]:
+    """The result of `open_pidfd`, which is closed at the end of the block."""
+    pidfd = open_pidfd(pid)
+    try:
+        yield pidfd
+    finally:
+        if pidfd is not None:
+            os.close(pidfd)
 
 
 def send_signal(pid: int, pidfd: int | None, number: int) -> None:

@@ -13,7 +13,7 @@ import socket
 from collections.abc import Callable, Collection
 
 from yrnode.process import process_table
-from yrnode.process.pidfd import copy_descriptor, open_pidfd
+from yrnode.process.pidfd import copy_descriptor, use_pidfd
 from yrnode.process.process_table import ProcessInfo
 
 MIN_RETRANSMISSIONS = 5
@@ -27,16 +27,11 @@ def can_end_connections(status: str) -> bool:
     allowed = re.search(r"^CapBnd:\s*([0-9a-f]+)$", status, re.MULTILINE)
     if allowed and not int(allowed[1], 16) & _CAP_SYS_PTRACE:
         return False
-    pidfd = open_pidfd(os.getpid())
-    if pidfd is None:
-        return False
-    try:
-        os.close(copy_descriptor(pidfd, pidfd))
-    except OSError:
-        return False
-    finally:
-        os.close(pidfd)
-    return True
+    with contextlib.suppress(OSError), use_pidfd(os.getpid()) as pidfd:
+        if pidfd is not None:
+            os.close(copy_descriptor(pidfd, pidfd))
+            return True
+    return False
 
 
 def end_stalled_connections(process: ProcessInfo) -> int:
@@ -64,13 +59,9 @@ def limit_silence(process: ProcessInfo, ports: Collection[int]) -> int:
 
 def _change_connections(process: ProcessInfo, change: Callable[[socket.socket], bool]) -> int:
     """Return how many were changed. 0 also if the kernel does not allow it."""
-    with contextlib.suppress(OSError), contextlib.ExitStack() as stack:
-        pidfd = open_pidfd(process.pid)
-        if pidfd is None:
-            return 0
-        stack.callback(os.close, pidfd)
+    with contextlib.suppress(OSError), use_pidfd(process.pid) as pidfd:
         directory = f"/proc/{process.pid}/fd"
-        if process_table.is_running(process):
+        if pidfd is not None and process_table.is_running(process):
             return sum(_change_connection(pidfd, directory, fd, change) for fd in os.listdir(directory))
     return 0
 

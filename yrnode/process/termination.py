@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-import os
+import contextlib
 import signal
 import time
 from collections.abc import Callable, Iterable
 
-from yrnode.process.pidfd import open_pidfd, send_signal
+from yrnode.process.pidfd import send_signal, use_pidfd
 from yrnode.process.process_table import ProcessInfo, is_running, read_argv
 
 KILL_TIMEOUT_S = 5.0
@@ -107,18 +107,9 @@ def signal_processes(processes: Iterable[ProcessInfo], number: int) -> int:
     """Send a signal to these very processes, not to later ones with the same pids. Returns how many got it."""
     count = 0
     for process in processes:
-        try:
-            fd = open_pidfd(process.pid)
-        except ProcessLookupError:
-            continue
-        try:
+        with contextlib.suppress(ProcessLookupError), use_pidfd(process.pid) as fd:
             # Checked after the pidfd was opened: from then on the pid cannot be reused unnoticed.
             if is_running(process):
                 send_signal(process.pid, fd, number)
                 count += 1
-        except ProcessLookupError:
-            pass
-        finally:
-            if fd is not None:
-                os.close(fd)
     return count

@@ -89,7 +89,7 @@ WITH_PTRACE = DOCKER_CAPABILITIES | 1 << 19
 def test_a_host_that_cannot_end_stalled_connections(tmp_path, monkeypatch, text, capabilities, is_new_kernel, warns):
     (tmp_path / "proc/self").mkdir(parents=True)
     (tmp_path / "proc/self/status").write_text(f"CapEff:\t0\nCapBnd:\t{capabilities:016x}\n")
-    monkeypatch.setattr(stalled_connections, "open_pidfd", lambda _: os.open(tmp_path, os.O_RDONLY))
+    monkeypatch.setattr("yrnode.process.pidfd.open_pidfd", lambda _: os.open(tmp_path, os.O_RDONLY))
     monkeypatch.setattr(stalled_connections, "copy_descriptor", lambda fd, _: os.dup(fd if is_new_kernel else -1))
     found = preflight_worker.check_network_timeout(create_context(tmp_path, text, root=tmp_path))
     assert ["SYS_PTRACE" in finding.advice and "90s" in finding.advice for finding in found] == [True] * warns
