@@ -74,7 +74,7 @@ class CoordinationAgent:
     async def start(self, *, probes: bool = False) -> None:
         store, state, keys = self.store, self.state, self.keys
         await store.txn([absent(keys.etcd_data_id)], [Put(keys.etcd_data_id, b"uuid")])
-        self.registrar = NodeRegistrar(store, state, self.events, keys.node(self.name), self._registration)
+        self.registrar = NodeRegistrar(store, state, self.events, keys, self._registration)
         self.cluster_sync = ClusterSync(
             store,
             state,

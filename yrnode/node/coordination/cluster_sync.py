@@ -265,7 +265,7 @@ class ClusterSync:
     async def _write_keys(self, action: Write, seen: ClusterState) -> None:
         match action:
             case PublishPhase(group, report):
-                await self._write_phase(group, report)
+                await self._write_phase(group, report, seen)
             case WriteRecords():
                 await self._write_records(action, seen)
                 # The other events follow from reading the record.
@@ -275,19 +275,19 @@ class ClusterSync:
                     self._events.emit(action.name, event, action.cause, generation=action.record.generation)
             case PublishRequest(target, request, conditions):
                 put = Put(self._keys.operator_request(target), codec.encode(request))
-                await self._run_transaction(await self._translate(conditions, seen), put)
+                await self._run_transaction(put, conditions, seen)
             case PublishVersion(_, version, conditions):
-                put = Put(self._keys.version, codec.encode(version))
-                await self._run_transaction(await self._translate(conditions, seen), put)
+                await self._run_transaction(Put(self._keys.version, codec.encode(version)), conditions, seen)
             case WriteReplacements(_, replacements, conditions):
-                put = Put(self._keys.replacements, codec.encode(replacements))
-                await self._run_transaction(await self._translate(conditions, seen), put)
+                await self._run_transaction(
+                    Put(self._keys.replacements, codec.encode(replacements)), conditions, seen
+                )
             case RemoveFence(node, cause, conditions):
-                await self._run_transaction(await self._translate(conditions, seen), Delete(self._keys.fence(node)))
+                await self._run_transaction(Delete(self._keys.fence(node)), conditions, seen)
                 self._events.emit(node, EventType.FENCE_REMOVED, cause)
 
     async def _translate(self, conditions: Sequence[Condition], seen: ClusterState) -> list[Compare]:
-        """Return the comparisons of etcd that hold if the conditions do."""
+        """Return the comparisons of etcd that hold if the conditions do, and this daemon still has the name."""
         keys = self._keys
         compares = []
         for condition in conditions:
@@ -300,7 +300,7 @@ class ClusterSync:
                     compares.append(value_is(keys.etcd_data_id, etcd_data_id.encode()))
                 case RingUnused(stopped_nodes):
                     compares.append(await self._compare_workers(stopped_nodes))
-        return compares
+        return [*compares, self._registrar.compare_key()]
 
     def _get_key(self, kind: KeyKind, name: str) -> str:
         match kind:
@@ -317,20 +317,20 @@ class ClusterSync:
             case "node":
                 return self._keys.node(name)
 
-    async def _run_transaction(self, compares: list[Compare], operation: Op) -> int:
+    async def _run_transaction(self, operation: Op, conditions: Sequence[Condition], seen: ClusterState) -> int:
         """Return the store version of the write."""
-        result = await self._store.txn([*compares, self._registrar.compare_key()], [operation])
+        result = await self._store.txn(await self._translate(conditions, seen), [operation])
         if not result.succeeded:
             raise WriteConflict("a key has changed")
         return result.store_version
 
-    async def _write_phase(self, group: str, report: PhaseReport) -> None:
+    async def _write_phase(self, group: str, report: PhaseReport, seen: ClusterState) -> None:
         lease = self._registrar.lease.id
         if not lease:
             raise WriteConflict("this node has no lease yet")
         node = self._node_state.node_name
         key = self._keys.phase_report(group, node)
-        store_version = await self._run_transaction([], Put(key, codec.encode(report), lease))
+        store_version = await self._run_transaction(Put(key, codec.encode(report), lease), (), seen)
         self._apply_write(store_version, lambda state: state.with_phase_report(group, node, report))
 
     async def _write_records(self, action: WriteRecords, seen: ClusterState) -> None:
@@ -344,7 +344,7 @@ class ClusterSync:
         if action.deletes_ring:
             operations += [Delete(prefix, prefix=True) for prefix in self._datasystem_keys.prefixes]
         compares = await self._translate(action.conditions, seen)
-        result = await self._store.txn([*compares, self._registrar.compare_key()], operations, [Get(key)])
+        result = await self._store.txn(compares, operations, [Get(key)])
         if result.succeeded:
             for name, written in records.items():
                 self._apply_record(name, written, result.store_version)

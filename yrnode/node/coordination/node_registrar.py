@@ -28,13 +28,14 @@ from yrnode.model.replacement import Shutdown
 from yrnode.node import background
 from yrnode.node.node_checks import record_node_check
 from yrnode.node.state import NodeState
-from yrnode.policy import published_health
 from yrnode.policy.cluster.cluster_sync import LEASE_TTL_S
+from yrnode.policy.published_health import MAX_PUBLISHED_PROBLEMS, get_outline, may_wait_for_next_write
 from yrnode.policy.routing.shared_address import NAME_CHECK
 from yrnode.process import process_table
 from yrnode.store import codec
 from yrnode.store.errors import StoreError
 from yrnode.store.etcd import Store
+from yrnode.store.keys import ClusterKeys
 from yrnode.store.lease import PersistentLease
 from yrnode.store.operations import Compare, Delete, KeyValue, Op, Put, mod_is
 from yrnode.telemetry.events import EventLog
@@ -60,24 +61,21 @@ MIN_TEXT_PERIOD_S = 10.0
 
 
 class NodeRegistrar:
-    """`key`: where the registration is written. `lease`: of all keys that this node publishes.
-
-    `shutdown_key`: exists from an orderly shutdown until the next registration, so that no spare replaces the node.
-    """
+    """`lease`: of all keys that this node publishes."""
 
     def __init__(
         self,
         store: Store,
         node_state: NodeState,
         events: EventLog,
-        key: str,
+        keys: ClusterKeys,
         registration: NodeRegistration,
-        shutdown_key: str = "",
     ) -> None:
         self._store = store
         self._node_state = node_state
-        self._key = key
-        self._shutdown_key = shutdown_key
+        self._key = keys.node(node_state.node_name)
+        self._shutdown_key = keys.shutdown(node_state.node_name)
+        """Exists from an orderly shutdown until the next registration, so that no spare replaces the node."""
         self._registration = registration
         self._events = events
         self._write_lock = asyncio.Lock()
@@ -117,18 +115,16 @@ class NodeRegistrar:
     def publish_health(self, health: NodeHealth, now: float) -> None:
         """Update the key if etcd has another health. Called on each reconcile, so a failed write is repeated."""
         state = self._node_state
-        health = replace(health, problems=health.problems[: published_health.MAX_PUBLISHED_PROBLEMS])
+        health = replace(health, problems=health.problems[:MAX_PUBLISHED_PROBLEMS])
         if (self._registration.health, self._registration.clock_changes) != (health, state.clock_changes):
             self._registration = replace(self._registration, health=health, clock_changes=state.clock_changes)
         stored = state.cluster.nodes.get(state.node_name)
-        if stored is None or (stored.health, stored.clock_changes) == (health, state.clock_changes):
+        if stored is None:
             return
-        if stored.clock_changes == state.clock_changes and published_health.may_wait_for_next_write(
-            stored.health, health
-        ):
+        is_same_clock = stored.clock_changes == state.clock_changes
+        if is_same_clock and (stored.health == health or may_wait_for_next_write(stored.health, health)):
             return
-        is_minor = published_health.get_outline(stored.health) == published_health.get_outline(health)
-        is_minor = is_minor and stored.clock_changes == state.clock_changes
+        is_minor = is_same_clock and get_outline(stored.health) == get_outline(health)
         # A write that the watch has not delivered yet is not repeated at once, which would delay the watch further.
         is_minor = is_minor or self._written is self._registration
         is_due = now - self._health_published_at >= (MIN_TEXT_PERIOD_S if is_minor else MIN_HEALTH_PERIOD_S)
@@ -191,8 +187,7 @@ class NodeRegistrar:
         accepted = {target: request.seq for target, request in state.operator_requests.items()}
         value = codec.encode(replace(self._registration, published_at=time.time(), accepted_requests=accepted))
         self._create_revision = kv.create_revision if kv else -1
-        operations: list[Op] = [Put(self._key, value, lease)]
-        operations += [Delete(self._shutdown_key)] if self._shutdown_key else []
+        operations: list[Op] = [Put(self._key, value, lease), Delete(self._shutdown_key)]
         with state.rejected_writes.observe("the key of this node"):
             result = await self._store.txn([mod_is(self._key, kv.mod_revision if kv else 0)], operations)
         if not result.succeeded:
@@ -227,7 +222,7 @@ class NodeRegistrar:
         self._closed = True
         await background.cancel_tasks(*self._tasks)
         state = self._node_state
-        if self._shutdown_key and state.shutting_down and state.holds_name and state.revisions.spares.machines:
+        if state.shutting_down and state.holds_name and state.revisions.spares.machines:
             await self._record_shutdown()
         await self.lease.close(revoke=revoke)
 

@@ -256,15 +256,12 @@ def _create_registration(node: _Node, version: str) -> NodeRegistration:
 
 def _build_coordinator(node: _Node, version: str) -> GroupCoordinator:
     state = node.state
-    name = state.node_name
-    keys = node.keys
     registration = _create_registration(node, version)
-    registrar = NodeRegistrar(node.store, state, node.events, keys.node(name), registration, keys.shutdown(name))
-    node.add_part(registrar)
+    registrar = node.add_part(NodeRegistrar(node.store, state, node.events, node.keys, registration))
     datasystem_keys = DatasystemKeys(node.cluster.datasystem.cluster_name)
     workers = partial(_list_worker_addresses, node.library)
     sync = ClusterSync(
-        node.store, state, node.persisted_state, node.events, registrar, keys, datasystem_keys, workers
+        node.store, state, node.persisted_state, node.events, registrar, node.keys, datasystem_keys, workers
     )
     node.add_part(sync)
     return GroupCoordinator(
@@ -274,7 +271,7 @@ def _build_coordinator(node: _Node, version: str) -> GroupCoordinator:
         WarningEvents(node.events),
         sync,
         registrar,
-        lambda group: choose_rpc_port(node.get_running_cluster(), name, group),
+        lambda group: choose_rpc_port(node.get_running_cluster(), state.node_name, group),
     )
 
 
