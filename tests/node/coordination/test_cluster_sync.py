@@ -93,7 +93,7 @@ async def test_a_record_that_changes_after_the_decision_is_not_overwritten(agent
 
 async def test_only_workers_of_known_nodes_prevent_the_start_of_the_cache_group(agent: CoordinationAgent) -> None:
     sync, group = agent.cluster_sync, agent.state.groups[GROUP]
-    sync._list_worker_addresses = lambda: {"n0": "10.0.0.1:31501", "n1": "10.0.0.2:31501"}
+    sync.list_worker_addresses = lambda: {"n0": "10.0.0.1:31501", "n1": "10.0.0.2:31501"}
     lease, _ = await agent.store.lease_grant(60)
     keys = DatasystemKeys("")
     await agent.store.put(keys.worker("192.0.2.1:31501"), b"1;ready", lease=lease)

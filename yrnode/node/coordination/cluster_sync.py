@@ -95,30 +95,22 @@ class ClockOffsets:
         return dict(self._offsets)
 
 
+@dataclass
 class ClusterSync:
     """Owns the cluster state of the node. `list_worker_addresses`: of the datasystem's workers, by node."""
 
-    def __init__(
-        self,
-        store: Store,
-        node_state: NodeState,
-        persisted_state: PersistedState,
-        events: EventLog,
-        registrar: NodeRegistrar,
-        keys: ClusterKeys,
-        datasystem_keys: DatasystemKeys,
-        list_worker_addresses: Callable[[], Mapping[str, str]],
-    ) -> None:
-        self._store = store
-        self._node_state = node_state
-        self._persisted_state = persisted_state
-        self._events = events
-        self._registrar = registrar
-        self._keys = keys
-        self._datasystem_keys = datasystem_keys
-        self._list_worker_addresses = list_worker_addresses
-        self._names = node_state.names
-        data_id, restoring = persisted_state.load_etcd_data()
+    store: Store
+    node_state: NodeState
+    persisted_state: PersistedState
+    events: EventLog
+    registrar: NodeRegistrar
+    keys: ClusterKeys
+    datasystem_keys: DatasystemKeys
+    list_worker_addresses: Callable[[], Mapping[str, str]]
+
+    def __post_init__(self) -> None:
+        self._names = self.node_state.names
+        data_id, restoring = self.persisted_state.load_etcd_data()
         self._known_data = cluster_sync.KnownEtcdData(data_id, restoring and self._has_peers)
         self._unsynced: list[UnsyncedWrite] = []
         self._clock_offsets = ClockOffsets()
@@ -129,35 +121,35 @@ class ClusterSync:
     @property
     def _has_peers(self) -> bool:
         """A single node has no others that could restore records."""
-        return len(self._node_state.cluster_nodes) > 1
+        return len(self.node_state.cluster_nodes) > 1
 
     @property
     def connection(self) -> object:
         """Changes whenever etcd may have lost data."""
-        return self._watch.unbroken_since, self._node_state.cluster.etcd_data_id
+        return self._watch.unbroken_since, self.node_state.cluster.etcd_data_id
 
     def read_ignored_keys(self) -> bool:
         """Read the keys again whose names a new revision may have made valid. Return whether there are any."""
         previous = self._names
-        self._names = self._node_state.names
-        ignored = self._node_state.cluster.invalid_values
+        self._names = self.node_state.names
+        ignored = self.node_state.cluster.invalid_values
         events = self._watch.list_known(ignored) if ignored and previous != self._names else []
         if events:
-            store_version = self._node_state.cluster.store_version
+            store_version = self.node_state.cluster.store_version
             self._apply_events([KeyEvent(kv.key, store_version, kv) for kv in events], time.monotonic(), is_new=False)
         return bool(events)
 
     def update_sync_status(self, now: float) -> None:
         """Update how far the cluster state can be trusted. Called on each reconcile."""
         watch = self._watch
-        state = self._node_state
+        state = self.node_state
         if self._clock_changes != state.clock_changes:
             self._clock_offsets = ClockOffsets()
             self._clock_changes = state.clock_changes
             state.clock_offsets = {}
         state.synced_at = watch.synced_at or 0.0
         state.cluster_synced = watch.unbroken_since is not None and cluster_sync.is_cluster_synced(
-            state.cluster, now, state.synced_at, self._registrar.is_registered
+            state.cluster, now, state.synced_at, self.registrar.is_registered
         )
         self._set_known_data(self._known_data.finish_restore(now))
         state.records_restored = self._known_data.is_restored(now)
@@ -169,8 +161,8 @@ class ClusterSync:
     # reading
 
     def _start_watch(self) -> Watch:
-        watch = Watch(self._store, self._keys.root)
-        watch.on_sync = self._node_state.wake.set
+        watch = Watch(self.store, self.keys.root)
+        watch.on_sync = self.node_state.wake.set
         watch.start(background.start_critical_task)
         return watch
 
@@ -182,13 +174,13 @@ class ClusterSync:
             # The failed batch is missing in the cluster state. A new watch reads all keys again.
             await self._watch.close()
             self._watch = self._start_watch()
-            self._node_state.cluster = ClusterState()
+            self.node_state.cluster = ClusterState()
             self._unsynced = []
             raise
 
     def _apply_events(self, batch: Sequence[KeyEvent], now: float, *, is_new: bool = True) -> None:
-        state = self._node_state
-        current = cluster.apply_events(state.cluster, batch, self._keys, state.names)
+        state = self.node_state
+        current = cluster.apply_events(state.cluster, batch, self.keys, state.names)
         # Events from before this node's own writes must not undo them.
         self._unsynced = [
             write
@@ -205,11 +197,11 @@ class ClusterSync:
 
     def _update_clock_offsets(self, batch: Sequence[KeyEvent], now: float) -> None:
         since = self._watch.unbroken_since
-        state = self._node_state
+        state = self.node_state
         if since is None or now - since < LIVE_AFTER_S:
             return
         for event in batch:
-            node = event.key.removeprefix(self._keys.nodes)
+            node = event.key.removeprefix(self.keys.nodes)
             if event.kv is not None and node in state.cluster.nodes and node != state.node_name:
                 peer = state.cluster.nodes[node]
                 self._clock_offsets.add_sample(
@@ -221,21 +213,21 @@ class ClusterSync:
         previous = self._known_data
         self._known_data = known
         if known.persistent_part != previous.persistent_part:
-            self._persisted_state.save_etcd_data(*known.persistent_part).add_done_callback(_log_save_error)
+            self.persisted_state.save_etcd_data(*known.persistent_part).add_done_callback(_log_save_error)
 
     # writing
 
     def start_write(self, action: Write) -> None:
         """Write in the background. Until the result is known, no other write is decided for the same name."""
-        self._node_state.set_write_pending(action, True)
+        self.node_state.set_write_pending(action, True)
         # The present cluster state is the one that the decision was based on.
-        work = self._write(action, self._node_state.cluster)
+        work = self._write(action, self.node_state.cluster)
         background.run_in_background(self._tasks, f"{action.operation.value} {action.name}", work)
 
     async def write_now(self, action: Write) -> str:
         """For an operator who waits. Return why etcd has not confirmed the write, or an empty string."""
         try:
-            await self._write_keys(action, self._node_state.cluster)
+            await self._write_keys(action, self.node_state.cluster)
         except WriteConflict:
             return "the cluster has just changed"
         except StoreError as e:
@@ -246,7 +238,7 @@ class ClusterSync:
         """Write what the action asks for. `seen`: the cluster state that it was based on."""
         delay_s = RETRY_DELAY_S
         try:
-            with self._node_state.rejected_writes.observe(f"{action.operation.value} of {action.name}"):
+            with self.node_state.rejected_writes.observe(f"{action.operation.value} of {action.name}"):
                 await self._write_keys(action, seen)
             delay_s = 0.0
         except WriteConflict as e:
@@ -259,8 +251,8 @@ class ClusterSync:
             log.exception("%s of %s failed", action.operation.value, action.name)
         if delay_s:
             await asyncio.sleep(delay_s)
-        self._node_state.set_write_pending(action, False)
-        self._node_state.wake.set()
+        self.node_state.set_write_pending(action, False)
+        self.node_state.wake.set()
 
     async def _write_keys(self, action: Write, seen: ClusterState) -> None:
         match action:
@@ -272,23 +264,21 @@ class ClusterSync:
                 is_first_start = action.record.generation == 1 and action.cause.reason is Reason.START
                 if action.operation in WRITE_EVENTS and not is_first_start:
                     event = WRITE_EVENTS[action.operation]
-                    self._events.emit(action.name, event, action.cause, generation=action.record.generation)
+                    self.events.emit(action.name, event, action.cause, generation=action.record.generation)
             case PublishRequest(target, request, conditions):
-                put = Put(self._keys.operator_request(target), codec.encode(request))
+                put = Put(self.keys.operator_request(target), codec.encode(request))
                 await self._run_transaction(put, conditions, seen)
             case PublishVersion(_, version, conditions):
-                await self._run_transaction(Put(self._keys.version, codec.encode(version)), conditions, seen)
+                await self._run_transaction(Put(self.keys.version, codec.encode(version)), conditions, seen)
             case WriteReplacements(_, replacements, conditions):
-                await self._run_transaction(
-                    Put(self._keys.replacements, codec.encode(replacements)), conditions, seen
-                )
+                await self._run_transaction(Put(self.keys.replacements, codec.encode(replacements)), conditions, seen)
             case RemoveFence(node, cause, conditions):
-                await self._run_transaction(Delete(self._keys.fence(node)), conditions, seen)
-                self._events.emit(node, EventType.FENCE_REMOVED, cause)
+                await self._run_transaction(Delete(self.keys.fence(node)), conditions, seen)
+                self.events.emit(node, EventType.FENCE_REMOVED, cause)
 
     async def _translate(self, conditions: Sequence[Condition], seen: ClusterState) -> list[Compare]:
         """Return the comparisons of etcd that hold if the conditions do, and this daemon still has the name."""
-        keys = self._keys
+        keys = self.keys
         compares = []
         for condition in conditions:
             match condition:
@@ -300,51 +290,51 @@ class ClusterSync:
                     compares.append(value_is(keys.etcd_data_id, etcd_data_id.encode()))
                 case RingUnused(stopped_nodes):
                     compares.append(await self._compare_workers(stopped_nodes))
-        return [*compares, self._registrar.compare_key()]
+        return [*compares, self.registrar.compare_key()]
 
     def _get_key(self, kind: KeyKind, name: str) -> str:
         match kind:
             case "record":
-                return self._keys.record(name)
+                return self.keys.record(name)
             case "request":
-                return self._keys.operator_request(name)
+                return self.keys.operator_request(name)
             case "fence":
-                return self._keys.fence(name)
+                return self.keys.fence(name)
             case "version":
-                return self._keys.version
+                return self.keys.version
             case "replacements":
-                return self._keys.replacements
+                return self.keys.replacements
             case "node":
-                return self._keys.node(name)
+                return self.keys.node(name)
 
     async def _run_transaction(self, operation: Op, conditions: Sequence[Condition], seen: ClusterState) -> int:
         """Return the store version of the write."""
-        result = await self._store.txn(await self._translate(conditions, seen), [operation])
+        result = await self.store.txn(await self._translate(conditions, seen), [operation])
         if not result.succeeded:
             raise WriteConflict("a key has changed")
         return result.store_version
 
     async def _write_phase(self, group: str, report: PhaseReport, seen: ClusterState) -> None:
-        lease = self._registrar.lease.id
+        lease = self.registrar.lease.id
         if not lease:
             raise WriteConflict("this node has no lease yet")
-        node = self._node_state.node_name
-        key = self._keys.phase_report(group, node)
+        node = self.node_state.node_name
+        key = self.keys.phase_report(group, node)
         store_version = await self._run_transaction(Put(key, codec.encode(report), lease), (), seen)
         self._apply_write(store_version, lambda state: state.with_phase_report(group, node, report))
 
     async def _write_records(self, action: WriteRecords, seen: ClusterState) -> None:
-        key = self._keys.record(action.name)
+        key = self.keys.record(action.name)
         records = action.records
         if action.operation is not GroupOperation.RESTORE_RECORD:
-            node = self._node_state.node_name
+            node = self.node_state.node_name
             now = time.time()
             records = {name: replace(r, written_by=node, written_at=now) for name, r in records.items()}
-        operations: list[Op] = [Put(self._keys.record(name), codec.encode(r)) for name, r in records.items()]
+        operations: list[Op] = [Put(self.keys.record(name), codec.encode(r)) for name, r in records.items()]
         if action.deletes_ring:
-            operations += [Delete(prefix, prefix=True) for prefix in self._datasystem_keys.prefixes]
+            operations += [Delete(prefix, prefix=True) for prefix in self.datasystem_keys.prefixes]
         compares = await self._translate(action.conditions, seen)
-        result = await self._store.txn(compares, operations, [Get(key)])
+        result = await self.store.txn(compares, operations, [Get(key)])
         if result.succeeded:
             for name, written in records.items():
                 self._apply_record(name, written, result.store_version)
@@ -360,30 +350,30 @@ class ClusterSync:
 
     async def _compare_workers(self, stopped_nodes: frozenset[str]) -> Compare:
         """WriteConflict if the worker of another node has a key. The comparison fails if one gets a key later."""
-        workers = await self._store.list(self._datasystem_keys.workers)
-        may_run = {address for node, address in self._list_worker_addresses().items() if node not in stopped_nodes}
+        workers = await self.store.list(self.datasystem_keys.workers)
+        may_run = {address for node, address in self.list_worker_addresses().items() if node not in stopped_nodes}
         # A running worker's key has a lease.
-        leased = {kv.key.removeprefix(self._datasystem_keys.workers) for kv in workers.items if kv.lease}
+        leased = {kv.key.removeprefix(self.datasystem_keys.workers) for kv in workers.items if kv.lease}
         if running := sorted(leased & may_run):
             raise WriteConflict(f"the worker {', '.join(running)} may still be running")
         return not_put_since(workers.prefix, workers.store_version)
 
     def _apply_record(self, group: str, record: GroupRecord, store_version: int) -> None:
-        known = self._node_state.cluster.records.get(group)
+        known = self.node_state.cluster.records.get(group)
         if known is None or known.mod_revision < store_version:
             self._apply_write(store_version, lambda state: state.with_record(group, record, store_version))
 
     def _apply_write(self, store_version: int, apply: Callable[[ClusterState], ClusterState]) -> None:
         self._unsynced.append(UnsyncedWrite(store_version, time.monotonic(), apply))
-        self._node_state.cluster = apply(self._node_state.cluster)
+        self.node_state.cluster = apply(self.node_state.cluster)
 
     async def fence_node(self, node: str, requested_by: str, reason: str, *, stops_ranks: bool = False) -> None:
         """Declare a node powered off. RequestRejected if etcd has not confirmed that."""
-        key = self._keys.fence(node)
+        key = self.keys.fence(node)
         fence = Fence(requested_by, reason, time.time(), stops_ranks=stops_ranks)
-        compares = [_compare_key(key, 0, self._node_state.cluster), absent(self._keys.node(node))]
+        compares = [_compare_key(key, 0, self.node_state.cluster), absent(self.keys.node(node))]
         try:
-            result = await self._store.txn(compares, [Put(key, codec.encode(fence))])
+            result = await self.store.txn(compares, [Put(key, codec.encode(fence))])
         except StoreError as e:
             raise RequestRejected(f"fence {node}: etcd did not confirm the write: {e}; retry") from None
         if not result.succeeded:

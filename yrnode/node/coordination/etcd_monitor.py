@@ -7,7 +7,7 @@ import contextlib
 import time
 import uuid
 from collections.abc import Awaitable, Callable, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.event import EventType
@@ -29,6 +29,7 @@ HARMLESS_OUTAGE_S = 3.0
 """No lease expires during a shorter outage."""
 
 
+@dataclass
 class EtcdMonitor:
     """Updates the node state and emits an event when one of these answers changes.
 
@@ -37,24 +38,16 @@ class EtcdMonitor:
     earlier format, and returns why they cannot be used yet. Until then etcd has no ID, so no node acts on its keys.
     """
 
-    def __init__(
-        self,
-        store: Store,
-        key: str,
-        get_etcdctl: Callable[[], str],
-        node_state: NodeState,
-        events: EventLog,
-        prefixes: Sequence[str] = (),
-        migrate: Callable[[], Awaitable[str]] | None = None,
-    ) -> None:
-        self._migrate = migrate
+    store: Store
+    key: str
+    get_etcdctl: Callable[[], str]
+    node_state: NodeState
+    events: EventLog
+    prefixes: Sequence[str] = ()
+    migrate: Callable[[], Awaitable[str]] | None = None
+
+    def __post_init__(self) -> None:
         self._migration_blocker = ""
-        self._prefixes = prefixes
-        self._store = store
-        self._key = key
-        self._get_etcdctl = get_etcdctl
-        self._node_state = node_state
-        self._events = events
         self._data_id = ""
         self._store_version = 0
         self._available_since = time.monotonic()
@@ -63,7 +56,7 @@ class EtcdMonitor:
 
     def get_available_s(self) -> float:
         """Seconds since when etcd has been available without interruption."""
-        return time.monotonic() - self._available_since if self._node_state.etcd_available else 0.0
+        return time.monotonic() - self._available_since if self.node_state.etcd_available else 0.0
 
     async def run(self) -> None:
         """Check once per second whether etcd is available, by a linearizable read."""
@@ -77,20 +70,20 @@ class EtcdMonitor:
                 raise
             else:
                 self._update_status(True, data_id=data_id)
-            is_available = self._node_state.etcd_available
+            is_available = self.node_state.etcd_available
             await asyncio.sleep(compute_delay(time.monotonic(), PERIOD_S) if is_available else UNAVAILABLE_PERIOD_S)
 
     async def _read_data_id(self) -> str:
         """Read the ID of etcd's data, and write one if there is none. Empty if that is not possible yet."""
-        listing = await self._store.list(self._key)
-        kv = next((item for item in listing.items if item.key == self._key), None)
+        listing = await self.store.list(self.key)
+        kv = next((item for item in listing.items if item.key == self.key), None)
         data_id = _parse_id(kv)
         previous_version = self._store_version
         self._store_version = listing.store_version
         if data_id == self._data_id and listing.store_version < previous_version:
             detail = f"revision {listing.store_version} after {previous_version}"
             cause = Cause(Reason.ETCD_DATA_LOST, "was restored from an older copy", detail, "etcd")
-            self._node_state.etcd_failure = Failure(time.monotonic(), cause)
+            self.node_state.etcd_failure = Failure(time.monotonic(), cause)
             self._emit_change(EventType.ETCD_DATA_LOST, cause)
         if (not data_id or not self._data_id) and not await self._migrate_keys():
             return ""
@@ -98,30 +91,30 @@ class EtcdMonitor:
             return data_id
         # If the key has an invalid value, it was overwritten, and the data is still the same.
         new_id = (self._data_id if kv is not None else "") or uuid.uuid4().hex
-        compare = mod_is(self._key, kv.mod_revision if kv is not None else 0)
+        compare = mod_is(self.key, kv.mod_revision if kv is not None else 0)
         try:
-            with self._node_state.rejected_writes.observe("the ID of its data"):
-                await self._store.txn([compare], [Put(self._key, new_id.encode())])
+            with self.node_state.rejected_writes.observe("the ID of its data"):
+                await self.store.txn([compare], [Put(self.key, new_id.encode())])
         except StoreRejected:
             return ""
-        return _parse_id(await self._store.get(self._key))
+        return _parse_id(await self.store.get(self.key))
 
     async def _migrate_keys(self) -> bool:
         """Return whether the keys can be used."""
         try:
-            with self._node_state.rejected_writes.observe("the migration of its keys"):
-                blocker = await self._migrate() if self._migrate else ""
+            with self.node_state.rejected_writes.observe("the migration of its keys"):
+                blocker = await self.migrate() if self.migrate else ""
         except StoreRejected:
             return False
         if blocker and blocker != self._migration_blocker:
-            self._events.emit("yrnode", EventType.PROTOCOL_MISMATCH, Cause(Reason.NODES_DIFFER, blocker))
+            self.events.emit("yrnode", EventType.PROTOCOL_MISMATCH, Cause(Reason.NODES_DIFFER, blocker))
         elif self._migration_blocker and not blocker:
-            self._events.emit("yrnode", EventType.PROTOCOL_MISMATCH_RESOLVED, Cause(Reason.RECOVERED, ""))
+            self.events.emit("yrnode", EventType.PROTOCOL_MISMATCH_RESOLVED, Cause(Reason.RECOVERED, ""))
         self._migration_blocker = blocker
         return not blocker
 
     def _update_status(self, available: bool, detail: str = "", data_id: str = "") -> None:
-        state = self._node_state
+        state = self.node_state
         now = time.monotonic()
         previous_id = self._data_id
         self._data_id = data_id or self._data_id
@@ -145,15 +138,15 @@ class EtcdMonitor:
     def _record_outage(self, outage_s: float, now: float) -> None:
         """Keep a loss of data that was found at the end of the outage: it explains more."""
         self.outage_ended.set()
-        known = self._node_state.etcd_failure
+        known = self.node_state.etcd_failure
         if known is None or known.at < now - outage_s:
             cause = Cause(Reason.CHECK_FAILED, f"was unavailable for {outage_s:.0f} s", component="etcd")
-            self._node_state.etcd_failure = Failure(now, cause)
+            self.node_state.etcd_failure = Failure(now, cause)
 
     async def check_alarms(self) -> None:
         """An alarm of any member makes etcd reject all writes, while reads and leases continue to work. Without an
         alarm, it may reject single ones."""
-        state = self._node_state
+        state = self.node_state
         previous = state.write_rejection or state.rejected_write
         had_alarm = state.write_rejection is not None
         # While etcd is unavailable, its alarms remain.
@@ -163,7 +156,7 @@ class EtcdMonitor:
             # The alarm explains all rejections until its end.
             state.rejected_writes.clear()
         now = time.monotonic()
-        grant_commands = build_grant_commands(self._get_etcdctl(), self._prefixes)
+        grant_commands = build_grant_commands(self.get_etcdctl(), self.prefixes)
         state.rejected_write = state.rejected_writes.find_lasting(now, grant_commands)
         if current := state.write_rejection or state.rejected_write:
             # The advice changes with the size of the database, the message does not.
@@ -176,17 +169,17 @@ class EtcdMonitor:
             self._emit_change(EventType.ETCD_WRITES_ACCEPTED, cause)
 
     async def _read_alarms(self) -> WriteRejection | None:
-        alarms = await self._store.alarms()
+        alarms = await self.store.alarms()
         if not alarms:
             return None
-        status = replace(await self._store.status(), alarms=alarms)
-        previous = self._node_state.write_rejection
+        status = replace(await self.store.status(), alarms=alarms)
+        previous = self.node_state.write_rejection
         since = time.monotonic() if previous is None else previous.since
-        return WriteRejection(since, format_alarms(alarms), build_alarm_commands(status, self._get_etcdctl()))
+        return WriteRejection(since, format_alarms(alarms), build_alarm_commands(status, self.get_etcdctl()))
 
     def _emit_change(self, event: EventType, cause: Cause) -> None:
-        self._events.emit("etcd", event, cause)
-        self._node_state.wake.set()
+        self.events.emit("etcd", event, cause)
+        self.node_state.wake.set()
 
 
 def _parse_id(kv: KeyValue | None) -> str:

@@ -15,7 +15,7 @@ import logging
 import threading
 import time
 from collections.abc import Callable, Mapping
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from yrnode.model.cause import Cause, Reason
@@ -60,24 +60,20 @@ MIN_TEXT_PERIOD_S = 10.0
 """Between two writes for a change of the texts of its problems."""
 
 
+@dataclass
 class NodeRegistrar:
     """`lease`: of all keys that this node publishes."""
 
-    def __init__(
-        self,
-        store: Store,
-        node_state: NodeState,
-        events: EventLog,
-        keys: ClusterKeys,
-        registration: NodeRegistration,
-    ) -> None:
-        self._store = store
-        self._node_state = node_state
-        self._key = keys.node(node_state.node_name)
-        self._shutdown_key = keys.shutdown(node_state.node_name)
+    store: Store
+    node_state: NodeState
+    events: EventLog
+    keys: ClusterKeys
+    registration: NodeRegistration
+
+    def __post_init__(self) -> None:
+        self._key = self.keys.node(self.node_state.node_name)
+        self._shutdown_key = self.keys.shutdown(self.node_state.node_name)
         """Exists from an orderly shutdown until the next registration, so that no spare replaces the node."""
-        self._registration = registration
-        self._events = events
         self._write_lock = asyncio.Lock()
         self._tasks = {background.start_periodic_task("node name", self._claim_name, CLAIM_PERIOD_S)}
         self._create_revision = -1
@@ -85,39 +81,39 @@ class NodeRegistrar:
         self._taken_since: float | None = None
         self._reserved_until = 0.0
         self._health_published_at = self._retry_at = 0.0
-        node_state.holds_name = False
+        self.node_state.holds_name = False
         self._closed = False
         self._written: NodeRegistration | None = None
-        self.lease = PersistentLease(store, LEASE_TTL_S, self._write_key)
+        self.lease = PersistentLease(self.store, LEASE_TTL_S, self._write_key)
         self.lease.start(background.start_critical_task)
         self._tasks.add(background.start_critical_task("node key", self._republish))
 
     @property
     def is_registered(self) -> bool:
         """Whether the key in etcd is this daemon's, and will not expire before the next renewal."""
-        stored = self._node_state.cluster.nodes.get(self._node_state.node_name)
-        return self.lease.is_alive and stored is not None and stored.daemon_id == self._registration.daemon_id
+        stored = self.node_state.cluster.nodes.get(self.node_state.node_name)
+        return self.lease.is_alive and stored is not None and stored.daemon_id == self.registration.daemon_id
 
     def compare_key(self) -> Compare:
         """The condition of every write: the name has not been free since this daemon took it."""
         return Compare(self._key, "CREATE", "EQUAL", self._create_revision)
 
     def publish_facts(self, facts: NodeFacts) -> None:
-        if facts != self._registration.facts:
-            self._registration = replace(self._registration, facts=facts)
+        if facts != self.registration.facts:
+            self.registration = replace(self.registration, facts=facts)
             self.publish()
 
     def publish_ladder(self, report: LadderReport) -> None:
-        if report != self._registration.ladder:
-            self._registration = replace(self._registration, ladder=report)
+        if report != self.registration.ladder:
+            self.registration = replace(self.registration, ladder=report)
             self.publish()
 
     def publish_health(self, health: NodeHealth, now: float) -> None:
         """Update the key if etcd has another health. Called on each reconcile, so a failed write is repeated."""
-        state = self._node_state
+        state = self.node_state
         health = replace(health, problems=health.problems[:MAX_PUBLISHED_PROBLEMS])
-        if (self._registration.health, self._registration.clock_changes) != (health, state.clock_changes):
-            self._registration = replace(self._registration, health=health, clock_changes=state.clock_changes)
+        if (self.registration.health, self.registration.clock_changes) != (health, state.clock_changes):
+            self.registration = replace(self.registration, health=health, clock_changes=state.clock_changes)
         stored = state.cluster.nodes.get(state.node_name)
         if stored is None:
             return
@@ -126,7 +122,7 @@ class NodeRegistrar:
             return
         is_minor = is_same_clock and get_outline(stored.health) == get_outline(health)
         # A write that the watch has not delivered yet is not repeated at once, which would delay the watch further.
-        is_minor = is_minor or self._written is self._registration
+        is_minor = is_minor or self._written is self.registration
         is_due = now - self._health_published_at >= (MIN_TEXT_PERIOD_S if is_minor else MIN_HEALTH_PERIOD_S)
         if not state.cluster_synced or state.write_rejection:
             return
@@ -147,16 +143,16 @@ class NodeRegistrar:
         """Publish the key periodically: the other nodes derive the offset of this node's clock from its arrival."""
         periods = Backoff(MIN_REPUBLISH_PERIOD_S, MAX_REPUBLISH_PERIOD_S)
         while True:
-            shortest_s = REPUBLISH_PERIOD_PER_NODE_S * len(self._node_state.cluster_nodes)
+            shortest_s = REPUBLISH_PERIOD_PER_NODE_S * len(self.node_state.cluster_nodes)
             await asyncio.sleep(max(periods.next_s(), shortest_s))
-            if len(self._node_state.cluster_nodes) > 1:
+            if len(self.node_state.cluster_nodes) > 1:
                 await self._update_key()
 
     async def _claim_name(self) -> None:
         """Write the key when another machine has released it, or when it was deleted or overwritten."""
-        stored = self._node_state.cluster.nodes.get(self._node_state.node_name)
+        stored = self.node_state.cluster.nodes.get(self.node_state.node_name)
         # Restarts depend on this part, so a failed write is repeated.
-        is_outdated = stored is not None and stored.ladder != self._registration.ladder
+        is_outdated = stored is not None and stored.ladder != self.registration.ladder
         # If the answer to a write was lost, the key exists, but its `create_revision` is not known.
         if self.lease.is_alive and (not self.is_registered or self._create_revision < 0 or is_outdated):
             await self._update_key()
@@ -171,40 +167,40 @@ class NodeRegistrar:
     async def _write_key(self, lease: int) -> None:
         # One write after another, so that the last one has the latest values.
         async with self._write_lock:
-            kv = await self._store.get(self._key)
+            kv = await self.store.get(self._key)
             if kv is not None and kv.lease and codec.is_newer(NodeRegistration, kv.value):
                 # It expires with the lease of the daemon that has written it.
                 return
             holder = _decode_holder(kv)
-            if holder is not None and holder.owner_id != self._registration.owner_id:
+            if holder is not None and holder.owner_id != self.registration.owner_id:
                 self._record_other_holder(holder)
             elif time.monotonic() >= self._reserved_until:
                 await self._replace_key(kv, lease)
 
     async def _replace_key(self, kv: KeyValue | None, lease: int) -> None:
-        state = self._node_state
-        registration = self._registration
+        state = self.node_state
+        registration = self.registration
         accepted = {target: request.seq for target, request in state.operator_requests.items()}
-        value = codec.encode(replace(self._registration, published_at=time.time(), accepted_requests=accepted))
+        value = codec.encode(replace(self.registration, published_at=time.time(), accepted_requests=accepted))
         self._create_revision = kv.create_revision if kv else -1
         operations: list[Op] = [Put(self._key, value, lease), Delete(self._shutdown_key)]
         with state.rejected_writes.observe("the key of this node"):
-            result = await self._store.txn([mod_is(self._key, kv.mod_revision if kv else 0)], operations)
+            result = await self.store.txn([mod_is(self._key, kv.mod_revision if kv else 0)], operations)
         if not result.succeeded:
             return
         self._written = registration
         if self._key_lease not in (0, lease):
             message = f"etcd did not renew it within {LEASE_TTL_S} s; the node is registered again"
-            self._events.emit("yrnode", EventType.LEASE_EXPIRED, Cause(Reason.RECOVERED, message))
+            self.events.emit("yrnode", EventType.LEASE_EXPIRED, Cause(Reason.RECOVERED, message))
         self._create_revision = kv.create_revision if kv else result.store_version
         self._key_lease = lease
         self._taken_since = None
         state.holds_name = True
-        record_node_check(state, self._events, NAME_CHECK, ok(f"this daemon holds the name {state.node_name}"))
+        record_node_check(state, self.events, NAME_CHECK, ok(f"this daemon holds the name {state.node_name}"))
         state.wake.set()
 
     def _record_other_holder(self, holder: NodeRegistration) -> None:
-        state = self._node_state
+        state = self.node_state
         now = time.monotonic()
         self._create_revision = -1
         self._taken_since = self._taken_since or now
@@ -215,13 +211,13 @@ class NodeRegistrar:
         self._reserved_until = now + state.settings.network_timeout_s + LEASE_TTL_S
         problem = f"another yrnode, on host {holder.hostname}, holds the name {state.node_name}"
         advice = "this one starts nothing: stop one of the two, or correct --node"
-        record_node_check(state, self._events, NAME_CHECK, fail(f"{problem}; {advice}"))
+        record_node_check(state, self.events, NAME_CHECK, fail(f"{problem}; {advice}"))
 
     async def close(self, *, revoke: bool = True) -> None:
         """With `revoke` the other nodes see the end of this one at once, otherwise when the lease expires."""
         self._closed = True
         await background.cancel_tasks(*self._tasks)
-        state = self._node_state
+        state = self.node_state
         if state.shutting_down and state.holds_name and state.revisions.spares.machines:
             await self._record_shutdown()
         await self.lease.close(revoke=revoke)
@@ -231,7 +227,7 @@ class NodeRegistrar:
         # The first attempt may go to this node's own member, which has just stopped.
         for _ in range(SHUTDOWN_ATTEMPTS):
             with contextlib.suppress(StoreError):
-                await self._store.txn([], [put])
+                await self.store.txn([], [put])
                 return
             await asyncio.sleep(SHUTDOWN_RETRY_S)
         log.warning("cannot record the shutdown in etcd; a spare may replace this node")

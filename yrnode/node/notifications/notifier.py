@@ -7,7 +7,7 @@ import math
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -85,25 +85,21 @@ class _DeliveryFile:
         await threads.wait_until_done(self._file.save(self.log), SAVE_TIMEOUT_S)
 
 
+@dataclass
 class Notifier:
     """`get_cluster`: the current revision. Decisions are in `policy/cluster/notifications.py`."""
 
-    def __init__(
-        self,
-        node_state: NodeState,
-        events: EventLog,
-        get_cluster: Callable[[], Cluster],
-        state_dir: Path,
-        write_text: WriteText,
-    ) -> None:
-        self._state = node_state
-        self._events = events
-        self._get_cluster = get_cluster
-        self._write_text = write_text
-        self._file = _DeliveryFile(state_dir)
+    node_state: NodeState
+    events: EventLog
+    get_cluster: Callable[[], Cluster]
+    state_dir: Path
+    write_text: WriteText
+
+    def __post_init__(self) -> None:
+        self._file = _DeliveryFile(self.state_dir)
         self._clients: dict[str, WebhookClient] = {}
         self._links: SenderLinks | None = None
-        self._report = SenderReport(get_cluster().cluster, node_state.node_name)
+        self._report = SenderReport(self.get_cluster().cluster, self.node_state.node_name)
         self._updated_at = self._claimed_at = time.monotonic()
         self._watch = situation.SituationWatch(self._updated_at + situation.DAEMON_START_S)
         self._sending: dict[str, asyncio.Task[None]] = {}
@@ -117,14 +113,14 @@ class Notifier:
 
     def _is_used(self) -> bool:
         """Also until the settings of an earlier revision are forgotten."""
-        return bool(self._get_cluster().notify or self._clients or self._links or self._setup_problems)
+        return bool(self.get_cluster().notify or self._clients or self._links or self._setup_problems)
 
     async def _update(self) -> None:
         links = await self._follow_settings()
         if links is None:
-            self._state.notify = NotifyStatus()
+            self.node_state.notify = NotifyStatus()
             return
-        snapshot = self._state.create_snapshot(time.monotonic())
+        snapshot = self.node_state.create_snapshot(time.monotonic())
         self._watch = situation.update_watch(self._watch, build_overview(snapshot), snapshot, self._file.log)
         self._sending = {name: task for name, task in self._sending.items() if not task.done()}
         present = self._watch.reportable
@@ -138,12 +134,12 @@ class Notifier:
 
     async def _follow_settings(self) -> SenderLinks | None:
         """Return None unless this node is a sender."""
-        cluster = self._get_cluster()
-        node = self._state.node_name
+        cluster = self.get_cluster()
+        node = self.node_state.node_name
         self._update_clients(cluster)
         addresses = None
         # Packets from an address that another machine has would divert that machine's traffic.
-        if cluster.notify and node in cluster.senders and self._state.may_use_address:
+        if cluster.notify and node in cluster.senders and self.node_state.may_use_address:
             by_node = {name: cluster.nodes[name].address for name in cluster.senders}
             addresses = SenderAddresses(cluster.cluster, node, by_node, cluster.notify.port)
         if self._links is not None and self._links.addresses != addresses:
@@ -180,7 +176,7 @@ class Notifier:
     def _update_claim(self, links: SenderLinks, snapshot: Snapshot) -> bool:
         """Return whether this node may send now."""
         now = snapshot.now
-        node = self._state.node_name
+        node = self.node_state.node_name
         is_late = now - self._updated_at > MAX_GAP_S
         self._updated_at = now
         if is_late:
@@ -208,7 +204,7 @@ class Notifier:
             last = self._file.log.get_delivery(name)
             unchanged_s = self._file.get_unchanged_s(name, snapshot.now)
             if name not in self._sending and policy.is_due(last, present, revision, unchanged_s):
-                delivery = policy.begin_attempt(last, present, self._state.node_name, revision, time.time())
+                delivery = policy.begin_attempt(last, present, self.node_state.node_name, revision, time.time())
                 notification = self._create_notification(present, delivery.previous, snapshot)
                 self._file.update_delivery(name, delivery)
                 attempt = self._deliver(name, client, delivery, notification)
@@ -217,10 +213,10 @@ class Notifier:
     def _create_notification(
         self, present: Situation, previous: Situation, snapshot: Snapshot, *, is_test: bool = False
     ) -> Notification:
-        cluster = self._get_cluster()
-        notification = Notification(cluster.cluster, self._state.node_name, present, previous, "", is_test)
-        text = self._write_text(notification, snapshot, cluster.notify.language if cluster.notify else "")
-        return replace(notification, text=self._state.redact(text))
+        cluster = self.get_cluster()
+        notification = Notification(cluster.cluster, self.node_state.node_name, present, previous, "", is_test)
+        text = self.write_text(notification, snapshot, cluster.notify.language if cluster.notify else "")
+        return replace(notification, text=self.node_state.redact(text))
 
     async def _deliver(self, name: str, client: WebhookClient, delivery: Delivery, message: Notification) -> None:
         await self._file.wait_until_saved()
@@ -234,13 +230,13 @@ class Notifier:
         try:
             await client.send_message(message)
         except DeliveryFailed as e:
-            error = self._state.redact(str(e))
+            error = self.node_state.redact(str(e))
             self._attempts[name, "failed"] += 1
             cause = Cause(Reason.NOTIFY_FAILED, f"to {name}: {subject}", error)
-            self._events.emit("notification", EventType.NOTIFICATION_FAILED, cause)
+            self.events.emit("notification", EventType.NOTIFICATION_FAILED, cause)
             return error, e.pause_s
         self._attempts[name, "sent"] += 1
-        self._events.emit("notification", EventType.NOTIFICATION_SENT, Cause(Reason.READY, f"to {name}: {subject}"))
+        self.events.emit("notification", EventType.NOTIFICATION_SENT, Cause(Reason.READY, f"to {name}: {subject}"))
         return "", 0.0
 
     def _update_status(self, links: SenderLinks, is_active: bool, snapshot: Snapshot) -> None:
@@ -249,13 +245,13 @@ class Notifier:
             node for node, c in links.contacts.items() if node in registered and policy.is_silent(c, snapshot.now)
         ]
         self._blocked_since = {node: self._blocked_since.get(node, snapshot.now) for node in blocked}
-        began = {(fault.receiver, fault.message): fault.since for fault in self._state.notify.faults}
+        began = {(fault.receiver, fault.message): fault.since for fault in self.node_state.notify.faults}
         faults = tuple(
             NotifyFault(receiver, message, detail, began.get((receiver, message), snapshot.now))
             for receiver, message, detail in self._list_faults(links, snapshot)
         )
         keys = [(name, result) for name in self._clients for result in ("sent", "failed")]
-        self._state.notify = NotifyStatus(is_active, faults, {key: self._attempts[key] for key in keys})
+        self.node_state.notify = NotifyStatus(is_active, faults, {key: self._attempts[key] for key in keys})
 
     def _list_faults(self, links: SenderLinks, snapshot: Snapshot) -> Iterator[tuple[str, str, str]]:
         """Yield the receiver, the message and the detail. Only one node reports a failed delivery."""
@@ -264,7 +260,7 @@ class Notifier:
             delivery = log.get_delivery(name)
             if problem := self._setup_problems.get(name):
                 yield name, f"cannot send notifications to {name}", problem
-            elif delivery.error and log.term.node == self._state.node_name:
+            elif delivery.error and log.term.node == self.node_state.node_name:
                 is_given_up = len(delivery.failed_on) >= policy.MAX_ATTEMPTS
                 outlook = "is not tried again" if is_given_up else "is tried again"
                 yield name, f"the last notification to {name} has failed, and {outlook}", delivery.error
@@ -276,7 +272,7 @@ class Notifier:
 
     async def describe_receivers(self, *, test: bool) -> NotifyJson:
         """With `test`, first send a test message to each receiver. RequestRejected without the key `notify`."""
-        cluster = self._get_cluster()
+        cluster = self.get_cluster()
         if cluster.notify is None:
             raise RequestRejected("notify: the current revision has no key notify; add it, and run yrnode apply")
         self._update_clients(cluster)
@@ -284,7 +280,7 @@ class Notifier:
         results = await asyncio.gather(*(self._describe_receiver(*item, test=test) for item in clients.items()))
         contacts = self._links.contacts if self._links else {}
         return {
-            "node": self._state.node_name,
+            "node": self.node_state.node_name,
             "senders": list(cluster.senders),
             "active": self._file.log.term.node if self._links else "",
             "silent": [node for node, contact in contacts.items() if policy.is_silent(contact, time.monotonic())],
@@ -295,7 +291,7 @@ class Notifier:
     async def _describe_receiver(self, name: str, client: WebhookClient, *, test: bool) -> ReceiverJson:
         error = self._setup_problems.get(name) or self._file.log.get_delivery(name).error
         if test:
-            snapshot = self._state.create_snapshot(time.monotonic())
+            snapshot = self.node_state.create_snapshot(time.monotonic())
             present = situation.read_situation(build_overview(snapshot), snapshot)
             message = self._create_notification(present, present, snapshot, is_test=True)
             error, _ = await self._send_message(name, client, message)

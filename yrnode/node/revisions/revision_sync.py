@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable, Iterable
+from dataclasses import dataclass
 
 from yrnode import __version__
 from yrnode.config.cluster import Cluster
@@ -35,24 +36,18 @@ MAX_RETRY_DELAY_S = 10.0
 MAX_REPORTED_REPLACEMENTS = 3
 
 
+@dataclass
 class RevisionSync:
-    """Exchanges revisions between etcd and the library."""
+    """Exchanges revisions between etcd and the library. `get_connection`: changes when etcd may have lost data."""
 
-    def __init__(
-        self,
-        library: RevisionLibrary,
-        store: RevisionStore,
-        events: EventLog,
-        validator: RevisionValidator,
-        get_connection: Callable[[], object],
-    ) -> None:
-        self.library = library
-        self.store = store
-        self.events = events
-        self.validator = validator
-        self.node_state = library.node_state
-        self._get_connection = get_connection
-        """Returns a value that changes when etcd may have lost data."""
+    library: RevisionLibrary
+    store: RevisionStore
+    events: EventLog
+    validator: RevisionValidator
+    get_connection: Callable[[], object]
+
+    def __post_init__(self) -> None:
+        self.node_state = self.library.node_state
         self.lock = asyncio.Lock()
         """Held while the library changes."""
         self._wake = asyncio.Event()
@@ -81,7 +76,7 @@ class RevisionSync:
             snapshot.cluster.current_revision,
             choose_usable_replacements(snapshot),
             snapshot.cluster_synced,
-            self._get_connection(),
+            self.get_connection(),
         )
         if inputs != self._inputs:
             self._inputs = inputs
@@ -174,7 +169,7 @@ class RevisionSync:
         is_trusted = self.trusts_etcd
         if revision := await asyncio.to_thread(library.files.load_text, revision_id):
             return revision
-        connection = self._get_connection()
+        connection = self.get_connection()
         if is_trusted and (revision := await self.store.read_revision(revision_id)):
             self._seen_in_etcd[revision_id] = connection
         if revision is None:
@@ -207,7 +202,7 @@ class RevisionSync:
 
     async def _write_back(self) -> None:
         snapshot = self.node_state.create_snapshot(0.0)
-        connection = self._get_connection()
+        connection = self.get_connection()
         current = self.library.current
         if policy.should_store_current(snapshot):
             await asyncio.to_thread(self.library.files.save_text, current.revision)

@@ -7,7 +7,7 @@ import contextlib
 import sys
 import time
 from collections.abc import Callable, Mapping
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import partial
 
 from yrnode.model.check_result import CheckHistory, CheckResult, fail, unknown
@@ -28,27 +28,22 @@ STALL_THRESHOLD_S = 0.5
 """If a timeout fires this late, the daemon itself was stalled, and the timeout says nothing about the component."""
 
 
+@dataclass
 class Prober:
     """`report`: receives (instance, check, result). `get_histories`: the present state of the checks.
     `offset_s`: see `scheduling`."""
 
-    def __init__(
-        self,
-        instance: Instance,
-        context: CheckContext,
-        report: Callable[[str, str, CheckResult], None],
-        get_histories: Callable[[], Mapping[str, CheckHistory]],
-        offset_s: float,
-    ) -> None:
-        self._instance = instance
-        self._context = context
-        self._report = report
-        self._get_histories = get_histories
-        self._offset_s = offset_s
+    instance: Instance
+    context: CheckContext
+    report: Callable[[str, str, CheckResult], None]
+    get_histories: Callable[[], Mapping[str, CheckHistory]]
+    offset_s: float
+
+    def __post_init__(self) -> None:
         self._closed = False
         self._running: dict[str, tuple[CheckSpec, asyncio.Task[None]]] = {}
         self._checks: tuple[CheckSpec, ...] = ()
-        self.update_checks(instance.spec.checks)
+        self.update_checks(self.instance.spec.checks)
 
     def update_checks(self, checks: tuple[CheckSpec, ...]) -> None:
         """Replace the checks whose settings have changed."""
@@ -58,37 +53,37 @@ class Prober:
         for name in [name for name, (spec, _) in self._running.items() if spec not in checks]:
             self._running.pop(name)[1].cancel()
         for check in [check for check in checks if check.name not in self._running]:
-            name = f"{self._instance.spec.name} {check.name}"
+            name = f"{self.instance.spec.name} {check.name}"
             self._running[check.name] = check, background.start_task(name, partial(self._run, check), may_end=True)
 
     async def _run(self, spec: CheckSpec) -> None:
-        check = health_checks.create_check(self._instance.spec.kind, spec, self._context)
+        check = health_checks.create_check(self.instance.spec.kind, spec, self.context)
         guard = CpuStarvationGuard(check)
         try:
             while not self._closed:
                 if self._may_run(spec):
                     with guard.measure_probe(spec.timeout_s):
                         result = await self._probe(check, spec)
-                    self._report(self._instance.id, spec.name, guard.adjust_result(result))
-                passed = self._get_histories()[spec.name].passed
+                    self.report(self.instance.id, spec.name, guard.adjust_result(result))
+                passed = self.get_histories()[spec.name].passed
                 if passed and not spec.runs_when_ready:
                     return
                 # A gate delays the start, so it is repeated without waiting for the next common turn.
                 is_gate = spec.gate and not passed
-                await (asyncio.sleep(spec.gate_period_s) if is_gate else wait_turn(spec.period_s, self._offset_s))
+                await (asyncio.sleep(spec.gate_period_s) if is_gate else wait_turn(spec.period_s, self.offset_s))
         finally:
             with contextlib.suppress(Exception):
                 await check.close()
 
     def _may_run(self, spec: CheckSpec) -> bool:
         """Not before a launcher has started the main process, and the checks that it depends on have passed."""
-        histories = self._get_histories()
-        return self._instance.pid is not None and all(histories[name].passed for name in spec.depends_on)
+        histories = self.get_histories()
+        return self.instance.pid is not None and all(histories[name].passed for name in spec.depends_on)
 
     async def _probe(self, check: Check, spec: CheckSpec) -> CheckResult:
-        histories = self._get_histories()
+        histories = self.get_histories()
         is_ready = all(histories[other.name].passed for other in self._checks if other.gate)
-        subject = CheckSubject(self._instance.spec.name, self._instance.id, self._instance.pid, is_ready=is_ready)
+        subject = CheckSubject(self.instance.spec.name, self.instance.id, self.instance.pid, is_ready=is_ready)
         started_at = time.monotonic()
         try:
             async with timeout(spec.timeout_s):
