@@ -12,7 +12,7 @@ from yrnode.model.incident import NodeHealth
 from yrnode.model.limits import END, Count, Delay, Name, Text, WallTime, truncate_fields, truncate_text
 from yrnode.model.remedy import LadderReport
 from yrnode.model.replacement import Replacements, Shutdown
-from yrnode.model.revision import CurrentRevision, RolloutRequest
+from yrnode.model.revision import ComponentRollout, CurrentRevision, RolloutRequest
 from yrnode.model.versions import ClusterVersion
 
 PROTOCOL_VERSION = 1
@@ -169,6 +169,15 @@ class ClusterState:
     version: ClusterVersion | None = None
     replacements: Replacements = field(default_factory=Replacements)
     shutdowns: Mapping[str, Shutdown] = field(default_factory=dict)
+
+    @property
+    def current_id(self) -> str:
+        """Of the current revision. Empty if etcd has none."""
+        return self.current_revision.id if self.current_revision else ""
+
+    def get_component_report(self, node: str, component: str) -> ComponentRollout | None:
+        """None if the node is absent, or has not published the component."""
+        return self.nodes[node].health.revisions.components.get(component) if node in self.nodes else None
 
     def phase_reports(self, group: str) -> Mapping[str, PhaseReport]:
         """The phase reports of a group, by node."""

@@ -181,8 +181,7 @@ class EtcdRecovery:
         state = self._state
 
         def is_current() -> bool:
-            stored = state.cluster.current_revision
-            is_loaded = stored is not None and stored.id == state.revisions.current
+            is_loaded = state.cluster.current_id == state.revisions.current
             return state.cluster_synced and is_loaded and get_number(state.revisions.current) >= get_number(revision)
 
         await _wait_for("the new etcd", is_current)

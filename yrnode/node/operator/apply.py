@@ -86,7 +86,7 @@ async def apply_revision(
         stored = snapshot.cluster.current_revision
         current = sync.library.current
         applied_by = f"{requester.user} on {state.node_name}"
-        number = get_number(stored.id if stored else "") + 1
+        number = get_number(snapshot.cluster.current_id) + 1
         revision = Revision(number, request.text, applied_by, time.time(), version=__version__)
         known = await list_revisions(sync)
         latest = _choose_latest_reading(known, snapshot)
@@ -98,8 +98,7 @@ async def apply_revision(
             new.revision.text != current.revision.text
             or new.revision.reading != current.revision.reading
             or new.revision.scripts_changed_in != current.revision.scripts_changed_in
-            or stored is None
-            or stored.id != current.revision.id
+            or snapshot.cluster.current_id != current.revision.id
         )
         exposed = await _check_storage(sync, new, request.file) if is_changed else []
         await asyncio.to_thread(_reject_newer_settings, new, current, request.file, snapshot)
@@ -197,7 +196,7 @@ async def _read_current(sync: RevisionSync, request: ApplyRequest) -> Snapshot:
     stored = snapshot.cluster.current_revision
     if blocker := policy.find_change_blocker(snapshot):
         raise RequestRejected(f"apply: {blocker}")
-    if request.compared not in (None, stored.id if stored else ""):
+    if request.compared not in (None, snapshot.cluster.current_id):
         raise RequestRejected(_OVERTAKEN)
     if stored is not None and stored.id != state.revisions.current:
         await sync.load_revisions(stored.id)
@@ -297,8 +296,7 @@ async def _wait_for_answers(sync: RevisionSync, revision: str, nodes: Sequence[s
         answers = {name: "" for name in present if accepted.get(name) == revision}
         answers |= {name: check.problem for name, check in present.items() if check.revision == revision}
         # A rollout is rejected until this node's watch has delivered the revision.
-        is_watched = state.cluster.current_revision is not None and state.cluster.current_revision.id == revision
-        is_complete = is_watched and answers.keys() >= present.keys()
+        is_complete = state.cluster.current_id == revision and answers.keys() >= present.keys()
         is_replaced = get_number(state.revisions.current) > get_number(revision)
         if is_complete or is_replaced or time.monotonic() >= deadline:
             return {

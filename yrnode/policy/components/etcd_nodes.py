@@ -40,8 +40,7 @@ def has_current_nodes(snapshot: Snapshot) -> bool:
 
 
 def is_member_ready(node: str, snapshot: Snapshot) -> bool:
-    registration = snapshot.cluster.nodes.get(node)
-    reported = registration.health.revisions.components.get(ETCD_COMPONENT) if registration else None
+    reported = snapshot.cluster.get_component_report(node, ETCD_COMPONENT)
     return reported is not None and reported.state is ComponentState.READY
 
 

@@ -57,11 +57,8 @@ def _has_never_been_ready(service: str, node: str, snapshot: Snapshot) -> bool:
     if node == snapshot.node_name:
         rollout = snapshot.revisions.rollouts.get(service)
         return rollout is None or not rollout.good
-    registration = snapshot.cluster.nodes.get(node)
-    if registration is None:
-        return False
-    report = registration.health.revisions.components.get(service)
-    return report is None or not report.rollout.good
+    report = snapshot.cluster.get_component_report(node, service)
+    return node in snapshot.cluster.nodes if report is None else not report.rollout.good
 
 
 def find_broken_service(group: str, snapshot: Snapshot, *, takes_current: bool = False) -> str | None:
@@ -77,8 +74,8 @@ def _is_broken(service: str, node: str, snapshot: Snapshot) -> bool:
     found: ComponentView | ComponentRollout | None
     if node == snapshot.node_name:
         found = snapshot.components.get(service)
-    elif registration := snapshot.cluster.nodes.get(node):
-        found = registration.health.revisions.components.get(service)
+    elif node in snapshot.cluster.nodes:
+        found = snapshot.cluster.get_component_report(node, service)
     else:
         return True
     if found is None:
@@ -113,10 +110,9 @@ def _describe_state(service: str, node: str, snapshot: Snapshot) -> str:
             return "not loaded yet"
         is_ending = own.exit_cause is not None or own.restart_request is not None or not own.should_run
         return (ComponentState.STOPPING if is_ending and own.state is ComponentState.READY else own.state).value
-    registration = snapshot.cluster.nodes.get(node)
-    if registration is None:
+    if node not in snapshot.cluster.nodes:
         return "node fenced" if node in snapshot.cluster.fences else "node absent"
-    report = registration.health.revisions.components.get(service)
+    report = snapshot.cluster.get_component_report(node, service)
     if report is None:
         return "not loaded yet"
     is_ending = report.state is ComponentState.READY and not report.should_run

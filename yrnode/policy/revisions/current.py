@@ -34,8 +34,7 @@ def should_make_current(chosen: str, revisions: RevisionView, *, is_stored: bool
 def should_store_current(snapshot: Snapshot) -> bool:
     """Whether this node writes its revision to etcd: the first one of the cluster, or one that etcd has lost."""
     revisions = snapshot.revisions
-    stored = snapshot.cluster.current_revision
-    if not snapshot.cluster_synced or (stored is not None and stored.id == choose_current(snapshot)):
+    if not snapshot.cluster_synced or snapshot.cluster.current_id == choose_current(snapshot):
         return False
     if not revisions.is_provisional:
         return True
@@ -59,12 +58,11 @@ def list_needed_revisions(snapshot: Snapshot) -> frozenset[str]:
 
 def list_component_rollouts(name: str, snapshot: Snapshot) -> dict[str, ComponentRollout]:
     """Return by node what the present nodes of a target that is no group have published."""
-    nodes = snapshot.cluster.nodes
     if snapshot.revisions.targets[name].state_place is StatePlace.OWN_NODES:
         # Only its own node has recorded that it runs there.
         return dict(_index_component_rollouts(snapshot).get(name, {}))
-    present = [node for node in snapshot.names.component_nodes.get(name, ()) if node in nodes]
-    return {node: found for node in present if (found := nodes[node].health.revisions.components.get(name))}
+    nodes = snapshot.names.component_nodes.get(name, ())
+    return {node: found for node in nodes if (found := snapshot.cluster.get_component_report(node, name))}
 
 
 @derive_once
@@ -82,11 +80,10 @@ def find_change_blocker(snapshot: Snapshot) -> str:
         return "etcd is unreachable; nothing was changed; retry when it is back"
     if snapshot.write_rejection is not None:
         return "etcd rejects writes; see yrnode status"
-    stored = snapshot.cluster.current_revision
     known = [node.health.revisions.current for node in snapshot.cluster.nodes.values()]
     known += [] if snapshot.revisions.is_provisional else [snapshot.revisions.current]
     if not snapshot.records_restored or max(map(get_number, known), default=0) > get_number(
-        stored.id if stored else ""
+        snapshot.cluster.current_id
     ):
         return "etcd lost data, which the nodes are restoring; retry in a few seconds"
     return protocol.describe_mismatch(snapshot)
