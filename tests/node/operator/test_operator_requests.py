@@ -78,9 +78,7 @@ class RequestedNode:
         )
         self.draining = Draining(RouterAccess(library, unused), self.groups)  # type: ignore[arg-type]
         routing = SimpleNamespace(draining=self.draining)
-        supervisor = SimpleNamespace(
-            node_state=self.node_state, groups=self.groups, cluster_sync=coordination, routing=routing
-        )
+        supervisor = SimpleNamespace(node_state=self.node_state, groups=self.groups, routing=routing)
         identity = DaemonIdentity("n0", "lab", "1", 0.0)
         self.node = NodeHandle(identity, self.events, unused, supervisor, unused, unused, unused)  # type: ignore[arg-type]
 

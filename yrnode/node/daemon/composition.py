@@ -182,9 +182,7 @@ def build_node(
         state,
         events,
         metrics,
-        groups.warnings,
         clock,
-        groups.cluster_sync,
         groups,
         revisions,
         runners,
@@ -295,18 +293,12 @@ def _publish_facts(registrar: NodeRegistrar, context: PreflightContext) -> None:
 def _create_check_context(
     node: _Node, http: aiohttp.ClientSession, etcd_monitor: EtcdMonitor, cache_history: CacheHistory
 ) -> CheckContext:
-    shared = {
-        RankContext: _create_rank_context(node, cache_history),
-        RouterContext: _create_router_context(node.state),
-    }
-    return CheckContext(http, node.store, etcd_monitor.get_available_s, redact=node.state.redact, shared=shared)
-
-
-def _create_router_context(state: NodeState) -> RouterContext:
-    return RouterContext(
-        list_routes=lambda: list_routes(state.create_snapshot(time.monotonic())),
-        lacks_group=lambda: lacks_group(state.create_snapshot(time.monotonic())),
+    router = RouterContext(
+        list_routes=lambda: list_routes(node.state.create_snapshot(time.monotonic())),
+        lacks_group=lambda: lacks_group(node.state.create_snapshot(time.monotonic())),
     )
+    shared = {RankContext: _create_rank_context(node, cache_history), RouterContext: router}
+    return CheckContext(http, node.store, etcd_monitor.get_available_s, redact=node.state.redact, shared=shared)
 
 
 def _create_rank_context(node: _Node, cache_history: CacheHistory) -> RankContext:

@@ -98,7 +98,7 @@ class NodeHandle:
         cause, origin = operator_requests.create_causes(state, request, requester, reason)
         if resolved.verb is verbs.FENCE:
             # Nothing was done unless etcd has confirmed it.
-            await self.supervisor.cluster_sync.fence_node(target, requester.user, state.redact(reason))
+            await groups.cluster_sync.fence_node(target, requester.user, state.redact(reason))
         else:
             operator_requests.apply_request(state, request, target, cause, drain_s)
         answer["seq"] = self.events.emit(target, EventType(f"operator-{request}"), origin).seq
@@ -151,7 +151,7 @@ class NodeHandle:
         """See `replace_node`."""
         self._require_control()
         state = self.supervisor.node_state
-        plan = await replace_node(state, request, requester, self.supervisor.cluster_sync.write_now)
+        plan = await replace_node(state, request, requester, self.supervisor.groups.cluster_sync.write_now)
         if not request.dry_run:
             _, origin = operator_requests.create_causes(state, "replace", requester, request.reason)
             self.events.emit(request.old, EventType.OPERATOR_REPLACE, origin)
@@ -177,11 +177,9 @@ class NodeHandle:
         return answer
 
     def _require_control(self) -> None:
-        if self.supervisor.node_state.shutting_down:
-            raise RequestRejected("yrnode is shutting down; retry after it has restarted")
         state = self.supervisor.node_state
+        if state.shutting_down:
+            raise RequestRejected("yrnode is shutting down; retry after it has restarted")
         for check in () if state.holds_name else ("address", "name"):
-            if check in state.node_checks and state.node_checks[check].failing:
-                raise RequestRejected(
-                    f"this daemon cannot change anything: {state.node_checks[check].last_result.detail}"
-                )
+            if (history := state.node_checks.get(check)) and history.failing:
+                raise RequestRejected(f"this daemon cannot change anything: {history.last_result.detail}")

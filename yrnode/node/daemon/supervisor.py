@@ -20,7 +20,6 @@ from yrnode.model.snapshot import Snapshot
 from yrnode.model.spec import RPC_PORT_PLACEHOLDER
 from yrnode.node.availability.recorder import AvailabilityRecorder
 from yrnode.node.clock_monitor import ClockMonitor
-from yrnode.node.coordination.cluster_sync import ClusterSync
 from yrnode.node.coordination.engine_recovery import EngineMonitors
 from yrnode.node.coordination.group_coordinator import GroupCoordinator
 from yrnode.node.decisions import decide_actions
@@ -33,7 +32,6 @@ from yrnode.node.routing.routing import Routing
 from yrnode.node.runner.runner_set import RunnerSet
 from yrnode.node.state import NodeState
 from yrnode.node.step_errors import StepErrors
-from yrnode.node.warning_events import WarningEvents
 from yrnode.policy.plan import get_next_deadline
 from yrnode.policy.published_health import build_health
 from yrnode.scheduling import compute_delay
@@ -58,9 +56,7 @@ class Supervisor:
     node_state: NodeState
     events: EventLog
     metrics: Metrics
-    warnings: WarningEvents
     clock_monitor: ClockMonitor
-    cluster_sync: ClusterSync
     groups: GroupCoordinator
     revisions: RevisionSync
     runners: RunnerSet
@@ -136,9 +132,9 @@ class Supervisor:
         """Return whether an action was carried out, so that the next reconcile is due at once."""
         if not self.clock_monitor.check_clocks():
             return False
-        self.cluster_sync.update_sync_status(now)
+        self.groups.cluster_sync.update_sync_status(now)
         follow_revisions(self.node_state, now)
-        if self.cluster_sync.read_ignored_keys():
+        if self.groups.cluster_sync.read_ignored_keys():
             follow_revisions(self.node_state, now)
         self.runners.follow_components()
         snapshot = self.node_state.create_snapshot(now, random.random())  # noqa: S311  spreads restarts, no secret
@@ -149,7 +145,7 @@ class Supervisor:
         with catch("synchronization of revisions"):
             self.revisions.follow_cluster(snapshot)
         with catch("warnings"):
-            self.warnings.emit_changes(snapshot)
+            self.groups.warnings.emit_changes(snapshot)
         with catch("routing"):
             self.routing.update_desired_state(snapshot)
         with catch("address of the routers"):
@@ -178,7 +174,7 @@ class Supervisor:
 
     def _record_headline(self, snapshot: Snapshot) -> None:
         overview = build_overview(snapshot)
-        self.warnings.compare_headline(overview.headline)
+        self.groups.warnings.compare_headline(overview.headline)
         self.recorder.add_observation(observe_serving(overview, snapshot), snapshot)
 
     def _perform_action(self, action: Action, now: float) -> bool:
@@ -190,7 +186,7 @@ class Supervisor:
         except Exception as e:
             log.exception("%s of %s failed", action.operation.value, action.name)
             cause = Cause(Reason.INTERNAL_ERROR, f"{action.operation.value} failed: {e!r}; retrying")
-            self.warnings.report_problem(action.name, cause)
+            self.groups.warnings.report_problem(action.name, cause)
             return False
 
     def _operate_component(self, action: ComponentAction, now: float) -> bool:

@@ -89,26 +89,21 @@ def _validate_step(
     step: RolloutStep, plan: rollout_plan.RolloutPlan, snapshot: Snapshot, accepted: Mapping[str, str]
 ) -> list[str]:
     """Raise RequestRejected, or return the checks that have not ended yet."""
+    command = f"rollout {step.target}"
     current = snapshot.revisions.current
     if step.revision not in ("", current):
-        raise RequestRejected(
-            f"rollout {step.target}: {name_revision(current)} was applied meanwhile; run this command again"
-        )
+        raise RequestRejected(f"{command}: {name_revision(current)} was applied meanwhile; run this command again")
     if rejection := rollout_plan.find_rejection(plan, snapshot):
-        raise RequestRejected(f"rollout {step.target}: {rejection}")
+        raise RequestRejected(f"{command}: {rejection}")
     problems, unfinished = ([], []) if step.force else rollout_plan.evaluate_checks(plan, snapshot, accepted)
     if problems:
-        raise RequestRejected(
-            f"rollout {step.target}: {problems[0]}; {step.target} was not restarted (--force skips this check)"
-        )
+        raise RequestRejected(f"{command}: {problems[0]}; {step.target} was not restarted (--force skips this check)")
     if plan.has_outage and not step.allow_outage and not step.dry_run:
-        raise RequestRejected(
-            f"rollout {step.target}: no other group serves any more; {step.target} was not restarted"
-        )
+        raise RequestRejected(f"{command}: no other group serves any more; {step.target} was not restarted")
     # Not in a dry run, which precedes the earlier steps of the same rollout.
     if step.dry_run or step.force:
         return unfinished
     problems, awaited = rollout_plan.evaluate_earlier_steps(plan, snapshot)
     if problems:
-        raise RequestRejected(f"rollout {step.target}: {problems[0]}")
+        raise RequestRejected(f"{command}: {problems[0]}")
     return unfinished + awaited

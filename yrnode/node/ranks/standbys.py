@@ -15,6 +15,7 @@ from yrnode import threads
 from yrnode.model.snapshot import Snapshot
 from yrnode.model.spec import ComponentSpec
 from yrnode.model.standby import STANDBY_BYTES, StandbyState, StandbyStatus
+from yrnode.model.units import MB
 from yrnode.node import background
 from yrnode.node.state import SHUTDOWN_CAUSE, NodeState
 from yrnode.policy.cluster.versions import find_lowest_version
@@ -29,7 +30,6 @@ from yrnode.programs.vllm.spec.vllm_python import UnknownProgram, find_standby_p
 log = logging.getLogger("yrnode.node")
 
 PERIOD_S = 1.0
-_MIB = 1024**2
 
 
 class Standbys:
@@ -119,7 +119,7 @@ def _start_standby(standby: Standby, spec: ComponentSpec, snapshot: Snapshot) ->
     # Memory for those that still grow, and for this one.
     needed = STANDBY_BYTES * (sum(s.state is StandbyState.IMPORTING for s in snapshot.standbys.values()) + 1)
     if (free := read_budget(snapshot.components.get(WORKER_COMPONENT))) < needed:
-        return f"only {free // _MIB} MiB of memory are available, and it needs {needed // _MIB} MiB"
+        return f"only {free // MB} MiB of memory are available, and it needs {needed // MB} MiB"
     try:
         standby.start_process(spec, *find_standby_python(spec))
     except (UnknownProgram, LaunchError, OSError) as e:

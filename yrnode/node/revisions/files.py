@@ -40,14 +40,12 @@ class RevisionFiles:
 
     def list_ids(self) -> list[str]:
         """The newest one is first."""
-        return sorted(
-            filter(get_number, (path.stem for path in self._texts.glob("*.json"))), key=get_number, reverse=True
-        )
+        names = (path.stem for path in self._texts.glob("*.json"))
+        return sorted(filter(get_number, names), key=get_number, reverse=True)
 
     def load_text(self, revision_id: str) -> Revision | None:
-        revision = (
-            SavedFile(self._texts / f"{revision_id}.json", Revision).load() if get_number(revision_id) else None
-        )
+        file = SavedFile(self._texts / f"{revision_id}.json", Revision)
+        revision = file.load() if get_number(revision_id) else None
         return revision if revision is not None and revision.id == revision_id else None
 
     def save_text(self, revision: Revision) -> None:

@@ -113,15 +113,10 @@ class RevisionValidator:
         library = self._library
         rendered = self._state.revisions.rendered.get(revision)
         loaded = library.loaded.get(revision)
-        if rendered is None or loaded is None or self._state.node_name not in loaded.cluster.active_nodes:
+        if not (rendered and rendered.specs and loaded) or self._state.node_name not in loaded.cluster.active_nodes:
             return None
-        if not rendered.specs:
-            return None
-        return PreflightContext(
-            library.renderer.create_host(loaded, library.current.cluster),
-            rendered.specs,
-            node_running=True,
-        )
+        host = library.renderer.create_host(loaded, library.current.cluster)
+        return PreflightContext(host, rendered.specs, node_running=True)
 
     async def _check_flags(self, revision: str, specs: Iterable[ComponentSpec]) -> None:
         """Accept the revision, and then let the programs parse the changed command lines of the ranks 0."""

@@ -11,6 +11,7 @@ from pathlib import Path
 
 from yrnode.model.check_result import CheckResult, fail, ok
 from yrnode.model.spec import ComponentSpec
+from yrnode.model.units import MB
 from yrnode.node.node_checks import record_node_check
 from yrnode.node.runner.component_runner import Runners
 from yrnode.node.state import NodeState
@@ -26,7 +27,6 @@ log = logging.getLogger("yrnode.node")
 
 MAX_OWN_LOG_BYTES = 2 * 1024**3
 """More than the worker's own logs use with the limits that yrnode sets."""
-_MB = 1024**2
 
 
 async def limit_logs(node_state: NodeState, runners: Runners, events: EventLog, growth: disk.DiskGrowth) -> None:
@@ -54,11 +54,11 @@ def _maintain_logs(spec: ComponentSpec, instance: Instance | None) -> Iterable[s
     if instance is not None and instance.pid and instance.record.log_file:
         size = log_rotation.check_removed_output(instance.pid, instance.record.log_file)
         if size is not None:
-            problem = f"was removed while it is written: {size / _MB:.1f} MB of output cannot be read"
+            problem = f"was removed while it is written: {size / MB:.1f} MB of output cannot be read"
             problems.append(f"{spec.log_file} of {spec.name} {problem}; restart {spec.name}")
     size = disk.get_disk_usage(list_own_log_dirs(spec))
     if size > MAX_OWN_LOG_BYTES:
-        problems.append(f"the logs that {spec.name} rotates itself have {size / _MB:.0f} MB; check its settings")
+        problems.append(f"the logs that {spec.name} rotates itself have {size / MB:.0f} MB; check its settings")
     return filter(None, problems)
 
 
@@ -69,7 +69,7 @@ def _rotate_log(path: Path) -> str:
     except OSError as e:
         return f"{path} cannot be rotated: {e.strerror}"
     if lost_bytes:
-        log.warning("%s: disk full, %d MB of older output removed", path, lost_bytes // _MB)
+        log.warning("%s: disk full, %d MB of older output removed", path, lost_bytes // MB)
     return ""
 
 

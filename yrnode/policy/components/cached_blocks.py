@@ -31,7 +31,7 @@ class Collision:
 
 def find_collision(name: str, revision: str, snapshot: Snapshot) -> Collision | None:
     """Return blocks that the group could take for its own if it began to run the revision."""
-    changed_at = _get_weights_time(name, revision, snapshot)
+    changed_at = _collect_weights_times(snapshot, revision).get(name, 0.0)
     found = (*_list_running_kinds(snapshot), *_list_requested_kinds(name, snapshot), *_list_left_kinds(snapshot))
     return next((c for c in found if collides(name, revision, c.kind, snapshot, changed_at)), None)
 
@@ -146,14 +146,9 @@ def _get_cache_generation(snapshot: Snapshot) -> int:
     return record.generation if record else 0
 
 
-def _get_weights_time(name: str, revision: str, snapshot: Snapshot) -> float:
-    """When a file of the model was last changed, as the node of rank 0 reports it."""
-    return _collect_weights_times(snapshot, revision).get(name, 0.0)
-
-
 @derive_once
 def _collect_weights_times(snapshot: Snapshot, revision: str) -> dict[str, float]:
-    """By group, the latest."""
+    """By group: when a file of its model was last changed, as the node of rank 0 reports it."""
     checks = (snapshot.revisions.check, *(node.health.revisions.check for node in snapshot.cluster.nodes.values()))
     times = (time for check in checks if check.revision == revision for time in check.weights_changed_at.items())
     return dict(sorted(times))

@@ -14,11 +14,11 @@ from yrnode.model.group import GroupKind
 from yrnode.model.lifecycle import ComponentState
 from yrnode.model.memory import RetainedMemory
 from yrnode.model.snapshot import ComponentView, GroupView, Snapshot
+from yrnode.model.units import MB
 from yrnode.policy.components import component
 
 RELEASE_TIMEOUT_S = 20.0
 """How long ranks may take to unmap the memory. Measured: 5 to 7 s, and 9 s after a request to the cache timed out."""
-_MIB = 1024**2
 
 
 def get_missing_bytes(worker: ComponentView) -> int:
@@ -83,4 +83,4 @@ def _list_holders(retained: Iterable[RetainedMemory]) -> str:
 
 
 def _to_mib(size: int) -> int:
-    return max(0, size) // _MIB
+    return max(0, size) // MB

@@ -52,8 +52,9 @@ def describe_effects(
     for change in (*changes, *derived.values()):
         targets = [rollouts[position] for position in sorted(affected.find(change.key))]
         rollout = f"needs a rollout of {', '.join(targets)}" if targets else ""
-        effect = "; ".join(filter(None, (rollout, workers.get(change.key))))
-        effects.append((change, effect or _describe_other(change, compared, snapshot)))
+        restarts = "; ".join(filter(None, (rollout, workers.get(change.key))))
+        effect = restarts or _describe_other(change, compared, snapshot)
+        effects.append((change, effect or "changes no running process"))
     return effects
 
 
@@ -115,13 +116,13 @@ def describe_outage(plan: RolloutPlan, snapshot: Snapshot) -> str:
     )
 
 
-def _describe_new_group(name: str, snapshot: Snapshot) -> str:
+def _describe_new_group(name: str, snapshot: Snapshot) -> str | None:
     active = list_active_groups(snapshot)
     layout = snapshot.revisions.get_layout(snapshot.revisions.current, name)
     if is_stopped(name, snapshot):
         return f"stays stopped until: yrnode start {name}"
     if name in active or layout is None:
-        return "changes no running process"
+        return None
     for other in list_groups_on(layout.nodes, snapshot):
         if other in active and (overlap := layout.find_overlap(active[other])):
             return f"starts when {other} no longer uses {overlap}"
@@ -153,28 +154,28 @@ def _describe_etcd_nodes(compared: str, snapshot: Snapshot) -> str:
         if any(change.key == "etcd.nodes" for change in status.changes):
             rollout = _describe_rollout(status.name, compared, snapshot)
             effects.append(f"the workers read them only at their start, and restart with a rollout of {rollout}")
-    return "; ".join(filter(None, effects)) or "changes no running process"
+    return "; ".join(filter(None, effects))
 
 
-def _describe_other(change: ConfigChange, compared: str, snapshot: Snapshot) -> str:
+def _describe_other(change: ConfigChange, compared: str, snapshot: Snapshot) -> str | None:
     match change.key.split("."):
         case ["groups", name] if change.new_value is None:
             return f"runs until: yrnode stop {name}"
         case ["groups", name]:
             return _describe_new_group(name, snapshot)
         case ["services", key] | ["services", key, "nodes"]:
-            return _describe_first_starts(name_service(key), compared, snapshot) or "changes no running process"
+            return _describe_first_starts(name_service(key), compared, snapshot)
         case ["etcd", "nodes"]:
             return _describe_etcd_nodes(compared, snapshot)
         case ["router"] | ["router", "node" | "nodes"]:
-            return _describe_first_starts(ROUTER, compared, snapshot) or "changes no running process"
+            return _describe_first_starts(ROUTER, compared, snapshot)
         case ["router", "address"]:
             starts = _describe_first_starts(KEEPALIVED, compared, snapshot)
-            return f"{KEEPALIVED} {starts}" if starts else "changes no running process"
+            return starts and f"{KEEPALIVED} {starts}"
         case ["checks", *_]:
             return "takes effect now; a stricter limit when the check has passed with it"
         case ["services", _, "needed_by"]:
             return "takes effect now; a service that has never been ready delays no restart"
         case ["spares", *_]:
             return "takes effect now"
-    return _DECLARED_EFFECTS.get(change.effect, "changes no running process")
+    return _DECLARED_EFFECTS.get(change.effect)
