@@ -110,9 +110,8 @@ class NodeState(NodeView):
     def reset_checks(self, name: str) -> None:
         """Failures during the start do not count against the running instance."""
         view = self.components[name]
-        self._set(
-            replace(view, checks={name: transitions.reset_history(history) for name, history in view.checks.items()})
-        )
+        checks = {name: transitions.reset_history(history) for name, history in view.checks.items()}
+        self._set(replace(view, checks=checks))
 
     def discard_check_results(self, result: CheckResult, stalled_s: float) -> None:
         """Replace all results by `result`, and extend start deadlines by the time in which nothing was checked."""

@@ -117,9 +117,8 @@ def _find_blocker(component: ComponentView, snapshot: Snapshot) -> Cause | None:
         if state is ComponentState.STOPPING and cause.reason is Reason.LEFTOVERS:
             return cause
     is_waiting = state is ComponentState.STOPPED and snapshot.now - component.since >= REVISION_BLOCKED_AFTER_S
-    if is_waiting and (blocker := find_revision_blocker(component, snapshot)) in describe_start_blockers(
-        component, snapshot
-    ):
+    blocker = find_revision_blocker(component, snapshot) if is_waiting else ""
+    if blocker and blocker in describe_start_blockers(component, snapshot):
         return Cause(Reason.REVISION_BLOCKED, f"waits for {blocker}")
     if component.spec.group is not None or state in PAST_STARTUP:
         return None

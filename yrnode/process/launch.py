@@ -77,10 +77,8 @@ def launch_instance(
     argv = [values.get(argument, argument) for argument in spec.argv]
     path = get_record_path(owner.run_dir, spec.name)
     try:
-        generations = generation, group_generation
-        record = create_record(
-            spec.name, owner, instance_id or create_instance_id(), generations, process_table.read_ticks()
-        )
+        instance = instance_id or create_instance_id()
+        record = create_record(spec.name, owner, instance, (generation, group_generation), process_table.read_ticks())
         record = replace(record, previous_shared_memory=list_shared_memory())
         # Before the program starts: if yrnode ends now, the next one finds the process by the mark in the record.
         record.save(path)

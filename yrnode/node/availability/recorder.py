@@ -8,6 +8,7 @@ import logging
 import math
 import time
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 
 from yrnode.explain.availability import sharing
@@ -68,9 +69,7 @@ class AvailabilityRecorder:
         self._store = store
         self._file = SavedFile(path, History)
         # etcd and the other nodes have the same history.
-        saved = (
-            self._file.load(lambda damage: log.warning("the saved availability is ignored: %s", damage)) or History()
-        )
+        saved = self._file.load(partial(log.warning, "the saved availability is ignored: %s")) or History()
         self._local = _LocalHistory(saved, node_state.wall_offset_s + saved.offset_s)
         self._keep_clock_ahead()
         self._stored = StoredHistory()

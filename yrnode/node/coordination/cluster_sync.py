@@ -204,9 +204,8 @@ class ClusterSync:
             node = event.key.removeprefix(self.keys.nodes)
             if event.kv is not None and node in state.cluster.nodes and node != state.node_name:
                 peer = state.cluster.nodes[node]
-                self._clock_offsets.add_sample(
-                    node, peer.published_at, time.time(), (peer.daemon_id, peer.clock_changes)
-                )
+                clock = peer.daemon_id, peer.clock_changes
+                self._clock_offsets.add_sample(node, peer.published_at, time.time(), clock)
         state.clock_offsets = self._clock_offsets.get_offsets()
 
     def _set_known_data(self, known: cluster_sync.KnownEtcdData) -> None:

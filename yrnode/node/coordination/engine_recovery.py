@@ -104,11 +104,8 @@ class EngineMonitor:
             self._forget_step()
         ranks = engine_recovery.list_polled_ranks(group, snapshot)
         port = self._poll.free_port
-        if (
-            port is None
-            and group.record.recovery.ranks_to_remove
-            and engine_recovery.is_orchestrator(group, snapshot)
-        ):
+        needs_port = port is None and group.record.recovery.ranks_to_remove
+        if needs_port and engine_recovery.is_orchestrator(group, snapshot):
             # Only a new master needs it, so an error must not end the polling.
             with contextlib.suppress(OSError):
                 port = await asyncio.to_thread(find_unused_port, self._cluster, snapshot.node_name)

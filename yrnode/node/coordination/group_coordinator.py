@@ -88,9 +88,8 @@ class GroupCoordinator:
                 self.events.emit(name, EventType.VERSION_REACHED, cause)
             case PublishPhase(name, report) if report.phase is Phase.CLEAN:
                 if self._save_clean_generation(name, report.generation):
-                    self.cluster_sync.start_write(
-                        PublishPhase(name, replace(report, rpc_port=self.choose_port(name)))
-                    )
+                    with_port = replace(report, rpc_port=self.choose_port(name))
+                    self.cluster_sync.start_write(PublishPhase(name, with_port))
                 return False
             case _:
                 self.cluster_sync.start_write(action)
@@ -133,9 +132,8 @@ class GroupCoordinator:
         """Save that this generation starts here, before its first process runs. Return whether it is saved."""
         group = self.node_state.groups[name]
         generation = group.record.generation
-        return group.started_generation == generation or self._save_group(
-            replace(group, started_generation=generation, stopped_on_purpose=False)
-        )
+        started = replace(group, started_generation=generation, stopped_on_purpose=False)
+        return group.started_generation == generation or self._save_group(started)
 
     def record_stop(self, name: str) -> None:
         """Save an operator's stop. The next record may wait for etcd, and a new daemon must not see a failure."""

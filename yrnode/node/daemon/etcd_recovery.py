@@ -69,9 +69,8 @@ class EtcdRecovery:
         if self._lock.locked():
             raise RequestRejected(f"{COMMAND}: it already runs on this node; see yrnode status")
         async with self._lock:
-            return await (
-                self._follow_node(request, requester) if request.follow else self._recover(request, requester)
-            )
+            handle = self._follow_node if request.follow else self._recover
+            return await handle(request, requester)
 
     async def _recover(self, request: RecoveryRequest, requester: Requester) -> EtcdRecoveryJson:
         state = self._state

@@ -122,11 +122,8 @@ async def apply_revision(
         if request.dry_run or not is_changed:
             return answer
         await _store_revision(sync, new.revision, snapshot.cluster)
-        sync.events.emit(
-            CONFIG,
-            EventType.OPERATOR_APPLY,
-            Cause(Reason.OPERATOR, f"revision {revision.number}, by {requester.identity}"),
-        )
+        cause = Cause(Reason.OPERATOR, f"revision {revision.number}, by {requester.identity}")
+        sync.events.emit(CONFIG, EventType.OPERATOR_APPLY, cause)
         await sync.load_revisions(new.revision.id)
     with contextlib.suppress(StoreError):
         await sync.store.remove_old_revisions(policy.list_needed_revisions(state.create_snapshot(0.0)))
@@ -201,9 +198,8 @@ async def _read_current(sync: RevisionSync, request: ApplyRequest) -> Snapshot:
     if stored is not None and stored.id != state.revisions.current:
         await sync.load_revisions(stored.id)
     if waiting := sync.library.next_current:
-        raise RequestRejected(
-            f"apply: this node cannot use {name_revision(waiting)}: {state.revisions.unavailable.get(waiting)}"
-        )
+        problem = state.revisions.unavailable.get(waiting)
+        raise RequestRejected(f"apply: this node cannot use {name_revision(waiting)}: {problem}")
     return replace(snapshot, revisions=state.revisions)
 
 

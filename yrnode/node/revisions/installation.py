@@ -163,9 +163,8 @@ def add_group(state: NodeState, name: str, now: float) -> None:
     if name not in state.groups:
         stored = state.cluster.records.get(name)
         kind = GroupKind.CACHE if state.revisions.has_tier(name, Tier.CACHE) else GroupKind.SERVING
-        state.restore_group(
-            GroupView(name, stored.record if stored else create_first_record(), (), kind, record_read_at=now)
-        )
+        record = stored.record if stored else create_first_record()
+        state.restore_group(GroupView(name, record, (), kind, record_read_at=now))
         state.update_desired_groups()
     group = state.groups[name]
     layout = state.group_layouts.get(name)
@@ -200,9 +199,8 @@ def install_revision(state: NodeState, target: str, revision: str, now: float) -
     # After a replacement or a change of `etcd.nodes`, a component has no spec. It remains until it has stopped.
     unspecified = () if specs else (view for view in components.values() if view.spec.rollout_target == target)
     has_left = {view.state for view in unspecified} == {ComponentState.STOPPED}
-    if not (is_new or has_left) and all(
-        spec.name in components and components[spec.name].spec is spec for spec in specs
-    ):
+    has_specs = all(spec.name in components and components[spec.name].spec is spec for spec in specs)
+    if has_specs and not is_new and not has_left:
         return
     views = [view for view in components.values() if view.spec.rollout_target != target]
     for spec in specs:
@@ -227,9 +225,8 @@ def install_revision(state: NodeState, target: str, revision: str, now: float) -
 def install_saved_revisions(state: NodeState, installed: Mapping[str, str], now: float) -> None:
     """At the start: create the components that an earlier daemon may have left running, so that they are adopted."""
     revisions = state.revisions
-    for target in dict.fromkeys(
-        (*installed, *(spec.rollout_target for spec in revisions.rendered[revisions.current].specs))
-    ):
+    current = (spec.rollout_target for spec in revisions.rendered[revisions.current].specs)
+    for target in dict.fromkeys((*installed, *current)):
         revision = installed.get(target, "")
         if target not in revisions.component_targets and target not in revisions.rollouts:
             add_group(state, target, now)

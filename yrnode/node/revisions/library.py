@@ -200,15 +200,12 @@ class RevisionLibrary:
             revisions.replacements,
             unknown_fields=self.saved.unknown_fields,
         )
-        if (
-            self._saving is None
-            or self._saving[0] != state
-            or (self._saving[1].done() and self._saving[1].exception())
-        ):
+        latest, save = self._saving or (None, None)
+        if save is None or latest != state or (save.done() and save.exception()):
             save = self._lane.submit(self._write_state, state)
             self._saving = state, save
             threads.call_when_done(save, lambda: None if save.exception() else self.node_state.wake.set())
-        return self._saving[1]
+        return save
 
     def _write_state(self, state: SavedRevisions) -> None:
         if state != self.saved:

@@ -103,10 +103,8 @@ class Renderer:
 
     def keep_state_dir(self, cluster: Cluster) -> Cluster:
         """`state_dir` stays where the daemon has found it."""
-        if (
-            self.node not in cluster.nodes
-            or layout.get_node_directories(cluster, self.node).state_dir == self.state_dir
-        ):
+        has_node = self.node in cluster.nodes
+        if not has_node or layout.get_node_directories(cluster, self.node).state_dir == self.state_dir:
             return cluster
         own = cluster.nodes[self.node].model_copy(update={"state_dir": self.state_dir})
         return cluster.model_copy(update={"nodes": {**cluster.nodes, self.node: own}})

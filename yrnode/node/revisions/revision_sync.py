@@ -99,18 +99,14 @@ class RevisionSync:
                 is_placed = await self._follow_replacements()
                 snapshot = self.node_state.create_snapshot(0.0)
                 with self.node_state.rejected_writes.observe("the revisions"):
-                    await self.load_revisions(
-                        policy.choose_current(snapshot), is_stored=snapshot.cluster.current_revision is not None
-                    )
+                    is_stored = snapshot.cluster.current_revision is not None
+                    await self.load_revisions(policy.choose_current(snapshot), is_stored=is_stored)
                     await self._write_back()
         except (StoreError, OSError) as e:
             log.info("cannot synchronize the revisions: %s", e)
             return False
-        return (
-            is_placed
-            and not self.node_state.revisions.unavailable
-            and not any(loaded.error for loaded in self.library.loaded.values())
-        )
+        has_failed_script = any(loaded.error for loaded in self.library.loaded.values())
+        return is_placed and not has_failed_script and not self.node_state.revisions.unavailable
 
     async def _follow_replacements(self) -> bool:
         """Return False if the revisions cannot be rendered with them."""
@@ -154,9 +150,8 @@ class RevisionSync:
                     known = await asyncio.to_thread(self.library.renderer.load_revision, revision)
                 loaded[revision_id] = known
             except UsageError as e:
-                unavailable[revision_id] = self.node_state.redact(
-                    f"yrnode {__version__} cannot read it, and may need an upgrade: {e.lines[0]}"
-                )
+                problem = f"yrnode {__version__} cannot read it, and may need an upgrade: {e.lines[0]}"
+                unavailable[revision_id] = self.node_state.redact(problem)
             except (RequestRejected, StoreError) as e:
                 unavailable[revision_id] = str(e)
             except OSError as e:
@@ -177,12 +172,9 @@ class RevisionSync:
             reading = find_reading(text, [revision_id]) or FIRST_VERSION
             revision = Revision(get_number(revision_id), text, reading=reading)
         if revision.id != revision_id:
-            problem = (
-                "its text is neither in etcd nor in this node's file"
-                if is_trusted
-                else "it was not applied on this node"
-            )
-            raise RequestRejected(f"{problem}; run yrnode apply")
+            if is_trusted:
+                raise RequestRejected("its text is neither in etcd nor in this node's file; run yrnode apply")
+            raise RequestRejected("it was not applied on this node; run yrnode apply")
         await asyncio.to_thread(library.files.save_text, revision)
         return revision
 
@@ -239,11 +231,9 @@ def find_storage_problem(revision: Revision, cluster: Cluster, current: Cluster)
     """Return why the text must not be written to etcd. The nodes can still start with it as their first file."""
     if len(codec.encode(revision)) > codec.MAX_REVISION_BYTES:
         return f"it needs more than {codec.MAX_REVISION_BYTES // 1024} KB in etcd; shorten it"
-    key = (
-        ""
-        if current.etcd.is_protected
-        else find_secret_key(cluster.model_dump(mode="json")) or find_secret_comment(revision.text)
-    )
+    if current.etcd.is_protected:
+        return ""
+    key = find_secret_key(cluster.model_dump(mode="json")) or find_secret_comment(revision.text)
     advice = "set it in a script of env_from"
     if key == "notify.proxy":
         advice = "set https_proxy in the environment of the daemon"

@@ -100,10 +100,8 @@ def _find_without_file(file: str, node: str | None, wait_for_mount: WaitForMount
     with contextlib.suppress(UsageError):
         text = clean_text(read_text(file))
     mentioned = re.findall(r"""state_dir["']?:[ \t]*["']?([\w./-]+)""", text)
-    for state_dir in {
-        Path(os.path.normpath(Path(file).parent / path))
-        for path in (*mentioned, Cluster.model_fields["state_dir"].default)
-    }:
+    paths = (*mentioned, Cluster.model_fields["state_dir"].default)
+    for state_dir in {Path(os.path.normpath(Path(file).parent / path)) for path in paths}:
         wait_for_mount("state_dir", state_dir)
         saved = RevisionFiles(state_dir).load_state()
         if saved.file == file and node in (None, saved.node):

@@ -83,9 +83,8 @@ class RevisionValidator:
         if error:
             self._record_check(RevisionCheck(chosen, error, is_unusable=True))
         else:
-            self._tasks["check"] = background.start_task(
-                "revision check", partial(self._check_revision, chosen), may_end=True
-            )
+            check = partial(self._check_revision, chosen)
+            self._tasks["check"] = background.start_task("revision check", check, may_end=True)
 
     async def _check_revision(self, revision: str) -> None:
         await self.compare_own_file()
@@ -134,11 +133,8 @@ class RevisionValidator:
         times = await self._weights_lane.run(read_change_times, models) if models else {}
         self._record_check(RevisionCheck(revision, "", flags, weights_changed_at=times))
         for name in changed:
-            ranks = (
-                view.spec
-                for view in self._state.components.values()
-                if view.spec.group == name and view.spec.rank is not None
-            )
+            running = (view.spec for view in self._state.components.values())
+            ranks = (spec for spec in running if spec.group == name and spec.rank is not None)
             flags = {**flags, name: await self._flags_lane.run(heads[name], next(ranks, None))}
             self._record_check(replace(self._state.revisions.check, flags=flags))
 

@@ -52,9 +52,8 @@ class Routing:
         if self._reconciler is None and ROUTER in snapshot.components:
             self._reconciler = RouterReconciler(self._node_state, self._access, self._events)
             self._tasks.add(background.start_task("router reconciler", self._reconciler.run))
-            self._tasks.add(
-                background.start_task("replica probes", ReplicaProbes(self._node_state, self._access).run)
-            )
+            probes = ReplicaProbes(self._node_state, self._access)
+            self._tasks.add(background.start_task("replica probes", probes.run))
         if self._reconciler is not None:
             self._reconciler.update_desired_state(snapshot)
         if self._saved_backends != self._node_state.known_backends:

@@ -69,10 +69,8 @@ class StartTimeHistory:
         outdated = frozenset(name for name in groups if groups[name] is None and f"group {name}" in self._saved)
         groups |= {name: compute_typical_time(self._saved[f"group {name}"].seconds) for name in outdated}
         if self._saved != previous:
-            known = {
-                *snapshot.components,
-                *(f"{kind} {name}" for name in snapshot.groups for kind in ("group", "stop")),
-            }
+            group_keys = (f"{kind} {name}" for name in snapshot.groups for kind in ("group", "stop"))
+            known = {*snapshot.components, *group_keys}
             with contextlib.suppress(OSError):
                 self._file.write({key: starts for key, starts in self._saved.items() if key in known})
         return StartTimes(_select_known(components), _select_known(groups), {}, _select_known(stops), outdated)

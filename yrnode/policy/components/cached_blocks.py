@@ -43,9 +43,8 @@ def collides(name: str, revision: str, kind: BlockKind, snapshot: Snapshot, weig
         return False
     if kind.digest == layout.block_kind.digest:
         return kind.since < weights_changed_at
-    return all(
-        kind.digest != other.block_kind.digest for other in snapshot.revisions.rendered[revision].layouts.values()
-    )
+    others = snapshot.revisions.rendered[revision].layouts.values()
+    return all(kind.digest != other.block_kind.digest for other in others)
 
 
 def describe_start_blocker(name: str, revision: str, snapshot: Snapshot) -> str:

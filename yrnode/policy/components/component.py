@@ -40,9 +40,8 @@ def decide_action(component: ComponentView, snapshot: Snapshot) -> ComponentActi
         return ComponentAction(ComponentOperation.STOP, component.name, _get_stop_cause(component, snapshot))
     if _must_stop_for_revision(component, snapshot):
         revision = name_revision(snapshot.revisions.assigned.get(component.spec.rollout_target, ""))
-        return ComponentAction(
-            ComponentOperation.STOP, component.name, Cause(Reason.OPERATOR, f"restarts with {revision}")
-        )
+        cause = Cause(Reason.OPERATOR, f"restarts with {revision}")
+        return ComponentAction(ComponentOperation.STOP, component.name, cause)
     match state:
         case ComponentState.STOPPED | ComponentState.BACKOFF:
             return _decide_when_stopped(component, snapshot)
@@ -63,10 +62,8 @@ def _must_stop_for_revision(component: ComponentView, snapshot: Snapshot) -> boo
     is_replaced = (
         group is not None and snapshot.node_name not in group.record.nodes and not group.must_stop(component)
     )
-    is_active = component.state is ComponentState.CLEANING or (
-        component.state in RUNNING and (target == component.name or is_replaced)
-    )
-    return is_active and snapshot.revisions.is_outdated(target)
+    stops_alone = component.state in RUNNING and (target == component.name or is_replaced)
+    return (stops_alone or component.state is ComponentState.CLEANING) and snapshot.revisions.is_outdated(target)
 
 
 def should_run(component: ComponentView, snapshot: Snapshot) -> bool:
@@ -193,9 +190,8 @@ def _find_failed_check(component: ComponentView) -> Cause | None:
         if restarts_alone and check.runs_when_ready and history.failing:
             detail = history.last_result.detail
             if check.name == PROCESSES_CHECK:
-                return classify_rank_error(
-                    Cause(Reason.EXITED, "lost a process of its engine", detail, component.name)
-                )
+                cause = Cause(Reason.EXITED, "lost a process of its engine", detail, component.name)
+                return classify_rank_error(cause)
             return Cause(Reason.CHECK_FAILED, f"failed check {check.name}", detail, component.name)
     return None
 
@@ -246,11 +242,8 @@ def _decide_when_running(component: ComponentView, snapshot: Snapshot) -> Compon
     request = component.restart_request
     # Unfinished requests may need the router and the worker.
     if request is not None and not operator_requests.find_draining_groups(snapshot):
-        return (
-            ComponentAction(ComponentOperation.STOP, component.name, request)
-            if may_stop(component, snapshot)
-            else None
-        )
+        stop = ComponentAction(ComponentOperation.STOP, component.name, request)
+        return stop if may_stop(component, snapshot) else None
     group = _get_group(component, snapshot) or snapshot.groups.get(component.spec.cache_group or "")
     if group is not None and group.must_stop(component):
         return ComponentAction(ComponentOperation.STOP, component.name, get_member_cause(component, group, snapshot))
@@ -267,16 +260,14 @@ def _update_health(component: ComponentView, snapshot: Snapshot) -> ComponentAct
         if not _is_start_complete(component):
             return None
         checks = ", ".join(check.name for check in component.spec.gates)
-        return ComponentAction(
-            ComponentOperation.MARK_READY, component.name, Cause(Reason.READY, f"passed checks {checks}")
-        )
+        cause = Cause(Reason.READY, f"passed checks {checks}")
+        return ComponentAction(ComponentOperation.MARK_READY, component.name, cause)
     problem = find_health_problem(component, snapshot)
     if problem is not None and component.state is ComponentState.READY:
         return ComponentAction(ComponentOperation.MARK_UNHEALTHY, component.name, problem)
     if problem is None and component.state is ComponentState.UNHEALTHY:
-        return ComponentAction(
-            ComponentOperation.MARK_RECOVERED, component.name, Cause(Reason.RECOVERED, "all checks pass")
-        )
+        cause = Cause(Reason.RECOVERED, "all checks pass")
+        return ComponentAction(ComponentOperation.MARK_RECOVERED, component.name, cause)
     return None
 
 
@@ -364,9 +355,8 @@ def find_exemption(component: ComponentView, snapshot: Snapshot) -> str:
 def _decide_after_failure(component: ComponentView, snapshot: Snapshot) -> ComponentAction | None:
     group = _get_group(component, snapshot)
     if group is not None and group.record.state is GroupState.STOPPING:
-        return ComponentAction(
-            ComponentOperation.FINISH_STOP, component.name, get_member_cause(component, group, snapshot)
-        )
+        cause = get_member_cause(component, group, snapshot)
+        return ComponentAction(ComponentOperation.FINISH_STOP, component.name, cause)
     if group is not None or component.restart_request is None or find_unready_dependencies(component, snapshot):
         return None
     return ComponentAction(ComponentOperation.CLEAN, component.name, component.restart_request)
@@ -385,11 +375,8 @@ def _get_stop_cause(component: ComponentView, snapshot: Snapshot) -> Cause:
         return Cause(Reason.OPERATOR, "leaves the ring: this node has no role any more")
     group = _get_group(component, snapshot)
     requested = component.stop_request if group is None else get_loss(component, snapshot) or group.stop_cause
-    return (
-        requested
-        or routers.find_stop_with_node(component, snapshot)
-        or Cause(Reason.OPERATOR, "stopped by an operator")
-    )
+    requested = requested or routers.find_stop_with_node(component, snapshot)
+    return requested or Cause(Reason.OPERATOR, "stopped by an operator")
 
 
 def _get_start_cause(component: ComponentView, group: GroupView, snapshot: Snapshot) -> Cause:

@@ -106,9 +106,8 @@ def _find_frozen_engine(rank: ComponentView, snapshot: Snapshot) -> Cause | None
     (missed, test) = _get_missed_tests(rank)
     # Only the head sees the requests of a headless rank, and only this node its stopped process.
     is_headless = "progress" not in rank.checks
-    stalled_s = (
-        engine.measurements.get("stopped_s", 0.0) if is_headless else _get_progress(rank).get("stalled_s", 0.0)
-    )
+    stopped_s = engine.measurements.get("stopped_s", 0.0)
+    stalled_s = stopped_s if is_headless else _get_progress(rank).get("stalled_s", 0.0)
     if not missed and not (_is_untested(rank) and stalled_s >= UNTESTED_FROZEN_S):
         return None
     second = test if missed else f"no progress for {stalled_s:.0f} s"
@@ -198,9 +197,8 @@ def _find_stuck_clients(rank: ComponentView, snapshot: Snapshot) -> Symptom | No
     detail = rank.get_result("progress").detail + hint
     cause = Cause(Reason.HUNG, f"hangs: {message}", detail, rank.name, still_answers=True)
     cause = _find_lost_cache_connection(rank, snapshot) or cause
-    return Symptom(
-        f"answers only tests: {message}", cause, lasted_s, progress["stall_limit_s"], ("progress", "canary")
-    )
+    limit_s = progress["stall_limit_s"]
+    return Symptom(f"answers only tests: {message}", cause, lasted_s, limit_s, ("progress", "canary"))
 
 
 def _find_lost_cache_connection(rank: ComponentView, snapshot: Snapshot) -> Cause | None:
@@ -212,11 +210,10 @@ def _find_lost_cache_connection(rank: ComponentView, snapshot: Snapshot) -> Caus
     excuse = excuses.find_excuse(rank, snapshot)
     if backlog_s < max(progress["stall_limit_s"], excuse.limit_s if excuse else 0.0):
         return None
-    if rank.get_result("canary").status is not CheckStatus.OK or not rank.may_restart_for(
-        "progress", "canary", "cache"
-    ):
+    checks: tuple[CheckName, ...] = "cache", "progress", "canary"
+    if rank.get_result("canary").status is not CheckStatus.OK or not rank.may_restart_for(*checks):
         return None
-    detail = "; ".join(f"{name}: {rank.get_result(name).detail}" for name in ("cache", "progress", "canary"))
+    detail = "; ".join(f"{name}: {rank.get_result(name).detail}" for name in checks)
     stuck = f"requests with external cache hits have not finished for {backlog_s:.0f} s"
     users = [other for other in snapshot.components.values() if "cache" in other.checks]
     workers = [other.name for other in snapshot.components.values() if other.tier is Tier.CACHE]

@@ -253,9 +253,8 @@ def _begin_attempt(group: GroupView, snapshot: Snapshot) -> Step:
     if master in remaining:
         return attempt
     port = _get_poll(group, snapshot).free_port
-    return (
-        replace(attempt, store_port=port) if port and next(iter(remaining.values())) == snapshot.node_name else None
-    )
+    has_next_master = next(iter(remaining.values()), None) == snapshot.node_name
+    return replace(attempt, store_port=port) if port and has_next_master else None
 
 
 def complete_recovery(group: GroupView, snapshot: Snapshot) -> EngineRecovery | None:

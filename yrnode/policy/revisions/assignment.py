@@ -45,9 +45,8 @@ def choose_router_revision(assigned: Mapping[str, str], snapshot: Snapshot) -> s
     if ROUTER in assigned or not revisions.has_router_on_each_node:
         return assigned.get(ROUTER, revisions.current)
     reported = [found.rollout.revision for found in list_component_rollouts(ROUTER, snapshot).values()]
-    return next(
-        (each for each in (*reported, revisions.router_revision) if each in revisions.rendered), revisions.current
-    )
+    usable = (each for each in (*reported, revisions.router_revision) if each in revisions.rendered)
+    return next(usable, revisions.current)
 
 
 def _assign_component_target(name: str, target: RolloutTarget, snapshot: Snapshot) -> str:

@@ -39,12 +39,8 @@ def _finish_trial(name: str, state: RolloutState, snapshot: Snapshot) -> SaveRol
     good = snapshot.revisions.rendered.get(state.good)
     if component is None or snapshot.revisions.is_outdated(name):
         return None
-    if (
-        state.may_return
-        and good
-        and good.list_specs(name)
-        and (cause := trial.find_component_failure(component, snapshot))
-    ):
+    can_return = state.may_return and good and good.list_specs(name)
+    if can_return and (cause := trial.find_component_failure(component, snapshot)):
         reason = str(replace(cause, node=snapshot.node_name))
         return SaveRollout(name, state.return_to_good(reason))
     is_ready = component.state is ComponentState.READY and component.exit_cause is None

@@ -109,11 +109,9 @@ def describe_outage(plan: RolloutPlan, snapshot: Snapshot) -> str:
     changes = running.changes.get(ROUTER, ()) if running and revisions.has_router_on_each_node else ()
     if any(change.key == "router.port" for change in changes):
         return "its port no longer answers"
-    return (
-        "no service until it has restarted"
-        if plan.typical_s is None
-        else f"about {format_time_span(max(1, plan.typical_s))} without service"
-    )
+    if plan.typical_s is None:
+        return "no service until it has restarted"
+    return f"about {format_time_span(max(1, plan.typical_s))} without service"
 
 
 def _describe_new_group(name: str, snapshot: Snapshot) -> str | None:

@@ -52,16 +52,11 @@ def _roll_out(group: GroupView, restart: WriteRecords | None, snapshot: Snapshot
         is_drained = not (request.restart and request.restart.drain_s) or group.restart_request is not None
         restarts = restart is not None and not {group.name, *restart.coupled_records}.isdisjoint(names)
         if restarts or (name == group.name and is_drained and not must_withdraw(name, rollout, snapshot)):
-            states = {
-                other: get_group_rollout(other, snapshot).roll_out(
-                    replace(
-                        rollout,
-                        attempt=get_last_attempt(other, snapshot),
-                        is_start=rollout.is_start and other == name,
-                    )
-                )
-                for other in names
-            }
+            states = {}
+            for other in names:
+                is_start = rollout.is_start and other == name
+                own = replace(rollout, attempt=get_last_attempt(other, snapshot), is_start=is_start)
+                states[other] = get_group_rollout(other, snapshot).roll_out(own)
             reason = request.restart.reason if request.restart else request.reason
             return RevisionChange(restart.cause if restart else Cause(Reason.OPERATOR, reason), states)
     return None
@@ -70,9 +65,8 @@ def _roll_out(group: GroupView, restart: WriteRecords | None, snapshot: Snapshot
 def get_last_attempt(name: str, snapshot: Snapshot) -> int:
     """Return the highest attempt in the request and the record of a target."""
     request = snapshot.operator_requests.get(name)
-    return max(
-        get_group_rollout(name, snapshot).attempt, request.rollout.attempt if request and request.rollout else 0
-    )
+    requested = request.rollout.attempt if request and request.rollout else 0
+    return max(get_group_rollout(name, snapshot).attempt, requested)
 
 
 def create_first_rollout(name: str, snapshot: Snapshot) -> RolloutState:

@@ -33,9 +33,8 @@ def list_active_groups(snapshot: Snapshot) -> dict[str, GroupLayout]:
 def list_groups_on(nodes: Iterable[str], snapshot: Snapshot) -> list[str]:
     """Return the groups that have one of these nodes, in the order of their layouts."""
     by_node = _index_groups(snapshot)
-    return sorted(
-        {name for node in nodes for name in by_node.get(node, ())}, key=_number_groups(snapshot).__getitem__
-    )
+    names = {name for node in nodes for name in by_node.get(node, ())}
+    return sorted(names, key=_number_groups(snapshot).__getitem__)
 
 
 @derive_once

@@ -31,9 +31,8 @@ def build_revision_report(snapshot: Snapshot) -> RevisionReport:
             # Not `assigned`, which follows the state only in the next reconcile.
             is_outdated = revisions.installed.get(name) != state.revision
             is_ending = is_outdated or (view.exit_cause is not None and view.state in RUNNING)
-            components[name] = ComponentRollout(
-                state, ComponentState.STOPPING if is_ending else view.state, should_run(view, snapshot)
-            )
+            shown = ComponentState.STOPPING if is_ending else view.state
+            components[name] = ComponentRollout(state, shown, should_run(view, snapshot))
     start_s = {
         name: round(seconds)
         for name, seconds in snapshot.start_times.groups.items()

@@ -46,9 +46,8 @@ def plan_rollout(target: str, snapshot: Snapshot, member: str = "") -> RolloutPl
     if target not in snapshot.group_layouts:
         is_router = revisions.has_tier(target, Tier.ROUTER) and bool(snapshot.router_layout.nodes)
         has_outage = is_router and _stops_last_router(member, snapshot)
-        return RolloutPlan(
-            target, member, has_outage=has_outage, typical_s=snapshot.start_times.components.get(target)
-        )
+        typical_s = snapshot.start_times.components.get(target)
+        return RolloutPlan(target, member, has_outage=has_outage, typical_s=typical_s)
     joined = find_joined_groups(target, lambda _: revisions.current, snapshot)
     names = [target, *joined]
     cache = find_cache(snapshot.group_layouts)

@@ -76,9 +76,9 @@ def list_revision_notes(verb: str, targets: Collection[str], snapshot: Snapshot)
 
 def list_unapplied_notes(snapshot: Snapshot) -> list[str]:
     nodes = sorted(node for node, report in collect_revision_reports(snapshot).items() if report.has_unapplied_file)
+    if not nodes:
+        return []
     more = f" and {len(nodes) - 1} more" if len(nodes) > 1 else ""
-    return (
-        [f"the cluster file on {nodes[0]}{more} has changes that were not applied; see there: yrnode apply --dry-run"]
-        if nodes
-        else []
-    )
+    return [
+        f"the cluster file on {nodes[0]}{more} has changes that were not applied; see there: yrnode apply --dry-run"
+    ]

@@ -131,9 +131,8 @@ def _describe_processes(
     started_s = min(p.start_ticks for p in processes) / process_table.TICKS_PER_S
     age_s = round(time.clock_gettime(time.CLOCK_BOOTTIME) - started_s, 1)
     size = sum(process_table.read_resident_bytes(p.pid) for p in processes)
-    return Leftover(
-        "processes", description, owner, status, reason, age_s, size, removal=partial(_end_processes, scope, mark)
-    )
+    removal = partial(_end_processes, scope, mark)
+    return Leftover("processes", description, owner, status, reason, age_s, size, removal=removal)
 
 
 def _end_processes(scope: InventoryScope, mark: str) -> str:

@@ -103,13 +103,10 @@ async def wait_for_port(host: str, port: int) -> PortConflict | None:
 def find_holder(host: str, port: int) -> PortHolder:
     """The listener on this address or on all addresses, or else a connection that has the port at its local end."""
     try:
-        sockets = [
-            s
-            for s in psutil.net_connections("tcp")
-            if s.laddr and s.laddr.port == port and _overlaps(host, s.laddr.ip)
-        ]
+        connections = psutil.net_connections("tcp")
     except psutil.Error:
         return PortHolder()
+    sockets = [s for s in connections if s.laddr and s.laddr.port == port and _overlaps(host, s.laddr.ip)]
     found = min(sockets, key=lambda s: (s.status != psutil.CONN_LISTEN, not s.pid), default=None)
     if found is None:
         return PortHolder()
