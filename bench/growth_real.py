@@ -25,7 +25,7 @@ from yrnode.node.background import start_critical_task
 from yrnode.process.exit import ProcessExit
 from yrnode.process.instance import Instance
 from yrnode.process.launch import InstanceOwner, launch_instance
-from yrnode.store.gateway import GatewayStore
+from yrnode.store.etcd import Store
 from yrnode.store.keys import ClusterKeys
 from yrnode.store.watch import Watch
 
@@ -119,7 +119,7 @@ async def _quiet(found: Hosts, seconds: float) -> dict[str, Any]:
     """The requests and writes of idle nodes. `other_writes`: by key, without the nodes' own keys."""
     keys = ClusterKeys("agents")
     writes: Counter[str] = Counter()
-    store = GatewayStore((found.url,))
+    store = Store((found.url,))
     watch = Watch(store, keys.root)
     watch.start(start_critical_task)
     first = asyncio.Event()

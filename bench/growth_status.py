@@ -16,7 +16,7 @@ from bench.growth_clusters import GROUP, ME, NOW, make
 from tests.api.api_thread import served
 from tests.support.node import RunningNode, cluster_text, yrnode
 from yrnode.config.load import load_cluster
-from yrnode.store.gateway import GatewayStore
+from yrnode.store.etcd import Store
 from yrnode.store.keys import ClusterKeys
 
 REPETITIONS = 5
@@ -81,7 +81,7 @@ def list_idle_writes(seconds: float) -> list[str]:
 
 async def _read_revisions(node: RunningNode) -> set[tuple[str, int]]:
     cluster = load_cluster(str(node.config))
-    store = GatewayStore((f"http://127.0.0.1:{cluster.etcd.client_port}",))
+    store = Store((f"http://127.0.0.1:{cluster.etcd.client_port}",))
     try:
         found = (await store.list(ClusterKeys(cluster.cluster).root)).items
     finally:

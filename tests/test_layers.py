@@ -143,7 +143,7 @@ def test_imports_point_down() -> None:
         ("yrnode.policy.plan", "from pathlib import Path"),
         ("yrnode.policy.plan", "from urllib.request import urlopen"),
         ("yrnode.model.lifecycle", "from yrnode.policy import plan"),
-        ("yrnode.store.gateway", "from yrnode.programs.base.checks import etcd"),
+        ("yrnode.store.etcd", "from yrnode.programs.base.checks import etcd"),
         ("yrnode.process.exit_watcher", "from yrnode.process.cleanup import stale_files as files"),
         ("yrnode.programs.base.preflight.ports", "from yrnode.programs import specs"),
         ("yrnode.api.routes", "from yrnode import cli"),

@@ -27,8 +27,8 @@ from yrnode.programs.vllm.checks.engine_progress import EngineProgressCheck
 from yrnode.programs.vllm.client.completion import Prompt, create_server, probe_server
 from yrnode.programs.vllm.client.engine_metrics import count_unfinished_requests
 from yrnode.store.errors import StoreUnavailable
+from yrnode.store.etcd import Store
 from yrnode.store.etcd_member import EtcdMemberClient
-from yrnode.store.gateway import GatewayStore
 from yrnode.store.http_responses import MAX_ANSWER_BYTES, MAX_PAGE_BYTES, open_session, parse_json, read_at_most
 from yrnode.store.transport import MAX_MESSAGE_BYTES
 
@@ -98,7 +98,7 @@ async def test_health_checks_stop_reading_and_fail() -> None:
 
 async def test_the_etcd_clients_stop_reading() -> None:
     async with run_endless_server() as peer:
-        store, members = GatewayStore([peer.url], timeout_s=20.0), EtcdMemberClient()
+        store, members = Store([peer.url], timeout_s=20.0), EtcdMemberClient()
         try:
             with pytest.raises(StoreUnavailable, match="longer than 64 MiB"):
                 await store.get("k")

@@ -14,8 +14,9 @@ from tests.support.etcd import Etcd, free_port
 from yrnode.config.load import load_cluster
 from yrnode.model.errors import UsageError
 from yrnode.store.connect import check_client_settings, connect
-from yrnode.store.etcd3_client import SWITCHES, Etcd3Store
-from yrnode.store.gateway import GatewayStore
+from yrnode.store.etcd import Store
+from yrnode.store.etcd3_client import SWITCHES, GrpcTransport
+from yrnode.store.http_transport import HttpTransport
 
 FILE = "cluster: c\nnodes: {n0: {address: 127.0.0.1}}\ngroups: {serve: {ranks: {n0: 1}, model: /m}}\n"
 
@@ -67,16 +68,16 @@ def test_a_missing_package_is_reported_in_one_line(tmp_path: Path, missing: str)
 
 async def test_the_cluster_file_chooses_the_client(tmp_path: Path) -> None:
     for text, kind in (
-        ("", GatewayStore),
-        ("etcd: {client: gateway}\n", GatewayStore),
-        ("etcd: {client: etcd3}\n", Etcd3Store),
+        ("", HttpTransport),
+        ("etcd: {client: gateway}\n", HttpTransport),
+        ("etcd: {client: etcd3}\n", GrpcTransport),
     ):
         file = tmp_path / "cluster.yaml"
         file.write_text(FILE + text)
         cluster = load_cluster(str(file))
         check_client_settings(cluster)
         store = connect(cluster)
-        assert type(store) is kind
+        assert type(store._transport) is kind
         await store.close()
     file.write_text(FILE + "etcd: {client: grpc}\n")
     with pytest.raises(UsageError, match=r"etcd\.client"):
@@ -90,7 +91,7 @@ async def test_proxies_of_the_environment_are_ignored(
         monkeypatch.setenv(name, f"http://127.0.0.1:{free_port()}")
     monkeypatch.delenv("no_proxy", raising=False)
     monkeypatch.delenv("no_grpc_proxy", raising=False)
-    store = Etcd3Store([etcd.url], **FAST)
+    store = Store([etcd.url], transport_type=GrpcTransport, **FAST)
     try:
         await store.put(prefix, b"1")
     finally:

@@ -31,7 +31,6 @@ from yrnode.store import etcd3_client, http_transport, transport, wire
 from yrnode.store.credentials import NO_CREDENTIALS, Credentials
 from yrnode.store.errors import HistoryCompacted, LeaseExpired, StoreError, StoreRejected, StoreUnavailable
 from yrnode.store.etcd import Store
-from yrnode.store.gateway import GatewayStore
 from yrnode.store.http_transport import HttpTransport
 from yrnode.store.operations import Put, absent, mod_is
 
@@ -53,8 +52,8 @@ def stranger(serve):
 
 
 @asynccontextmanager
-async def gateway(*endpoints: str, **options: object) -> AsyncIterator[GatewayStore]:
-    store = GatewayStore(endpoints, **{**FAST, **options})  # type: ignore[arg-type]
+async def gateway(*endpoints: str, **options: object) -> AsyncIterator[Store]:
+    store = Store(endpoints, **{**FAST, **options})  # type: ignore[arg-type]
     try:
         yield store
     finally:
@@ -198,7 +197,7 @@ async def test_a_watch_reconnects_to_the_next_endpoint(etcd: Etcd, prefix: str) 
 @pytest.mark.parametrize("endpoints", [(), ("127.0.0.1:2379",), ("unix:///run/etcd",)])
 def test_invalid_endpoints_are_rejected(endpoints: tuple[str, ...]) -> None:
     with pytest.raises(ValueError, match="etcd endpoint"):
-        GatewayStore(endpoints)
+        Store(endpoints)
 
 
 # Users

@@ -21,7 +21,7 @@ from tests.support.certs import Certs
 from tests.support.etcd import PASSWORD, Etcd, enable_auth, start_etcd
 from yrnode.store.credentials import NO_CREDENTIALS, Credentials
 from yrnode.store.errors import StoreRejected, StoreUnavailable
-from yrnode.store.gateway import GatewayStore
+from yrnode.store.etcd import Store
 from yrnode.store.operations import Put, mod_is
 
 OTHER = "/other/"
@@ -90,7 +90,7 @@ async def test_renewed_files_are_used_for_the_next_connection(tls_etcd: Etcd, ce
             (tmp_path / target).write_bytes(source.read_bytes())
 
     put("stranger")
-    store = GatewayStore([tls_etcd.url], credentials=files)
+    store = Store([tls_etcd.url], credentials=files)
     try:
         with pytest.raises(StoreUnavailable):
             await store.get("k")

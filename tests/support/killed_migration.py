@@ -15,7 +15,7 @@ from pathlib import Path
 from yrnode.compat.migration.etcd import migrate_etcd
 from yrnode.compat.migration.state_dir import migrate_state_dir
 from yrnode.process.launch import InstanceOwner
-from yrnode.store.gateway import GatewayStore
+from yrnode.store.etcd import Store
 from yrnode.store.keys import ClusterKeys
 
 CHANGES = ("os.mkdir", "os.rename", "os.remove", "os.rmdir", "os.truncate", "os.link", "os.chmod")
@@ -35,7 +35,7 @@ def migrate_disk(directory, count_write):
 
 
 async def migrate_keys(url, cluster, count_write):
-    class CountingStore(GatewayStore):
+    class CountingStore(Store):
         async def txn(self, *arguments):
             count_write()
             result = await super().txn(*arguments)

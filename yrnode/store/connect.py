@@ -28,12 +28,10 @@ def connect(
     urls = tuple(endpoints) or list_etcd_endpoints(cluster)
     credentials = credentials or load_credentials(cluster)
     if cluster.etcd.client == "etcd3":
-        from yrnode.store.etcd3_client import Etcd3Store
+        from yrnode.store.etcd3_client import GrpcTransport
 
-        return Etcd3Store(urls, timeout_s=timeout_s, credentials=credentials)
-    from yrnode.store.gateway import GatewayStore
-
-    return GatewayStore(urls, timeout_s=timeout_s, credentials=credentials)
+        return Store(urls, timeout_s=timeout_s, credentials=credentials, transport_type=GrpcTransport)
+    return Store(urls, timeout_s=timeout_s, credentials=credentials)
 
 
 def check_client_settings(cluster: Cluster) -> None:

@@ -6,11 +6,11 @@ import contextlib
 import time
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
-from typing import ClassVar
 
 from yrnode.store import wire
 from yrnode.store.credentials import NO_CREDENTIALS, Credentials
 from yrnode.store.errors import HistoryCompacted, LeaseExpired, StoreUnavailable
+from yrnode.store.http_transport import HttpTransport
 from yrnode.store.operations import Alarm, Compare, KeyEvent, KeyValue, Listing, Op, Status, TxnResult
 from yrnode.store.transport import EtcdTransport, WatchMessages, format_error, parse_response
 
@@ -24,12 +24,15 @@ class Store:
     `endpoints`: URLs of the members' client ports. `timeout_s` limits a call at all endpoints together.
     """
 
-    transport_type: ClassVar[type[EtcdTransport]]
-
     def __init__(
-        self, endpoints: Sequence[str], *, timeout_s: float = 2.0, credentials: Credentials = NO_CREDENTIALS
+        self,
+        endpoints: Sequence[str],
+        *,
+        timeout_s: float = 2.0,
+        credentials: Credentials = NO_CREDENTIALS,
+        transport_type: type[EtcdTransport] = HttpTransport,
     ) -> None:
-        self._transport = self.transport_type(endpoints, timeout_s, credentials)
+        self._transport = transport_type(endpoints, timeout_s, credentials)
 
     def set_suspended(self, suspended: bool) -> None:
         """A suspended client sends nothing: every call raises StoreUnavailable."""

@@ -19,7 +19,6 @@ from urllib.parse import urlsplit
 from yrnode.model.errors import UsageError
 from yrnode.store.credentials import Credentials
 from yrnode.store.errors import ResponseTooLong, StoreRejected, StoreUnavailable
-from yrnode.store.etcd import Store
 from yrnode.store.transport import MAX_MESSAGE_BYTES, EtcdTransport, create_rejection, format_error, is_rejection
 from yrnode.store.wire import Json, Request
 from yrnode.threads import Lane
@@ -212,9 +211,3 @@ class GrpcWatchMessages:
 
     async def close(self) -> None:
         self._call.cancel()
-
-
-class Etcd3Store(Store):
-    """A `Store` over gRPC."""
-
-    transport_type = GrpcTransport

@@ -1,4 +1,4 @@
-"""Requests to etcd's JSON gateway over HTTP."""
+"""Requests to etcd's JSON gateway over HTTP, which every etcd since 3.4 serves on its client port."""
 
 from __future__ import annotations
 

@@ -17,7 +17,7 @@ from yrnode.compat.migration.records import convert_group_record
 from yrnode.model.cluster import ClusterState, KnownNames, NodeRegistration
 from yrnode.store import codec
 from yrnode.store.cluster import apply_events
-from yrnode.store.gateway import GatewayStore
+from yrnode.store.etcd import Store
 from yrnode.store.keys import ClusterKeys
 from yrnode.store.operations import KeyEvent, Put
 
@@ -37,7 +37,7 @@ def etcd(tmp_path_factory):
 
 @pytest_asyncio.fixture
 async def store(etcd):
-    client = GatewayStore([etcd.url], timeout_s=60)
+    client = Store([etcd.url], timeout_s=60)
     yield client
     await client.close()
 
@@ -101,7 +101,7 @@ async def test_nodes_that_migrate_at_the_same_time_write_each_key_once(store):
 async def test_a_slow_node_overwrites_nothing_that_was_written_after_the_migration(store, etcd):
     keys = await create_cluster(store, OLD)
 
-    class SlowStore(GatewayStore):
+    class SlowStore(Store):
         async def list(self, prefix):
             listing = await super().list(prefix)
             await migrate_etcd(store, keys)

@@ -26,7 +26,7 @@ from yrnode.programs.etcd.member_checks import (
     format_alarms,
 )
 from yrnode.store.errors import StoreRejected, StoreUnavailable
-from yrnode.store.gateway import GatewayStore
+from yrnode.store.etcd import Store
 from yrnode.store.operations import Alarm, Status
 
 KEY = "/yrnode/c/probe/n0"
@@ -41,10 +41,10 @@ def etcd(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Etcd]:
 
 
 @pytest_asyncio.fixture
-async def store(etcd: Etcd) -> AsyncIterator[GatewayStore]:
+async def store(etcd: Etcd) -> AsyncIterator[Store]:
     if not etcd.running:
         etcd.start()
-    store = GatewayStore([etcd.url], timeout_s=2.0)
+    store = Store([etcd.url], timeout_s=2.0)
     yield store
     await store.close()
 
@@ -61,7 +61,7 @@ async def write(store: object) -> CheckResult:
     return await EtcdWriteCheck(create_spec(key=KEY), create_context(store=store)).probe(SUBJECT)
 
 
-async def test_a_running_etcd_passes_and_every_write_is_new(store: GatewayStore) -> None:
+async def test_a_running_etcd_passes_and_every_write_is_new(store: Store) -> None:
     assert (await read(store)).status is OK
     values = []
     for _ in range(2):
@@ -73,7 +73,7 @@ async def test_a_running_etcd_passes_and_every_write_is_new(store: GatewayStore)
     assert values[1].startswith(b"i1 ")
 
 
-async def test_a_frozen_etcd_fails_within_the_timeout(etcd: Etcd, store: GatewayStore) -> None:
+async def test_a_frozen_etcd_fails_within_the_timeout(etcd: Etcd, store: Store) -> None:
     assert (await read(store)).status is OK
     etcd.freeze()
     try:
@@ -87,7 +87,7 @@ async def test_a_frozen_etcd_fails_within_the_timeout(etcd: Etcd, store: Gateway
         etcd.thaw()
 
 
-async def test_a_killed_etcd_fails(etcd: Etcd, store: GatewayStore) -> None:
+async def test_a_killed_etcd_fails(etcd: Etcd, store: Store) -> None:
     etcd.kill()
     assert (await read(store)).status is FAIL
     assert (await write(store)).status is FAIL
@@ -95,7 +95,7 @@ async def test_a_killed_etcd_fails(etcd: Etcd, store: GatewayStore) -> None:
 
 async def test_an_etcd_without_space_is_not_restarted(tmp_path: Path) -> None:
     with start_etcd(tmp_path, extra=["--quota-backend-bytes=16384"]) as full:
-        store = GatewayStore([full.url], timeout_s=0.5)
+        store = Store([full.url], timeout_s=0.5)
         try:
             for _ in range(3):
                 result = await write(store)
@@ -108,7 +108,7 @@ async def test_an_etcd_without_space_is_not_restarted(tmp_path: Path) -> None:
 
 async def test_an_etcd_with_a_corrupt_alarm_is_not_restarted(tmp_path: Path) -> None:
     with start_etcd(tmp_path) as etcd:
-        store = GatewayStore([etcd.url], timeout_s=2.0)
+        store = Store([etcd.url], timeout_s=2.0)
         try:
             member = int(etcd.call("maintenance/status", {})["header"]["member_id"])
             etcd.call("maintenance/alarm", {"action": "ACTIVATE", "memberID": str(member), "alarm": "CORRUPT"})
@@ -136,7 +136,7 @@ def test_the_commands_for_a_full_database_are_in_their_order() -> None:
 
 async def test_only_the_alarm_check_fails_if_the_database_is_full(tmp_path: Path) -> None:
     with start_etcd(tmp_path, extra=["--quota-backend-bytes=16777216"]) as etcd:
-        store = GatewayStore([etcd.url], timeout_s=2.0)
+        store = Store([etcd.url], timeout_s=2.0)
         check = EtcdAlarmCheck(create_spec(quota=16 * MB), create_context(store=store))
         try:
             empty = await check.probe(SUBJECT)

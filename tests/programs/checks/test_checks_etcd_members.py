@@ -18,8 +18,8 @@ from yrnode.model.spec import CheckSpec
 from yrnode.programs.base.checks.check_context import CheckContext
 from yrnode.programs.etcd.member_checks import EtcdQuorumCheck, EtcdReadCheck, EtcdWriteCheck
 from yrnode.store.errors import StoreUnavailable
+from yrnode.store.etcd import Store
 from yrnode.store.etcd_member import EtcdMemberClient, MembershipAnnouncer
-from yrnode.store.gateway import GatewayStore
 
 KEY = "/yrnode/c/store"
 
@@ -44,7 +44,7 @@ async def client() -> AsyncIterator[EtcdMemberClient]:
 @pytest_asyncio.fixture
 async def context(trio: list[Etcd], client: EtcdMemberClient) -> AsyncIterator[CheckContext]:
     """The context on the node of the first member."""
-    store = GatewayStore([trio[0].url], timeout_s=2.0)
+    store = Store([trio[0].url], timeout_s=2.0)
     yield replace(create_context(), local_store=store, member_client=client)
     await store.close()
 
