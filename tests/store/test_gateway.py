@@ -126,7 +126,7 @@ async def test_a_write_without_a_response_is_never_repeated(etcd: Etcd, prefix: 
             with pytest.raises(StoreUnavailable, match="no answer in time") as caught:
                 await write
             assert not caught.value.was_not_sent
-            store._transport.avoid_endpoint(etcd.url)
+            store._transport._avoid_endpoint(etcd.url)
         for key in (prefix, prefix + "n"):
             kv = await direct.get(key)
             assert kv is not None
@@ -167,8 +167,8 @@ async def test_all_endpoints_together_stay_within_the_timeout(etcd: Etcd, monkey
         one.hold()
         two.hold()
         async with gateway(one.url, two.url) as store:
-            limit_time = Mock(wraps=store._transport.limit_time)
-            monkeypatch.setattr(store._transport, "limit_time", limit_time)
+            limit_time = Mock(wraps=store._transport._limit_time)
+            monkeypatch.setattr(store._transport, "_limit_time", limit_time)
             clock = Mock(monotonic=Mock(return_value=100.0))
             monkeypatch.setattr(transport, "time", clock)
             with pytest.raises(StoreUnavailable):

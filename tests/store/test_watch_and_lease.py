@@ -36,12 +36,12 @@ class SilentStream:
         await asyncio.Event().wait()
         raise AssertionError("unreachable")
 
-    async def probe(self) -> Fingerprint:
+    async def probe(self, prefix: str) -> Fingerprint:
         if self.store.broken:
             raise StoreUnavailable("broken")
         return compute_fingerprint({kv.key: kv for kv in self.store.items})
 
-    async def close(self) -> None:
+    def close(self) -> None:
         self.store.open -= 1
 
 

@@ -3,16 +3,15 @@
 from __future__ import annotations
 
 import contextlib
-import time
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from dataclasses import replace
 
 from yrnode.store import wire
 from yrnode.store.credentials import NO_CREDENTIALS, Credentials
-from yrnode.store.errors import HistoryCompacted, LeaseExpired, StoreUnavailable
+from yrnode.store.errors import LeaseExpired, StoreUnavailable
 from yrnode.store.http_transport import HttpTransport
-from yrnode.store.operations import Alarm, Compare, KeyEvent, KeyValue, Listing, Op, Status, TxnResult
-from yrnode.store.transport import EtcdTransport, WatchMessages, format_error, parse_response
+from yrnode.store.operations import Alarm, Compare, KeyValue, Listing, Op, Status, TxnResult
+from yrnode.store.transport import EtcdTransport, WatchStream
 
 
 class Store:
@@ -90,62 +89,8 @@ class Store:
 
     async def stream(self, prefix: str, store_version: int) -> WatchStream:
         """Open one watch connection for the events from this store version on. `Watch` reconnects after errors."""
-        request = wire.watch(prefix, store_version)
-        endpoint, messages = await self._transport.open_watch(request)
-        stream = WatchStream(self._transport, endpoint, messages, prefix, request)
-        try:
-            deadline = time.monotonic() + self._transport.timeout_s
-            await self._transport.limit_time(endpoint, request, stream.wait_until_created(), deadline)
-        except BaseException:
-            self._transport.avoid_endpoint(endpoint)
-            await stream.close()
-            raise
-        return stream
+        return await self._transport.open_watch(wire.watch(prefix, store_version))
 
     async def close(self) -> None:
         """Close all connections, which ends all watches. Leases stay until they expire."""
         await self._transport.close()
-
-
-@dataclass(frozen=True)
-class WatchStream:
-    """One watch connection. It raises a StoreError when it breaks."""
-
-    transport: EtcdTransport
-    endpoint: str
-    messages: WatchMessages
-    prefix: str
-    request: wire.Request[tuple[KeyEvent, ...]]
-
-    async def wait_until_created(self) -> None:
-        """Wait for etcd's first message, which confirms the watch and has no events."""
-        if not (await self._read_message()).get("created"):
-            raise StoreUnavailable(format_error(self.endpoint, "watch", "does not begin with 'created'"))
-
-    async def next(self) -> tuple[KeyEvent, ...]:
-        """Wait for the events of the next store versions, never a part of one. Raises HistoryCompacted or another
-        StoreError."""
-        events: list[KeyEvent] = []
-        # Messages that have already arrived become one batch: hundreds of nodes may publish at the same time.
-        while not events or self.messages.has_next():
-            events += parse_response(self.endpoint, self.request, await self._read_message())
-        return tuple(events)
-
-    async def probe(self) -> wire.Fingerprint:
-        """Read the watched prefix at the endpoint of this connection."""
-        if not self.transport.has_endpoint(self.endpoint):
-            raise StoreUnavailable(format_error(self.endpoint, "watch", "it is no endpoint any more"))
-        return await self.transport.call_endpoint(self.endpoint, wire.fingerprint(self.prefix))
-
-    async def close(self) -> None:
-        await self.messages.close()
-
-    async def _read_message(self) -> wire.Json:
-        message = await self.messages.next()
-        if "compact_revision" in message:
-            text = f"compacted at {message['compact_revision']}"
-            raise HistoryCompacted(format_error(self.endpoint, "watch", text))
-        if message.get("canceled"):
-            text = f"cancelled: {message.get('cancel_reason', 'no reason given')}"
-            raise StoreUnavailable(format_error(self.endpoint, "watch", text))
-        return message

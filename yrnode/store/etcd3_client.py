@@ -12,6 +12,7 @@ import contextlib
 import os
 import warnings
 from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, NamedTuple, TypeVar
 from urllib.parse import urlsplit
@@ -19,8 +20,15 @@ from urllib.parse import urlsplit
 from yrnode.model.errors import UsageError
 from yrnode.store.credentials import Credentials
 from yrnode.store.errors import ResponseTooLong, StoreRejected, StoreUnavailable
-from yrnode.store.transport import MAX_MESSAGE_BYTES, EtcdTransport, create_rejection, format_error, is_rejection
-from yrnode.store.wire import Json, Request
+from yrnode.store.transport import (
+    MAX_MESSAGE_BYTES,
+    EtcdTransport,
+    WatchStream,
+    create_rejection,
+    format_error,
+    is_rejection,
+)
+from yrnode.store.wire import Json, Request, WatchRequest
 from yrnode.threads import Lane
 
 T = TypeVar("T")
@@ -119,12 +127,12 @@ class GrpcTransport(EtcdTransport):
                 call.cancel()
         return self.message_to_json(endpoint, request.path, response)
 
-    async def _open(self, endpoint: str, request: Request[T], token: str) -> GrpcWatchMessages:
+    async def _open(self, endpoint: str, request: WatchRequest, token: str) -> WatchStream:
         method, message, metadata = await self._prepare(endpoint, request, token)
         with self.convert_errors(endpoint, request.path):
             call = method(metadata=metadata)
             await call.write(message)
-        return GrpcWatchMessages(self, endpoint, call)
+        return _GrpcWatch(self, endpoint, request, call)
 
     async def _prepare(self, endpoint: str, request: Request[T], token: str) -> tuple[Any, Any, tuple[Any, ...]]:
         """Return the method to call, its message and its metadata."""
@@ -189,25 +197,19 @@ class GrpcTransport(EtcdTransport):
             raise StoreUnavailable(message, code=code, was_not_sent=was_not_sent) from error
 
 
-class GrpcWatchMessages:
-    """The messages of one watch."""
+@dataclass
+class _GrpcWatch(WatchStream):
+    transport: GrpcTransport
+    call: Any
 
-    def __init__(self, transport: GrpcTransport, endpoint: str, call: Any) -> None:
-        self._transport = transport
-        self._endpoint = endpoint
-        self._call = call
-
-    async def next(self) -> Json:
+    async def _receive(self) -> Json:
         try:
-            with self._transport.convert_errors(self._endpoint, "watch"):
-                message = await self._call.read()
+            with self.transport.convert_errors(self.endpoint, "watch"):
+                message = await self.call.read()
         except StoreRejected as error:
             # The watch ends. If etcd rejects this client, it rejects the next request too.
             raise StoreUnavailable(str(error)) from error
-        return self._transport.message_to_json(self._endpoint, "watch", message)
+        return self.transport.message_to_json(self.endpoint, "watch", message)
 
-    def has_next(self) -> bool:
-        return False
-
-    async def close(self) -> None:
-        self._call.cancel()
+    def close(self) -> None:
+        self.call.cancel()

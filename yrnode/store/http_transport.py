@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import json
 from collections.abc import Iterator
+from dataclasses import dataclass, field
 from typing import TypeVar
 
 import aiohttp
@@ -14,8 +15,15 @@ from yrnode.model.redaction import shorten_text
 from yrnode.store import wire
 from yrnode.store.errors import ResponseTooLong, StoreUnavailable
 from yrnode.store.http_responses import open_session, parse_json, read_at_most
-from yrnode.store.transport import MAX_MESSAGE_BYTES, EtcdTransport, create_rejection, format_error, is_rejection
-from yrnode.store.wire import Json, Request
+from yrnode.store.transport import (
+    MAX_MESSAGE_BYTES,
+    EtcdTransport,
+    WatchStream,
+    create_rejection,
+    format_error,
+    is_rejection,
+)
+from yrnode.store.wire import Json, Request, WatchRequest
 
 T = TypeVar("T")
 
@@ -36,11 +44,11 @@ class HttpTransport(EtcdTransport):
                 body = await read_at_most(response, MAX_MESSAGE_BYTES)
         return _read_response(endpoint, request.path, response, body)
 
-    async def _open(self, endpoint: str, request: Request[T], token: str) -> HttpWatchMessages:
+    async def _open(self, endpoint: str, request: WatchRequest, token: str) -> WatchStream:
         with _convert_errors(endpoint, request.path):
             response = await self._post(endpoint, request, token)
             if response.status == 200:
-                return HttpWatchMessages(endpoint, response)
+                return _HttpWatch(self, endpoint, request, response)
             async with response:
                 body = await read_at_most(response)
         _read_response(endpoint, request.path, response, body)
@@ -60,43 +68,42 @@ class HttpTransport(EtcdTransport):
         return await self._session.post(url, data=data, headers=headers, timeout=timeout, allow_redirects=False)
 
 
-class HttpWatchMessages:
+@dataclass
+class _HttpWatch(WatchStream):
     """The response to `/v3/watch`: an endless body with one line of JSON for each message."""
 
-    def __init__(self, endpoint: str, response: aiohttp.ClientResponse) -> None:
-        self._endpoint = endpoint
-        self._response = response
-        self._buffer = bytearray()
+    response: aiohttp.ClientResponse
+    _buffer: bytearray = field(default_factory=bytearray)
 
-    async def next(self) -> Json:
+    async def _receive(self) -> Json:
         line = await self._read_line()
         body = _parse_object(line) or {}
         result = body.get("result")
         if not isinstance(result, dict):
             _, text = wire.parse_error(body)
             text = text or f"not a message of etcd: {line[:80]!r}"
-            raise StoreUnavailable(format_error(self._endpoint, "watch", text))
+            raise StoreUnavailable(self._format_error(text))
         return result
 
-    def has_next(self) -> bool:
+    def _has_message(self) -> bool:
         return b"\n" in self._buffer
 
-    async def close(self) -> None:
-        self._response.close()
+    def close(self) -> None:
+        self.response.close()
 
     async def _read_line(self) -> bytes:
         searched = 0
         while (end := self._buffer.find(b"\n", searched)) < 0:
             searched = len(self._buffer)
-            with _convert_errors(self._endpoint, "watch"):
-                chunk = await self._response.content.readany()
+            with _convert_errors(self.endpoint, "watch"):
+                chunk = await self.response.content.readany()
             if not chunk:
-                raise StoreUnavailable(format_error(self._endpoint, "watch", "the connection was closed"))
+                raise StoreUnavailable(self._format_error("the connection was closed"))
             self._buffer += chunk
             if len(self._buffer) > MAX_MESSAGE_BYTES:
-                self._response.close()
+                self.response.close()
                 text = f"a message is longer than {MAX_MESSAGE_BYTES // 1024**2} MiB"
-                raise ResponseTooLong(format_error(self._endpoint, "watch", text))
+                raise ResponseTooLong(self._format_error(text))
         line = bytes(self._buffer[:end])
         del self._buffer[: end + 1]
         return line

@@ -11,12 +11,14 @@ import time
 from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Awaitable, Sequence
-from typing import Any, Protocol, TypeVar
+from dataclasses import dataclass
+from typing import Any, TypeVar
 
 from yrnode.store import wire
 from yrnode.store.credentials import Credentials
 from yrnode.store.errors import HistoryCompacted, LeaseExpired, StoreClosed, StoreRejected, StoreUnavailable
-from yrnode.store.wire import Json, Request
+from yrnode.store.operations import KeyEvent
+from yrnode.store.wire import Json, Request, WatchRequest
 from yrnode.timing import run_with_timeout
 
 T = TypeVar("T")
@@ -33,18 +35,6 @@ _OUT_OF_RANGE = 11
 _DATA_LOSS = 15
 _UNAUTHENTICATED = 16
 _log = logging.getLogger(__name__)
-
-
-class WatchMessages(Protocol):
-    """The messages of one open watch, in the gateway's JSON. Raises StoreUnavailable when the watch ends."""
-
-    async def next(self) -> Json: ...
-
-    def has_next(self) -> bool:
-        """Return whether `next` would return without waiting."""
-        ...
-
-    async def close(self) -> None: ...
 
 
 class EtcdTransport(ABC):
@@ -80,7 +70,7 @@ class EtcdTransport(ABC):
             try:
                 return await self._call(endpoint, request, until, connect_s=share_s)
             except StoreUnavailable as error:
-                self.avoid_endpoint(endpoint)
+                self._avoid_endpoint(endpoint)
                 may_repeat = idempotent or error.was_not_sent
                 if not may_repeat or untried == 1 or time.monotonic() >= deadline:
                     raise
@@ -121,16 +111,23 @@ class EtcdTransport(ABC):
         """Send a request to this endpoint only."""
         return await self._call(endpoint, request, time.monotonic() + (timeout_s or self.timeout_s))
 
-    async def open_watch(self, request: Request[T]) -> tuple[str, WatchMessages]:
-        """Open a watch at the preferred endpoint, which is returned too."""
+    async def open_watch(self, request: WatchRequest) -> WatchStream:
+        """Open a watch at the preferred endpoint, and wait until etcd has confirmed it."""
         endpoint = self._endpoints[0]
         deadline = time.monotonic() + self.timeout_s
         try:
             token = await self._get_token(endpoint, deadline)
-            return endpoint, await self.limit_time(endpoint, request, self._open(endpoint, request, token), deadline)
+            stream = await self._limit_time(endpoint, request, self._open(endpoint, request, token), deadline)
         except StoreUnavailable:
-            self.avoid_endpoint(endpoint)
+            self._avoid_endpoint(endpoint)
             raise
+        try:
+            await self._limit_time(endpoint, request, stream.wait_until_created(), time.monotonic() + self.timeout_s)
+        except BaseException:
+            self._avoid_endpoint(endpoint)
+            stream.close()
+            raise
+        return stream
 
     def check_open(self, endpoint: str, path: str) -> None:
         """Raise StoreClosed if this client was closed, and StoreUnavailable while it is suspended."""
@@ -145,7 +142,7 @@ class EtcdTransport(ABC):
         if set(urls) != set(self._endpoints):
             self._endpoints = deque(sorted(urls, key=lambda url: url != self._endpoints[0]))
 
-    def avoid_endpoint(self, endpoint: str) -> None:
+    def _avoid_endpoint(self, endpoint: str) -> None:
         """Prefer another endpoint from now on, if there is one."""
         if endpoint == self._endpoints[0]:
             self._endpoints.rotate(-1)
@@ -162,7 +159,7 @@ class EtcdTransport(ABC):
         """Send a request to one endpoint and return the response. `connect_s` limits the time of a new connection."""
 
     @abstractmethod
-    async def _open(self, endpoint: str, request: Request[T], token: str) -> WatchMessages:
+    async def _open(self, endpoint: str, request: WatchRequest, token: str) -> WatchStream:
         """Open a watch at one endpoint."""
 
     async def _call(self, endpoint: str, request: Request[T], deadline: float, connect_s: float | None = None) -> T:
@@ -170,7 +167,9 @@ class EtcdTransport(ABC):
             token = await self._get_token(endpoint, deadline)
             try:
                 sending = self._send(endpoint, request, token, connect_s)
-                return parse_response(endpoint, request, await self.limit_time(endpoint, request, sending, deadline))
+                return _parse_response(
+                    endpoint, request, await self._limit_time(endpoint, request, sending, deadline)
+                )
             except StoreRejected as error:
                 if not (may_repeat and self._credentials.user and _is_login_required(error)):
                     raise
@@ -179,7 +178,7 @@ class EtcdTransport(ABC):
                     self._token = ""
         raise AssertionError("unreachable: the second error is raised")
 
-    async def limit_time(self, endpoint: str, request: Request[Any], work: Awaitable[T], deadline: float) -> T:
+    async def _limit_time(self, endpoint: str, request: Request[Any], work: Awaitable[T], deadline: float) -> T:
         """Return the result of `work`, a part of this request. Raises StoreUnavailable at the deadline."""
         try:
             return await run_with_timeout(work, deadline - time.monotonic())
@@ -190,7 +189,7 @@ class EtcdTransport(ABC):
         if self._credentials.user and not self._token:
             request = wire.log_in(self._credentials.user, self._credentials.password)
             try:
-                await self.limit_time(endpoint, request, self._log_in(endpoint, request), deadline)
+                await self._limit_time(endpoint, request, self._log_in(endpoint, request), deadline)
             except StoreUnavailable as error:
                 # The caller's request was not sent, whatever happened to the login.
                 raise StoreUnavailable(str(error), was_not_sent=True) from error
@@ -201,7 +200,7 @@ class EtcdTransport(ABC):
             if self._token:
                 return
             try:
-                self._token = parse_response(endpoint, request, await self._send(endpoint, request, "", None))
+                self._token = _parse_response(endpoint, request, await self._send(endpoint, request, "", None))
             except StoreUnavailable as error:
                 # Users are created before authentication is enabled, and that needs a running etcd.
                 if error.code != _FAILED_PRECONDITION or "authentication is not enabled" not in str(error):
@@ -212,7 +211,59 @@ class EtcdTransport(ABC):
                     _log.warning(text, endpoint)
 
 
-def parse_response(endpoint: str, request: Request[T], response: Json) -> T:
+@dataclass
+class WatchStream(ABC):
+    """One watch connection. It raises a StoreError when it breaks."""
+
+    transport: EtcdTransport
+    endpoint: str
+    request: WatchRequest
+
+    async def wait_until_created(self) -> None:
+        """Wait for etcd's first message, which confirms the watch and has no events."""
+        if not (await self._read_message()).get("created"):
+            raise StoreUnavailable(self._format_error("does not begin with 'created'"))
+
+    async def next(self) -> tuple[KeyEvent, ...]:
+        """Wait for the events of the next store versions, never a part of one. Raises HistoryCompacted or another
+        StoreError."""
+        events: list[KeyEvent] = []
+        # Messages that have already arrived become one batch: hundreds of nodes may publish at the same time.
+        while not events or self._has_message():
+            events += _parse_response(self.endpoint, self.request, await self._read_message())
+        return tuple(events)
+
+    async def probe(self, prefix: str) -> wire.Fingerprint:
+        """Read the prefix at the endpoint of this connection."""
+        if not self.transport.has_endpoint(self.endpoint):
+            raise StoreUnavailable(self._format_error("it is no endpoint any more"))
+        return await self.transport.call_endpoint(self.endpoint, wire.fingerprint(prefix))
+
+    @abstractmethod
+    def close(self) -> None: ...
+
+    @abstractmethod
+    async def _receive(self) -> Json:
+        """Return the next message in the gateway's JSON. Raises StoreUnavailable when the watch ends."""
+
+    def _has_message(self) -> bool:
+        """Return whether `_receive` would return without waiting."""
+        return False
+
+    async def _read_message(self) -> Json:
+        message = await self._receive()
+        if "compact_revision" in message:
+            raise HistoryCompacted(self._format_error(f"compacted at {message['compact_revision']}"))
+        if message.get("canceled"):
+            reason = message.get("cancel_reason", "no reason given")
+            raise StoreUnavailable(self._format_error(f"cancelled: {reason}"))
+        return message
+
+    def _format_error(self, text: str) -> str:
+        return format_error(self.endpoint, self.request.path, text)
+
+
+def _parse_response(endpoint: str, request: Request[T], response: Json) -> T:
     """Parse a response. Raises StoreUnavailable if it is not from etcd."""
     try:
         return request.parse(response)

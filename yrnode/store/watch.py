@@ -10,8 +10,9 @@ from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
 from yrnode.store.errors import HistoryCompacted, ResponseTooLong, StoreClosed, StoreError, StoreUnavailable
-from yrnode.store.etcd import Store, WatchStream
+from yrnode.store.etcd import Store
 from yrnode.store.operations import KeyEvent, KeyValue, Listing, StartTask
+from yrnode.store.transport import WatchStream
 from yrnode.store.wire import Fingerprint
 from yrnode.timing import Backoff
 
@@ -113,11 +114,9 @@ class Watch:
             try:
                 await self._catch_up()
                 stream = await self._store.stream(self._prefix, self._store_version + 1)
-                try:
+                with contextlib.closing(stream):
                     self._record_sync()
                     await self._deliver(stream)
-                finally:
-                    await stream.close()
             except Exception as error:
                 self.unbroken_since = None
                 self.error = error
@@ -161,7 +160,7 @@ class Watch:
                     self._add_events(reading.result())
                     self._record_sync()
                     reading = asyncio.ensure_future(stream.next())
-                elif await stream.probe() == compute_fingerprint(self._known):
+                elif await stream.probe(self._prefix) == compute_fingerprint(self._known):
                     self._record_sync()
                     if sync_requested:
                         self._sync_request = asyncio.get_running_loop().create_future()

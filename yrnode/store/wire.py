@@ -29,6 +29,9 @@ class Request(Generic[T_co]):
     parse: Callable[[Json], T_co]
 
 
+WatchRequest = Request[tuple[KeyEvent, ...]]
+
+
 @dataclass(frozen=True, slots=True)
 class Fingerprint:
     """Two reads of a prefix with equal fingerprints have read the same keys at the same store versions.
@@ -116,7 +119,7 @@ def log_in(user: str, password: str) -> Request[str]:
     return Request("auth/authenticate", body, lambda response: str(response["token"]))
 
 
-def watch(prefix: str, store_version: int) -> Request[tuple[KeyEvent, ...]]:
+def watch(prefix: str, store_version: int) -> WatchRequest:
     """`parse` is for one message of the response. etcd sends all events of a store version in one message."""
     body = {"create_request": {**_select_keys(prefix, prefix=True), "start_revision": str(store_version)}}
     return Request("watch", body, lambda message: tuple(_parse_event(event) for event in message.get("events", ())))
