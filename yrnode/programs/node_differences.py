@@ -6,7 +6,6 @@ A running daemon knows the differences. Without one, they are found in the nodes
 from __future__ import annotations
 
 import asyncio
-import contextlib
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 
@@ -63,9 +62,8 @@ async def _read_registrations(cluster: Cluster) -> dict[str, NodeRegistration]:
     for item in listing.items:
         name = item.key.removeprefix(keys.nodes)
         # A node with an invalid value counts as absent, as in the daemon.
-        with contextlib.suppress(codec.InvalidValueError):
-            if name in cluster.nodes:
-                registrations[name] = codec.decode_as(NodeRegistration, item.value)
+        if name in cluster.nodes and (registration := codec.decode_if_valid(NodeRegistration, item)):
+            registrations[name] = registration
     return registrations
 
 

@@ -13,6 +13,7 @@ from yrnode.model.formats import FORMAT, FORMAT_KEY, is_member_name, restore_add
 from yrnode.model.limits import END
 from yrnode.model.revision import Revision
 from yrnode.model.substitutes import SUBSTITUTES
+from yrnode.store.operations import KeyValue
 
 T = TypeVar("T")
 
@@ -68,6 +69,14 @@ def decode_as(kind: type[T], value: bytes) -> T:
     if restore_additions(record, data) > MAX_UNKNOWN_BYTES:
         raise NewerValueError(f"its unknown fields have more than {MAX_UNKNOWN_BYTES} bytes")
     return record
+
+
+def decode_if_valid(kind: type[T], kv: KeyValue | None) -> T | None:
+    """None if the key is absent, or its value is invalid or newer."""
+    try:
+        return decode_as(kind, kv.value) if kv else None
+    except InvalidValueError:
+        return None
 
 
 def is_newer(kind: type, value: bytes) -> bool:

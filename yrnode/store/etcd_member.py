@@ -16,8 +16,6 @@ from typing import TypeVar
 import aiohttp
 
 from yrnode.model.etcd_member import ActiveEtcdCluster, EtcdMemberEntry, MembershipNotice, SavedMembership
-from yrnode.model.replacement import Replacements
-from yrnode.model.revision import CurrentRevision
 from yrnode.store import codec, wire
 from yrnode.store.credentials import NO_CREDENTIALS, Credentials, ReloadingContext
 from yrnode.store.errors import StoreError, StoreRejected
@@ -95,23 +93,13 @@ class EtcdMemberClient:
             return isinstance(e, StoreRejected)
         return True
 
-    async def read_current_revision(self, url: str, key: str) -> str | None:
-        """Read its ID from `key` at this client URL. Empty if there is none, None without a quorum."""
+    async def read_record(self, url: str, key: str, kind: type[T]) -> T | None:
+        """Read a key at this client URL. None without a valid value, and without a quorum."""
         try:
             kv = await self._transport.call_endpoint(url, wire.get(key), timeout_s=CHANGE_TIMEOUT_S)
-            return codec.decode_as(CurrentRevision, kv.value).id if kv else ""
-        except codec.InvalidValueError:
-            return ""
         except StoreError:
             return None
-
-    async def count_replacements(self, url: str, key: str) -> int:
-        """Read from `key` at this client URL how many nodes were replaced. 0 without a quorum."""
-        try:
-            kv = await self._transport.call_endpoint(url, wire.get(key), timeout_s=CHANGE_TIMEOUT_S)
-            return codec.decode_as(Replacements, kv.value).count if kv else 0
-        except (codec.InvalidValueError, StoreError):
-            return 0
+        return codec.decode_if_valid(kind, kv)
 
     async def read_version(self, url: str) -> str:
         """Read the version of the member at this client URL. Empty if it does not answer, or requires a role."""

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass
 
@@ -30,13 +29,8 @@ class RevisionStore:
 
     def _decode(self, kv: KeyValue | None) -> Revision | None:
         """A text that does not match the hash in its key counts as absent."""
-        with contextlib.suppress(codec.InvalidValueError):
-            if (
-                kv is not None
-                and self.keys.revisions + (revision := codec.decode_as(Revision, kv.value)).id == kv.key
-            ):
-                return revision
-        return None
+        revision = codec.decode_if_valid(Revision, kv)
+        return revision if kv and revision and self.keys.revisions + revision.id == kv.key else None
 
     async def restore_text(self, revision: Revision) -> None:
         """Write the text unless etcd has it."""
@@ -47,11 +41,8 @@ class RevisionStore:
 
     async def read_current(self) -> str:
         """Return the ID, or an empty string."""
-        kv = await self.store.get(self.keys.current_revision)
-        try:
-            return codec.decode_as(CurrentRevision, kv.value).id if kv else ""
-        except codec.InvalidValueError:
-            return ""
+        current = codec.decode_if_valid(CurrentRevision, await self.store.get(self.keys.current_revision))
+        return current.id if current else ""
 
     async def make_current(self, revision: Revision, seen: ClusterState, *, with_text: bool = True) -> bool:
         """Return False if the current revision is no longer the one in `seen`."""

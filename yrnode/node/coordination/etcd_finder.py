@@ -17,7 +17,8 @@ from yrnode.model.cause import Cause, Reason
 from yrnode.model.etcd_member import EtcdSearch
 from yrnode.model.event import EventType
 from yrnode.model.layout import ETCD_COMPONENT
-from yrnode.model.revision import get_number, name_revision
+from yrnode.model.replacement import Replacements
+from yrnode.model.revision import CurrentRevision, get_number, name_revision
 from yrnode.model.snapshot import Connection
 from yrnode.node.coordination.etcd_monitor import HARMLESS_OUTAGE_S
 from yrnode.node.coordination.node_prober import probe_port
@@ -111,9 +112,11 @@ class EtcdFinder:
     async def _read_etcd(self, node: str, cluster: Cluster) -> EtcdSearch:
         """Return what the search results in if the etcd on `node` is the successor."""
         url = layout.get_etcd_client_url(cluster, node)
-        revision = await self._client.read_current_revision(url, self._keys.current_revision) or ""
+        current = await self._client.read_record(url, self._keys.current_revision, CurrentRevision)
+        revision = current.id if current else ""
         is_same = revision == self._state.revisions.current
-        replacements = await self._client.count_replacements(url, self._keys.replacements) if is_same else 0
+        replaced = await self._client.read_record(url, self._keys.replacements, Replacements) if is_same else None
+        replacements = replaced.count if replaced else 0
         is_followed = bool(cluster.etcd.tls) or node in (self._trusted_node, *layout.list_etcd_nodes(cluster))
         return EtcdSearch(successor=node, revision=revision, replacements=replacements, is_followed=is_followed)
 

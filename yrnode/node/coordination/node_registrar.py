@@ -235,10 +235,7 @@ class NodeRegistrar:
 
 def _decode_holder(kv: KeyValue | None) -> NodeRegistration | None:
     """None if the name is free. A key without a lease or with an invalid value is not a daemon's."""
-    try:
-        return codec.decode_as(NodeRegistration, kv.value) if kv is not None and kv.lease else None
-    except codec.InvalidValueError:
-        return None
+    return codec.decode_if_valid(NodeRegistration, kv) if kv and kv.lease else None
 
 
 def compute_owner_id(state_dir: Path) -> str:
