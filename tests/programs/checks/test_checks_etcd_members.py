@@ -45,7 +45,7 @@ async def client() -> AsyncIterator[EtcdMemberClient]:
 async def context(trio: list[Etcd], client: EtcdMemberClient) -> AsyncIterator[CheckContext]:
     """The context on the node of the first member."""
     store = Store([trio[0].url], timeout_s=2.0)
-    yield replace(create_context(), local_store=store, member_client=client)
+    yield replace(create_context(), store=store, member_client=client)
     await store.close()
 
 
@@ -124,8 +124,7 @@ async def test_a_member_of_another_cluster_than_the_majority_fails(
 async def test_members_can_be_listed_added_and_removed(
     trio: list[Etcd], context: CheckContext, client: EtcdMemberClient
 ) -> None:
-    assert context.local_store is not None
-    await context.local_store.put(KEY, b"uuid")
+    await context.store.put(KEY, b"uuid")
     cluster = await client.get_active_cluster("n1", trio[1].url, KEY)
     assert cluster is not None
     assert (cluster.node, cluster.etcd_data_id) == ("n1", "uuid")

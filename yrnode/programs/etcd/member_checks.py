@@ -16,7 +16,6 @@ from yrnode.policy.components.etcd_member import get_quorum_size
 from yrnode.programs.base.checks.check_context import Check, CheckSubject
 from yrnode.programs.base.checks.http import classify_request_error
 from yrnode.store.errors import StoreError, StoreRejected
-from yrnode.store.etcd import Store
 from yrnode.store.operations import Alarm, Status
 from yrnode.timing import run_with_timeout
 
@@ -25,24 +24,17 @@ NEARLY_FULL_RATIO = 0.9
 _ALARM_ERRORS = ("database space exceeded", "corrupt cluster")
 
 
-class _EtcdCheck(Check):
-    params: EtcdParams
-
-    @property
-    def _member(self) -> Store:
-        """A client of this node's member alone: the answers of other members do not count."""
-        return self.context.local_store or self.context.store
-
-
-class EtcdReadCheck(_EtcdCheck):
+class EtcdReadCheck(Check):
     """A member that responds without a quorum or a leader has not failed: a restart brings no other one back."""
+
+    params: EtcdParams
 
     async def probe(self, subject: CheckSubject) -> CheckResult:
         url = self.params.get("url")
         # With other members, half of the time is left for the second request.
         timeout_s = self.spec.timeout_s / (2 if url else 1)
         try:
-            await run_with_timeout(self._member.get(self.params["key"]), timeout_s)
+            await run_with_timeout(self.context.store.get(self.params["key"]), timeout_s)
         except StoreRejected as e:
             # etcd responds and rejects this client. A restart would not change that.
             return unknown(f"linearizable read: {e}")
@@ -93,19 +85,21 @@ class EtcdQuorumCheck(Check):
         return ok(available + (f", missing: {', '.join(missing)}" if missing else ""))
 
 
-class EtcdWriteCheck(_EtcdCheck):
+class EtcdWriteCheck(Check):
+    params: EtcdParams
+
     async def probe(self, subject: CheckSubject) -> CheckResult:
         key = self.params["key"]
         value = f"{subject.instance} {time.time_ns()}".encode()
         rejection = ""
         try:
             try:
-                await self._member.put(key, value)
+                await self.context.store.put(key, value)
             except StoreRejected as e:
                 if not any(error in str(e) for error in _ALARM_ERRORS):
                     raise
                 rejection = str(e)
-            stored = await self._member.get(key)
+            stored = await self.context.store.get(key)
         except StoreError as e:
             return classify_request_error(e, f"write and read: {e}")
         if rejection:
@@ -116,12 +110,14 @@ class EtcdWriteCheck(_EtcdCheck):
         return ok("write and linearizable read answered")
 
 
-class EtcdAlarmCheck(_EtcdCheck):
+class EtcdAlarmCheck(Check):
     """Alarms of all members and the database size. A restart does not help: an alarm remains until it is disarmed."""
+
+    params: EtcdParams
 
     async def probe(self, subject: CheckSubject) -> CheckResult:
         try:
-            status = await self._member.status()
+            status = await self.context.store.status()
         except StoreError as e:
             return unknown(f"cannot read the status: {e}")
         quota = status.quota or self.params["quota"]

@@ -110,7 +110,7 @@ class EtcdMembership(LifecycleHooks):
 
     def extend_check_context(self, context: CheckContext) -> CheckContext:
         """The checks of this member need clients that talk to it alone."""
-        return replace(context, local_store=self._local_store, member_client=self._member_client)
+        return replace(context, store=self._local_store, member_client=self._member_client)
 
     def list_start_conditions(self) -> Sequence[StartCondition]:
         return [

@@ -39,12 +39,12 @@ class CheckContext:
 
     http: aiohttp.ClientSession
     store: Store
+    """For the checks of etcd, it reaches only this node's member: the answers of other members do not count."""
     get_etcd_available_s: Callable[[], float]
     """For how many seconds etcd has been available without interruption."""
     loop_monitor: LoopMonitor = field(default_factory=LoopMonitor)
-    local_store: Store | None = None
-    """This and `member_client` reach this node's own etcd member, if it has one."""
     member_client: EtcdMemberClient | None = None
+    """Only for the checks of etcd."""
     redact: Callable[[str], str] = field(default_factory=Redactor)
     shared: dict[Any, Any] = field(default_factory=dict)
     """What only the checks of one program share, by its class, or by its class and names."""
