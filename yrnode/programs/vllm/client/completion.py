@@ -40,11 +40,6 @@ _NOT_FINITE = "Out of range float values"
 
 
 @dataclass
-class _LearnedKind:
-    kind: ServerKind | None = None
-
-
-@dataclass(frozen=True)
 class ModelServer:
     """A server or router. `key`: its API key, empty for none. `rank`: selects one of several engines behind it.
     `is_decode`: it only takes prompts that a prefill rank has computed (`handshake.py`). `is_encoder`: it only
@@ -58,12 +53,8 @@ class ModelServer:
     is_encoder: bool = False
     first_rank: int = 0
     """With hybrid balancing, a request counts the engines from the server's first one, and the metrics from 0."""
-    learned: _LearnedKind = field(default_factory=_LearnedKind, init=False, compare=False, repr=False)
-
-    @property
-    def kind(self) -> ServerKind | None:
-        """None until it has answered a test request that was sent with this object."""
-        return self.learned.kind
+    kind: ServerKind | None = field(default=None, init=False, compare=False, repr=False)
+    """None until it has answered a test request that was sent with this object."""
 
     @property
     def generates(self) -> bool:
@@ -123,11 +114,11 @@ async def request_token(
         status, body = await _request_kind(http, server, kind, prompt, {})
         result = evaluate_completion(status, body, by_router=by_router, kind=kind)
         if result.status is CheckStatus.OK:
-            server.learned.kind = kind
+            server.kind = kind
             result = replace(result, measurements={"prompt_tokens": count_prompt_tokens(body)})
         elif status in _NO_ROUTE:
             # A rollout may have put another model behind a router.
-            server.learned.kind = None
+            server.kind = None
         if result.status is not CheckStatus.UNKNOWN or status not in _OTHER_KIND:
             return result
         rejections.append((describe_error(body).endswith("Not Found"), result))
