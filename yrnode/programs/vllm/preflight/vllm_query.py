@@ -44,19 +44,14 @@ class Unavailable(BaseException):
     """The stage needs something that the query does not have."""
 
 
-class MissingCache:
-    """Takes the place of the KV cache's layout, which only a worker with a device can compute."""
+class Placeholder:
+    """Takes the place of what only a worker with a device can create. Reading an attribute that it lacks stops."""
+
+    def __init__(self, **attributes: str) -> None:
+        vars(self).update(attributes)
 
     def __getattr__(self, name: str) -> NoReturn:
         raise Stopped
-
-
-class PartialWorker(MissingCache):
-    """The attributes with which the store's worker begins to choose its backend."""
-
-    def __init__(self, backend: str, kv_role: str) -> None:
-        self.backend = backend
-        self.kv_role = kv_role
 
 
 def check_commands(module: str, commands: list[dict[str, Any]], uid: int) -> list[list[str]]:
@@ -209,15 +204,17 @@ def check_connectors(transfer: Any, config: Any) -> None:
         check_connectors(type(transfer)(**inner), config)
     if connector.__name__ == STORE:
         backend = str(extra.get("backend", "mooncake")).lower()
-        check_backend(connector.__module__.rpartition(".")[0], PartialWorker(backend, transfer.kv_role))
+        # The attributes with which the store's worker begins to choose its backend.
+        worker = Placeholder(backend=backend, kv_role=transfer.kv_role)
+        check_backend(connector.__module__.rpartition(".")[0], worker)
     if config and connector.__module__.startswith("vllm_ascend.") and connector.__name__ in CHECKED_CONSTRUCTORS:
         check_constructor(connector, transfer, config)
 
 
-def check_backend(package: str, worker: PartialWorker) -> None:
+def check_backend(package: str, worker: Placeholder) -> None:
     module = importlib.import_module(f"{package}.pool_worker")
     backends = getattr(module, "backend_map", None)
-    name = worker.backend
+    name: str = worker.backend
     if backends is None:
         return
     if name in backends:
@@ -230,10 +227,10 @@ def check_backend(package: str, worker: PartialWorker) -> None:
         raise ValueError(f"vllm-ascend has no backend {name}, only {', '.join(backends)}")
 
 
-def check_backend_conditions(module: Any, worker: PartialWorker) -> None:
+def check_backend_conditions(module: Any, worker: Placeholder) -> None:
     """Run the worker's own assertions before it creates the backend, such as that about the driver's version."""
     try:
-        module.KVPoolWorker._init_backend(worker, MissingCache(), {})
+        module.KVPoolWorker._init_backend(worker, Placeholder(), {})
     except AssertionError:
         raise
     except (Stopped, Exception):
@@ -251,7 +248,7 @@ def check_constructor(connector: Any, transfer: Any, config: Any) -> None:
     config = copy.copy(config)
     config.kv_transfer_config = transfer
     try:
-        connector(config, role, MissingCache())
+        connector(config, role, Placeholder())
     except (Stopped, Exception) as e:
         module = importlib.import_module(connector.__module__)
         if isinstance(e, (ValueError, AssertionError)) and list_frames(e)[-1].filename == module.__file__:
