@@ -37,10 +37,6 @@ FIRST_ROUND_ATTEMPTS = 3
 """A rollout waits for the first round, which is repeated if a probe gets no answer."""
 
 
-class _Senders(dict[str, dict[ProbingCheck, CheckSubject]]):
-    """By group: the running check of each engine on this node."""
-
-
 class AnswersCheck(ProbingCheck):
     """measurements: `broken`, `collapsed`."""
 
@@ -49,13 +45,13 @@ class AnswersCheck(ProbingCheck):
     def __init__(self, spec: CheckSpec, context: CheckContext) -> None:
         super().__init__(spec, context)
         self._records = self.shared.answer_records
-        self._senders = context.get_shared(_Senders).setdefault(self.params["group"], {})
         self._model = self.params["weights"]
         self._random = Random()  # noqa: S311  protects no secret
         self._kinds = [kind for kind in PROBES if kind != CHAT or not self.params["is_prefill"]]
         if not self.server.is_decode:
             self._kinds += [CACHE, SHARED_CACHE] if self.params["shares_cache"] else [CACHE]
         group = self.params["group"]
+        self._senders = context.get_shared(Recall, group, SHARED_CACHE).senders
         self._recalls = {kind: context.get_shared(Recall, group, kind) for kind in self._kinds if kind not in PROBES}
         for recall in self._recalls.values():
             recall.length.record_start()

@@ -24,10 +24,14 @@ _UNAVAILABLE = 503
 
 @dataclass
 class Recall:
-    """One kind of probe, for the ranks of a group on this node. `hit`: of the last probe."""
+    """One kind of probe, for the ranks of a group on this node. `hit`: of the last probe.
+
+    `senders`: for `shared-cache`, the running check of each engine.
+    """
 
     length: PromptLength = field(default_factory=PromptLength)
     hit: Hit = Hit.NONE
+    senders: dict[ProbingCheck, CheckSubject] = field(default_factory=dict)
     _sent_at: float = -math.inf
     _sent_words: int = 0
     _lock: asyncio.Lock = field(default_factory=asyncio.Lock)
