@@ -21,7 +21,7 @@ from tests.support.rank_client import ask, url
 from yrnode.config.layout import get_worker_address
 from yrnode.config.load import load_cluster
 from yrnode.programs.datasystem import kv_benchmark
-from yrnode.programs.datasystem.kv_benchmark import PREFIX, KvBenchmark, run_benchmark
+from yrnode.programs.datasystem.kv_benchmark import PREFIX, KvBenchmark
 from yrnode.programs.datasystem.worker_kv import HELPER
 
 pytestmark = pytest.mark.long
@@ -118,7 +118,7 @@ def test_an_interrupted_check_leaves_no_keys(
     keys = [f"{PREFIX}interrupted-4096-{i}" for i in range(400)]
 
     async def interrupted() -> int:
-        task = asyncio.create_task(run_benchmark(ask))
+        task = asyncio.create_task(ask.run())
         deadline = time.monotonic() + 30
         while not (found := await asyncio.to_thread(count_existing, getter, keys)):
             assert time.monotonic() < deadline

@@ -24,13 +24,7 @@ from yrnode.model.text import sanitize_text
 from yrnode.model.units import format_size, parse_size
 from yrnode.programs.base.spec import environment, proxy_variables
 from yrnode.programs.base.spec.python_programs import find_script_python
-from yrnode.programs.datasystem.kv_benchmark import (
-    MAX_CONCURRENCY,
-    BenchmarkError,
-    KvBenchmark,
-    explain_size_limit,
-    run_benchmark,
-)
+from yrnode.programs.datasystem.kv_benchmark import MAX_CONCURRENCY, BenchmarkError, KvBenchmark, explain_size_limit
 
 if TYPE_CHECKING:
     from yrnode.interface.commands import KvCheckJson
@@ -121,7 +115,7 @@ def _create_benchmark(
 
 async def _run_benchmark(benchmark: KvBenchmark) -> Any:
     """Return None if interrupted."""
-    task = asyncio.ensure_future(run_benchmark(benchmark))
+    task = asyncio.ensure_future(benchmark.run())
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
         asyncio.get_running_loop().add_signal_handler(number, task.cancel)
     try:

@@ -24,7 +24,6 @@ from yrnode.programs.datasystem.kv_benchmark import (
     SizeResult,
     compute_latencies,
     explain_size_limit,
-    run_benchmark,
 )
 
 # Each key is a file. `n` is the number of the key.
@@ -84,7 +83,7 @@ async def cache(tmp_path: Path) -> AsyncIterator[Cache]:
 
 
 async def test_all_values_are_read_back(cache: Cache) -> None:
-    (small, large), remaining = await run_benchmark(cache.create_benchmark(sizes=(10, 1000)))
+    (small, large), remaining = await cache.create_benchmark(sizes=(10, 1000)).run()
     assert (small.passed, small.hits, large.size, large.hits, remaining) == (True, 10, 1000, 10, 0)
     assert small.to_dict()["set_ms"] == {"p50": 1.0, "p99": 1.0}
     assert small.to_dict()["get_ms"] == {"p50": 2.0, "p99": 2.0}
@@ -92,9 +91,9 @@ async def test_all_values_are_read_back(cache: Cache) -> None:
 
 
 async def test_concurrent_requests_have_one_helper_each_but_not_more_than_keys(cache: Cache) -> None:
-    (result,), _ = await run_benchmark(cache.create_benchmark(concurrency=3))
+    (result,), _ = await cache.create_benchmark(concurrency=3).run()
     assert (result.passed, result.hits, len(cache.python.pids)) == (True, 10, 3)
-    (result,), _ = await run_benchmark(cache.create_benchmark(concurrency=3, count=2))
+    (result,), _ = await cache.create_benchmark(concurrency=3, count=2).run()
     assert (result.passed, len(cache.python.pids)) == (True, 5)
 
 
@@ -111,7 +110,7 @@ async def test_concurrent_requests_have_one_helper_each_but_not_more_than_keys(c
 async def test_values_that_are_not_read_back_are_counted(
     cache: Cache, body: str, expected: tuple[int, int, int, int]
 ) -> None:
-    (result,), remaining = await run_benchmark(cache.create_benchmark(body))
+    (result,), remaining = await cache.create_benchmark(body).run()
     assert (result.hits, result.misses, result.mismatches, result.errors) == expected
     assert (result.passed, remaining) == (False, 0)
     assert bool(result.error) == bool(result.errors)
@@ -132,13 +131,13 @@ async def test_a_failed_helper_ends_the_benchmark_and_the_keys_are_deleted(
 ) -> None:
     monkeypatch.setattr(kv_benchmark, "CALL_TIMEOUT_S", 1.5)
     with pytest.raises(BenchmarkError, match=error):
-        await run_benchmark(cache.create_benchmark(body, concurrency=concurrency))
+        await cache.create_benchmark(body, concurrency=concurrency).run()
 
 
 @pytest.mark.parametrize("concurrency", [1, 3])
 async def test_the_keys_of_a_cancelled_benchmark_are_deleted(cache: Cache, concurrency: int) -> None:
     benchmark = cache.create_benchmark("if call == 'get' and n > 5: time.sleep(1)", concurrency=concurrency)
-    task = asyncio.create_task(run_benchmark(benchmark))
+    task = asyncio.create_task(benchmark.run())
     await until(lambda: len(cache.keys) == 10, 20.0)
     task.cancel()
     with pytest.raises(asyncio.CancelledError):
@@ -148,12 +147,12 @@ async def test_the_keys_of_a_cancelled_benchmark_are_deleted(cache: Cache, concu
 async def test_a_benchmark_has_a_maximum_duration(cache: Cache, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(kv_benchmark, "MAX_DURATION_S", 1.0)
     with pytest.raises(BenchmarkError, match="within 1 s"):
-        await run_benchmark(cache.create_benchmark("time.sleep(0.2)", count=1000))
+        await cache.create_benchmark("time.sleep(0.2)", count=1000).run()
 
 
 async def test_keys_that_cannot_be_deleted_are_counted(cache: Cache) -> None:
     benchmark = cache.create_benchmark("if call == 'delete': answer(error='no'); continue")
-    (result,), remaining = await run_benchmark(benchmark)
+    (result,), remaining = await benchmark.run()
     assert (result.passed, remaining) == (True, 10)
     for key in cache.keys:
         assert key.startswith(PREFIX)
@@ -163,7 +162,7 @@ async def test_keys_that_cannot_be_deleted_are_counted(cache: Cache) -> None:
 async def test_a_missing_worker_is_reported_without_the_sdk(cache: Cache) -> None:
     cache.address = f"127.0.0.1:{free_port()}"
     with pytest.raises(BenchmarkError, match=f"{cache.address}: Connection refused"):
-        await run_benchmark(cache.create_benchmark())
+        await cache.create_benchmark().run()
     assert cache.python.pids == []
 
 
@@ -171,7 +170,7 @@ async def test_an_interpreter_without_the_sdk_is_reported(cache: Cache) -> None:
     benchmark = cache.create_benchmark()
     Path(benchmark.python).write_text(f'#!/bin/sh\nexec {sys.executable} -S "$@"\n')
     with pytest.raises(BenchmarkError, match="No module named 'yr'"):
-        await run_benchmark(benchmark)
+        await benchmark.run()
 
 
 @given(st.lists(st.floats(0, 100), min_size=1, max_size=300))

@@ -37,23 +37,6 @@ class BenchmarkError(Exception):
     """The benchmark could not run. The message is one line."""
 
 
-@dataclass(frozen=True)
-class KvBenchmark:
-    """`write_address`, `read_address`: the workers' host:port. `sizes` in bytes. `count`: keys of each size.
-
-    `python`: an interpreter that has the SDK.
-    """
-
-    write_address: str
-    read_address: str
-    sizes: tuple[int, ...]
-    count: int
-    concurrency: int
-    python: str
-    env: Mapping[str, str]
-    log: Path
-
-
 @dataclass
 class SizeResult:
     """The result for all keys of one size. `durations`: of each successful call, in seconds."""
@@ -104,55 +87,64 @@ def compute_latencies(seconds: Sequence[float]) -> LatenciesJson:
     return {"p50": get_percentile(50), "p99": get_percentile(99)}
 
 
-async def run_benchmark(benchmark: KvBenchmark) -> tuple[list[SizeResult], int]:
-    """Return the result for each size, and the number of keys that could not be deleted.
+@dataclass
+class KvBenchmark:
+    """One run. `write_address`, `read_address`: the workers' host:port. `sizes` in bytes. `count`: keys of each size.
 
-    Cancel it to stop early. The keys are deleted then, too.
+    `python`: an interpreter that has the SDK.
     """
-    run = _Run(benchmark)
-    try:
-        await _run_all([run.measure_sizes()])
-    except asyncio.TimeoutError:
-        advice = "use fewer keys: --count, --sizes"
-        raise BenchmarkError(f"not done within {MAX_DURATION_S:.0f} s; {advice}") from None
-    finally:
-        remaining = await run.clean_up()
-    return run.results, remaining
 
+    write_address: str
+    read_address: str
+    sizes: tuple[int, ...]
+    count: int
+    concurrency: int
+    python: str
+    env: Mapping[str, str]
+    log: Path
+    _helpers: list[KvHelper] = field(default_factory=list, init=False)
+    _keys: list[str] = field(default_factory=list, init=False)
+    _results: list[SizeResult] = field(default_factory=list, init=False)
 
-class _Run:
-    def __init__(self, benchmark: KvBenchmark) -> None:
-        self._benchmark = benchmark
-        self._helpers: list[KvHelper] = []
-        self._keys: list[str] = []
-        self.results: list[SizeResult] = []
+    async def run(self) -> tuple[list[SizeResult], int]:
+        """Return the result for each size, and the number of keys that could not be deleted.
 
-    async def measure_sizes(self) -> None:
-        benchmark = self._benchmark
-        for address in dict.fromkeys((benchmark.write_address, benchmark.read_address)):
+        Cancel it to stop early. The keys are deleted then, too.
+        """
+        try:
+            await _run_all([self._measure_sizes()])
+        except asyncio.TimeoutError:
+            advice = "use fewer keys: --count, --sizes"
+            raise BenchmarkError(f"not done within {MAX_DURATION_S:.0f} s; {advice}") from None
+        finally:
+            remaining = await self._clean_up()
+        return self._results, remaining
+
+    async def _measure_sizes(self) -> None:
+        for address in dict.fromkeys((self.write_address, self.read_address)):
             await _check_port(address)
-        await _run_all(self._start_helper() for _ in range(min(benchmark.concurrency, benchmark.count)))
+        await _run_all(self._start_helper() for _ in range(min(self.concurrency, self.count)))
         run_id = secrets.token_hex(6)
-        for size in benchmark.sizes:
-            keys = [f"{PREFIX}{run_id}-{size}-{i}" for i in range(benchmark.count)]
+        for size in self.sizes:
+            keys = [f"{PREFIX}{run_id}-{size}-{i}" for i in range(self.count)]
             result = SizeResult(size, len(keys))
-            self.results.append(result)
+            self._results.append(result)
             digests: dict[str, str] = {}
             await self._distribute(keys, partial(self._set, result, digests))
             await self._distribute(list(digests), partial(self._get, result, digests))
 
     async def _start_helper(self) -> None:
-        python = self._benchmark.python
-        log = self._benchmark.log
-        args = (TIMEOUT_MS, TTL_S, self._benchmark.write_address, self._benchmark.read_address)
+        args = (TIMEOUT_MS, TTL_S, self.write_address, self.read_address)
         try:
-            helper = KvHelper(python, args, self._benchmark.env, log)
+            helper = KvHelper(self.python, args, self.env, self.log)
         except OSError as e:
-            raise BenchmarkError(f"cannot start the SDK helper with {python}: {e.strerror}") from None
+            raise BenchmarkError(f"cannot start the SDK helper with {self.python}: {e.strerror}") from None
         self._helpers.append(helper)
         error = await helper.wait_until_loaded(SDK_LOAD_TIMEOUT_S)
         if error != "":
-            raise BenchmarkError(f"{python} cannot load the datasystem's SDK: {error or f'no answer; see {log}'}")
+            raise BenchmarkError(
+                f"{self.python} cannot load the datasystem's SDK: {error or f'no answer; see {self.log}'}"
+            )
         answer = await self._call(helper, {"call": "connect"})
         if "error" in answer:
             raise BenchmarkError(f"cannot connect to the worker: {answer['error']}")
@@ -190,10 +182,10 @@ class _Run:
         except asyncio.TimeoutError:
             raise BenchmarkError(f"an SDK call has not returned within {CALL_TIMEOUT_S:.0f} s") from None
         if answer is None:
-            raise BenchmarkError(f"the SDK helper has exited during a call; see {self._benchmark.log}")
+            raise BenchmarkError(f"the SDK helper has exited during a call; see {self.log}")
         return answer
 
-    async def clean_up(self) -> int:
+    async def _clean_up(self) -> int:
         """Delete all keys and end the helpers. Return how many keys remain."""
         # First those that were cancelled during a call: they may still set their key.
         await asyncio.gather(*(helper.close() for helper in self._helpers if not helper.usable))
