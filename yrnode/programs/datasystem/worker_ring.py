@@ -7,7 +7,6 @@ register again, so failures count only once etcd has been available for the chec
 from __future__ import annotations
 
 import asyncio
-from abc import abstractmethod
 from dataclasses import replace
 
 from yrnode.model.check_params import WorkerParams
@@ -22,7 +21,7 @@ REREAD_S = 60.0
 """The ring is read again after this time even if its revision is the same: etcd may have been replaced."""
 
 
-class _RegistrationCheck(Check):
+class WorkerRegistrationCheck(Check):
     params: WorkerParams
 
     async def probe(self, subject: CheckSubject) -> CheckResult:
@@ -41,11 +40,6 @@ class _RegistrationCheck(Check):
         reason = f"not counted, etcd has been available for only {available_s:.0f} s"
         return replace(result, status=CheckStatus.UNKNOWN, detail=f"{result.detail}; {reason}")
 
-    @abstractmethod
-    async def _find_worker(self, keys: DatasystemKeys, address: str) -> CheckResult: ...
-
-
-class WorkerRegistrationCheck(_RegistrationCheck):
     async def _find_worker(self, keys: DatasystemKeys, address: str) -> CheckResult:
         key = keys.worker(address)
         found = await self.context.store.get(key)
@@ -57,7 +51,9 @@ class WorkerRegistrationCheck(_RegistrationCheck):
         return fail(f"{key}: {state or found.value[:40]!r} instead of ready")
 
 
-class WorkerRingCheck(_RegistrationCheck):
+class WorkerRingCheck(WorkerRegistrationCheck):
+    """The same check with the ring as the place where the worker must be registered."""
+
     _ring: RingReader | None = None
 
     async def _find_worker(self, keys: DatasystemKeys, address: str) -> CheckResult:
