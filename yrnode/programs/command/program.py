@@ -2,26 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from dataclasses import replace
 
 from yrnode.model.layout import SERVICE
 from yrnode.model.versions import SECOND_VERSION
 from yrnode.programs.base.exit_causes import explain_by_last_message
-from yrnode.programs.base.hooks import LifecycleHooks, StartCondition
 from yrnode.programs.base.process_check import PROCESS
 from yrnode.programs.base.program import CheckDescription, Program
 from yrnode.programs.command import service_checks, service_spec
 from yrnode.programs.command.rollout import ROLLOUT
-from yrnode.programs.vllm.lifecycle.devices import DeviceMonitor
-
-
-class _ServiceHooks(LifecycleHooks):
-    def list_start_conditions(self) -> Sequence[StartCondition]:
-        """A service that runs a part of a rank waits for its NPUs, as a rank does."""
-        devices: DeviceMonitor = self._context.shared.setdefault(DeviceMonitor, DeviceMonitor())
-        return [StartCondition(lambda: devices.find_busy_device(self._view))]
-
+from yrnode.programs.vllm.lifecycle.devices import DeviceHooks
 
 CHECKS = (
     replace(PROCESS, added_in=SECOND_VERSION),
@@ -39,5 +29,6 @@ PROGRAM = Program(
     explain_exit=explain_by_last_message,
     checks=CHECKS,
     list_executables=service_spec.list_executables,
-    create_hooks=_ServiceHooks,
+    # A service that runs a part of a rank waits for its NPUs, as a rank does.
+    create_hooks=DeviceHooks,
 )

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.snapshot import ComponentView
+from yrnode.programs.base.hooks import LifecycleHooks, StartCondition
 from yrnode.programs.base.preflight.command import run_command
 from yrnode.programs.vllm.preflight import npus
 from yrnode.programs.vllm.preflight.npu_smi import NpuDevice, parse_npu_info
@@ -40,6 +41,12 @@ class DeviceMonitor:
                 message = f"cannot start: the memory of NPU {number} is still in use by {users}"
                 return Cause(Reason.DEVICE_BUSY, message, f"{device.used_mb} of {device.total_mb} MB", rank.name)
         return None
+
+
+class DeviceHooks(LifecycleHooks):
+    def list_start_conditions(self) -> Sequence[StartCondition]:
+        devices: DeviceMonitor = self._context.shared.setdefault(DeviceMonitor, DeviceMonitor())
+        return [StartCondition(lambda: devices.find_busy_device(self._view))]
 
 
 def _read_devices(env: Mapping[str, str]) -> dict[int, NpuDevice]:

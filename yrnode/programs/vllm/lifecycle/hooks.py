@@ -15,8 +15,8 @@ from yrnode.model.spec import ComponentSpec
 from yrnode.policy.group.serving import is_stopping_after_failure
 from yrnode.process.instance import Instance
 from yrnode.process.paths import open_regular
-from yrnode.programs.base.hooks import HookContext, LifecycleHooks, StartCondition
-from yrnode.programs.vllm.lifecycle.devices import DeviceMonitor
+from yrnode.programs.base.hooks import HookContext
+from yrnode.programs.vllm.lifecycle.devices import DeviceHooks
 from yrnode.programs.vllm.logs.engine_errors import find_fatal_exception, find_last_exception, read_failure_output
 from yrnode.programs.vllm.spec.compiled_files import prepare_compile_dir
 from yrnode.programs.vllm.spec.vllm_watchdog import prepare_stack_dumps
@@ -27,16 +27,12 @@ _EXPERT_KEY_SUFFIX = "_experts"
 """Each family of models has a key of its own for their number, such as `num_experts` or `n_routed_experts`."""
 
 
-class RankHooks(LifecycleHooks):
+class RankHooks(DeviceHooks):
     def __init__(self, name: str, context: HookContext) -> None:
         super().__init__(name, context)
-        self._devices: DeviceMonitor = context.shared.setdefault(DeviceMonitor, DeviceMonitor())
         self._extra_arguments: tuple[str, ...] = ()
         self._extra_env: Mapping[str, str] = {}
         self._lockstep: Future[bool] = Future()
-
-    def list_start_conditions(self) -> Sequence[StartCondition]:
-        return [StartCondition(lambda: self._devices.find_busy_device(self._view))]
 
     def prepare_files(self) -> None:
         self._extra_arguments = prepare_stack_dumps(self._view.spec)
