@@ -7,12 +7,11 @@ from yrnode.programs.base.preflight import programs
 from yrnode.programs.base.preflight.finding import Checks, Executable, Finding, PreflightContext, Stage
 from yrnode.programs.base.spec.host import Host
 from yrnode.programs.router import keepalived_spec
-from yrnode.programs.router.router_spec import find_program
+from yrnode.programs.router.router_spec import find_node_router, find_program
 
 
 def list_executables(host: Host) -> list[Executable]:
-    router = host.cluster.router
-    if router is None or host.node not in router.all_nodes:
+    if (router := find_node_router(host)) is None:
         return []
     key, argv = find_program(host, router)
     own = Executable(key, argv, host.engine_env, must_be_protected=router.kind != "command")
@@ -38,8 +37,8 @@ def list_checks(stage: Stage) -> Checks:
 
 
 def check_script(context: PreflightContext) -> list[Finding]:
-    router = context.host.cluster.router
-    if router is None or context.host.node not in router.all_nodes or router.script is None:
+    router = find_node_router(context.host)
+    if router is None or router.script is None:
         return []
     if not router.script.is_file():
         message = f"router.script: there is no file {router.script}"

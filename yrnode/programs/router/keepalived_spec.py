@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import shlex
-from dataclasses import replace
 
 from yrnode.config.router import Router
 from yrnode.model.layout import KEEPALIVED, SERVICE
@@ -71,11 +70,14 @@ def build_specs(host: Host) -> list[ComponentSpec]:
     keepalived = environment.find_program(host.cluster.bin.keepalived, env)
     # Without a virtual server it runs only VRRP. A build without LVS would read --vrrp as --vrrp_pid.
     flags = ("--dont-fork", "--log-console", "--no-syslog", format_config_flag(config))
+    # If the rules cannot be loaded, the service fails with the message of nft.
+    load = shlex.join((*nft, "--file", str(rules)))
+    loading = ("/bin/sh", "-c", f'{load} && exec "$@"', "sh")
     spec = ComponentSpec(
         KEEPALIVED,
         SERVICE,
         Tier.SERVICE,
-        (*keepalived, *flags, f"--pid={pid_file}", f"--vrrp_pid={vrrp_pid_file}"),
+        (*loading, *keepalived, *flags, f"--pid={pid_file}", f"--vrrp_pid={vrrp_pid_file}"),
         env,
         host.get_working_dir(KEEPALIVED),
         host.get_log_file(KEEPALIVED),
@@ -91,12 +93,7 @@ def build_specs(host: Host) -> list[ComponentSpec]:
             repair_script: format_repair_script(settings, nft, rules),
         },
     )
-    return [_prepend_loading(spec, (*nft, "--file", str(rules)))]
-
-
-def _prepend_loading(spec: ComponentSpec, command: tuple[str, ...]) -> ComponentSpec:
-    """If the rules cannot be loaded, the service fails with the message of nft."""
-    return replace(spec, argv=("/bin/sh", "-c", f'{shlex.join(command)} && exec "$@"', "sh", *spec.argv))
+    return [spec]
 
 
 def build_reload_command(spec: ComponentSpec) -> tuple[str, ...]:

@@ -19,10 +19,8 @@ from yrnode.programs.vllm.checks.prompt_timing import schedule_prompts
 
 
 def _build_specs(host: Host) -> list[ComponentSpec]:
-    router = host.cluster.router
-    if router is None or host.node not in router.all_nodes:
-        return []
-    return [*keepalived_spec.build_specs(host), router_spec.build_spec(host)]
+    router = router_spec.find_node_router(host)
+    return [*keepalived_spec.build_specs(host), router_spec.build_spec(host, router)] if router else []
 
 
 class _RouterHooks(LifecycleHooks):

@@ -51,6 +51,12 @@ PROMETHEUS_PORT = 29000
 """The default of vllm-router, which does not start if the port is in use."""
 
 
+def find_node_router(host: Host) -> Router | None:
+    """None if this node runs no router."""
+    router = host.cluster.router
+    return router if router and host.node in router.all_nodes else None
+
+
 def find_program(host: Host, router: Router) -> tuple[str, tuple[str, ...]]:
     """The key of the cluster file that names the router's program, and its command."""
     programs = host.cluster.bin
@@ -82,11 +88,8 @@ def _list_imports(file: Path) -> set[str]:
     return set(_IMPORT.findall(read_text(file))) - sys.stdlib_module_names
 
 
-def build_spec(host: Host) -> ComponentSpec:
+def build_spec(host: Host, router: Router) -> ComponentSpec:
     cluster = host.cluster
-    router = host.cluster.router
-    if router is None:
-        raise UsageError("router: it is missing")
     key, command = find_program(host, router)
     if not command:
         raise UsageError(f"{key}: it is missing; write the router's command")
