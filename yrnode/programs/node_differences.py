@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
+from typing import TYPE_CHECKING
 
 from yrnode import __version__
 from yrnode.config.cluster import Cluster
@@ -20,6 +21,9 @@ from yrnode.store.connect import connect
 from yrnode.store.errors import StoreError
 from yrnode.store.keys import ClusterKeys
 from yrnode.timing import run_with_timeout
+
+if TYPE_CHECKING:
+    from yrnode.interface.status import PeerJson
 
 NAME = "other nodes"
 CLOCKS = "clocks of other nodes"
@@ -67,16 +71,13 @@ async def _read_registrations(cluster: Cluster) -> dict[str, NodeRegistration]:
     return registrations
 
 
-def parse_peer_status(peers: Mapping[str, Mapping[str, object]]) -> dict[str, OtherNode]:
+def parse_peer_status(peers: Mapping[str, PeerJson]) -> dict[str, OtherNode]:
     """The registered nodes in `peers` of the daemon's status."""
-    nodes = {}
-    for name, peer in peers.items():
-        differences = peer.get("differences")
-        offset_s = peer.get("clock_offset_s")
-        if peer.get("up"):
-            lines = [str(line) for line in differences] if isinstance(differences, list) else []
-            nodes[name] = OtherNode(lines, float(offset_s) if isinstance(offset_s, int | float) else None)
-    return nodes
+    return {
+        name: OtherNode(peer.get("differences", []), peer.get("clock_offset_s"))
+        for name, peer in peers.items()
+        if peer.get("up")
+    }
 
 
 def evaluate_node_differences(others: Mapping[str, OtherNode], nodes: Collection[str]) -> list[Finding]:

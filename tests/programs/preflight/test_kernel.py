@@ -181,7 +181,7 @@ def test_ports_in_the_ephemeral_range(low: int, high: int, reserved: str, cure: 
 @given(st.sets(st.integers(1, 65535), max_size=30))
 def test_formatted_port_spans_can_be_parsed(numbers: set[int]) -> None:
     text = ports.format_port_spans(sorted(numbers))
-    assert {p for first, last in ports.parse_port_spans(text) for p in range(first, last + 1)} == numbers
+    assert ports.parse_port_spans(text) == numbers
 
 
 def test_the_range_of_a_host(tmp_path: Path) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 
 from yrnode.model.memory import MemoryRequirement, MemoryStatus
+from yrnode.process.control_group import read_numbers
 from yrnode.programs.base.preflight.finding import Finding, PreflightContext
 from yrnode.programs.base.spec import memory
 
@@ -35,7 +36,7 @@ def _check_worker_memory(context: PreflightContext, need: MemoryRequirement) -> 
     if context.node_running:
         return [Finding.not_applicable(name, "used by the running worker"), *recommend_huge_pages(need)]
     plain = memory.read_available_memory(False, context.root)
-    page_size = parse_huge_page_size(context.read_host_file("/proc/meminfo"))
+    page_size = read_numbers(context.root / "proc/meminfo").get("Hugepagesize", 0) * 1024
     if plain is None or (need.huge_pages and not page_size):
         return [Finding.not_applicable(name, "not reported by the kernel")]
     huge = memory.read_available_memory(True, context.root) if need.huge_pages else None
@@ -51,12 +52,6 @@ def evaluate_start_timeout(size: int, huge: bool, timeout_s: float) -> list[Find
     needed = f"{HUGE_PAGES_START_S:.0f} s for {size // _MIB} MiB of huge pages, according to the deployment guide"
     advice = f"write start_timeout: {HUGE_PAGES_START_S:.0f}s under datasystem"
     return [Finding.warning(START, f"{timeout_s:.0f} s", needed, advice)]
-
-
-def parse_huge_page_size(meminfo: str) -> int:
-    """Size of a huge page in bytes, 0 if the kernel has none."""
-    sizes = (int(line.split()[1]) * 1024 for line in meminfo.splitlines() if line.startswith("Hugepagesize:"))
-    return next(sizes, 0)
 
 
 def evaluate_huge_pages(size: int, status: MemoryStatus, page_size: int, available: int) -> Finding:

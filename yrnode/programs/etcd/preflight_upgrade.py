@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import http.client
 import json
+from contextlib import closing
 from urllib.parse import urlsplit
 
 from yrnode.model.errors import UsageError
@@ -75,9 +76,7 @@ def _read_running_versions(context: PreflightContext, url: str) -> tuple[str, st
     if url.startswith("https"):
         tls = load_credentials(context.host.cluster).load_context()
         connection = http.client.HTTPSConnection(address, timeout=TIMEOUT_S, context=tls)
-    try:
+    with closing(connection):
         connection.request("GET", "/version")
         answer = json.loads(connection.getresponse().read(_MAX_ANSWER_BYTES))
-    finally:
-        connection.close()
     return str(answer["etcdserver"]), str(answer["etcdcluster"])

@@ -86,7 +86,7 @@ def check_port_range(context: PreflightContext) -> list[Finding]:
 
 def evaluate_port_range(usages: Iterable[PortUsage], low: int, high: int, reserved: str) -> Finding:
     """`reserved`: as in the kernel's file, for example `2379-2380,6600`."""
-    safe = {port for first, last in parse_port_spans(reserved) for port in range(first, last + 1)}
+    safe = parse_port_spans(reserved)
     unsafe = []
     for usage in usages:
         if ports := [p for p in range(max(low, usage.first), min(high, usage.last) + 1) if p not in safe]:
@@ -101,10 +101,10 @@ def evaluate_port_range(usages: Iterable[PortUsage], low: int, high: int, reserv
     return Finding.warning(RANGE, f"in {low}-{high}: {message}", "ports that the kernel gives to no client", advice)
 
 
-def parse_port_spans(reserved: str) -> list[tuple[int, int]]:
-    """The first and last port of each span."""
+def parse_port_spans(reserved: str) -> set[int]:
+    """The reverse of `format_port_spans`."""
     spans = [span.partition("-") for span in reserved.strip().split(",") if span.strip()]
-    return [(int(first), int(last or first)) for first, _, last in spans]
+    return {port for first, _, last in spans for port in range(int(first), int(last or first) + 1)}
 
 
 def format_port_spans(ports: Sequence[int]) -> str:

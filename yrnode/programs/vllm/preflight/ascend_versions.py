@@ -105,10 +105,6 @@ def _evaluate_version(name: str, version: str, minimum: str, npu: bool, advice: 
     if not version:
         advice = f"mount its files into the container, or {advice}"
         return Finding.warning(name, "the version was not found", needed, advice)
-    match is_at_least(version, minimum):
-        case True:
-            return Finding.ok(name, version, needed)
-        case False:
-            return Finding.blocker(name, version, needed, advice)
-        case _:
-            return Finding.warning(name, f"unknown version format: {version}", needed, advice)
+    if (is_recent := is_at_least(version, minimum)) is None:
+        return Finding.warning(name, f"unknown version format: {version}", needed, advice)
+    return Finding.ok(name, version, needed) if is_recent else Finding.blocker(name, version, needed, advice)

@@ -82,16 +82,11 @@ def evaluate_hash_seeds(sets: Iterable[Mapping[str, str]]) -> list[Finding]:
 def check_npu_copy(context: PreflightContext) -> list[Finding]:
     """Warn of variables for copies between host and NPU that have no effect in the datasystem's client."""
     envs = {spec.name: spec.env for spec in context.select_specs("rank")}
-    return _evaluate_npu_copy(envs, context.host.cluster.datasystem.huge_pages)
-
-
-def _evaluate_npu_copy(envs: Mapping[str, Mapping[str, str]], huge_pages: bool) -> list[Finding]:
-    """`envs`: the variables of each rank."""
     if not envs:
         return [Finding.not_applicable(COPYING, "no rank on this node")]
     ranks_by_note: dict[npu_copy.CopyNote, list[str]] = {}
     for rank, env in envs.items():
-        for note in npu_copy.describe_unused_settings(env, huge_pages):
+        for note in npu_copy.describe_unused_settings(env, context.host.cluster.datasystem.huge_pages):
             ranks_by_note.setdefault(note, []).append(rank)
     return [
         Finding.warning(COPYING, f"{variable} of {', '.join(ranks)}: {problem}", "", advice)
