@@ -18,20 +18,17 @@ from yrnode.programs.command.service_checks import build_checks
 from yrnode.programs.vllm.spec import group_services
 
 
-def list_node_services(host: Host) -> dict[str, Service]:
-    """By their key under `services`."""
-    return layout.list_node_services(host.cluster, host.node)
-
-
 def list_executables(host: Host) -> list[Executable]:
     return [
         Executable(f"services.{key}.argv", spec.argv, host.engine_env, component=spec.name)
-        for key, spec in zip(list_node_services(host), build_specs(host), strict=True)
+        for key, spec in zip(layout.list_node_services(host.cluster, host.node), build_specs(host), strict=True)
     ]
 
 
 def build_specs(host: Host) -> list[ComponentSpec]:
-    return [_build_spec(host, key, service) for key, service in list_node_services(host).items()]
+    return [
+        _build_spec(host, key, service) for key, service in layout.list_node_services(host.cluster, host.node).items()
+    ]
 
 
 def _build_spec(host: Host, key: str, service: Service) -> ComponentSpec:

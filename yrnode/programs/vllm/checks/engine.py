@@ -43,8 +43,7 @@ class EngineCheck(ProcessStateCheck, RankCheck):
     async def probe(self, subject: CheckSubject) -> CheckResult:
         activity = self.get_activity(subject)
         now = self.get_time()
-        known = activity.engine_processes
-        engines = [p for k in known if (p := process_table.read_process(k.pid)) and p.start_ticks == k.start_ticks]
+        engines = [p for k in activity.engine_processes if (p := process_table.find_process(k.pid, k.start_ticks))]
         main = [process] if subject.pid and (process := process_table.read_process(subject.pid)) else []
         if self._is_server_busy([*main, *(p for p in engines if p.comm.startswith(API_SERVER_TITLE))], subject):
             self._busy_at = now

@@ -21,7 +21,6 @@ from yrnode.programs.vllm.client import cache_counters
 from yrnode.programs.vllm.client.engine_metrics import (
     READ_ERRORS,
     EngineReading,
-    counts_rejections_as_errors,
     distribute_load,
     may_be_before,
     parse_metrics_by_engine,
@@ -43,6 +42,8 @@ WAIT_SHARE = 0.8
 SERVERS_AT_ONCE = 16
 READ_TIMEOUT_S = 2.0
 VARIABLE_IGNORED_SINCE = "0.35.0"
+REJECTIONS_COUNTED_SINCE = "0.26.0"
+"""An earlier server may count an invalid request as 5xx, although the client gets status 400."""
 
 
 class EngineProgressCheck(RankCheck):
@@ -117,7 +118,7 @@ class EngineProgressCheck(RankCheck):
             self._metrics_read_at = now
             self._record_cache_counters(subject, page, now)
         if any(activity.client_errors >= CLIENT_ERRORS for activity in activities):
-            self._errors_may_be_rejections = await counts_rejections_as_errors(http, url)
+            self._errors_may_be_rejections = await may_be_before(http, url, REJECTIONS_COUNTED_SINCE)
         starved = [activity for activity in activities if _may_wait_for_full_rank(activity, now)]
         if starved and await self._full_ranks.is_any_working():
             for activity in starved:

@@ -21,7 +21,6 @@ READ_ERRORS = (aiohttp.ClientError, asyncio.TimeoutError, ValueError, KeyError, 
 _RUNNING = b"vllm:num_requests_running{"
 _FINISHED = b"vllm:request_success_total{"
 _HTTP = b"http_requests_total{"
-_COUNTS_REJECTIONS_SINCE = "0.26.0"
 
 
 @dataclass(frozen=True)
@@ -132,11 +131,6 @@ async def read_load(http: aiohttp.ClientSession, url: str) -> int | None:
     """The server's requests in flight, None if it does not count them."""
     page = await read_page(http, f"{url}/load")
     return None if page is None else int(parse_json(page)["server_load"])
-
-
-async def counts_rejections_as_errors(http: aiohttp.ClientSession, url: str) -> bool:
-    """Whether the server may count an invalid request as 5xx, although the client gets status 400."""
-    return await may_be_before(http, url, _COUNTS_REJECTIONS_SINCE)
 
 
 async def may_be_before(http: aiohttp.ClientSession, url: str, release: str) -> bool:
