@@ -22,7 +22,7 @@ from yrnode.programs.vllm.checks.engine_activity import EngineActivity
 from yrnode.programs.vllm.checks.periodic_completion import PeriodicCompletionCheck
 from yrnode.programs.vllm.client.completion import Prompt, create_short_prompt
 from yrnode.programs.vllm.client.engine_metrics import READ_ERRORS, read_engines
-from yrnode.programs.vllm.client.handshake import NotTested, PrefillTimeout, send_through_prefill
+from yrnode.programs.vllm.client.handshake import NotTested, send_through_prefill
 from yrnode.programs.vllm.logs.stack_dumps import describe_dumps
 from yrnode.timing import run_with_timeout
 
@@ -216,7 +216,7 @@ class DecodeCanaryCheck(CanaryCheck):
 
     def _evaluate_untested(self, error: NotTested, activity: EngineActivity) -> CheckResult:
         is_stalled = activity.get_stalled_s(self.get_time()) >= activity.stall_threshold_s
-        if isinstance(error, PrefillTimeout) and activity.client_requests and is_stalled:
+        if "unavailable" in error.result.measurements and activity.client_requests and is_stalled:
             # A decode rank that hangs fills the cache of prefill, which must not hide the hang.
             activity.missed_canaries += 1
             detail = f"canary: this rank's requests do not move, which may have filled the cache of {error}"

@@ -18,7 +18,7 @@ from typing import Any
 
 import aiohttp
 
-from yrnode.model.check_result import CheckResult, CheckStatus, unknown
+from yrnode.model.check_result import CheckResult, CheckStatus, Measurements, unknown
 from yrnode.policy.routing.ladder import TRANSFER_DETAIL
 from yrnode.programs.base.checks.http import describe_request_error
 from yrnode.programs.vllm.client import completion
@@ -35,19 +35,15 @@ SendPrompt = Callable[[Prompt], Awaitable[CheckResult]]
 
 
 class NotTested(Exception):
-    """No prefill rank has computed a prompt, which is no fault of the decode rank. The message is the reason."""
+    """No prefill rank has computed a prompt, which is no fault of the decode rank. The message is the reason.
 
-    @property
-    def result(self) -> CheckResult:
-        return unknown(f"not tested: {self}", passes_gate=True, refused=1)
+    `is_unavailable`: the prefill rank is busy, hangs, or is full of blocks that decode ranks do not fetch.
+    """
 
-
-class PrefillTimeout(NotTested):
-    """The prefill rank is busy, hangs, or is full of blocks that decode ranks do not fetch."""
-
-    @property
-    def result(self) -> CheckResult:
-        return unknown(f"not tested: {self}", passes_gate=True, refused=1, unavailable=1)
+    def __init__(self, reason: str, *, is_unavailable: bool = False) -> None:
+        super().__init__(reason)
+        facts = Measurements(refused=1, unavailable=1) if is_unavailable else Measurements(refused=1)
+        self.result = unknown(f"not tested: {reason}", passes_gate=True, **facts)
 
 
 async def send_test_request(
@@ -100,21 +96,21 @@ async def prefill_prompt(
 ) -> Prompt:
     """Return the prompt, by default a new short one, as a decode rank takes it. Raises NotTested."""
     prompt = prompt or completion.create_short_prompt()
+    rank = f"prefill rank {server.url}"
     first = Prompt(prompt.text, {**prompt.fields, **_PREFILL_FIELDS})
     try:
         status, body = await run_with_timeout(
             completion.request_completion(http, server, first, 1, chat=chat), timeout_s
         )
     except asyncio.TimeoutError:
-        raise PrefillTimeout(f"prefill rank {server.url}: no answer within {timeout_s:g} s") from None
+        raise NotTested(f"{rank}: no answer within {timeout_s:g} s", is_unavailable=True) from None
     except aiohttp.ClientError as e:
-        raise NotTested(f"prefill rank {server.url}: {describe_request_error(e)}") from None
+        raise NotTested(f"{rank}: {describe_request_error(e)}") from None
     if status != 200:
-        error = PrefillTimeout if status == 503 else NotTested
-        raise error(f"prefill rank {server.url}: HTTP {status}: {completion.describe_error(body)}")
+        raise NotTested(f"{rank}: HTTP {status}: {completion.describe_error(body)}", is_unavailable=status == 503)
     place = body.get(TRANSFER) if isinstance(body, dict) else None
     if not isinstance(place, dict) or not _is_complete(place):
-        raise NotTested(f"prefill rank {server.url}: its answer has no complete {TRANSFER}")
+        raise NotTested(f"{rank}: its answer has no complete {TRANSFER}")
     return Prompt(prompt.text, {**prompt.fields, TRANSFER: place})
 
 
