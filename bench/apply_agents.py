@@ -24,6 +24,7 @@ from yrnode.node.revisions.installation import follow_revisions
 from yrnode.programs.known_secrets import KnownSecrets
 from yrnode.store import cluster, wire
 from yrnode.store.etcd import Store
+from yrnode.store.http_transport import HttpTransport
 from yrnode.store.revisions import RevisionStore
 
 
@@ -35,7 +36,7 @@ class RevisionAgent(CoordinationAgent):
         self.state, self._library = library.node_state, library
         self.state.etcd_available = True
         # The agents of a process wait for each other.
-        self.store = Store((url,), timeout_s=30.0)
+        self.store = Store(HttpTransport((url,), timeout_s=30.0))
         (self.rank,) = self.state.components
 
     async def start(self, *, probes: bool = False) -> None:

@@ -26,6 +26,7 @@ from yrnode.process.exit import ProcessExit
 from yrnode.process.instance import Instance
 from yrnode.process.launch import InstanceOwner, launch_instance
 from yrnode.store.etcd import Store
+from yrnode.store.http_transport import HttpTransport
 from yrnode.store.keys import ClusterKeys
 from yrnode.store.watch import Watch
 
@@ -119,7 +120,7 @@ async def _quiet(found: Hosts, seconds: float) -> dict[str, Any]:
     """The requests and writes of idle nodes. `other_writes`: by key, without the nodes' own keys."""
     keys = ClusterKeys("agents")
     writes: Counter[str] = Counter()
-    store = Store((found.url,))
+    store = Store(HttpTransport((found.url,)))
     watch = Watch(store, keys.root)
     watch.start(start_critical_task)
     first = asyncio.Event()

@@ -17,6 +17,7 @@ from tests.api.api_thread import served
 from tests.support.node import RunningNode, cluster_text, yrnode
 from yrnode.config.load import load_cluster
 from yrnode.store.etcd import Store
+from yrnode.store.http_transport import HttpTransport
 from yrnode.store.keys import ClusterKeys
 
 REPETITIONS = 5
@@ -81,7 +82,7 @@ def list_idle_writes(seconds: float) -> list[str]:
 
 async def _read_revisions(node: RunningNode) -> set[tuple[str, int]]:
     cluster = load_cluster(str(node.config))
-    store = Store((f"http://127.0.0.1:{cluster.etcd.client_port}",))
+    store = Store(HttpTransport((f"http://127.0.0.1:{cluster.etcd.client_port}",)))
     try:
         found = (await store.list(ClusterKeys(cluster.cluster).root)).items
     finally:

@@ -6,7 +6,6 @@ import asyncio
 import os
 import time
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
-from functools import partial
 from itertools import count
 from pathlib import Path
 from typing import Any
@@ -21,6 +20,7 @@ from yrnode.store.credentials import Credentials
 from yrnode.store.errors import StoreUnavailable
 from yrnode.store.etcd import Store
 from yrnode.store.etcd3_client import GrpcTransport
+from yrnode.store.http_transport import HttpTransport
 from yrnode.store.lease import PersistentLease
 from yrnode.store.operations import Delete, KeyEvent, Listing, StartTask
 from yrnode.store.watch import Watch
@@ -28,7 +28,7 @@ from yrnode.store.watch import Watch
 StoreFactory = Callable[..., Store]
 
 ETCDS = {"3.5.1": ETCD_35, "3.4": ETCD_34}
-CLIENTS: dict[str, StoreFactory] = {"gateway": Store, "etcd3": partial(Store, transport_type=GrpcTransport)}
+CLIENTS = {"gateway": HttpTransport, "etcd3": GrpcTransport}
 FAST = {"timeout_s": 1.5}
 DEADLINE_S = 30.0
 """An election of three members may take 10 s on a busy machine."""
@@ -115,7 +115,7 @@ async def connect(request: pytest.FixtureRequest) -> AsyncIterator[StoreFactory]
     stores: list[Store] = []
 
     def create(*endpoints: str, **options: object) -> Store:
-        stores.append(CLIENTS[request.param](endpoints, **{**FAST, **options}))
+        stores.append(Store(CLIENTS[request.param](endpoints, **{**FAST, **options})))
         return stores[-1]
 
     yield create

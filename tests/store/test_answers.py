@@ -30,6 +30,7 @@ from yrnode.store.errors import StoreUnavailable
 from yrnode.store.etcd import Store
 from yrnode.store.etcd_member import EtcdMemberClient
 from yrnode.store.http_responses import MAX_ANSWER_BYTES, MAX_PAGE_BYTES, open_session, parse_json, read_at_most
+from yrnode.store.http_transport import HttpTransport
 from yrnode.store.transport import MAX_MESSAGE_BYTES
 
 PART = b"x" * (256 * 1024)
@@ -98,7 +99,7 @@ async def test_health_checks_stop_reading_and_fail() -> None:
 
 async def test_the_etcd_clients_stop_reading() -> None:
     async with run_endless_server() as peer:
-        store, members = Store([peer.url], timeout_s=20.0), EtcdMemberClient()
+        store, members = Store(HttpTransport([peer.url], timeout_s=20.0)), EtcdMemberClient()
         try:
             with pytest.raises(StoreUnavailable, match="longer than 64 MiB"):
                 await store.get("k")

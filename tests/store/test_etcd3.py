@@ -91,7 +91,7 @@ async def test_proxies_of_the_environment_are_ignored(
         monkeypatch.setenv(name, f"http://127.0.0.1:{free_port()}")
     monkeypatch.delenv("no_proxy", raising=False)
     monkeypatch.delenv("no_grpc_proxy", raising=False)
-    store = Store([etcd.url], transport_type=GrpcTransport, **FAST)
+    store = Store(GrpcTransport([etcd.url], **FAST))
     try:
         await store.put(prefix, b"1")
     finally:

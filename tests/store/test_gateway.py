@@ -53,7 +53,7 @@ def stranger(serve):
 
 @asynccontextmanager
 async def gateway(*endpoints: str, **options: object) -> AsyncIterator[Store]:
-    store = Store(endpoints, **{**FAST, **options})  # type: ignore[arg-type]
+    store = Store(HttpTransport(endpoints, **{**FAST, **options}))  # type: ignore[arg-type]
     try:
         yield store
     finally:
@@ -197,7 +197,7 @@ async def test_a_watch_reconnects_to_the_next_endpoint(etcd: Etcd, prefix: str) 
 @pytest.mark.parametrize("endpoints", [(), ("127.0.0.1:2379",), ("unix:///run/etcd",)])
 def test_invalid_endpoints_are_rejected(endpoints: tuple[str, ...]) -> None:
     with pytest.raises(ValueError, match="etcd endpoint"):
-        Store(endpoints)
+        Store(HttpTransport(endpoints))
 
 
 # Users

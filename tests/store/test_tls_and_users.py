@@ -22,6 +22,7 @@ from tests.support.etcd import PASSWORD, Etcd, enable_auth, start_etcd
 from yrnode.store.credentials import NO_CREDENTIALS, Credentials
 from yrnode.store.errors import StoreRejected, StoreUnavailable
 from yrnode.store.etcd import Store
+from yrnode.store.http_transport import HttpTransport
 from yrnode.store.operations import Put, mod_is
 
 OTHER = "/other/"
@@ -90,7 +91,7 @@ async def test_renewed_files_are_used_for_the_next_connection(tls_etcd: Etcd, ce
             (tmp_path / target).write_bytes(source.read_bytes())
 
     put("stranger")
-    store = Store([tls_etcd.url], credentials=files)
+    store = Store(HttpTransport([tls_etcd.url], credentials=files))
     try:
         with pytest.raises(StoreUnavailable):
             await store.get("k")

@@ -42,6 +42,7 @@ from yrnode.node.warning_events import WarningEvents
 from yrnode.store import codec
 from yrnode.store.datasystem import DatasystemKeys
 from yrnode.store.etcd import Store
+from yrnode.store.http_transport import HttpTransport
 from yrnode.store.keys import ClusterKeys
 from yrnode.store.operations import Put, absent
 from yrnode.telemetry.events import EventLog
@@ -65,7 +66,7 @@ class CoordinationAgent:
         self.state = create_node_state([rank], time.monotonic(), name, {GROUP: GroupLayout(names)})
         self.state.etcd_available = True
         self.persisted_state, self.events = PersistedState(own), EventLog(own / "events.jsonl")
-        self.store, self.keys = Store((url,), timeout_s=2.0), ClusterKeys("agents")
+        self.store, self.keys = Store(HttpTransport((url,), timeout_s=2.0)), ClusterKeys("agents")
         self.at: dict[ComponentOperation, float] = {}
         self.on_operation: Callable[[ComponentOperation, float], None] = lambda operation, at: None
         self._instances = 0

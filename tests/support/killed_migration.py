@@ -16,6 +16,7 @@ from yrnode.compat.migration.etcd import migrate_etcd
 from yrnode.compat.migration.state_dir import migrate_state_dir
 from yrnode.process.launch import InstanceOwner
 from yrnode.store.etcd import Store
+from yrnode.store.http_transport import HttpTransport
 from yrnode.store.keys import ClusterKeys
 
 CHANGES = ("os.mkdir", "os.rename", "os.remove", "os.rmdir", "os.truncate", "os.link", "os.chmod")
@@ -42,7 +43,7 @@ async def migrate_keys(url, cluster, count_write):
             count_write()
             return result
 
-    store = CountingStore([url], timeout_s=60)
+    store = CountingStore(HttpTransport([url], timeout_s=60))
     await migrate_etcd(store, ClusterKeys(cluster))
     await store.close()
 

@@ -30,8 +30,10 @@ def connect(
     if cluster.etcd.client == "etcd3":
         from yrnode.store.etcd3_client import GrpcTransport
 
-        return Store(urls, timeout_s=timeout_s, credentials=credentials, transport_type=GrpcTransport)
-    return Store(urls, timeout_s=timeout_s, credentials=credentials)
+        return Store(GrpcTransport(urls, timeout_s, credentials))
+    from yrnode.store.http_transport import HttpTransport
+
+    return Store(HttpTransport(urls, timeout_s, credentials))
 
 
 def check_client_settings(cluster: Cluster) -> None:

@@ -7,9 +7,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from yrnode.store import wire
-from yrnode.store.credentials import NO_CREDENTIALS, Credentials
 from yrnode.store.errors import LeaseExpired, StoreUnavailable
-from yrnode.store.http_transport import HttpTransport
 from yrnode.store.operations import Alarm, Compare, KeyValue, Listing, Op, Status, TxnResult
 from yrnode.store.transport import EtcdTransport, WatchStream
 
@@ -19,19 +17,10 @@ class Store:
 
     Reads are linearizable. Every call ends within its timeout and raises only StoreUnavailable or StoreRejected. A
     write whose response was lost is never repeated.
-
-    `endpoints`: URLs of the members' client ports. `timeout_s` limits a call at all endpoints together.
     """
 
-    def __init__(
-        self,
-        endpoints: Sequence[str],
-        *,
-        timeout_s: float = 2.0,
-        credentials: Credentials = NO_CREDENTIALS,
-        transport_type: type[EtcdTransport] = HttpTransport,
-    ) -> None:
-        self._transport = transport_type(endpoints, timeout_s, credentials)
+    def __init__(self, transport: EtcdTransport) -> None:
+        self._transport = transport
 
     def set_suspended(self, suspended: bool) -> None:
         """A suspended client sends nothing: every call raises StoreUnavailable."""

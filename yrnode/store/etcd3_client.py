@@ -18,7 +18,7 @@ from typing import Any, NamedTuple, TypeVar
 from urllib.parse import urlsplit
 
 from yrnode.model.errors import UsageError
-from yrnode.store.credentials import Credentials
+from yrnode.store.credentials import NO_CREDENTIALS, Credentials
 from yrnode.store.errors import ResponseTooLong, StoreRejected, StoreUnavailable
 from yrnode.store.transport import (
     MAX_MESSAGE_BYTES,
@@ -104,7 +104,9 @@ def import_etcd3() -> Etcd3Package:
 class GrpcTransport(EtcdTransport):
     """One gRPC channel for each endpoint."""
 
-    def __init__(self, endpoints: Sequence[str], timeout_s: float, credentials: Credentials) -> None:
+    def __init__(
+        self, endpoints: Sequence[str], timeout_s: float = 2.0, credentials: Credentials = NO_CREDENTIALS
+    ) -> None:
         super().__init__(endpoints, timeout_s, credentials)
         self._package = import_etcd3()
         self._channels: dict[str, Any] = {}

@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from typing import Any, TypeVar
 
 from yrnode.store import wire
-from yrnode.store.credentials import Credentials
+from yrnode.store.credentials import NO_CREDENTIALS, Credentials
 from yrnode.store.errors import HistoryCompacted, LeaseExpired, StoreClosed, StoreRejected, StoreUnavailable
 from yrnode.store.operations import KeyEvent
 from yrnode.store.wire import Json, Request, WatchRequest
@@ -38,9 +38,14 @@ _log = logging.getLogger(__name__)
 
 
 class EtcdTransport(ABC):
-    """Sends requests to the endpoints of one etcd cluster. Raises only StoreErrors."""
+    """Sends requests to the endpoints of one etcd cluster. Raises only StoreErrors.
 
-    def __init__(self, endpoints: Sequence[str], timeout_s: float, credentials: Credentials) -> None:
+    `endpoints`: URLs of the members' client ports. `timeout_s` limits a call at all endpoints together.
+    """
+
+    def __init__(
+        self, endpoints: Sequence[str], timeout_s: float = 2.0, credentials: Credentials = NO_CREDENTIALS
+    ) -> None:
         if not endpoints:
             raise ValueError("at least one etcd endpoint is needed")
         for endpoint in endpoints:

@@ -18,6 +18,7 @@ from yrnode.model.cluster import ClusterState, KnownNames, NodeRegistration
 from yrnode.store import codec
 from yrnode.store.cluster import apply_events
 from yrnode.store.etcd import Store
+from yrnode.store.http_transport import HttpTransport
 from yrnode.store.keys import ClusterKeys
 from yrnode.store.operations import KeyEvent, Put
 
@@ -37,7 +38,7 @@ def etcd(tmp_path_factory):
 
 @pytest_asyncio.fixture
 async def store(etcd):
-    client = Store([etcd.url], timeout_s=60)
+    client = Store(HttpTransport([etcd.url], timeout_s=60))
     yield client
     await client.close()
 
@@ -108,7 +109,7 @@ async def test_a_slow_node_overwrites_nothing_that_was_written_after_the_migrati
             await store.put(keys.record("serve"), b"later")
             return listing
 
-    slow = SlowStore([etcd.url], timeout_s=60)
+    slow = SlowStore(HttpTransport([etcd.url], timeout_s=60))
     await migrate_etcd(slow, keys)
     await slow.close()
     assert (await store.get(keys.record("serve"))).value == b"later"

@@ -27,6 +27,7 @@ from yrnode.programs.etcd.member_checks import (
 )
 from yrnode.store.errors import StoreRejected, StoreUnavailable
 from yrnode.store.etcd import Store
+from yrnode.store.http_transport import HttpTransport
 from yrnode.store.operations import Alarm, Status
 
 KEY = "/yrnode/c/probe/n0"
@@ -44,7 +45,7 @@ def etcd(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Etcd]:
 async def store(etcd: Etcd) -> AsyncIterator[Store]:
     if not etcd.running:
         etcd.start()
-    store = Store([etcd.url], timeout_s=2.0)
+    store = Store(HttpTransport([etcd.url], timeout_s=2.0))
     yield store
     await store.close()
 
@@ -95,7 +96,7 @@ async def test_a_killed_etcd_fails(etcd: Etcd, store: Store) -> None:
 
 async def test_an_etcd_without_space_is_not_restarted(tmp_path: Path) -> None:
     with start_etcd(tmp_path, extra=["--quota-backend-bytes=16384"]) as full:
-        store = Store([full.url], timeout_s=0.5)
+        store = Store(HttpTransport([full.url], timeout_s=0.5))
         try:
             for _ in range(3):
                 result = await write(store)
@@ -108,7 +109,7 @@ async def test_an_etcd_without_space_is_not_restarted(tmp_path: Path) -> None:
 
 async def test_an_etcd_with_a_corrupt_alarm_is_not_restarted(tmp_path: Path) -> None:
     with start_etcd(tmp_path) as etcd:
-        store = Store([etcd.url], timeout_s=2.0)
+        store = Store(HttpTransport([etcd.url], timeout_s=2.0))
         try:
             member = int(etcd.call("maintenance/status", {})["header"]["member_id"])
             etcd.call("maintenance/alarm", {"action": "ACTIVATE", "memberID": str(member), "alarm": "CORRUPT"})
@@ -136,7 +137,7 @@ def test_the_commands_for_a_full_database_are_in_their_order() -> None:
 
 async def test_only_the_alarm_check_fails_if_the_database_is_full(tmp_path: Path) -> None:
     with start_etcd(tmp_path, extra=["--quota-backend-bytes=16777216"]) as etcd:
-        store = Store([etcd.url], timeout_s=2.0)
+        store = Store(HttpTransport([etcd.url], timeout_s=2.0))
         check = EtcdAlarmCheck(create_spec(quota=16 * MB), create_context(store=store))
         try:
             empty = await check.probe(SUBJECT)

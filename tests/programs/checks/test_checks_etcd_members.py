@@ -20,6 +20,7 @@ from yrnode.programs.etcd.member_checks import EtcdQuorumCheck, EtcdReadCheck, E
 from yrnode.store.errors import StoreUnavailable
 from yrnode.store.etcd import Store
 from yrnode.store.etcd_member import EtcdMemberClient, MembershipAnnouncer
+from yrnode.store.http_transport import HttpTransport
 
 KEY = "/yrnode/c/store"
 
@@ -44,7 +45,7 @@ async def client() -> AsyncIterator[EtcdMemberClient]:
 @pytest_asyncio.fixture
 async def context(trio: list[Etcd], client: EtcdMemberClient) -> AsyncIterator[CheckContext]:
     """The context on the node of the first member."""
-    store = Store([trio[0].url], timeout_s=2.0)
+    store = Store(HttpTransport([trio[0].url], timeout_s=2.0))
     yield replace(create_context(), store=store, member_client=client)
     await store.close()
 

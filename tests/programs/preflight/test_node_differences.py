@@ -20,6 +20,7 @@ from yrnode.programs.base.preflight.parallel import run_concurrently
 from yrnode.programs.node_differences import OtherNode
 from yrnode.store import codec
 from yrnode.store.etcd import Store
+from yrnode.store.http_transport import HttpTransport
 from yrnode.store.keys import ClusterKeys
 
 OWN = NodeRegistration("a", version="1.0", facts={"model of serve": "m1", "vllm": "0.18.0"})
@@ -141,7 +142,7 @@ def test_nodes_are_compared_in_etcd_without_a_daemon(tmp_path: Path) -> None:
 
 def put(url: str, peers: dict[str, NodeRegistration]) -> None:
     async def run() -> None:
-        store, keys = Store((url,), timeout_s=5.0), ClusterKeys("c")
+        store, keys = Store(HttpTransport((url,), timeout_s=5.0)), ClusterKeys("c")
         for name, peer in peers.items():
             await store.put(keys.node(name), codec.encode(peer))
         await store.close()
