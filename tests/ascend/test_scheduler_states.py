@@ -11,6 +11,7 @@ import pytest
 from tests.support import netns
 from tests.support.ascend_cluster import MODEL, RANK_PORT, READY_S, build_cluster_file, build_group, running
 from tests.support.crowd import crowd
+from yrnode.programs.vllm.client.engine_metrics import parse_engine_metrics
 
 pytestmark = [pytest.mark.ascend, pytest.mark.one_release, pytest.mark.timeout(1800)]
 CHECKS = "checks: {rank.progress: {stall_timeout: 30s}}"
@@ -31,9 +32,14 @@ def test_held_blocks_end_serving_and_restart_the_group(lab):
     groups = {name: {**group, "kv_connector": {"mooncake": {}}} for name, group in groups.items()}
     with running(build_cluster_file(lab, groups, more=CHECKS), 2) as cluster:
         node, unfetched = cluster["n0"], {"max_tokens": 1, "kv_transfer_params": {"do_remote_decode": True}}
-        for _ in range(40):
-            if not complete(node, BASES[0], 10, prompt=secrets.token_hex(10), **unfetched):
-                break
+
+        def hold_block():
+            """A request also waits behind a test prompt that is longer than the free blocks."""
+            is_held = complete(node, BASES[0], 10, prompt=secrets.token_hex(10), **unfetched)
+            page = node.request(f"{BASES[0]}/metrics")[1].encode()
+            return not is_held and parse_engine_metrics(page).cache_usage > 0.95
+
+        cluster.wait("a full cache", hold_block, READY_S)
         began = time.monotonic() - 10
         with crowd(5, partial(node.chat, BASES[0], seconds=5)) as results:
             cluster.wait("the headline", lambda: node.status()["service"]["state"] == "not-serving")
