@@ -18,6 +18,7 @@ from aiohttp import web
 from tests.programs.checks.conftest import SUBJECT, create_context
 from yrnode.cli.client import DaemonClient, DaemonLocation, DaemonUnreachable
 from yrnode.model.check_result import CheckStatus
+from yrnode.model.json_text import parse_json
 from yrnode.model.spec import CheckSpec
 from yrnode.process.command_output import read_command_output
 from yrnode.programs.base.checks.http import HttpCheck
@@ -29,7 +30,7 @@ from yrnode.programs.vllm.client.engine_metrics import count_unfinished_requests
 from yrnode.store.errors import StoreUnavailable
 from yrnode.store.etcd import Store
 from yrnode.store.etcd_member import EtcdMemberClient
-from yrnode.store.http_responses import MAX_ANSWER_BYTES, MAX_PAGE_BYTES, open_session, parse_json, read_at_most
+from yrnode.store.http_responses import MAX_ANSWER_BYTES, MAX_PAGE_BYTES, open_session, read_at_most
 from yrnode.store.http_transport import HttpTransport
 from yrnode.store.transport import MAX_MESSAGE_BYTES
 

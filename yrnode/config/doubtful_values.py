@@ -4,7 +4,6 @@ Each text gets `_check_text`, whatever its key: the types of the models determin
 value, which may be a secret.
 """
 
-import json
 import re
 from collections.abc import Iterator
 from typing import Any
@@ -15,6 +14,7 @@ from yrnode.config.spellings import BOOLEAN_WORDS
 from yrnode.config.value_kinds import list_values
 from yrnode.config.vllm_switches import WITH_SEVERAL_VALUES
 from yrnode.config.yaml import Document, KeyPath, KeyProblem
+from yrnode.model.json_text import parse_json_or
 from yrnode.model.secrets import is_secret_name
 
 _LOADER_NAMES = r"(?:ORIGIN|LIB|PLATFORM)\b"
@@ -96,13 +96,7 @@ def _check_flag(document: Document, path: KeyPath, value: Any) -> Iterator[KeyPr
 
 def is_broken_json(text: str) -> bool:
     """A chat template begins with `{{`, `{%` or `{#`."""
-    if not re.match(r"\s*\{(?![{%#])", text):
-        return False
-    try:
-        json.loads(text)
-    except (ValueError, RecursionError):
-        return True
-    return False
+    return bool(re.match(r"\s*\{(?![{%#])", text)) and parse_json_or(text, None) is None
 
 
 def _has_several(word: Any) -> bool:

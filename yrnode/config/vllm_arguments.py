@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import re
 from collections.abc import Mapping
 from typing import Any
@@ -12,6 +11,7 @@ from yrnode.config.group import Group
 from yrnode.config.kv_connectors import KV_TRANSFER_KEY
 from yrnode.config.layout import list_group_nodes
 from yrnode.model.derived import derive_once
+from yrnode.model.json_text import parse_json_or
 
 _FLAG = re.compile(r"--?(?P<name>[A-Za-z][^.=\s]*)(?P<keys>(?:\.[^.=\s]+)*)(?:=(?P<value>.*))?", re.DOTALL)
 
@@ -46,10 +46,7 @@ def is_encoder_group(group: Group) -> bool:
 def _parse_value(words: list[str]) -> Any:
     if len(words) != 1:
         return words or True
-    try:
-        return json.loads(words[0])
-    except (ValueError, RecursionError):
-        return words[0]
+    return parse_json_or(words[0], words[0])
 
 
 def _set_value(table: dict[str, Any], path: list[str], value: Any) -> None:

@@ -10,6 +10,7 @@ from pydantic import TypeAdapter, ValidationError
 
 from yrnode.model.cluster import PROTOCOL_VERSION
 from yrnode.model.formats import FORMAT, FORMAT_KEY, is_member_name, restore_additions, to_json_data
+from yrnode.model.json_text import parse_json_or
 from yrnode.model.limits import END
 from yrnode.model.revision import Revision
 from yrnode.model.substitutes import SUBSTITUTES
@@ -57,7 +58,8 @@ def decode_as(kind: type[T], value: bytes) -> T:
         # Nearly every value has only known fields, and is read six times faster like this.
         with contextlib.suppress(ValidationError):
             return _get_adapter(kind).validate_json(b"{" + value.removeprefix(_MARK), strict=True, extra="forbid")
-    data = _parse_json(value)
+    # The validation has a message for invalid JSON.
+    data = parse_json_or(value, None)
     if isinstance(data, dict):
         _reject_newer_format(data.pop(FORMAT_KEY, FORMAT))
     if len(value) > limit:
@@ -110,14 +112,6 @@ def decode_data_id(value: bytes) -> str:
     if not (0 < len(value) <= _MAX_ID_LENGTH and value.isalnum()):
         raise InvalidValueError(f"an ID has at most {_MAX_ID_LENGTH} letters and digits")
     return value.decode("ascii")
-
-
-def _parse_json(value: bytes) -> Any:
-    """None for invalid JSON, for which the validation has a message."""
-    try:
-        return json.loads(value)
-    except (ValueError, RecursionError):
-        return None
 
 
 def _reject_newer_format(number: object) -> None:

@@ -16,10 +16,11 @@ from typing import TypeVar
 import aiohttp
 
 from yrnode.model.etcd_member import ActiveEtcdCluster, EtcdMemberEntry, MembershipNotice, SavedMembership
+from yrnode.model.json_text import parse_json
 from yrnode.store import codec, wire
 from yrnode.store.credentials import NO_CREDENTIALS, Credentials, ReloadingContext
 from yrnode.store.errors import StoreError, StoreRejected
-from yrnode.store.http_responses import open_session, parse_json, read_at_most
+from yrnode.store.http_responses import open_session, read_at_most
 from yrnode.store.http_transport import HttpTransport
 from yrnode.store.wire import Json, Request
 from yrnode.timing import run_with_timeout

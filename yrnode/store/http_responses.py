@@ -6,9 +6,6 @@ fill this process's memory.
 
 from __future__ import annotations
 
-import json
-from typing import Any
-
 import aiohttp
 
 from yrnode.store.credentials import ReloadingContext
@@ -49,11 +46,3 @@ async def read_at_most(response: aiohttp.ClientResponse, limit: int = MAX_ANSWER
             response.close()
             raise aiohttp.ClientPayloadError(f"the answer is longer than {limit // 1024**2} MiB")
     return bytes(body)
-
-
-def parse_json(body: bytes) -> Any:
-    """Parse JSON. Raises ValueError if it is invalid or nested too deeply."""
-    try:
-        return json.loads(body)
-    except RecursionError:
-        raise ValueError("it is nested too deeply") from None

@@ -11,10 +11,11 @@ from typing import TypeVar
 
 import aiohttp
 
+from yrnode.model.json_text import parse_json_or, parse_object
 from yrnode.model.redaction import shorten_text
 from yrnode.store import wire
 from yrnode.store.errors import ResponseTooLong, StoreUnavailable
-from yrnode.store.http_responses import open_session, parse_json, read_at_most
+from yrnode.store.http_responses import open_session, read_at_most
 from yrnode.store.transport import (
     MAX_MESSAGE_BYTES,
     EtcdTransport,
@@ -77,7 +78,7 @@ class _HttpWatch(WatchStream):
 
     async def _receive(self) -> Json:
         line = await self._read_line()
-        body = _parse_object(line) or {}
+        body = parse_object(line)
         result = body.get("result")
         if not isinstance(result, dict):
             _, text = wire.parse_error(body)
@@ -109,29 +110,20 @@ class _HttpWatch(WatchStream):
         return line
 
 
-def _parse_object(text: bytes) -> Json | None:
-    """Parse a JSON object. Return None for anything else."""
-    try:
-        value = parse_json(text)
-    except ValueError:
-        return None
-    return value if isinstance(value, dict) else None
-
-
 def _read_response(endpoint: str, path: str, response: aiohttp.ClientResponse, raw: bytes) -> Json:
     """Return the body of a successful response.
 
     Only an error that certainly comes from etcd itself is a rejection: proxies and other servers answer too.
     """
     status = response.status
-    body = _parse_object(raw)
-    if status == 200 and body is not None and "error" not in body:
+    body = parse_json_or(raw, None)
+    if status == 200 and isinstance(body, dict) and "error" not in body:
         result = body.get("result", body)
         # Without etcd's header an absent field must not be read as zero. One exception: etcd 3.4 sends {} if there
         # are no alarms.
         if isinstance(result, dict) and ("header" in result or path == wire.ALARMS):
             return result
-    code, text = wire.parse_error(body or {})
+    code, text = wire.parse_error(parse_object(raw))
     if text:
         # The gateway sends rejections with a status of 4xx, or with 200 if the call is a stream.
         if is_rejection(code, text, status):

@@ -13,8 +13,8 @@ from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
 from yrnode.compat.migration import records
-from yrnode.compat.migration.format_mark import parse_object
 from yrnode.model.cluster import OperatorRequest, is_later
+from yrnode.model.json_text import parse_object
 from yrnode.store import codec
 from yrnode.store.errors import StoreRejected
 from yrnode.store.etcd import Store

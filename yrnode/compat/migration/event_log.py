@@ -8,9 +8,10 @@ from pathlib import Path
 from typing import Any
 
 from yrnode.compat.deprecated.names import EVENT_TYPES
-from yrnode.compat.migration.format_mark import parse_object, read_file
+from yrnode.compat.migration.format_mark import read_file
 from yrnode.compat.migration.records import DAMAGE, convert_reason
 from yrnode.model.event import Event
+from yrnode.model.json_text import parse_object
 from yrnode.telemetry.event_file import EVENTS_FILE, format_event_line, get_rotated_path, parse_event
 
 _UNCHANGED_KEYS = {"seq", "at", "instance", "generation", "culprit"}

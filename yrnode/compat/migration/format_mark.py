@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import contextlib
-import json
 import re
 from pathlib import Path
 
 from yrnode.model.errors import UsageError
 from yrnode.model.formats import FORMAT, FORMAT_KEY
+from yrnode.model.json_text import parse_object
 from yrnode.process import json_file
 from yrnode.telemetry.event_file import EVENTS_FILE, get_rotated_path
 
@@ -47,15 +47,6 @@ def read_file(path: Path) -> bytes:
     with contextlib.suppress(OSError):
         return path.read_bytes() if path.is_file() else b""
     return b""
-
-
-def parse_object(text: bytes) -> dict[str, object]:
-    """Empty if the text is not a JSON object."""
-    try:
-        value = json.loads(text)
-    except (ValueError, RecursionError):
-        return {}
-    return value if isinstance(value, dict) else {}
 
 
 def _find_highest_format(events: Path) -> int:

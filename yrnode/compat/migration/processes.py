@@ -8,8 +8,9 @@ from collections import defaultdict
 from pathlib import Path
 from typing import Any
 
-from yrnode.compat.migration.format_mark import parse_object, read_file
+from yrnode.compat.migration.format_mark import read_file
 from yrnode.compat.migration.records import DAMAGE
+from yrnode.model.json_text import parse_object
 from yrnode.process import ownership, process_table
 from yrnode.process.instance_record import InstanceRecord
 from yrnode.process.instance_token import list_component_users

@@ -20,11 +20,12 @@ from typing import Any
 
 from yrnode.compat.migration import format_mark, records
 from yrnode.compat.migration.event_log import convert_event_log, encode_events
-from yrnode.compat.migration.format_mark import parse_object, read_file
+from yrnode.compat.migration.format_mark import read_file
 from yrnode.compat.migration.processes import load_instance_records
 from yrnode.model.errors import UsageError
 from yrnode.model.formats import FORMAT
 from yrnode.model.group import GroupRecord
+from yrnode.model.json_text import parse_object
 from yrnode.process import json_file, process_table
 from yrnode.process.cleanup.shared_memory import remove_instance_memory
 from yrnode.process.launch import InstanceOwner

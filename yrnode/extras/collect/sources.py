@@ -14,6 +14,7 @@ from pathlib import Path
 from yrnode.config.cluster import Cluster
 from yrnode.config.decoding import clean_text, decode_leniently
 from yrnode.extras.collect.collector import Source, SourceUnavailable, read_command, read_tail
+from yrnode.model.json_text import decode_body
 from yrnode.model.revision import Revision
 from yrnode.model.spec import Account, ComponentSpec
 from yrnode.process import instance_token, process_table
@@ -197,13 +198,6 @@ async def _read_etcd(cluster: Cluster | None) -> bytes:
     finally:
         await store.close()
     return _join_lines(
-        json.dumps({"key": kv.key, "mod_revision": kv.mod_revision, "value": _parse_value(kv.value)})
+        json.dumps({"key": kv.key, "mod_revision": kv.mod_revision, "value": decode_body(kv.value)})
         for kv in listing.items
     )
-
-
-def _parse_value(raw: bytes) -> object:
-    try:
-        return json.loads(raw)
-    except ValueError:
-        return raw.decode("utf-8", "replace")

@@ -25,6 +25,7 @@ from yrnode.extras.importer.rank_settings import (
     remove_derived_env,
 )
 from yrnode.extras.importer.vllm import API_SERVERS, DEVICES, ServeCommand, VllmArgs
+from yrnode.model.grouping import group_pairs
 
 YamlTable: TypeAlias = dict[str, Any]
 
@@ -87,9 +88,7 @@ class GroupEntry:
         self._servers = servers
         self._nodes = nodes
         self._notes = notes
-        self._by_node: dict[str, list[ServeCommand]] = {}
-        for server in servers:
-            self._by_node.setdefault(nodes.assign(server.process).name, []).append(server)
+        self._by_node = group_pairs((nodes.assign(server.process).name, server) for server in servers)
 
     def build(self, datasystem: Mapping[str, Any], connectors: YamlTable) -> YamlTable:
         """`datasystem`: that section of the file. `connectors`: `kv_connector`, which replaces vLLM's flag."""

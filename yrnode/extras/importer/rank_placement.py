@@ -11,6 +11,7 @@ from yrnode.extras.importer.model.started_process import StartedProcess
 from yrnode.extras.importer.proxy import DECODE, PREFILL
 from yrnode.extras.importer.script_reader import ScriptContents, classify_processes
 from yrnode.extras.importer.vllm import ServeCommand
+from yrnode.model.grouping import group_pairs
 
 
 def place_processes(processes: Sequence[StartedProcess], notes: ImportNotes) -> list[StartedProcess]:
@@ -98,9 +99,7 @@ def _find_in_proxies(contents: ScriptContents) -> Iterator[tuple[ServeCommand, s
 
 
 def _sort_by_group(servers: Iterable[ServeCommand]) -> list[ServeCommand]:
-    groups = defaultdict(list)
-    for server in servers:
-        groups[server.head_address, server.rpc_port].append(server)
+    groups = group_pairs(((server.head_address, server.rpc_port), server) for server in servers)
     return [server for group in groups.values() for server in sorted(group, key=lambda server: server.first_rank)]
 
 

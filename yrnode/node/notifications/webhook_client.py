@@ -20,10 +20,11 @@ from yarl import URL
 
 from yrnode.config.notify import Receiver, is_http_url, is_proxy_url
 from yrnode.model.cause import MAX_DETAIL_LENGTH
+from yrnode.model.json_text import parse_object
 from yrnode.model.notification import Notification
 from yrnode.model.redaction import Redactor, shorten_text
 from yrnode.node.notifications.webhook_formats import WEBHOOK_FORMATS, WebhookFormat
-from yrnode.store.http_responses import open_session, parse_json, read_at_most
+from yrnode.store.http_responses import open_session, read_at_most
 from yrnode.threads import Lane
 from yrnode.timing import run_with_timeout
 
@@ -191,10 +192,7 @@ def _describe_error(error: Exception, destination: _Destination) -> str:
 
 def _read_answer(provider: WebhookFormat, response: aiohttp.ClientResponse, body: bytes) -> tuple[str, float]:
     """Return the error, or an empty string, and the pause that the provider requires."""
-    answer = None
-    with contextlib.suppress(ValueError):
-        answer = parse_json(body)
-    fields = answer if isinstance(answer, dict) else {}
+    fields = parse_object(body)
     results = ((fields.get(key), fields.get(other, "")) for key, other in provider.result_keys.items())
     code, message = next((result for result in results if result[0] is not None), (None, ""))
     pause_s = 0.0

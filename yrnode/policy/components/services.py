@@ -9,10 +9,10 @@ only after it has been ready there.
 
 from __future__ import annotations
 
-from collections import defaultdict
 from collections.abc import Iterator
 
 from yrnode.model.group import GroupState
+from yrnode.model.grouping import group_pairs
 from yrnode.model.lifecycle import ComponentState
 from yrnode.model.revision import ComponentRollout
 from yrnode.model.snapshot import ComponentView, Snapshot
@@ -96,9 +96,7 @@ def list_unready_parts(component: ComponentView, snapshot: Snapshot) -> list[str
 def describe_unready_services(group: str | None, snapshot: Snapshot, *, takes_current: bool = False) -> Iterator[str]:
     """Example: `service/redis on a, b (starting)`."""
     for service, nodes in list_awaited_services(group, snapshot, takes_current=takes_current).items():
-        by_state = defaultdict(list)
-        for node in nodes:
-            by_state[_describe_state(service, node, snapshot)].append(node)
+        by_state = group_pairs((_describe_state(service, node, snapshot), node) for node in nodes)
         by_state.pop(ComponentState.READY.value, None)
         yield from (f"{service} on {', '.join(unready)} ({state})" for state, unready in by_state.items())
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping
 
 from yrnode.model.derived import derive_once
+from yrnode.model.grouping import group_pairs
 from yrnode.model.layout import GroupLayout
 from yrnode.model.revision import RolloutState
 from yrnode.model.snapshot import Snapshot
@@ -39,11 +40,7 @@ def list_groups_on(nodes: Iterable[str], snapshot: Snapshot) -> list[str]:
 
 @derive_once
 def _index_groups(snapshot: Snapshot) -> dict[str, list[str]]:
-    by_node: dict[str, list[str]] = {}
-    for name, layout in snapshot.group_layouts.items():
-        for node in layout.nodes:
-            by_node.setdefault(node, []).append(name)
-    return by_node
+    return group_pairs((node, name) for name, layout in snapshot.group_layouts.items() for node in layout.nodes)
 
 
 @derive_once

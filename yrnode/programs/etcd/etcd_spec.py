@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import platform
 import re
 import signal
@@ -13,6 +12,7 @@ from functools import partial
 from yrnode.config.layout import get_etcd_client_urls, get_etcd_listen_address, get_etcd_peer_urls
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.check_params import EtcdParams, QuorumParams
+from yrnode.model.json_text import parse_object
 from yrnode.model.layout import ETCD_COMPONENT
 from yrnode.model.lifecycle import Tier
 from yrnode.model.spec import CheckSpec, ComponentSpec, RequiredPort
@@ -166,12 +166,9 @@ def _find_last_error(lines: list[str]) -> str:
 
 def _parse_log_line(line: str) -> tuple[str, str]:
     """The level and message of a line of etcd's log. Its flag parser and the Go runtime print no JSON."""
-    try:
-        entry = json.loads(line)
-    except ValueError:
+    entry = parse_object(line)
+    if not entry:
         is_error = line.startswith(("panic: ", "fatal error: ")) or _CONFIGURATION_ERRORS.search(line)
         return ("plain", line.strip()) if is_error else ("", "")
-    if not isinstance(entry, dict):
-        return "", ""
     parts = [entry.get("msg", ""), *(entry[key] for key in ("error", "environment-variable") if entry.get(key))]
     return str(entry.get("level", "")), ": ".join(map(str, parts))

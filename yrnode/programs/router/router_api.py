@@ -7,9 +7,10 @@ from typing import Any, Protocol
 
 import aiohttp
 
+from yrnode.model.json_text import decode_body
 from yrnode.model.redaction import shorten_text
 from yrnode.model.routing import Backend
-from yrnode.programs.base.checks.http import decode_body, describe_request_error, send_request
+from yrnode.programs.base.checks.http import describe_request_error, send_request
 
 
 class RouterError(Exception):

@@ -7,12 +7,12 @@ Each names the line, the text there and the reason, for example
 """
 
 import re
-from collections import defaultdict
 from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 
 from yrnode.extras.importer.model.partial_values import format_unknown
+from yrnode.model.grouping import group_pairs
 from yrnode.model.redaction import Redactor, redact_service
 from yrnode.model.secrets import REDACTED, is_secret_name, redact_argv
 
@@ -90,9 +90,7 @@ class ImportNotes:
 
 def format_notes(kind: str, notes: Iterable[ImportNote], *, is_complete: bool = False) -> list[str]:
     """Notes with the same reason share a line. Unless `is_complete`, it has only the first texts, shortened."""
-    by_reason = defaultdict(list)
-    for note in notes:
-        by_reason[note.reason].append(note)
+    by_reason = group_pairs((note.reason, note) for note in notes)
     return [f"{kind}: {_merge_notes(found, is_complete)}" for found in by_reason.values()]
 
 

@@ -15,7 +15,7 @@ from yrnode.model.check_params import HttpParams
 from yrnode.model.check_result import CheckResult, fail, ok, unknown
 from yrnode.model.redaction import shorten_text
 from yrnode.programs.base.checks.check_context import Check, CheckSubject
-from yrnode.store.http_responses import MAX_ANSWER_BYTES, parse_json, read_at_most
+from yrnode.store.http_responses import MAX_ANSWER_BYTES, read_at_most
 
 _LOCAL_ERRORS = frozenset(
     {errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM, errno.EADDRNOTAVAIL, errno.EPERM, errno.EACCES}
@@ -46,14 +46,6 @@ async def send_request(
     # The servers are this cluster's own processes, with certificates for other host names.
     async with http.request(method, url, ssl=False, **options) as response:
         return response.status, await read_at_most(response, limit)
-
-
-def decode_body(body: bytes) -> Any:
-    """Its JSON, or else its text."""
-    try:
-        return parse_json(body)
-    except ValueError:
-        return body.decode("utf-8", "replace")
 
 
 def classify_request_error(error: BaseException, detail: str) -> CheckResult:

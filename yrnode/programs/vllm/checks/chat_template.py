@@ -11,10 +11,10 @@ import hashlib
 import aiohttp
 
 from yrnode.model.check_result import CheckResult, fail, ok, unknown
+from yrnode.model.json_text import parse_json
 from yrnode.programs.base.checks.check_context import CheckSubject
 from yrnode.programs.base.checks.http import send_request
 from yrnode.programs.vllm.checks.rank_check import PromptCheck
-from yrnode.store.http_responses import parse_json
 from yrnode.timing import run_with_timeout
 
 _CHAT = (

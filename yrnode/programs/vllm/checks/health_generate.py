@@ -9,10 +9,10 @@ import aiohttp
 
 from yrnode.model.check_params import HttpParams
 from yrnode.model.check_result import CheckResult, fail, ok, unknown
+from yrnode.model.json_text import parse_json
 from yrnode.model.redaction import shorten_text
 from yrnode.programs.base.checks.check_context import Check, CheckSubject
 from yrnode.programs.base.checks.http import classify_request_error, describe_request_error, send_request
-from yrnode.store.http_responses import parse_json
 
 PATH = "/health_generate"
 SERVER_TIMEOUT_FACTOR = 0.8

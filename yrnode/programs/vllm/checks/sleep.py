@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from yrnode.model.check_params import SleepParams
 from yrnode.model.check_result import CheckResult, ok, unknown
+from yrnode.model.json_text import parse_json
 from yrnode.programs.base.checks.check_context import CheckSubject
 from yrnode.programs.base.checks.http import describe_request_error
 from yrnode.programs.vllm.checks.rank_check import RankCheck
 from yrnode.programs.vllm.client.engine_metrics import READ_ERRORS, read_page
-from yrnode.store.http_responses import parse_json
 from yrnode.timing import run_with_timeout
 
 _STATES = {"is_sleeping": "asleep until POST /wake_up", "is_paused": "paused until POST /resume"}

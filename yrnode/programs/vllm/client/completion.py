@@ -15,8 +15,9 @@ import aiohttp
 
 from yrnode.model.check_params import ServerParams
 from yrnode.model.check_result import CheckResult, CheckStatus, fail, ok, unknown
+from yrnode.model.json_text import decode_body
 from yrnode.model.redaction import shorten_text
-from yrnode.programs.base.checks.http import classify_request_error, decode_body, describe_request_error, send_request
+from yrnode.programs.base.checks.http import classify_request_error, describe_request_error, send_request
 from yrnode.programs.vllm.client.server_kinds import (
     CHAT,
     COMPLETION,

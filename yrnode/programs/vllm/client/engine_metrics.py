@@ -12,9 +12,10 @@ from functools import partial
 
 import aiohttp
 
+from yrnode.model.json_text import parse_json
 from yrnode.model.versions import is_before
 from yrnode.programs.base.checks.http import send_request
-from yrnode.store.http_responses import MAX_PAGE_BYTES, parse_json
+from yrnode.store.http_responses import MAX_PAGE_BYTES
 from yrnode.timing import run_with_timeout
 
 READ_ERRORS = (aiohttp.ClientError, asyncio.TimeoutError, ValueError, KeyError, TypeError)

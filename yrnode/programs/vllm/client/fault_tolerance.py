@@ -10,10 +10,10 @@ import aiohttp
 
 from yrnode.model.check_result import CheckResult, unknown
 from yrnode.model.engine_recovery import EngineRecovery, EngineState, EngineStatus
+from yrnode.model.json_text import parse_json
 from yrnode.programs.base.checks.http import describe_request_error, send_request
 from yrnode.programs.vllm.client.completion import ModelServer
 from yrnode.programs.vllm.client.handshake import send_test_request
-from yrnode.store.http_responses import parse_json
 
 PATH_SINCE_0_34 = "/v1/fault_tolerance"
 EARLIER_PATH = "/fault_tolerance"

@@ -13,6 +13,7 @@ from typing import Any
 from yrnode.config.arguments import merge_node_args
 from yrnode.config.group import Group
 from yrnode.config.layout import list_node_groups
+from yrnode.model.json_text import parse_object
 from yrnode.programs.base.preflight.finding import Finding, PreflightContext
 
 GLM5 = "glm_moe_dsa"
@@ -90,10 +91,9 @@ def _download_again(path: Path) -> str:
 def load_model_config(path: Path) -> Mapping[str, Any]:
     """config.json of a model directory, empty if it cannot be read."""
     try:
-        config = json.loads((path / "config.json").read_bytes())
-    except (OSError, ValueError):
+        return parse_object((path / "config.json").read_bytes())
+    except OSError:
         return {}
-    return config if isinstance(config, dict) else {}
 
 
 def is_glm5(config: Mapping[str, Any]) -> bool:

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Sequence
 
+from yrnode.model.json_text import parse_object
 from yrnode.programs.vllm.spec.connector_kinds import Connector, list_connectors
 
 KV_TRANSFER_FLAG = "--kv-transfer-config"
@@ -14,11 +14,8 @@ def list_rank_connectors(argv: Sequence[str]) -> list[Connector]:
     """Those of the rank with this command line."""
     if KV_TRANSFER_FLAG not in argv[:-1]:
         return []
-    try:
-        config = json.loads(argv[argv.index(KV_TRANSFER_FLAG) + 1])
-    except ValueError:
-        # vLLM reports what is wrong with it.
-        config = None
+    # vLLM reports what is wrong with an invalid one.
+    config = parse_object(argv[argv.index(KV_TRANSFER_FLAG) + 1])
     return list(list_connectors(config))
 
 

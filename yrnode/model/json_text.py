@@ -1,0 +1,30 @@
+"""Parse JSON that other programs or users have written."""
+
+import json
+from typing import Any
+
+
+def parse_json(text: str | bytes) -> Any:
+    """Raises ValueError if it is invalid or nested too deeply."""
+    try:
+        return json.loads(text)
+    except RecursionError:
+        raise ValueError("it is nested too deeply") from None
+
+
+def parse_json_or(text: str | bytes, default: object) -> Any:
+    try:
+        return parse_json(text)
+    except ValueError:
+        return default
+
+
+def parse_object(text: str | bytes) -> dict[str, Any]:
+    """Empty if the text is not a JSON object."""
+    value = parse_json_or(text, None)
+    return value if isinstance(value, dict) else {}
+
+
+def decode_body(body: bytes) -> Any:
+    """Its JSON, or else its text."""
+    return parse_json_or(body, body.decode("utf-8", "replace"))
