@@ -28,6 +28,7 @@ from yrnode.model.event import EventType
 from yrnode.node import background
 from yrnode.node.daemon.node_handle import NodeHandle
 from yrnode.process.cleanup.ports import find_holder
+from yrnode.process.paths import find_status
 from yrnode.scheduling import wait_turn
 
 if TYPE_CHECKING:
@@ -223,10 +224,7 @@ def _remove_stale_socket(path: Path) -> None:
 
 
 def _get_inode(path: Path) -> tuple[int, int] | None:
-    with contextlib.suppress(OSError):
-        status = path.lstat()
-        return status.st_dev, status.st_ino
-    return None
+    return (status.st_dev, status.st_ino) if (status := find_status(path)) else None
 
 
 def _remove_socket(path: Path, inode: tuple[int, int] | None) -> None:

@@ -43,6 +43,14 @@ def is_encoder_group(group: Group) -> bool:
     return "mm-encoder-only" in flags or (isinstance(transfer, dict) and transfer.get("ec_role") == "ec_producer")
 
 
+def parse_number(value: object, default: float) -> float:
+    """A missing or invalid value of a flag counts as the default. vLLM's parser reports the latter."""
+    try:
+        return float(str(value))
+    except ValueError:
+        return default
+
+
 def _parse_value(words: list[str]) -> Any:
     if len(words) != 1:
         return words or True

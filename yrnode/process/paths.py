@@ -92,12 +92,17 @@ def list_directory(path: Path | str) -> list[str]:
         return []
 
 
-def get_owner(path: Path | str) -> int | None:
-    """The uid of the file's owner, None if the file does not exist. Links are not followed."""
+def find_status(path: Path | str, *, follow_symlinks: bool = False) -> os.stat_result | None:
+    """None if the file does not exist or cannot be reached."""
     try:
-        return os.lstat(path).st_uid
+        return os.stat(path, follow_symlinks=follow_symlinks)
     except OSError:
         return None
+
+
+def get_owner(path: Path | str) -> int | None:
+    """The uid of the file's owner, None if the file does not exist. Links are not followed."""
+    return status.st_uid if (status := find_status(path)) else None
 
 
 def rename_aside(path: Path, suffix: str) -> Path:

@@ -6,7 +6,7 @@ import os
 from typing import NamedTuple
 
 from yrnode.process import process_table
-from yrnode.process.paths import list_directory
+from yrnode.process.paths import find_status, list_directory
 
 _DIRECTORY = "/dev/shm/"  # noqa: S108  the kernel's place for POSIX shared memory
 SHARED_MEMORY_PREFIXES = tuple(_DIRECTORY + name for name in ("psm_", "sem.mp-", "vllm_offload_"))
@@ -26,11 +26,8 @@ class SharedMemorySegment(NamedTuple):
 
 
 def find_segment(path: str) -> SharedMemorySegment | None:
-    try:
-        info = os.lstat(path)
-    except OSError:
-        return None
-    return SharedMemorySegment(path, info.st_dev, info.st_ino)
+    status = find_status(path)
+    return SharedMemorySegment(path, status.st_dev, status.st_ino) if status else None
 
 
 def list_shared_memory() -> tuple[str, ...]:

@@ -18,6 +18,7 @@ from yrnode.model.json_text import decode_body
 from yrnode.model.revision import Revision
 from yrnode.model.spec import Account, ComponentSpec
 from yrnode.process import instance_token, process_table
+from yrnode.process.paths import find_status
 from yrnode.process.user_rights import use_rights_of
 from yrnode.programs.base.spec.environment import find_program
 from yrnode.programs.specs import list_client_logs, list_output_files, list_own_log_dirs
@@ -167,10 +168,7 @@ def _list_files(directory: Path) -> list[Path]:
 
 
 def _get_modified_at(path: Path) -> float:
-    try:
-        return path.stat().st_mtime
-    except OSError:
-        return 0.0
+    return status.st_mtime if (status := find_status(path, follow_symlinks=True)) else 0.0
 
 
 def _list_processes(state_dir: Path) -> Iterator[str]:

@@ -19,10 +19,6 @@ IDLE_CHECK_STEPS = 32
 HELLO_TIMEOUT_S = 5.0
 
 
-class DataParallelError(RuntimeError):
-    """Another rank is gone or too late, and the engine cannot continue."""
-
-
 class DataParallelGroup:
     """The connections of one rank: rank 0 has one to each other rank, the others have one to rank 0."""
 
@@ -39,7 +35,7 @@ class DataParallelGroup:
         self.own_host: str = links[0].sock.getsockname()[0]
 
     def start(self) -> None:
-        """Wait until all ranks have loaded the model. Raises DataParallelError if one ends before."""
+        """Wait until all ranks have loaded the model. Raises RuntimeError if one ends before."""
         if self._is_head:
             for link in self._links:
                 self._expect(link, "ready")
@@ -110,9 +106,9 @@ class DataParallelGroup:
             try:
                 message = link.receive(None if deadline is None else max(0.0, deadline - time.monotonic()))
             except TimeoutError:
-                raise DataParallelError(f"[gloo] Timed out waiting {self._timeout_s:g}s for recv operation") from None
+                raise RuntimeError(f"[gloo] Timed out waiting {self._timeout_s:g}s for recv operation") from None
             if message is None:
-                raise DataParallelError("[gloo] Connection closed by peer")
+                raise RuntimeError("[gloo] Connection closed by peer")
             if message["op"] == operation:
                 return message
 
@@ -143,14 +139,14 @@ def host_group(
             continue
         rank = int(hello["rank"])
         if hello["signature"] != _get_signature(options):
-            raise DataParallelError(f"Configuration mismatch detected for engine {rank}.")
+            raise RuntimeError(f"Configuration mismatch detected for engine {rank}.")
         link.send({"op": "accepted"})
         if hello["role"] == "frontend" and frontend_socket is not None:
             socket.send_fds(frontend_socket, [b"%d" % rank], [link.fileno()])
             link.close()
             missing_frontends -= 1
         elif rank in ranks or not 0 < rank < options.data_parallel_size:
-            raise DataParallelError(f"Unexpected HELLO message for engine {rank}.")
+            raise RuntimeError(f"Unexpected HELLO message for engine {rank}.")
         else:
             ranks[rank] = link
     listener.close()
@@ -165,12 +161,12 @@ def join_group(options: VllmOptions, address: tuple[str, int], rank: int) -> Dat
     """Connect to rank 0, and wait until the group is complete."""
     link = connect_to_head(options, address, rank, "rank")
     if link.receive() is None:
-        raise DataParallelError("[gloo] Connection closed by peer")
+        raise RuntimeError("[gloo] Connection closed by peer")
     return DataParallelGroup(options, [link], is_head=False)
 
 
 def connect_to_head(options: VllmOptions, address: tuple[str, int], rank: int, role: str) -> Link:
-    """Connect to rank 0 as soon as it answers. Raises DataParallelError after the handshake timeout."""
+    """Connect to rank 0 as soon as it answers. Raises RuntimeError after the handshake timeout."""
     deadline = time.monotonic() + options.fake_handshake_timeout
     while (left_s := deadline - time.monotonic()) > 0:
         try:
@@ -185,7 +181,7 @@ def connect_to_head(options: VllmOptions, address: tuple[str, int], rank: int, r
         except TimeoutError:
             pass
         link.close()
-    raise DataParallelError("Did not receive response from front-end process within 5 minutes")
+    raise RuntimeError("Did not receive response from front-end process within 5 minutes")
 
 
 def _create_link(sock: socket.socket) -> Link:

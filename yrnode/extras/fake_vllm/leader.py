@@ -18,12 +18,7 @@ from yrnode.extras.fake_vllm.options import RELEASE, VERSION, VllmOptions, parse
 from yrnode.extras.fake_vllm.process_titles import set_comm, set_prefix, set_title, write_line, write_log_record
 from yrnode.extras.fake_vllm.worker_process import run_remote_worker
 
-
-class StartError(RuntimeError):
-    """An engine did not start; the exit code is 1."""
-
-    def __init__(self) -> None:
-        super().__init__("Engine core initialization failed. See root cause above. Failed core proc(s): {}")
+START_ERROR = "Engine core initialization failed. See root cause above. Failed core proc(s): {}"
 
 
 class Leader:
@@ -98,14 +93,14 @@ class Leader:
                 # Each message has the rank of a headless engine, and its connection.
                 rank, descriptors, _, _ = socket.recv_fds(self._frontend_socket, 16, 1)
                 if not rank:
-                    raise StartError
+                    raise RuntimeError(START_ERROR)
                 self.links[int(rank)] = Link(socket.socket(fileno=descriptors[0]))
         for link in self.links.values():
             message = link.receive()
             while message is not None and message["op"] != "ready":
                 message = link.receive()
             if message is None:
-                raise StartError
+                raise RuntimeError(START_ERROR)
 
     def stop(self) -> None:
         """End all processes and remove what vLLM removes. The engines are killed, as in vLLM 0.32."""
@@ -155,7 +150,7 @@ def main(argv: list[str]) -> int:
 
             leader.wait_until_ready()
             asyncio.run(serve_requests(options, leader.links, http_socket, leader.stop))
-    except (OSError, ValueError, StartError) as error:
+    except (OSError, ValueError, RuntimeError) as error:
         write_line(f"Traceback (most recent call last):\n{type(error).__name__}: {error}\n")
         return 1
     finally:

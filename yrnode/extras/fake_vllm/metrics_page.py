@@ -5,7 +5,7 @@ from __future__ import annotations
 import itertools
 import time
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from dataclasses import dataclass, field
 
 from prometheus_client import CollectorRegistry, ProcessCollector, generate_latest
@@ -32,6 +32,9 @@ ENGINE_COUNTERS = {
     "prefix_cache_hits": ("local_hits", "Prefix cache hits, in tokens."),
     "external_prefix_cache_queries": ("external_queries", "External prefix cache queries, in tokens."),
     "external_prefix_cache_hits": ("external_hits", "External prefix cache hits, in tokens."),
+    "num_preemptions": ("preemptions", "Cumulative number of preemptions."),
+    "prompt_tokens": ("prompt", "Number of prefill tokens processed."),
+    "generation_tokens": ("generation", "Number of generation tokens processed."),
 }
 
 
@@ -42,22 +45,17 @@ class EngineMetrics:
     rank: int
     created: float = field(default_factory=time.time)
     stats: dict[str, float] = field(default_factory=dict)
-    prompt_tokens: int = 0
-    generation_tokens: int = 0
+    tokens: Counter[str] = field(default_factory=Counter)
     finished: Counter[str] = field(default_factory=Counter)
     steps: Counter[float] = field(default_factory=Counter)
     """Steps that produced tokens, by the bucket for their size."""
-    step_tokens: int = 0
     first_tokens: int = 0
     first_token_wait_s: float = 0.0
     sleep_level: int | None = None
 
     def count_step(self, prompt_tokens: int, generated_tokens: int) -> None:
-        self.prompt_tokens += prompt_tokens
-        self.generation_tokens += generated_tokens
-        tokens = prompt_tokens + generated_tokens
-        self.step_tokens += tokens
-        self.steps[next(limit for limit in BUCKETS if tokens <= limit)] += 1
+        self.tokens.update(prompt=prompt_tokens, generation=generated_tokens)
+        self.steps[next(limit for limit in BUCKETS if prompt_tokens + generated_tokens <= limit)] += 1
 
 
 class MetricsPage(Collector):
@@ -83,12 +81,11 @@ class MetricsPage(Collector):
             yield gauge
         yield from self._collect_states()
         for name, (stat, text) in ENGINE_COUNTERS.items():
-            yield self._build_counter(name, text, [engine.stats.get(stat, 0) for engine in self._engines])
-        yield self._build_counter("num_preemptions", "Cumulative number of preemptions.", [0] * len(self._engines))
-        tokens = [engine.prompt_tokens for engine in self._engines]
-        yield self._build_counter("prompt_tokens", "Number of prefill tokens processed.", tokens)
-        tokens = [engine.generation_tokens for engine in self._engines]
-        yield self._build_counter("generation_tokens", "Number of generation tokens processed.", tokens)
+            counter = CounterMetricFamily(f"vllm:{name}", text, labels=LABELS)
+            for engine in self._engines:
+                value = engine.stats.get(stat, engine.tokens[stat])
+                counter.add_metric(self._get_labels(engine), value, created=engine.created)
+            yield counter
         text = "Count of successfully processed requests."
         finished = CounterMetricFamily("vllm:request_success", text, labels=[*LABELS, "finished_reason"])
         text = "Histogram of number of tokens per engine_step."
@@ -100,7 +97,7 @@ class MetricsPage(Collector):
                 finished.add_metric([*labels, reason], engine.finished[reason])
             counts = itertools.accumulate(engine.steps[limit] for limit in BUCKETS)
             buckets = list(zip(BUCKET_LABELS, counts, strict=True))
-            steps.add_metric(labels, buckets, engine.step_tokens)
+            steps.add_metric(labels, buckets, engine.tokens.total())
             waits.add_metric(labels, [("+Inf", engine.first_tokens)], engine.first_token_wait_s)
         yield from (finished, steps, waits)
 
@@ -114,12 +111,6 @@ class MetricsPage(Collector):
             for state, level in SLEEP_STATES.items():
                 sleep.add_metric([*self._get_labels(engine), state], engine.sleep_level == level)
         yield from (waiting, sleep) if RELEASE >= (0, 23) else (sleep,)
-
-    def _build_counter(self, name: str, text: str, values: Sequence[float]) -> CounterMetricFamily:
-        counter = CounterMetricFamily(f"vllm:{name}", text, labels=LABELS)
-        for engine, value in zip(self._engines, values, strict=True):
-            counter.add_metric(self._get_labels(engine), value, created=engine.created)
-        return counter
 
     def _get_labels(self, engine: EngineMetrics) -> list[str]:
         return [str(engine.rank), self._model_name]

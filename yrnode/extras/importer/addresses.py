@@ -1,25 +1,14 @@
 """Find the address and the network interface of a node in the variables and flags of its processes."""
 
-from ipaddress import IPv4Address
-
 from yrnode.config.layout import LOOPBACK
 from yrnode.extras.importer.flags import ParsedFlags, parse_host_port
 from yrnode.extras.importer.model.partial_values import is_known
-from yrnode.extras.importer.model.started_process import StartedProcess
+from yrnode.extras.importer.model.started_process import StartedProcess, is_address
 
 ALL_ADDRESSES = "0.0.0.0"  # noqa: S104  vLLM listens on it, with the guides as with yrnode
 NIC_VARIABLES = ("HCCL_SOCKET_IFNAME", "GLOO_SOCKET_IFNAME", "TP_SOCKET_IFNAME")
 _ADDRESS_ENV = ("HCCL_IF_IP", "DS_WORKER_ADDR", "VLLM_HOST_IP")
 _ADDRESS_FLAGS = ("node-ip-address", "host", "bind", "rpc_address")
-
-
-def is_address(text: str) -> bool:
-    """Return whether the text is an IPv4 address that a host can have."""
-    try:
-        address = IPv4Address(text)
-    except ValueError:
-        return False
-    return not (address.is_unspecified or address.is_multicast or text == "255.255.255.255")
 
 
 def is_loopback(host: str) -> bool:

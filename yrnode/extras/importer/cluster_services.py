@@ -4,12 +4,12 @@ from dataclasses import dataclass
 
 from yrnode.config.etcd import CERTS_DIR
 from yrnode.config.yaml import KeyPath
-from yrnode.extras.importer.addresses import is_address
 from yrnode.extras.importer.etcd_and_worker import EtcdCommand
 from yrnode.extras.importer.flags import parse_host_port
 from yrnode.extras.importer.groups import YamlTable
 from yrnode.extras.importer.model import partial_values
 from yrnode.extras.importer.model.import_notes import ALL_SCRIPTS, ImportNotes
+from yrnode.extras.importer.model.started_process import is_address
 from yrnode.extras.importer.next_steps import SEVERAL_MEMBERS
 from yrnode.extras.importer.nodes import NodeDrafts
 from yrnode.extras.importer.rank_settings import WORKER_PORT

@@ -12,11 +12,12 @@ from collections.abc import Hashable, Mapping, Sequence
 from typing import Any, TypeAlias
 
 from yrnode.config.kv_connectors import KV_TRANSFER_KEY
-from yrnode.extras.importer.addresses import ALL_ADDRESSES, is_address, is_loopback
+from yrnode.extras.importer.addresses import ALL_ADDRESSES, is_loopback
 from yrnode.extras.importer.flags import format_flag_value, get_flag_words, parse_number
 from yrnode.extras.importer.kv_connectors import ConnectorSettings, convert_connectors, list_connectors
 from yrnode.extras.importer.model import partial_values
 from yrnode.extras.importer.model.import_notes import ImportNotes
+from yrnode.extras.importer.model.started_process import is_address
 from yrnode.extras.importer.nodes import NodeDrafts
 from yrnode.extras.importer.rank_settings import (
     format_env,

@@ -6,9 +6,9 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 
 from yrnode.config.cluster import NIC_PATTERN
-from yrnode.extras.importer.addresses import find_nic, is_address, is_loopback
+from yrnode.extras.importer.addresses import find_nic, is_loopback
 from yrnode.extras.importer.model.import_notes import ImportNotes, ScriptLine
-from yrnode.extras.importer.model.started_process import StartedProcess
+from yrnode.extras.importer.model.started_process import StartedProcess, is_address
 from yrnode.extras.importer.script_reader import ScriptContents
 from yrnode.extras.importer.vllm import ServeCommand
 

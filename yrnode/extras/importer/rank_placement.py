@@ -4,10 +4,10 @@ import os
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 
-from yrnode.extras.importer.addresses import is_address, is_loopback, list_own_addresses, resolve_localhost
+from yrnode.extras.importer.addresses import is_loopback, list_own_addresses, resolve_localhost
 from yrnode.extras.importer.flags import HostPort
 from yrnode.extras.importer.model.import_notes import ImportNotes, ScriptLine
-from yrnode.extras.importer.model.started_process import StartedProcess
+from yrnode.extras.importer.model.started_process import StartedProcess, is_address
 from yrnode.extras.importer.proxy import DECODE, PREFILL
 from yrnode.extras.importer.script_reader import ScriptContents, classify_processes
 from yrnode.extras.importer.vllm import ServeCommand

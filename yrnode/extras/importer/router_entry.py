@@ -5,12 +5,12 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from yrnode.config.yaml import KeyPath
-from yrnode.extras.importer.addresses import is_address, is_loopback
+from yrnode.extras.importer.addresses import is_loopback
 from yrnode.extras.importer.flags import format_flag_value
 from yrnode.extras.importer.groups import YamlTable
 from yrnode.extras.importer.model import partial_values
 from yrnode.extras.importer.model.import_notes import ImportNotes
-from yrnode.extras.importer.model.started_process import is_python
+from yrnode.extras.importer.model.started_process import is_address, is_python
 from yrnode.extras.importer.nodes import NodeDrafts
 from yrnode.extras.importer.proxy import DECODE, GROUPS, PREFILL, PROXY_PORT, SAMPLE_PROXY, ProxyCommand
 from yrnode.extras.importer.rank_settings import format_env

@@ -12,7 +12,7 @@ import struct
 from collections.abc import Iterable
 from pathlib import Path
 
-from yrnode.process.paths import read_text, walk_files
+from yrnode.process.paths import find_status, read_text, walk_files
 from yrnode.process.process_table import describe_process
 
 _MAX_ENTRIES = 10_000
@@ -23,9 +23,8 @@ def find_directory_user(*paths: Path) -> str:
     # Read only if there is a file: the kernel takes more than 10 ms for it.
     get_locks = functools.cache(_read_locks)
     for file in itertools.chain.from_iterable(map(_list_files, paths)):
-        try:
-            info = os.lstat(file)
-        except OSError:
+        info = find_status(file)
+        if info is None:
             continue
         if stat.S_ISSOCK(info.st_mode):
             pid = _find_listener(file)

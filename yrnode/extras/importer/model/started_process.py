@@ -4,6 +4,7 @@ import os
 import re
 from collections.abc import Mapping, Set
 from dataclasses import dataclass, field, replace
+from ipaddress import IPv4Address
 
 from yrnode.extras.importer.model.import_notes import ImportNote, ScriptLine
 from yrnode.extras.importer.model.partial_values import OWN_ADDRESS
@@ -79,6 +80,15 @@ class StartedProcess:
             env={name: value.replace(OWN_ADDRESS, address) for name, value in self.env.items()},
             address_hints=tuple(hint.replace(OWN_ADDRESS, address) for hint in self.address_hints),
         )
+
+
+def is_address(text: str) -> bool:
+    """Return whether the text is an IPv4 address that a host can have."""
+    try:
+        address = IPv4Address(text)
+    except ValueError:
+        return False
+    return not (address.is_unspecified or address.is_multicast or text == "255.255.255.255")
 
 
 def is_python(program: str) -> bool:

@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Any, TypeAlias
 
 from yrnode.extras.importer.model.partial_values import is_further_argument
+from yrnode.model.grouping import group_pairs
 
 Settings: TypeAlias = dict[str, str]
 """By the name of a flag or variable. Parts of a value may be unknown."""
@@ -41,9 +42,7 @@ def split_flags(words: Sequence[str]) -> tuple[list[str], list[tuple[str, list[s
 def read_command_line(words: Sequence[str], normalize_name: Callable[[str], str] = str) -> Settings:
     """Read the words after a program whose parser is not known. A repeated flag keeps all its values."""
     leading, flags = split_flags(words)
-    values: dict[str, list[str]] = {}
-    for name, given in flags:
-        values.setdefault(normalize_name(name), []).append(join_values(given))
+    values = group_pairs((normalize_name(name), join_values(given)) for name, given in flags)
     return number_arguments(leading) | {name: ", ".join(given) for name, given in values.items()}
 
 

@@ -4,10 +4,9 @@ import os
 import re
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
-from ipaddress import IPv4Address
 
 from yrnode.extras.importer.model.partial_values import OWN_ADDRESS
-from yrnode.extras.importer.model.started_process import StartedProcess, is_python
+from yrnode.extras.importer.model.started_process import StartedProcess, is_address, is_python
 from yrnode.extras.importer.proof.command_line import Settings, read_command_line, split_flags
 from yrnode.extras.importer.proof.vllm_settings import read_vllm_settings
 from yrnode.model.routing import Role
@@ -140,8 +139,4 @@ def _join_servers(servers: Iterable[str]) -> str:
 
 
 def _identifies_node(text: str) -> bool:
-    try:
-        address = IPv4Address(text)
-    except ValueError:
-        return False
-    return not (address.is_loopback or address.is_unspecified)
+    return is_address(text) and not text.startswith("127.")

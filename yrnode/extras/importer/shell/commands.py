@@ -6,7 +6,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import replace
 
 from yrnode.extras.importer.model.partial_values import is_known, is_unknown_part
-from yrnode.extras.importer.model.started_process import find_serve_arguments
+from yrnode.extras.importer.model.started_process import find_serve_arguments, is_address
 from yrnode.extras.importer.shell import harmless, syntax
 from yrnode.extras.importer.shell.assignments import expand_assignment, run_assignment, run_declaration
 from yrnode.extras.importer.shell.builtins import ShellBuiltins
@@ -17,7 +17,7 @@ from yrnode.extras.importer.shell.expansion import ShellExpander
 from yrnode.extras.importer.shell.options import split_options
 from yrnode.extras.importer.shell.parser import DECLARATIONS, ScriptParser
 from yrnode.extras.importer.shell.process_builder import add_process
-from yrnode.extras.importer.shell.script_files import GivenScript, is_host_address
+from yrnode.extras.importer.shell.script_files import GivenScript
 from yrnode.extras.importer.shell.state import (
     EXPECTED,
     FAILURE,
@@ -293,7 +293,7 @@ class CommandRunner:
         text = " ".join(arguments[at + 1 :]) or context.state.input.rest
         if not text:
             return None
-        if not is_host_address(address):
+        if not is_address(address):
             context.add_doubt(f"ssh {address}", "its node is not known; write an IPv4 address")
             address = ""
         child = context.start_child(context.state.script, ())

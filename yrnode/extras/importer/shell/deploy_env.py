@@ -10,8 +10,7 @@ The file can describe two deployments. `merged` runs prefill and decode in one v
 from collections.abc import Iterator, Mapping, Sequence
 
 from yrnode.extras.importer.model.import_notes import ImportNotes, ScriptLine
-from yrnode.extras.importer.model.started_process import StartedProcess
-from yrnode.extras.importer.shell.script_files import is_host_address
+from yrnode.extras.importer.model.started_process import StartedProcess, is_address
 from yrnode.extras.importer.shell.state import ShellState
 from yrnode.model.errors import UsageError
 
@@ -87,7 +86,7 @@ def _list_node_processes(script: _Settings, role: str, notes: ImportNotes) -> It
             line,
             words,
             env or {},
-            address=host if is_host_address(host) else "",
+            address=host if is_address(host) else "",
             origin=line,
             text=" ".join(words),
             sourced=script.sourced if env else (),

@@ -8,14 +8,14 @@ It runs run_dp_template.sh once for each rank, with the devices, the port, the r
 
 import os
 import re
-from collections import defaultdict
 from collections.abc import Iterable
 
 from yrnode.config.limits import MAX_DEVICES, MAX_NODE_DEVICES
 from yrnode.extras.importer.model.import_notes import ImportNotes
 from yrnode.extras.importer.model.partial_values import is_known
-from yrnode.extras.importer.model.started_process import RankLaunch, StartedProcess, is_python
-from yrnode.extras.importer.shell.script_files import GivenScript, is_host_address
+from yrnode.extras.importer.model.started_process import RankLaunch, StartedProcess, is_address, is_python
+from yrnode.extras.importer.shell.script_files import GivenScript
+from yrnode.model.grouping import group_pairs
 
 LAUNCHER = "launch_online_dp.py"
 _TEMPLATE = "run_dp_template.sh"
@@ -85,7 +85,7 @@ def find_node_address(process: StartedProcess, comment: str, launch: RankLaunch,
     written = _IPV4.findall(comment)
     candidates = [*written, process.address] if has_other_calls else [process.address, *written]
     candidates += [launch.head_address] if launch.first_rank == 0 else []
-    return next(filter(is_host_address, candidates), "")
+    return next(filter(is_address, candidates), "")
 
 
 def is_template(script: GivenScript) -> bool:
@@ -100,9 +100,7 @@ class RankTemplates:
     def __init__(self, scripts: Iterable[GivenScript]) -> None:
         self._all = [script for script in scripts if is_template(script)]
         self._by_role = {role: [script for script in self._all if role in script.code] for role in _ROLES}
-        self._by_folder = defaultdict(list)
-        for script in self._all:
-            self._by_folder[os.path.dirname(os.path.abspath(script.file))].append(script)
+        self._by_folder = group_pairs((os.path.dirname(os.path.abspath(script.file)), script) for script in self._all)
 
     def find(self, process: StartedProcess, comment: str, notes: ImportNotes) -> GivenScript | None:
         """Find the template of a call: in its folder, or the only one, or the only one of the same role."""

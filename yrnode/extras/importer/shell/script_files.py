@@ -6,12 +6,12 @@ import stat
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from ipaddress import IPv4Address
 
 from yrnode.config.characters import reject_misleading_characters
 from yrnode.config.decoding import clean_text, decode_text
 from yrnode.extras.importer.model import partial_values
 from yrnode.extras.importer.model.import_notes import ImportNotes, ScriptLine
+from yrnode.extras.importer.model.started_process import is_address
 from yrnode.extras.importer.shell.limits import MAX_FILE_BYTES, MAX_FILES, MAX_TOTAL_BYTES, StepBudget
 from yrnode.extras.importer.shell.options import split_options
 from yrnode.extras.importer.shell.parser import ScriptParser
@@ -78,14 +78,6 @@ class GivenScripts(dict[str, GivenScript]):
         return None
 
 
-def is_host_address(text: str) -> bool:
-    try:
-        address = IPv4Address(text)
-    except ValueError:
-        return False
-    return not (address.is_unspecified or address.is_multicast or address.is_reserved)
-
-
 def _read_file(path: str) -> bytes:
     try:
         mode = os.stat(path).st_mode
@@ -117,7 +109,7 @@ def _parse_file(file: str, content: bytes, budget: StepBudget, notes: ImportNote
     code = _remove_spans(text, parser.prose)
     _check_characters(code, file)
     folder = os.path.basename(os.path.dirname(os.path.abspath(file)))
-    address = folder if is_host_address(folder) else ""
+    address = folder if is_address(folder) else ""
     shell = re.match(r"#![^\n]*?sh ([^\n]*)", text)
     options, _ = split_options(shell[1].split() if shell else ())
     return GivenScript(file, code, body, address, _list_internal_variables(code), options)

@@ -13,7 +13,7 @@ from pathlib import Path
 
 from yrnode.model.check_result import CheckResult, fail, ok
 from yrnode.process.log_rotation import get_used_bytes
-from yrnode.process.paths import create_file, walk_files
+from yrnode.process.paths import create_file, find_status, walk_files
 
 LOW_BYTES = 32 * 1024**2
 LOW_INODES = 64
@@ -128,7 +128,4 @@ class DiskGrowth:
 
 
 def get_device(path: Path) -> int | None:
-    try:
-        return os.stat(path).st_dev
-    except OSError:
-        return None
+    return status.st_dev if (status := find_status(path, follow_symlinks=True)) else None

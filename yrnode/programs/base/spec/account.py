@@ -8,6 +8,7 @@ from collections.abc import Mapping
 from pathlib import Path
 
 from yrnode.model.spec import Account
+from yrnode.process.paths import find_status
 
 NO_ID = -1
 """The id of a user that does not exist on this host. No process can be started with it."""
@@ -63,11 +64,8 @@ def build_login_variables(account: Account | None, directory: Path) -> dict[str,
     entry = _find_user(account.name) if account else None
     if entry is None:
         return {}
-    try:
-        has_home = os.stat(entry.pw_dir).st_uid == entry.pw_uid
-    except OSError:
-        has_home = False
-    home = entry.pw_dir if has_home else str(directory)
+    status = find_status(entry.pw_dir, follow_symlinks=True)
+    home = entry.pw_dir if status and status.st_uid == entry.pw_uid else str(directory)
     return {"HOME": home, "USER": entry.pw_name, "LOGNAME": entry.pw_name, "SHELL": entry.pw_shell or "/bin/sh"}
 
 

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
 from yrnode.config.arguments import merge_node_args
 from yrnode.config.layout import has_fault_tolerance, list_node_groups
+from yrnode.config.vllm_arguments import parse_number
+from yrnode.model.json_text import parse_object
 from yrnode.model.spec import ComponentSpec
 from yrnode.process.paths import parse_mounts
 from yrnode.programs.base.preflight.file_systems import get_file_system
@@ -62,8 +63,10 @@ def check_fault_tolerance(context: PreflightContext) -> list[Finding]:
 
 
 def evaluate_timeouts(group: str, args: Mapping[str, Any], recovery_s: float) -> Iterator[Finding]:
-    peer_s = _read_peer_timeout(args)
-    engine_s = _read_engine_timeout(args)
+    peer_s = parse_number(args.get(PEER_TIMEOUT) or None, DEFAULT_PEER_TIMEOUT_S)
+    config = args.get("fault-tolerance-config")
+    config = config if isinstance(config, dict) else parse_object(str(config))
+    engine_s = parse_number(config.get(ENGINE_TIMEOUT), DEFAULT_ENGINE_TIMEOUT_S)
     if peer_s >= recovery_s:
         yield Finding.warning(
             FAULT_TOLERANCE,
@@ -80,19 +83,3 @@ def evaluate_timeouts(group: str, args: Mapping[str, Any], recovery_s: float) ->
         )
     if peer_s < recovery_s < engine_s:
         yield Finding.ok(FAULT_TOLERANCE, f"{group} has {recovery_s:g} s to recover inside its engines")
-
-
-def _read_peer_timeout(args: Mapping[str, Any]) -> float:
-    """Here and below, an invalid value counts as the default. vLLM's parser reports it."""
-    try:
-        return float(args.get(PEER_TIMEOUT) or DEFAULT_PEER_TIMEOUT_S)
-    except (ValueError, TypeError):
-        return DEFAULT_PEER_TIMEOUT_S
-
-
-def _read_engine_timeout(args: Mapping[str, Any]) -> float:
-    config = args.get("fault-tolerance-config", {})
-    try:
-        return float((json.loads(config) if isinstance(config, str) else config)[ENGINE_TIMEOUT])
-    except (ValueError, TypeError, KeyError):
-        return DEFAULT_ENGINE_TIMEOUT_S

@@ -17,7 +17,7 @@ from yrnode.config.first_defaults import FIRST_MODULE_PATH
 from yrnode.config.group import CONFIG_FLAG, Group
 from yrnode.config.layout import Server
 from yrnode.config.peers import find_peer
-from yrnode.config.vllm_arguments import is_encoder_group, parse_flags
+from yrnode.config.vllm_arguments import is_encoder_group, parse_flags, parse_number
 from yrnode.config.yaml import format_key_path
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.check_params import (
@@ -380,10 +380,8 @@ def expand_api_key(args: Mapping[str, Any], env: Mapping[str, str], engine_env: 
 
 
 def get_memory_share(args: Mapping[str, Any]) -> float:
-    try:
-        return float(str(args.get("gpu-memory-utilization") or args.get("device-memory-utilization")))
-    except ValueError:
-        return DEFAULT_MEMORY_SHARE
+    share = args.get("gpu-memory-utilization") or args.get("device-memory-utilization")
+    return parse_number(share, DEFAULT_MEMORY_SHARE)
 
 
 def _get_first(value: Any) -> str:
