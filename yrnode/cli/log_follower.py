@@ -8,6 +8,7 @@ from io import FileIO
 from pathlib import Path
 
 from yrnode.process.log_rotation import list_rotated_files
+from yrnode.process.paths import find_status
 
 _BLOCK_BYTES = 64 * 1024
 _CONTEXT_BYTES = 4096
@@ -156,10 +157,7 @@ def _get_newest_copy(path: Path) -> Path:
 
 
 def _get_inode(path: Path) -> int | None:
-    try:
-        return path.stat().st_ino
-    except FileNotFoundError:
-        return None
+    return status.st_ino if (status := find_status(path, follow_symlinks=True)) else None
 
 
 def _open_file(path: Path) -> FileIO | None:

@@ -95,7 +95,8 @@ def _list_deletions(keys: ClusterKeys) -> list[Op]:
 def _convert_values(values: Mapping[str, KeyValue], keys: ClusterKeys) -> Iterator[Put]:
     """The values that are still missing. Group records are last, because they replace the old ones."""
     for target, request in _convert_all(values, keys.root + _REQUESTS, records.convert_request):
-        if _is_newer(request, values.get(keys.operator_requests + target)):
+        stored = codec.decode_if_valid(OperatorRequest, values.get(keys.operator_requests + target))
+        if stored is None or is_later(request.seq, stored.seq):
             yield Put(keys.operator_requests + target, codec.encode(request))
     for node, fence in _convert_all(values, keys.root + _FENCES, records.convert_fence):
         if keys.fences + node not in values:
@@ -121,10 +122,3 @@ def _parse_value(kv: KeyValue) -> dict[str, object]:
     if fields := parse_object(kv.value):
         return fields
     raise ValueError("not a JSON object")
-
-
-def _is_newer(request: OperatorRequest, stored: KeyValue | None) -> bool:
-    try:
-        return stored is None or is_later(request.seq, codec.decode_as(OperatorRequest, stored.value).seq)
-    except codec.InvalidValueError:
-        return True

@@ -69,8 +69,8 @@ class VllmApiServer:
             for path, handler in routes.items():
                 add_post(f"{prefix}{path}", self._count_requests(handler))
             if os.environ.get("VLLM_SERVER_DEV_MODE") == "1":
-                add_post(f"{prefix}/sleep", self._sleep)
-                add_post(f"{prefix}/wake_up", self._wake_up)
+                add_post(f"{prefix}/sleep", self._set_sleep_level)
+                add_post(f"{prefix}/wake_up", self._set_sleep_level)
                 add_get(f"{prefix}/is_sleeping", self._get_sleep_state)
             if self._options.enable_fault_tolerance:
                 add_get(f"{prefix}{FAULT_TOLERANCE_PATH}/status", self._get_engine_status)
@@ -143,13 +143,8 @@ class VllmApiServer:
         problem = {"status": "not_ready", "reason": "probe_timeout", "engine_ranks": late}
         return web.json_response(problem, status=503) if late else web.Response()
 
-    async def _sleep(self, request: web.Request) -> web.Response:
-        return await self._set_sleep_level(int(request.query.get("level", 1)))
-
-    async def _wake_up(self, _: web.Request) -> web.Response:
-        return await self._set_sleep_level(None)
-
-    async def _set_sleep_level(self, level: int | None) -> web.Response:
+    async def _set_sleep_level(self, request: web.Request) -> web.Response:
+        level = int(request.query.get("level", 1)) if request.path.endswith("/sleep") else None
         await self._frontend.call_sleep(level is not None)
         for engine in self._frontend.engines:
             engine.metrics.sleep_level = level

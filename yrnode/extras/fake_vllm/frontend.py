@@ -50,11 +50,6 @@ class EngineConnection:
         with contextlib.suppress(OSError):
             self.writer.write(json.dumps(message).encode() + b"\n")
 
-    def end_requests(self, output: tuple[str, str | None] | Exception) -> None:
-        for pending in self.pending_requests.values():
-            pending.outputs.put_nowait(output)
-        self.pending_requests.clear()
-
 
 class Frontend:
     """All engines of one API server."""
@@ -176,4 +171,6 @@ class Frontend:
     def end_requests(self, output: tuple[str, str | None] | Exception = ("", "abort")) -> None:
         """End all requests, by default with the text that they have."""
         for engine in self.engines:
-            engine.end_requests(output)
+            for pending in engine.pending_requests.values():
+                pending.outputs.put_nowait(output)
+            engine.pending_requests.clear()

@@ -93,11 +93,10 @@ class Scheduler:
 
     def add(self, message: dict[str, Any]) -> None:
         tokens = message["tokens"]
-        names = ("id", "tokens", "max_tokens", "ignore_eos", "stuck", "keeps_blocks", "awaits_transfer")
         hashes = hash_blocks(tokens, self.options.block_size)
         seed = hashlib.sha256(repr(tokens).encode()).digest()
-        request = EngineRequest(**{name: message[name] for name in names}, hashes=hashes, seed=seed)
-        request.answer = message.get("answer", ())
+        fields = {name: value for name, value in message.items() if name not in ("op", "crash")}
+        request = EngineRequest(**fields, hashes=hashes, seed=seed)
         (self.deferred if request.awaits_transfer else self.waiting).append(request)
 
     def end_transfer(self, request_id: str, is_copied: bool) -> None:
