@@ -38,5 +38,5 @@ def build_cluster(release: ascend.AscendLab, *, standby: bool = False, **variabl
     text = cluster_text(ranks=1, more=f"restarts: {{compile_dir: {release.dir / 'compiled'}}}")
     text = text.replace("[python, -m, yrnode.fake_vllm]", str(release.vllm))
     text = text.replace("served-model-name: demo", FLAGS).replace("model: demo", f"model: {release.get_model()}")
-    keys = f"env: {json.dumps(ascend.RANK_ENV | ascend.EXAMPLE_ENV | variables)}\n    standby: {json.dumps(standby)}"
+    keys = f"env: {json.dumps(ascend.RANK_ENV | ascend.STANDBY_ENV | variables)}\n    standby: {json.dumps(standby)}"
     return text.replace("kv_connector: {ascend_store: {}}", keys)

@@ -19,8 +19,12 @@ WITHOUT_BACKEND = "0.18.0"
 """This release has no yuanrong backend, so no cure helps."""
 RANK_ENV = {"VLLM_NO_USAGE_STATS": "1", "HF_HUB_OFFLINE": "1"}
 """Keeps a rank from trying to reach the internet."""
-EXAMPLE_ENV = {"OMP_NUM_THREADS": "1", "PYTORCH_NPU_ALLOC_CONF": "expandable_segments:True"}
-"""As in the examples. Otherwise vLLM sets them after its imports, and its processes cannot be copies of a standby."""
+STANDBY_ENV = {
+    "OMP_NUM_THREADS": "1",
+    "PYTORCH_NPU_ALLOC_CONF": "expandable_segments:True",
+    "VLLM_USE_MEGA_AOT_ARTIFACT": "0",
+}
+"""Otherwise vLLM sets them after its imports, and its processes cannot be copies of a standby."""
 EXAMPLES = sorted((ROOT / "config").glob("*.yaml"))
 PROXY = "load_balance_proxy_server_example.py"
 

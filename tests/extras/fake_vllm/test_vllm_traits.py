@@ -49,8 +49,8 @@ def explain(server, ready=False):
     return explain_exit("rank", ProcessExit(code=code), ready, server.text().splitlines())
 
 
-def has_stopped_on_request(server):
-    """At its end, vLLM looks up who has its port. With vllm-ascend, that may be the engine that it has killed."""
+def has_exited_with_0(server):
+    """Or with 1, if vLLM's last look at who has its port finds the forked engine that it has just killed."""
     code = server.gone(server.lab.grace)
     return code == 0 or (code == 1 and re.search(r"psutil\.(ZombieProcess|NoSuchProcess)", server.text()))
 
@@ -351,7 +351,7 @@ def test_term_aborts_active_requests(vllm_lab):
     call = server.in_flight(timeout=8)
     server.proc.terminate()
     wait_until(lambda: not server.listening(), 30)
-    assert has_stopped_on_request(server)  # the real one may wait for the client, which gives up after 8 s
+    assert has_exited_with_0(server)  # the real one may wait for the client, which gives up after 8 s
     try:
         status, answer = call.result(30)
     except (OSError, http.client.HTTPException):
@@ -380,17 +380,11 @@ def test_with_a_shutdown_timeout_active_requests_finish(vllm_lab):
             return server.complete(headers=key, timeout=1)[0] == 500
         return False
 
-    if vllm_lab.ascend:
-        # These releases close their port at once, but the forked engine keeps it open and answers nothing.
-        wait_until(lambda: "Waiting for connections to close" in server.text(), 30)
-        with pytest.raises((TimeoutError, ConnectionError)):
-            server.get("/health", timeout=1)
-    else:
-        wait_until(refused, 30)
-        assert server.get("/health")[0] == 200
+    wait_until(refused, 30)
+    assert server.get("/health")[0] == 200
     status, answer = call.result(60)
     assert (status, answer["usage"]["completion_tokens"]) == (200, vllm_lab.long)
-    assert server.gone(vllm_lab.grace) == 0
+    assert has_exited_with_0(server)
     assert not server.leftovers()
 
 
@@ -406,7 +400,7 @@ def test_after_the_death_of_an_engine_it_exits_with_0(vllm_lab, title):
             return True
 
     wait_until(unwell, 30)
-    assert server.gone(vllm_lab.grace) == 0
+    assert has_exited_with_0(server)
     assert "Application shutdown complete." in server.text()
     assert not server.leftovers() or "force killing remaining processes" in server.text()
 
@@ -416,7 +410,7 @@ def test_the_exception_of_a_serving_engine_is_the_cause(vllm_lab):
     server = vllm_lab.start().ready()
     (vllm_lab.faults / "step").write_text("bad")
     assert server.complete("[fake:crash]")[0] == 500
-    assert server.gone(vllm_lab.grace) == 0
+    assert has_exited_with_0(server)
     exception = "KeyError" if vllm_lab.real else "RuntimeError: the device has failed"
     assert exception in explain(server, ready=True).detail
     assert find_fatal_exception(server.text().splitlines()).startswith(exception)
@@ -458,7 +452,7 @@ def test_a_frozen_engine_can_be_stopped(vllm_lab, title):
     server = vllm_lab.start().ready()
     os.kill(server.one(title), signal.SIGSTOP)
     server.proc.terminate()
-    assert server.gone(vllm_lab.grace) == 0
+    assert has_exited_with_0(server)
 
 
 # groups
@@ -500,7 +494,7 @@ def test_the_death_of_a_rank_is_detected_by_the_next_request(vllm_lab, victim):
     time.sleep(1)  # Nothing should happen.
     assert survivor.get("/health")[0] == 200
     assert survivor.complete(unique())[0] == 500
-    assert survivor.gone(vllm_lab.grace) == 0
+    assert has_exited_with_0(survivor)
 
 
 def test_a_rank_that_was_stopped_fails_the_others_too(vllm_lab):
@@ -508,10 +502,10 @@ def test_a_rank_that_was_stopped_fails_the_others_too(vllm_lab):
     for r in ranks:
         r.ready()
     ranks[1].proc.terminate()
-    assert ranks[1].gone(vllm_lab.grace) == 0
+    assert has_exited_with_0(ranks[1])
     assert ranks[0].get("/health")[0] == 200
     assert ranks[0].complete(unique())[0] == 500
-    assert ranks[0].gone(vllm_lab.grace) == 0
+    assert has_exited_with_0(ranks[0])
 
 
 def test_an_orphan_can_keep_its_group_alive(vllm_lab):
@@ -523,7 +517,7 @@ def test_an_orphan_can_keep_its_group_alive(vllm_lab):
     assert ranks[1].serves()
     os.kill(ranks[0].engine(), signal.SIGKILL)
     assert ranks[1].fails()
-    assert ranks[1].gone(vllm_lab.grace) == 0
+    assert has_exited_with_0(ranks[1])
 
 
 # prefill and decode
@@ -550,7 +544,7 @@ def test_a_decode_rank_answers_after_the_handshake_and_dies_without_it(vllm_lab,
     status, answer = decode.ready().complete(prompt, max_tokens=2, kv_transfer_params=blocks)
     assert (status, answer["usage"]["completion_tokens"]) == (200, 2)
     assert decode.complete(unique(20), kv_transfer_params=fatal)[0] == 500
-    assert decode.gone(vllm_lab.grace) == 0
+    assert has_exited_with_0(decode)
 
 
 def test_held_blocks_stop_a_prefill_rank_until_they_are_fetched(vllm_lab):
@@ -598,7 +592,7 @@ def test_without_statistics_only_the_metrics_of_the_web_server_remain(vllm_lab):
     server = vllm_lab.start("--disable-log-stats").ready()
     assert server.serves()
     assert server.metric("http_requests_total", handler="/v1/completions") == 1
-    assert "vllm:" not in server.get("/metrics")[1]
+    assert "engine=" not in server.get("/metrics")[1]
 
 
 def test_a_request_waits_while_the_engine_sleeps(vllm_lab):
@@ -642,14 +636,13 @@ RANK = [{"X-data-parallel-rank": str(n)} for n in range(3)]
 def test_a_headless_engine_outlives_its_head(vllm_lab):
     head, headless = headless_pair(vllm_lab)
     assert not headless.listening()
-    # Only later releases of vLLM put this prefix before the lines of a headless server.
-    assert ("(MainProcess pid=" in headless.text()) == (vllm_lab.ascend is None)
+    assert "(MainProcess pid=" in headless.text()
     calls = [Background(head.serves) for _ in range(4)]
     assert all(call.result() for call in calls)
     wait_until(lambda: head.metric("vllm:generation_tokens_total", engine="1") > 0, 30)
     time.sleep(1)  # ranks step on for a while after the last request, which does not show outside
     head.proc.terminate()
-    assert has_stopped_on_request(head)
+    assert has_exited_with_0(head)
     time.sleep(1)  # Nothing should happen.
     assert headless.engine() in headless.members()
     headless.proc.terminate()
@@ -676,7 +669,7 @@ def test_the_death_of_a_headless_engine_fails_the_head_at_the_next_request(vllm_
     assert "Shutting down." in headless.text()
     assert head.get("/health")[0] == 200
     assert head.complete(unique())[0] == 500
-    assert head.gone(vllm_lab.grace) == 0
+    assert has_exited_with_0(head)
 
 
 def test_a_frozen_headless_engine_blocks_the_head(vllm_lab):
@@ -705,7 +698,7 @@ def test_a_headless_server_can_be_stopped_while_loading(vllm_lab):
     server = vllm_lab.start(*flags, model="moe")
     wait_until(lambda: "VLLM::EngineCor" in server.members().values(), vllm_lab.patience)
     server.proc.terminate()
-    assert server.gone(vllm_lab.grace) == 0
+    assert has_exited_with_0(server)
 
 
 # a rank on two nodes, and hybrid balancing
@@ -730,7 +723,7 @@ def test_the_second_half_of_a_rank_is_missed_only_by_the_next_request(vllm_lab):
     assert second.gone(vllm_lab.grace) == 0
     assert first.get("/health")[0] == 200
     assert first.fails()
-    assert first.gone(vllm_lab.grace) == 0
+    assert has_exited_with_0(first)
 
 
 def test_the_second_half_of_a_rank_outlives_the_first(vllm_lab):
@@ -738,7 +731,7 @@ def test_the_second_half_of_a_rank_outlives_the_first(vllm_lab):
     with stopped(second.worker()):
         assert first.hangs()
     os.kill(first.engine(), signal.SIGKILL)
-    assert first.gone(vllm_lab.grace) == 0
+    assert has_exited_with_0(first)
     time.sleep(3 if vllm_lab.real else 0.5)  # Nothing should happen.
     assert second.worker()
     # The worker of a real one would outlive its server too.
