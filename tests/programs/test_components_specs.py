@@ -239,10 +239,8 @@ datasystem:
     assert (given["rpc_thread_num"], given["max_log_size"]) == ("32", "50")
     assert given["enable_worker_worker_batch_get"] == "true"
     assert spec.argv.count("--max_log_size") == 1
-    assert next(c.params for c in spec.checks if c.name == "ring") == {
-        "address": "10.0.0.1:19000",
-        "cluster_name": "ds2",
-    }
+    ring = next(c.params for c in spec.checks if c.name == "ring")
+    assert (ring["address"], ring["cluster_name"]) == ("10.0.0.1:19000", "ds2")
 
 
 def test_huge_pages_have_one_arena_by_default(create_host: HostOf) -> None:

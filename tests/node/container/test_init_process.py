@@ -18,10 +18,10 @@ from yrnode.process import process_table
 
 INIT = """
 import sys
-from yrnode.node.container import daemon_restart, init_process
+from yrnode.node.container import init_process
 from yrnode.telemetry.log import configure_logging
 init_process.ABORT_TIMEOUT_S = 1.0
-daemon_restart.MIN_DELAY_S = float(sys.argv[2])
+init_process.MIN_DELAY_S = float(sys.argv[2])
 configure_logging()
 sys.exit(init_process.InitProcess([sys.executable, *sys.argv[3:]], float(sys.argv[1])).run())
 """
