@@ -247,6 +247,15 @@ def test_the_backlog_lasts_while_several_requests_are_unfinished() -> None:
     assert activity.get_backlog_s(15) == 3, "the test may not have arrived yet"
 
 
+@pytest.mark.parametrize(("clients", "stalled_s", "backlog_s"), [(0, 0, 0), (1, 8, 0), (2, 8, 8)])
+def test_a_test_that_hangs_is_no_client(clients: int, stalled_s: float, backlog_s: float) -> None:
+    activity = EngineActivity()
+    with activity.count_test():
+        read(activity, 1, 3)
+        read(activity, 9, clients + 1)
+    assert (activity.get_requests_stalled_s(9), activity.get_backlog_s(9)) == (stalled_s, backlog_s)
+
+
 # The variable for balance scheduling excuses a waiting rank only on a release that reads it.
 
 

@@ -23,11 +23,15 @@ READINGS_AFTER_TEST = 2
 
 @dataclass
 class _Test:
-    """What one of yrnode's own requests may still add to the counters, and in how many more readings."""
+    """What one of yrnode's own requests may still add to the counters, and in how many more readings.
+
+    `has_arrived`: it was sent before the previous reading of the load, so the server counts it until it ends.
+    """
 
     tokens: float
     outcomes: float = 1
     readings: float = math.inf
+    has_arrived: bool = False
 
 
 @dataclass
@@ -139,14 +143,16 @@ class EngineActivity:
         tests = self.tests_in_flight
         self.client_requests = max(0, in_flight - tests)
         has_demand = bool(in_flight or tests or self.missed_canaries or self.is_silent)
-        backlog = min(in_flight, unfinished)
-        # The server may count a test that has just ended, or lack a new one. So no test begins or ends a period.
-        tests = len(self._tests)
+        # The server may count a test that has just ended, or lack a new one. So only bounds of the clients are known.
+        least = in_flight - len(self._tests)
+        most = in_flight - sum(test.has_arrived and test.readings == math.inf for test in self._tests)
+        has_backlog = min(least, unfinished - len(self._tests)) >= BACKLOG_REQUESTS
+        may_have_backlog = min(most, unfinished) >= BACKLOG_REQUESTS
         self._demand_since = self._update_period(self._demand_since, has_demand, has_demand, now)
-        self._clients_since = self._update_period(self._clients_since, in_flight > tests, in_flight > 0, now)
-        self._backlog_since = self._update_period(
-            self._backlog_since, backlog - tests >= BACKLOG_REQUESTS, backlog >= BACKLOG_REQUESTS, now
-        )
+        self._clients_since = self._update_period(self._clients_since, least > 0, most > 0, now)
+        self._backlog_since = self._update_period(self._backlog_since, has_backlog, may_have_backlog, now)
+        for test in self._tests:
+            test.has_arrived = True
 
     def _update_period(self, since: float, begins: bool, continues: bool, now: float) -> float:
         if self.is_asleep or not continues:
