@@ -53,5 +53,9 @@ def test_a_node_that_has_left_a_group_does_not_count_as_replaced_when_etcd_is_re
     run_seeds([475])
 
 
+def test_a_replaced_node_records_which_blocks_its_group_has_left() -> None:
+    run_seeds([215])
+
+
 def test_replay() -> None:
     run_seeds([int(os.environ.get("YRNODE_SIM_SEED", "0"))], lines=10_000)

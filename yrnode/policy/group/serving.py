@@ -41,7 +41,8 @@ def _find_empty_disk(group: GroupView, snapshot: Snapshot) -> Cause | None:
     """Return a cause if the generation began with an earlier machine of this name. No other node may notice that."""
     is_active = any(member.state is not ComponentState.STOPPED for member in snapshot.list_members(group))
     was_member = group.clean_generation or group.name in snapshot.revisions.former_groups
-    if was_member or is_active or snapshot.node_name not in group.record.nodes:
+    # Without the group's revision, the next record could not say which blocks are left in the cache.
+    if was_member or is_active or snapshot.revisions.is_provisional or snapshot.node_name not in group.record.nodes:
         return None
     return Cause(Reason.NODE_LOST, "was replaced, or has lost its state_dir", node=snapshot.node_name)
 
