@@ -41,7 +41,7 @@ def lock_node(state_dir: Path) -> BinaryIO:
     make_passable(state_dir)
     path = state_dir / LOCK_FILE
     try:
-        # Only for this user: whoever can open the file can lock it, and prevent yrnode from starting.
+        # Only for this user: whoever can open the file can lock it, and so block the start of yrnode.
         fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW | os.O_CLOEXEC, 0o600)
         os.fchmod(fd, 0o600)
     except OSError as e:

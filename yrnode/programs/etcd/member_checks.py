@@ -12,6 +12,7 @@ from collections.abc import Sequence
 
 from yrnode.model.check_params import EtcdParams, QuorumParams
 from yrnode.model.check_result import CheckResult, fail, ok, unknown
+from yrnode.model.units import MB
 from yrnode.policy.components.etcd_member import get_quorum_size
 from yrnode.programs.base.checks.check_context import Check, CheckSubject
 from yrnode.programs.base.checks.http import classify_request_error
@@ -19,7 +20,6 @@ from yrnode.store.errors import StoreError, StoreRejected
 from yrnode.store.operations import Alarm, Status
 from yrnode.timing import run_with_timeout
 
-MB = 1024 * 1024
 NEARLY_FULL_RATIO = 0.9
 _ALARM_ERRORS = ("database space exceeded", "corrupt cluster")
 
