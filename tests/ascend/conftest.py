@@ -1,15 +1,21 @@
-"""A test that uses `lab` or `cured_lab` runs once for each release, or with the mark `one_release` only once."""
+"""A test that uses `lab` or `cured_lab` runs once for each release, or with the mark `one_release` only once.
+
+The mark `releases` names those that have what it tests.
+"""
 
 import pytest
 
-from tests.ci.parts import NEWEST, RELEASES, WITH_STORE
+from tests.ci.parts import RELEASES, WITH_STORE
 from tests.support.ascend import create_lab
 
 
 def pytest_generate_tests(metafunc):
-    for name, only in (("lab", NEWEST), ("cured_lab", WITH_STORE if WITH_STORE in RELEASES else NEWEST)):
+    find_mark = metafunc.definition.get_closest_marker
+    for name, suitable in (("lab", RELEASES), ("cured_lab", WITH_STORE)):
         if name in metafunc.fixturenames:
-            releases = [only] if metafunc.definition.get_closest_marker("one_release") else RELEASES
+            named = find_mark("releases").args if find_mark("releases") else RELEASES
+            releases = [release for release in RELEASES if release in suitable and release in named]
+            releases = releases[-1:] if find_mark("one_release") else releases
             metafunc.parametrize(name, releases, indirect=True, scope="session")
 
 
@@ -23,6 +29,5 @@ def lab(request, tmp_path_factory):
 def cured_lab(request, tmp_path_factory):
     """A release whose yuanrong backend works with the lab's datasystem."""
     lab = create_lab(request.param, tmp_path_factory.mktemp("cured"))
-    if objections := lab.cure():
-        pytest.skip(f"the store cannot work: {objections[0]}")
+    assert not lab.cure()
     return lab

@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 
+from tests.ci.parts import WITH_STORE
 from yrnode.extras.fake_vllm.external_cache import build_key
 
 pytestmark = pytest.mark.ascend
@@ -30,12 +31,10 @@ def test_the_name_in_every_key_is_the_last_part_of_the_path(lab):
     assert set(re.findall(r'model_name\}(?:"\s+f"|\{pp_tag\})?(.)', source)) == {"@"}
 
 
+@pytest.mark.releases(*WITH_STORE)
 def test_different_names_stay_different_in_the_datasystem(lab):
+    """Later releases pass their keys unchanged."""
     backend = lab.site_packages / STORE / "backend/yuanrong_backend.py"
-    if not backend.exists():
-        pytest.skip("this release has no yuanrong backend")
-    if "normalize" not in backend.read_text():
-        pytest.skip("this release passes its keys unchanged")
     metadata, key = load_classes(lab.site_packages / STORE / "config_data.py", "KeyMetadata", "PoolKey")
     (helper,) = load_classes(backend, "YuanrongHelper")
     keys = [key(metadata(model.rpartition("/")[2], 1, 0, 0, 0), "ab12").to_string() for model in MODELS]

@@ -55,6 +55,7 @@ def test_the_store_of_a_guide_finds_a_key_in_a_real_worker(cured_lab, tmp_path):
     assert "YuanrongBackend finds a stored key" in result["notes"]
 
 
+@pytest.mark.releases(*list_named_releases(WITHOUT_STORE))
 def test_the_connectors_without_the_store_start_on_the_ports_that_yrnode_reserves(lab, tmp_path):
     cluster = load_cluster(WITHOUT_STORE)
     nodes = {node.address: name for name, node in cluster.nodes.items()}

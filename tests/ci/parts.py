@@ -12,8 +12,8 @@ KINDS = ("ascend", "vllm", "slow", "long")
 RELEASES = os.environ.get("YRNODE_ASCEND_RELEASES", "0.18.0 0.23.0.post1 0.26.0rc1 0.35.0rc1").split()
 """Of vllm-ascend, oldest first."""
 NEWEST = RELEASES[-1]
-# Later releases need a datasystem for their store that has no wheel.
-WITH_STORE = "0.26.0rc1"
+# Earlier releases have no store for the datasystem, and later ones need a datasystem that has no wheel.
+WITH_STORE = ("0.23.0.post1", "0.26.0rc1")
 
 
 @dataclass(frozen=True)
@@ -67,12 +67,13 @@ RUNS = (
     Run("changes", "long", "test-long", 2, folders=("node/revisions/", "upgrade/", "compat/", "interface/")),
     Run("health", "long", "test-long", 3, folders=("health/", "systemd/", "node/container/", "extras/", "docs/")),
     Run("lab", "ascend", "test-ascend", 2, mark="ci"),
-    Run("lab", "ascend", "test-ascend", mark="ci_store", release=WITH_STORE),
+    Run("lab", "ascend", "test-ascend", mark="ci_store", release=WITH_STORE[-1]),
     *divide("stacks", 3, "long", "test-long", 3),
     Run("versions", "slow", "test-versions", folders=("versions/",)),
-    *divide("slow", 6, "slow", "test-slow"),
-    *divide("vllm", 2, "vllm", "test-vllm"),
-    *(Run(f"ascend-{release}", "ascend", "test-ascend", release=release) for release in RELEASES),
+    Run("simulations", "slow", "test-slow", 2, folders=("simulation/",)),
+    *divide("slow", 3, "slow", "test-slow", 3),
+    *divide("vllm", 2, "vllm", "test-vllm", 2),
+    *(Run(f"ascend-{release}", "ascend", "test-ascend", 2, release=release) for release in RELEASES),
 )
 """A test belongs to the first one that takes it."""
 PARTS = tuple(dict.fromkeys(run.part for run in RUNS))

@@ -27,8 +27,8 @@ def test_every_test_is_in_the_core_or_in_a_part(request):
         ("health/test_x.py", "long core", NEWEST, CORE),
         ("health/test_x.py", "long core slow", NEWEST, "slow-"),
         ("ascend/test_x.py", "ascend core", NEWEST, CORE),
-        ("ascend/test_x.py", "ascend ci", WITH_STORE, f"ascend-{WITH_STORE}"),
-        ("ascend/test_x.py", "ascend ci_store", WITH_STORE, "lab"),
+        ("ascend/test_x.py", "ascend ci", WITH_STORE[-1], f"ascend-{WITH_STORE[-1]}"),
+        ("ascend/test_x.py", "ascend ci_store", WITH_STORE[-1], "lab"),
     ],
 )
 def test_marks_and_folder_decide(path, marks, release, part):

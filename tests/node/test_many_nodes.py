@@ -110,6 +110,9 @@ def test_a_daemon_that_is_killed_during_a_restart(serving: RunningCluster, state
     os.kill(before[rank(1)], signal.SIGKILL)
     node = serving["n2"]
     node.wait(f"generation {n + 1} {state}", lambda: (n + 1, state) == get_serve_state(node), 60)
+    if state == "running":
+        # Between the record of a start and its process, the next daemon must assume that the rank has exited.
+        node.wait("its rank", lambda: node.pids()["rank/serve/2"] not in (None, before[rank(2)]))
     node.kill()
     node.start()
     wait_for_generation(serving, n + 1)

@@ -48,6 +48,7 @@ class ProxyWithServers:
 
     def __init__(self, http: aiohttp.ClientSession, kind: str, directory: Path) -> None:
         self.is_old = kind.endswith("0.18.0")
+        self.loses_count = kind.startswith(("0.23", "0.26"))
         port, *ports = free_ports(5)
         self.http, self.url = http, f"http://{HOST}:{port}"
         self.client = AscendProxy(http, self.url)
@@ -173,9 +174,9 @@ async def test_a_new_backend_that_does_not_answer_is_silently_forgotten(lab: Pro
 
 
 @pytest.mark.long
+@pytest.mark.parametrize("lab", ["fake", *(each for each in REAL if each.values != ("0.18.0",))], indirect=True)
 async def test_a_backend_returns_after_a_poll_without_an_answer(lab: ProxyWithServers) -> None:
-    if lab.is_old:
-        pytest.skip("0.18.0 polls within the request, and without a timeout")
+    """0.18.0 polls within the request, and without a timeout."""
     await lab.client.remove_backend(lab.dead_d, 2.0)
     with socket.create_server((HOST, urlsplit(lab.dead_d.url).port)) as silent:
         await lab.client.add_backend(lab.dead_d, 2.0)
@@ -186,14 +187,17 @@ async def test_a_backend_returns_after_a_poll_without_an_answer(lab: ProxyWithSe
         await lab.wait_for_backends({r.url for r in lab.routes})
 
 
-async def test_a_request_whose_client_has_left_does_not_keep_the_proxy_busy(lab: ProxyWithServers) -> None:
+async def test_a_request_whose_client_has_left_keeps_only_some_releases_busy(lab: ProxyWithServers) -> None:
     await lab.client.remove_backend(lab.dead_p, 2.0)
     lab.release.clear()
     busy = asyncio.create_task(lab.ask())
     await lab.has_request.wait()
     await lab.client.remove_backend(lab.dead_d, 2.0)
     busy.cancel()
-    await lab.wait_for_backends({lab.p.url, lab.d.url})
+    if lab.loses_count:
+        lab.release.set()
+        await asyncio.sleep(2.0)
+    await lab.wait_for_backends({lab.p.url, lab.d.url, *([lab.dead_d.url] if lab.loses_count else [])})
 
 
 async def test_a_busy_proxy_removes_a_backend_later_even_if_it_is_added_again(lab: ProxyWithServers) -> None:
