@@ -12,7 +12,7 @@ from yrnode.config.group import AscendStore, KvConnector
 from yrnode.config.load import load_cluster
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.errors import RequestRejected
-from yrnode.model.revision import RolloutState
+from yrnode.model.revision import RolloutRequest, RolloutState
 from yrnode.node.operator.operator_requests import apply_request
 from yrnode.node.operator.rollout import RolloutStep, request_rollout
 from yrnode.policy.revisions.effects import describe_effects
@@ -195,6 +195,15 @@ def test_a_start_keeps_the_cache_that_was_emptied_for_the_other_group(both):
     apply_request(node.state, "stop", "green", OPERATOR)
     request = create_start_rollout("green", node.create_snapshot())
     assert (request.revision, request.joined_groups) == (node.new, ())
+
+
+@pytest.mark.parametrize(("flag", "must_wait"), [("block-size", True), ("max-num-seqs", False)])
+def test_an_unchanged_group_waits_at_its_start_for_one_with_other_blocks(flag, must_wait):
+    node = TwoRevisions({f"groups.blue.args.{flag}": 64, f"groups.green.args.{flag}": 64})
+    node.run({"green": RolloutState(node.new, 1, node.old)})
+    apply_request(node.state, "stop", "green", OPERATOR)
+    request = create_start_rollout("green", node.create_snapshot())
+    assert request == (RolloutRequest(node.new, 2, is_start=True) if must_wait else None)
 
 
 def test_a_group_of_another_model_does_not_show_that_the_cache_was_emptied():

@@ -49,12 +49,16 @@ def test_every_mutant_is_detected(mutant: Mutant) -> None:
     check_mutant(mutant, range(50))
 
 
-def test_a_node_that_has_left_a_group_does_not_count_as_replaced_when_etcd_is_restored() -> None:
-    run_seeds([475])
+RARE_SEEDS = {
+    215: "a replaced node records which blocks its group has left",
+    429: "an unchanged group waits at its start for one that has other blocks by now",
+    475: "a node that has left a group does not count as replaced when etcd is restored",
+}
 
 
-def test_a_replaced_node_records_which_blocks_its_group_has_left() -> None:
-    run_seeds([215])
+@pytest.mark.parametrize("seed", RARE_SEEDS, ids=RARE_SEEDS.get)
+def test_rare_sequences(seed: int) -> None:
+    run_seeds([seed])
 
 
 def test_replay() -> None:
