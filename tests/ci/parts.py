@@ -43,13 +43,15 @@ class Run:
     share: tuple = (0, 1)
 
     def takes(self, test):
-        number, shares = self.share
         return (
             (test.kind, test.release) == (self.kind, self.release)
             and (not self.mark or self.mark in test.marks)
-            and test.path.startswith(self.folders)
-            and zlib.crc32(test.path.encode()) % shares == number
+            and self.has_file(test.path)
         )
+
+    def has_file(self, path):
+        number, shares = self.share
+        return path.startswith(self.folders) and zlib.crc32(path.encode()) % shares == number
 
 
 def divide(name, shares, kind, target, jobs=1):

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.ci.parts import NEWEST, RELEASES, Traits, find_run
+from tests.ci.parts import NEWEST, RELEASES, RUNS, Traits, find_run
 from tests.ci.results import add_result, read_results
 
 RUN_OF_TEST = pytest.StashKey[dict]()
@@ -44,6 +44,14 @@ def read_traits(item):
     marks = frozenset(mark.name for mark in item.iter_markers())
     named = (release for release in RELEASES if "ascend" in marks and release in item.name)
     return Traits(item.nodeid.partition("::")[0].removeprefix("tests/"), marks, next(named, NEWEST))
+
+
+def pytest_ignore_collect(collection_path, config):
+    """Each process of a run would otherwise import all tests."""
+    if config.option.ci_run is None or not collection_path.match("test_*.py"):
+        return None
+    path = str(collection_path.relative_to(config.rootpath / "tests"))
+    return None if RUNS[config.option.ci_run].has_file(path) else True
 
 
 @pytest.hookimpl(tryfirst=True)

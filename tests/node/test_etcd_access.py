@@ -10,7 +10,7 @@ import pytest
 
 from tests.support.certs import make_certs
 from tests.support.etcd import PASSWORD, enable_auth, post
-from tests.support.node import RunningNode, cluster_text, read_existing, yrnode
+from tests.support.node import RunningNode, add_worker_flags, cluster_text, read_existing, yrnode
 from yrnode.process import process_table
 
 pytestmark = pytest.mark.long
@@ -22,9 +22,9 @@ def test_certificates_and_a_user(tmp_path: Path) -> None:
     secret.write_text(f"{PASSWORD}\n")
     given = f"tls: {{ca: {certs.ca}, cert: {certs.cert('server')}, key: {certs.key('server')}}}"
     given += f", auth: {{user: node, password_file: {secret}}}"
-    worker = f"args: {{etcd_cert: {certs.cert('cn')}, etcd_key: {certs.key('cn')}}}"
+    worker = f"etcd_cert: {certs.cert('cn')}, etcd_key: {certs.key('cn')}"
     text = cluster_text(ranks=1).replace("etcd: {nodes: [n0],", f"etcd: {{nodes: [n0], {given},")
-    text = text.replace("datasystem: {", f"datasystem: {{{worker}, ")
+    text = add_worker_flags(text, worker)
     with yrnode(text) as node:
         before = node.wait_ready()
         port = text.partition("client_port: ")[2].partition(",")[0]

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.etcd import free_ports
-from tests.support.node import RunningNode, yrnode
+from tests.support.node import SMALL_WORKER, RunningNode, yrnode
 from tests.support.rank_client import check
 
 pytestmark = pytest.mark.long
@@ -55,7 +55,7 @@ cluster: refused
 nodes: {{n0: {{address: 127.0.0.1}}}}
 bin: {{vllm: {vllm}}}
 etcd: {{nodes: [n0], client_port: {etcd}, peer_port: {peer}}}
-datasystem: {{port: {worker}, shared_memory: 256MB, node_timeout: 5s, node_dead_timeout: 10s}}
+datasystem: {{port: {worker}, {SMALL_WORKER}}}
 checks: {{rank.canary: {{period: 500ms, timeout: 1s}}}}
 api: {{listen: "127.0.0.1:{api}"}}
 state_dir: ./state

@@ -12,7 +12,7 @@ import pytest
 
 from tests.support.certs import make_certs
 from tests.support.etcd import PASSWORD, enable_auth, start_etcd
-from tests.support.node import BIN, cluster_text, yrnode
+from tests.support.node import BIN, add_worker_flags, cluster_text, yrnode
 from yrnode.node import rejected_writes
 from yrnode.store.errors import LeaseExpired, StoreRejected, StoreUnavailable
 
@@ -57,9 +57,9 @@ def test_a_role_without_rights_on_a_prefix(tmp_path, granted, write):
         enable_auth(etcd.call, *granted)
         access = f"tls: {{ca: {certs.ca}, cert: {certs.cert('client')}, key: {certs.key('client')}}}"
         access += f", auth: {{user: node, password_file: {tmp_path}/password}}"
-        worker = f"args: {{etcd_cert: {certs.cert('cn')}, etcd_key: {certs.key('cn')}}}"
+        worker = f"etcd_cert: {certs.cert('cn')}, etcd_key: {certs.key('cn')}"
         text = re.sub("etcd: .*", f'etcd: {{external: ["{etcd.url}"], {access}}}', cluster_text(ranks=1))
-        text = re.sub("cluster: .*", "cluster: roles", text).replace("datasystem: {", f"datasystem: {{{worker}, ")
+        text = add_worker_flags(re.sub("cluster: .*", "cluster: roles", text), worker)
         with yrnode(text) as node:
             event = node.wait_for_event("etcd", "etcd-writes-rejected")
             rejection = node.status()["etcd"]["write_rejection"]

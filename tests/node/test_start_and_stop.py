@@ -9,7 +9,7 @@ import sys
 import pytest
 
 from tests.support.etcd import free_port
-from tests.support.node import cluster_text, yrnode
+from tests.support.node import add_worker_flags, cluster_text, yrnode
 from tests.support.revisions import remove_datasystem
 
 pytestmark = pytest.mark.long
@@ -104,7 +104,7 @@ def test_a_rank_that_never_starts_reaches_the_restart_limit_which_a_restart_rese
 
 
 def test_an_unknown_worker_flag_fails_it_without_a_retry() -> None:
-    text = cluster_text().replace("shared_memory: 256MB", "shared_memory: 256MB, args: {foo_bar: 1}")
+    text = add_worker_flags(cluster_text(), "foo_bar: 1")
     with yrnode(text) as node:
         node.wait("failed", lambda: node.component("worker").get("state") == "failed")
         worker = node.component("worker")

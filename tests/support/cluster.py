@@ -10,7 +10,7 @@ from contextlib import AbstractContextManager
 from pathlib import Path
 from typing import Any
 
-from tests.support.node import RunningNode, manage
+from tests.support.node import SMALL_WORKER, RunningNode, manage
 from tests.support.ports import allocate_ports
 from tests.support.waiting import wait_until
 
@@ -58,7 +58,7 @@ nodes:
 {own}
 bin: {{vllm: [python, -m, yrnode.fake_vllm]}}
 etcd: {{nodes: [n0], client_port: {client}, peer_port: {peer}}}
-datasystem: {{port: {worker}, shared_memory: 256MB, node_timeout: 5s, node_dead_timeout: 10s}}
+datasystem: {{port: {worker}, {SMALL_WORKER}}}
 groups:{groups or serve}
 {more}
 """

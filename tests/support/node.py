@@ -35,6 +35,10 @@ checks:
   rank.speed: {mode: off}
 """
 """The same, if the engines must be idle: those that step notice the exit of another one, and exit too."""
+NO_STREAMS = "sc_regular_socket_num: 0, sc_stream_socket_num: 0"
+"""vLLM does not use a worker's stream cache, whose threads take two thirds of its idle CPU time. The tests of the
+demo, the manual and the upgrades leave it on."""
+SMALL_WORKER = f"shared_memory: 256MB, node_timeout: 5s, node_dead_timeout: 10s, args: {{{NO_STREAMS}}}"
 Stack = TypeVar("Stack", bound=Any)
 open_url = urllib.request.build_opener(urllib.request.ProxyHandler({})).open
 """Ignores the proxies of the environment."""
@@ -225,7 +229,7 @@ cluster: t{os.getpid()}
 nodes: {{n0: {{address: 127.0.0.1}}}}
 bin: {{vllm: [python, -m, yrnode.fake_vllm]{bin_}}}
 etcd: {{nodes: [n0], client_port: {etcd}, peer_port: {peer}}}
-datasystem: {{port: {worker}, shared_memory: 256MB, node_timeout: 5s, node_dead_timeout: 10s}}
+datasystem: {{port: {worker}, {SMALL_WORKER}}}
 groups:
   serve:
     ranks: {{n0: {ranks}}}
@@ -239,6 +243,11 @@ run_dir: ./run
 log_dir: ./log
 {more}
 """
+
+
+def add_worker_flags(text: str, flags: str) -> str:
+    assert NO_STREAMS in text
+    return text.replace(NO_STREAMS, f"{NO_STREAMS}, {flags}")
 
 
 @contextlib.contextmanager

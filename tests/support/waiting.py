@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 DEADLINE_S = 60.0
+MAX_RELIEF_S = 0.3
 
 
 def wait_until(
@@ -18,13 +19,17 @@ def wait_until(
     pause_s: float = 0.1,
 ) -> Any:
     """Return the first true value of the condition, or fail with the result of `report`."""
-    began = time.monotonic()
+    began = polled_at = time.monotonic()
     while not (value := condition()):
         waited_s = time.monotonic() - began
         if waited_s > seconds:
             raise AssertionError(f"not within {seconds:g} s: {report()}")
         # Each poll may cost a daemon some milliseconds of CPU, so only a short wait polls often.
-        time.sleep(pause_s / 5 if waited_s < 2 else pause_s)
+        shortest_s = pause_s / 5 if waited_s < 2 else pause_s
+        # Slow answers mean a busy host, on which frequent polls would delay what they wait for.
+        relief_s = min(MAX_RELIEF_S, 5 * (time.monotonic() - polled_at))
+        time.sleep(max(shortest_s, relief_s))
+        polled_at = time.monotonic()
     return value
 
 

@@ -23,7 +23,7 @@ from tests.support.background_thread import run_in_thread
 from tests.support.cluster import cluster, cluster_of
 from tests.support.etcd import post
 from tests.support.keys import hold_worker_state
-from tests.support.node import RunningNode, cluster_text, yrnode
+from tests.support.node import RunningNode, add_worker_flags, cluster_text, yrnode
 from tests.support.prometheus import Prometheus, needs_prometheus, prometheus
 from tests.support.rank_client import ask, core, url
 
@@ -193,7 +193,7 @@ def stopping_periodically(pid: int, run_s: float, stop_s: float) -> Iterator[Non
 
 
 def test_a_component_with_an_invalid_argument() -> None:
-    text = cluster_text().replace("shared_memory: 256MB", "shared_memory: 256MB, args: {foo_bar: 1}")
+    text = add_worker_flags(cluster_text(), "foo_bar: 1")
     with prometheus() as watcher, yrnode(text) as node:
         watcher.targets({"n0": node.api})
         watcher.wait("YrnodeComponentFailed", component="worker", reason="configuration")
