@@ -179,6 +179,7 @@ def test_only_certain_errors_are_blockers(lab, tmp_path):
     assert severities == expected, found
 
 
+@pytest.mark.one_release
 def test_the_advice_for_a_dense_model_serves_and_a_check_does_not_disturb_it(lab):
     text = build_file(lab, {"serve": {"ranks": {"n0": 2}, "mode": "headless"}})
     with running(text, 1) as cluster:

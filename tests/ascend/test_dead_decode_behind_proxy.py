@@ -8,7 +8,7 @@ import pytest
 from tests.support.ascend_cluster import MODEL, READY_S, ROUTER, build_prefill_decode_file, running
 from tests.support.rank_client import check
 
-pytestmark = [pytest.mark.ascend, pytest.mark.timeout(1800)]
+pytestmark = [pytest.mark.ascend, pytest.mark.one_release, pytest.mark.timeout(1800)]
 DECODE = "rank/decode/0"
 
 

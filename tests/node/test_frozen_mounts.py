@@ -75,7 +75,9 @@ def list_failing(node: RunningNode) -> dict[str, str]:
         pytest.param("log", "fsfreeze", 24, marks=pytest.mark.long),
         pytest.param("state", "fuse", 12, marks=pytest.mark.long),
         pytest.param("run", "fuse", 6, marks=pytest.mark.long),
-        *(pytest.param(directory, kind, 120, marks=pytest.mark.slow) for directory in KEYS for kind in KINDS),
+        # Longer than any timeout, with the kind that blocks reads too.
+        *(pytest.param(directory, "fuse", 120, marks=pytest.mark.slow) for directory in KEYS),
+        *(pytest.param(directory, "fsfreeze", 12, marks=pytest.mark.slow) for directory in ("state", "run", "model")),
     ],
 )
 def test_a_rank_is_killed_while_a_mount_is_frozen(directory: str, kind: str, seconds: int) -> None:

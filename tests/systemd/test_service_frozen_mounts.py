@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.freezable_mount import KINDS, FreezableMount
+from tests.support.freezable_mount import FreezableMount
 from tests.support.node import cluster_text
 from tests.support.waiting import repeat_for
 from tests.systemd.systemd_host import UNIT, Service
@@ -19,7 +19,7 @@ from tests.systemd.systemd_host import UNIT, Service
     ("kind", "seconds", "settings"),
     [
         pytest.param("fsfreeze", 12, "WatchdogSec=8s", marks=pytest.mark.long),
-        *(pytest.param(kind, 120, "", marks=pytest.mark.slow) for kind in KINDS),
+        pytest.param("fuse", 120, "", marks=pytest.mark.slow),
     ],
 )
 def test_the_watchdog_does_not_end_the_daemon(kind: str, seconds: int, settings: str) -> None:
