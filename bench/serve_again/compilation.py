@@ -22,6 +22,7 @@ from tests.support.accounts import ROOT
 
 NAME = "serve-again-compile"
 KINDS = {".so": "kernels", ".gch": "headers", ".py": "graphs", ".pyc": "modules"}
+SHARED_CACHES = ("VLLM_CACHE_ROOT", "TORCHINDUCTOR_CACHE_DIR", "PYTHONPYCACHEPREFIX")
 CPU_VARIABLES = {"VLLM_USE_AOT_COMPILE": "0", "TORCHINDUCTOR_CPP_CACHE_PRECOMPILE_HEADERS": "0"}
 """On a CPU, vLLM 0.32 fails to load its own AOT file, and PyTorch keeps C++ headers in /tmp whatever is set."""
 
@@ -41,9 +42,7 @@ def _describe_start(compiled: Counter[str], ready_s: float) -> str:
 
 def _start_container(lab: Measurements, volume: Path) -> tuple[Counter[str], float]:
     """Return the numbers of files that were compiled until the first answer, and the seconds until then."""
-    env = {
-        name: value for name, value in lab.env.items() if name not in ("VLLM_CACHE_ROOT", "TORCHINDUCTOR_CACHE_DIR")
-    }
+    env = {name: value for name, value in lab.env.items() if name not in SHARED_CACHES}
     text = vllm.real(env | CPU_VARIABLES, args={"enforce-eager": False}) + f"restarts: {{compile_dir: {volume}}}\n"
     with (
         tempfile.TemporaryDirectory(dir="/var/tmp") as scratch,

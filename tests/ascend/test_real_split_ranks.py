@@ -17,7 +17,7 @@ URL = f"http://{netns.address(0)}:{RANK_PORT}"
 
 def test_either_half_of_a_rank_is_killed_and_both_restart_once(lab):
     group = build_group(lab, {"n0": 1, "n1": 1}, model="dense", nodes_per_rank=2, tensor_parallel=2)
-    with running(build_cluster_file(lab, {"serve": group}, env=lab.quick_env), 2) as cluster:
+    with running(build_cluster_file(lab, {"serve": group}), 2) as cluster:
         assert cluster["n1"].chat(URL) == "aaaa"
         for node, name in (("n1", "rank/serve/0.1"), ("n0", "rank/serve/0")):
             pid = cluster[node].pids()[name]
@@ -32,7 +32,7 @@ def test_one_of_several_api_servers_is_reported_when_frozen_and_restarts_the_gro
     (tmp_path / "vllm.yaml").write_text("served-model-name: heron\n")
     args = {"api-server-count": False, "served-model-name": False, "config": str(tmp_path / "vllm.yaml")}
     group = build_group(lab, {"n0": 2}, model="dense", mode="headless", args=args)
-    with running(build_cluster_file(lab, {"serve": group}, env=lab.quick_env), 1) as cluster:
+    with running(build_cluster_file(lab, {"serve": group}), 1) as cluster:
         node = cluster["n0"]
         assert node.chat(URL, "heron") == "aaaa"
         assert node.component("rank/serve/0")["checks"]["canary"]["status"] == "ok"

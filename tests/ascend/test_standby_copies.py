@@ -24,7 +24,7 @@ def read_stack_address(pid):
 
 def test_engine_and_worker_are_copies_of_the_standby(lab):
     group = build_group(lab, {"n0": 1}, args={"distributed-executor-backend": "mp"}, standby=True)
-    with running(build_cluster_file(lab, {"serve": group}, env=STANDBY_ENV), 1) as cluster:
+    with running(build_cluster_file(lab, {"serve": group}, env=STANDBY_ENV, quick=False), 1) as cluster:
         node = cluster["n0"]
         node.wait(
             "the standby", lambda: (node.component(RANK).get("standby") or {}).get("state") == "waiting", READY_S

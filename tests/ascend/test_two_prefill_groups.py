@@ -26,7 +26,7 @@ def build_file(lab):
         "second": build_group(lab, {"n2": 1}, role="producer", kv_connector=MOONCAKE),
     }
     router = {"node": "n0", "script": str(lab.proxy), "prefill": ["first", "second"], "decode": "decode"}
-    text = build_cluster_file(lab, groups, env=lab.quick_env, more=f"router: {json.dumps(router)}")
+    text = build_cluster_file(lab, groups, more=f"router: {json.dumps(router)}")
     return remove_datasystem(text)
 
 

@@ -26,10 +26,10 @@ def build_group(lab: AscendLab, ranks, *, model="glm5", args=None, **keys):
     return {"ranks": ranks, "port": RANK_PORT, "model": str(lab.get_model(model)), "args": flags, **keys}
 
 
-def build_cluster_file(lab: AscendLab, groups, *, env=None, more=""):
+def build_cluster_file(lab: AscendLab, groups, *, env=None, more="", quick=True):
     """A cluster file for the nodes n0, n1, … that the groups name. `more`: further lines of YAML."""
     nodes = {node for group in groups.values() for node in group["ranks"]}
-    settings = f"env: {json.dumps(RANK_ENV | (env or {}))}\n{more}"
+    settings = f"env: {json.dumps(RANK_ENV | (lab.quick_env if quick else {}) | (env or {}))}\n{more}"
     text = cluster_of(len(nodes), groups=f" {json.dumps(groups)}", more=settings, at=netns.address, first=7000)
     text = text.replace("vllm: [python, -m, yrnode.fake_vllm]", f"vllm: {lab.vllm}")
     # The starting ranks take the CPU from the workers.

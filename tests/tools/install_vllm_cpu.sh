@@ -37,6 +37,8 @@ export HF_HUB_OFFLINE=1 TRANSFORMERS_OFFLINE=1 VLLM_NO_USAGE_STATS=1 DO_NOT_TRAC
 export VLLM_CPU_KVCACHE_SPACE=1 VLLM_CPU_OMP_THREADS_BIND=nobind OMP_NUM_THREADS=1
 export VLLM_HOST_IP=127.0.0.1 GLOO_SOCKET_IFNAME=lo TP_SOCKET_IFNAME=lo VLLM_LOOPBACK_IP=127.0.0.1
 export TORCHINDUCTOR_CACHE_DIR=$dir/inductor VLLM_CACHE_ROOT=$dir/cache PYTHONHASHSEED=0
+# Otherwise the ranks of each test would compile all modules again.
+export PYTHONPYCACHEPREFIX=$dir/bytecode
 export PATH=$dir/venv/bin:\$PATH MODELS=$dir/models
 # float32: bfloat16 dies of SIGILL on some virtual machines. No --enable-expert-parallel on a CPU.
 export COMMON="--max-model-len 512 --max-num-seqs 4 --max-num-batched-tokens 512 --enforce-eager --dtype float32 --served-model-name tiny"
