@@ -106,10 +106,10 @@ test-browser:
 	@command -v chromium >/dev/null || { apt-get -qq update && apt-get -qq -y install chromium; } >/dev/null
 	@$(MAKE) --no-print-directory test-long $(if $(ARGS),,ARGS=tests/api/test_page_in_browser.py)
 
-# The simulation of groups and the property tests with new seeds. A failure prints how to repeat it.
+# The simulations and the property tests with new seeds. A failure prints how to repeat it.
 test-seeds: $(VENV)/.dev
 	@tests/tools/debian_parts.sh $(VENV)/parts
-	YRNODE_SIM_FIRST_SEED=$$(date +%s) YRNODE_SIM_SEEDS=2000 $(PYTEST) -n auto -m "" -k "eight_nodes or on_the_culprit" tests/simulation $(ARGS)
+	YRNODE_SIM_FIRST_SEED=$$(date +%s) YRNODE_SIM_SEEDS=2000 $(PYTEST) -n auto -m "" -k "eight_nodes or on_the_culprit or random_faults or many_losses or every_fault" tests/simulation $(ARGS)
 	$(PYTEST) -n $(JOBS) $(BY_FILE) -m hypothesis --hypothesis-profile random $(ARGS)
 
 # The published router of vLLM.

@@ -1,5 +1,6 @@
 """Run the seeds of a simulation. Fixed seeds rarely fail alone, so `make test` runs only the first ones."""
 
+import os
 from collections import Counter
 from collections.abc import Callable, Iterable
 
@@ -9,6 +10,12 @@ from tests.simulation.invariants import InvariantViolation
 from tests.simulation.mutants import Mutant
 
 HISTORY_LINES = 60
+FIRST_SEED = int(os.environ.get("YRNODE_SIM_FIRST_SEED", "0"))
+
+
+def choose_seeds(count: int) -> range:
+    """`make test-seeds` gets new ones, and more of them."""
+    return range(FIRST_SEED, FIRST_SEED + int(os.environ.get("YRNODE_SIM_SEEDS", count)))
 
 
 def with_seeds(count: int, fast: int) -> pytest.MarkDecorator:

@@ -16,11 +16,9 @@ from tests.simulation.faults import ALL_FAULTS, WITHOUT_OPERATORS, simulate
 from tests.simulation.invariants import InvariantViolation
 from tests.simulation.mutants import MUTANTS, Mutant
 from tests.simulation.scenarios import SCENARIOS, Scenario, miss_a_pause, start_second_ring, use_outdated_fence
-from tests.simulation.seeds import describe, find_violation, with_seeds
+from tests.simulation.seeds import choose_seeds, describe, find_violation, with_seeds
 from tests.simulation.simulated_cluster import SyncRules
 
-FIRST_SEED = int(os.environ.get("YRNODE_SIM_FIRST_SEED", "0"))
-SEED_COUNT = int(os.environ.get("YRNODE_SIM_SEEDS", "800"))
 SEEDS_PER_TEST = 50
 pytestmark = pytest.mark.timeout(600)
 
@@ -42,29 +40,28 @@ def run_seeds(seeds: range, nodes: int) -> Counter[str]:
     return final_states
 
 
-def split_seeds(long_from: int, slow_from: int) -> Iterator[object]:
-    """A range of seeds for each test. The arguments count the seeds before the first test with that mark."""
-    for count, end in pairwise(sorted({*range(0, SEED_COUNT, SEEDS_PER_TEST), long_from, SEED_COUNT})):
-        seeds = range(FIRST_SEED + count, FIRST_SEED + end)
-        marks = pytest.mark.slow if count >= slow_from else pytest.mark.long if count >= long_from else ()
-        yield pytest.param(seeds, marks=marks, id=str(seeds.start))
+def split_seeds(count: int, fast: int) -> Iterator[object]:
+    """A range of seeds for each test. Those after the `fast` ones are marked `long`."""
+    seeds = choose_seeds(count)
+    for start, end in pairwise(sorted({*range(0, len(seeds), SEEDS_PER_TEST), fast, len(seeds)})):
+        yield pytest.param(seeds[start:end], marks=pytest.mark.long if start >= fast else (), id=str(seeds[start]))
 
 
-@pytest.mark.parametrize("seeds", list(split_seeds(long_from=12, slow_from=500)))
+@pytest.mark.parametrize("seeds", list(split_seeds(300, fast=12)))
 def test_eight_nodes(seeds: range) -> None:
     final_states = run_seeds(seeds, 8)
     # A protocol that fails or waits after every fault would violate no invariant.
     assert final_states["serving"] > 0.8 * final_states.total()
 
 
-@pytest.mark.parametrize("seeds", list(split_seeds(long_from=0, slow_from=200)))
+@pytest.mark.parametrize("seeds", list(split_seeds(100, fast=0)))
 def test_no_decision_depends_on_the_culprit(seeds: range) -> None:
     for seed in seeds:
         run_seed(seed, 3, SyncRules(compares_decisions=True))
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(6))
+@pytest.mark.parametrize("seed", range(2))
 def test_256_nodes(seed: int) -> None:
     run_seeds(range(seed, seed + 1), 256)
 

@@ -13,7 +13,7 @@ from tests.simulation.invariants import InvariantViolation
 from tests.simulation.mutants import Mutant
 from tests.simulation.processes import GROUP
 from tests.simulation.recovery.cluster import EngineFaults, TolerantCluster
-from tests.simulation.seeds import describe, find_violation, with_seeds
+from tests.simulation.seeds import choose_seeds, describe, find_violation, with_seeds
 from yrnode.model.cause import Cause, Reason
 from yrnode.model.check_result import ok
 from yrnode.model.engine_recovery import EngineState
@@ -41,13 +41,8 @@ def expect_one_recovery(seed: int, kind: str, instruction: str) -> None:
         cluster.fail(f"B: {kind} has led to generation {cluster.record.generation}, after {cluster.completed}")
 
 
-@pytest.mark.parametrize(
-    "first",
-    [
-        *(pytest.param(n, marks=pytest.mark.long) for n in (0, 100)),
-        *(pytest.param(n, marks=pytest.mark.slow) for n in range(200, 800, 100)),
-    ],
-)
+@pytest.mark.long
+@pytest.mark.parametrize("first", choose_seeds(200)[::SEEDS_PER_TEST])
 def test_random_faults(first: int) -> None:
     completed: Counter[str] = Counter()
     for seed in range(first, first + SEEDS_PER_TEST):

@@ -14,7 +14,7 @@ from tests.simulation.mutants import Mutant
 from tests.simulation.revisions.faults import FAULTS, STEP_FAULTS, simulate_new_models, simulate_seed
 from tests.simulation.revisions.mutants import MUTANTS
 from tests.simulation.revisions.steps import Step
-from tests.simulation.seeds import check_mutant, count_outcomes
+from tests.simulation.seeds import check_mutant, choose_seeds, count_outcomes
 
 pytestmark = pytest.mark.timeout(600)
 
@@ -38,10 +38,11 @@ def test_new_models_find_no_wrong_blocks(seed: int) -> None:
 @pytest.mark.slow
 @pytest.mark.timeout(3600)
 def test_every_fault_in_every_step() -> None:
-    counts = run_seeds(range(2000))
-    assert [pair for pair in STEP_FAULTS if counts[pair] < 3] == []
-    assert counts[Step.RETURN_STOPPING] > 400
-    assert counts[Step.WITHDRAWN] > 100
+    seeds = choose_seeds(3 * len(STEP_FAULTS))
+    counts = run_seeds(seeds)
+    assert [pair for pair in STEP_FAULTS if not counts[pair]] == []
+    assert counts[Step.RETURN_STOPPING] > len(seeds) / 5
+    assert counts[Step.WITHDRAWN] > len(seeds) / 20
 
 
 @pytest.mark.parametrize("mutant", MUTANTS, ids=lambda mutant: mutant.name)

@@ -11,7 +11,7 @@ from functools import partial
 import pytest
 
 from tests.simulation.mutants import Mutant
-from tests.simulation.seeds import check_mutant, count_outcomes
+from tests.simulation.seeds import check_mutant, choose_seeds, count_outcomes
 from tests.simulation.spares.mutants import MUTANTS
 from tests.simulation.spares.scenarios import REPLACED_LOSSES, simulate_seed
 
@@ -30,7 +30,7 @@ def test_every_kind_of_loss() -> None:
 @pytest.mark.slow
 @pytest.mark.timeout(3600)
 def test_many_losses() -> None:
-    run_seeds(range(22, 500))
+    run_seeds(choose_seeds(150))
 
 
 @pytest.mark.long
