@@ -25,7 +25,7 @@ from tests.support.etcd import post
 from tests.support.keys import hold_worker_state
 from tests.support.node import RunningNode, add_worker_flags, cluster_text, yrnode
 from tests.support.prometheus import Prometheus, needs_prometheus, prometheus
-from tests.support.rank_client import ask, core, url
+from tests.support.rank_client import ask, url
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(400), needs_prometheus]
 
@@ -125,12 +125,12 @@ def test_a_stopped_worker(node: RunningNode, watcher: Prometheus) -> None:
 
 def test_a_check_that_fails_without_a_restart(node: RunningNode, watcher: Prometheus) -> None:
     before = node.pids()
-    # Its engine uses CPU time without progress, which may be a long prefill for 3 minutes.
-    os.kill(core(node, "rank/serve/0"), signal.SIGUSR2)
-    with sending_requests(node, shared=False):
+    with ThreadPoolExecutor(1) as pool:
+        # The rank stays ready, because it answers all other requests.
+        pool.submit(ask, url(node, "rank/serve/0"), 120, prompt="[fake:stuck]")
         watcher.wait("YrnodeCheckFails", 90, node="n0", component="rank/serve/0", check="progress")
-    assert node.pids() == before
-    assert node.cli("restart", "serve", "--drain", "0s", "--yes").returncode == 0
+        assert node.pids() == before
+        assert node.cli("restart", "serve", "--drain", "0s", "--yes").returncode == 0
     node.wait_ready()
     watcher.wait_quiet(seconds=90)
 
