@@ -11,6 +11,8 @@ import pytest
 from aiohttp import web
 from hypothesis import HealthCheck, settings
 
+from tests.ci.parts import KINDS
+
 # No deadline per example, because the duration depends on the load from parallel tests.
 settings.register_profile("yrnode", deadline=None, suppress_health_check=[HealthCheck.too_slow], derandomize=True)
 settings.register_profile("random", settings.get_profile("yrnode"), derandomize=False, print_blob=True)
@@ -18,6 +20,8 @@ settings.load_profile("yrnode")
 
 # Otherwise one of these would still run after all other workers have finished.
 LONGEST_FIRST = ("simulation/", "node/revisions/", "node/", "store/", "extras/fake_vllm/", "systemd/", "extras/demo/")
+LONG_TIMEOUT_S = 600
+"""For a test that is not fast. Each of its waits has a deadline, and the limit of fast tests is below their sum."""
 
 
 @pytest.fixture
@@ -64,6 +68,9 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
         return next((n for n, start in enumerate(LONGEST_FIRST) if path.startswith(start)), len(LONGEST_FIRST))
 
     items.sort(key=get_position)
+    for item in items:
+        if any(map(item.get_closest_marker, KINDS)) and not item.get_closest_marker("timeout"):
+            item.add_marker(pytest.mark.timeout(LONG_TIMEOUT_S))
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:

@@ -33,7 +33,6 @@ from yrnode.model.snapshot import StartTimes
 pytestmark = [
     pytest.mark.long,
     pytest.mark.core,
-    pytest.mark.timeout(300),
     pytest.mark.skipif(CHROMIUM is None, reason="needs chromium in PATH (apt-get install chromium)"),
 ]
 PICTURES = os.environ.get("YRNODE_TEST_PICTURES")

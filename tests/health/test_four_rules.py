@@ -12,7 +12,7 @@ from tests.support.cluster import cluster, cluster_of, free_everywhere
 from tests.support.crowd import crowd
 from tests.support.rank_client import ask, generation, url
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
+pytestmark = pytest.mark.long
 FIRST, SECOND = "rank/serve/0", "rank/serve/1"
 GROUP = """
   serve:

@@ -20,7 +20,7 @@ from tests.support.deployments import copy_deployment, run_command
 from tests.support.node import yrnode
 from tests.support.rank_client import check
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
+pytestmark = pytest.mark.long
 KINDS = ("check-encoder", "check-listen-address", "check-no-stats", "check-pooling", "pool-service")
 ADDRESS = address(1)
 """Not the address on which `check-listen-address` listens."""

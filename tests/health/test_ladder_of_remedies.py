@@ -12,7 +12,7 @@ from tests.support.node import RunningNode
 from tests.support.rank_client import check
 from tests.support.routed_node import FAKE_PROXY
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
+pytestmark = pytest.mark.long
 GROUPS = """
   pre: {{ranks: {{n0: 1}}, port: {0}, model: demo, role: producer, peer: dec, kv_connector: {{mooncake: {{}}}}}}
   dec: {{ranks: {{n1: 1}}, port: {0}, model: demo, role: consumer, peer: pre, kv_connector: {{mooncake: {{}}}},

@@ -10,7 +10,7 @@ import pytest
 
 from tests.support.cluster import RunningCluster, cluster, cluster_of
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
+pytestmark = pytest.mark.long
 
 
 def list_closed_incidents(nodes: RunningCluster) -> list[Any]:

@@ -15,7 +15,7 @@ import pytest
 
 from tests.support.node import RunningNode, cluster_text, yrnode
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
+pytestmark = pytest.mark.long
 RANK = "rank/serve/1"
 
 

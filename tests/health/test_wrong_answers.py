@@ -10,7 +10,7 @@ from tests.support.node import RunningNode, cluster_text, yrnode
 from tests.support.rank_client import wait_for_first_rounds
 from tests.support.revisions import apply_edit, remove_datasystem, run_command, wait_for_target
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
+pytestmark = pytest.mark.long
 RANK = "rank/serve/0"
 
 

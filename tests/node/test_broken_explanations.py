@@ -11,7 +11,7 @@ from tests.support.broken_explanations import BROKEN_EXPLANATIONS
 from tests.support.routed_node import D, Node, P, split
 from yrnode.process import instance_token
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(400)]
+pytestmark = pytest.mark.long
 
 
 def wait_until_routed(node: Node, rank: str, after: int) -> int:

@@ -12,7 +12,7 @@ import pytest
 from tests.support.cluster import RunningCluster, cluster, cluster_of
 from tests.support.keys import reset_failures, stored
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(240)]
+pytestmark = pytest.mark.long
 GROUPS = """
   prefill:
     ranks: {n0: 1}

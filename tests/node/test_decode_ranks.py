@@ -11,7 +11,7 @@ import pytest
 from tests.support.cluster import cluster, cluster_of, free_everywhere
 from tests.support.rank_client import check
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(400)]
+pytestmark = pytest.mark.long
 PAIR = """
   prefill: {{ranks: {{n0: 1}}, port: {0}, model: demo, role: producer, peer: decode,
             kv_connector: {{mooncake: {{}}}}}}

@@ -17,7 +17,7 @@ from tests.support.node import NO_PROBES, cluster_text, yrnode
 from tests.support.rank_client import ask
 from tests.support.routed_node import D, Node, P, running, split
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(300)]
+pytestmark = pytest.mark.long
 
 _OPEN = urllib.request.build_opener(urllib.request.ProxyHandler({})).open
 

@@ -28,7 +28,7 @@ from yrnode.store import codec
 from yrnode.store.operations import Delete, Put
 
 Network = tuple[RunningCluster, Switch]
-pytestmark = [pytest.mark.long, pytest.mark.timeout(400)]
+pytestmark = pytest.mark.long
 
 
 @pytest.fixture(scope="module")

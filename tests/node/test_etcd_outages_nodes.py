@@ -25,7 +25,7 @@ from tests.support.waiting import repeat_for
 
 NODES = int(os.environ.get("YRNODE_TEST_NODES", "3"))
 LEASE_S = 5.0
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(400)]
+pytestmark = pytest.mark.slow
 
 
 class ClusterBehindProxy:

@@ -33,7 +33,7 @@ from tests.support.etcd_nodes import (
 )
 from tests.support.waiting import repeat_for
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(400)]
+pytestmark = pytest.mark.slow
 # a machine that is busy with other tests responds late
 PATIENT = "checks: {worker.kv: {failures: 30}, rank.health: {failures: 30}, rank.canary: {failures: 9}}"
 

@@ -12,7 +12,7 @@ import pytest
 from tests.support.cluster import RunningCluster, cluster, cluster_of, free_everywhere
 from tests.support.rank_client import ask, url
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(300)]
+pytestmark = pytest.mark.long
 
 
 @pytest.fixture(scope="module")

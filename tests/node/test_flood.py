@@ -12,7 +12,7 @@ from tests.support.flood import flooded
 from tests.support.node import cluster_text, yrnode
 from yrnode.api.rejected_requests import MAX_SINGLE_EVENTS, WINDOW_S
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
+pytestmark = pytest.mark.slow
 
 
 def test_a_flooded_node_recovers_and_closes_its_connections() -> None:

@@ -15,7 +15,7 @@ import pytest
 from tests.support.node import RunningNode, cluster_text, yrnode
 from tests.support.rank_client import Watched, ask, check, core, generation, hang_and_recover, url
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
+pytestmark = pytest.mark.slow
 STALL_TIMEOUT_S = 180.0
 
 

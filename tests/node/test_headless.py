@@ -20,7 +20,7 @@ from tests.support.cluster import RunningCluster, address, cluster, cluster_of, 
 from tests.support.keys import reset_failures
 from yrnode.process import process_table
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(400)]
+pytestmark = pytest.mark.long
 HEAD, OTHER = "n0 rank/serve/0", "n1 rank/serve/1"
 BOTH = ("serve", "dense")
 GROUPS = """

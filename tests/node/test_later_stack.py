@@ -13,7 +13,7 @@ from tests.support.etcd import encoded, post
 from tests.support.keys import etcd_url, record_key, stored
 from tests.support.revisions import apply_edit, run_command
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
+pytestmark = pytest.mark.long
 
 BY_NAME = ("start-times.json", "rank-starts.json")
 """The keys of these files are names."""

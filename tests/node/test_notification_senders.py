@@ -19,7 +19,7 @@ from yrnode.model.snapshot import Snapshot
 from yrnode.node.notifications.notifier import Notifier
 from yrnode.telemetry.events import EventLog
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
+pytestmark = pytest.mark.long
 
 NODES = ("a", "b", "c")
 SERVES = cluster()

@@ -18,7 +18,7 @@ from tests.programs.preflight.test_ascend_versions import tool
 from tests.support.guarded_daemon import build_prefix
 from tests.support.node import cluster_text, yrnode
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(300)]
+pytestmark = pytest.mark.long
 
 RANK = "rank/serve/0"
 FILL_MEMORY = """

@@ -12,7 +12,7 @@ from tests.support.rank_client import ask
 from tests.support.routed_node import PYTHON, running, two_groups
 from yrnode.process.process_table import list_processes
 
-pytestmark = [pytest.mark.ascend, pytest.mark.timeout(600)]
+pytestmark = pytest.mark.ascend
 
 
 def list_session(pid):

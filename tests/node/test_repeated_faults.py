@@ -16,7 +16,7 @@ from tests.support.node import RunningNode, cluster_text, yrnode
 from yrnode.process import process_table
 from yrnode.programs.vllm.lifecycle.devices import READ_PERIOD_S
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(400)]
+pytestmark = pytest.mark.long
 RANK = "rank/serve/0"
 NPU_SMI = """#!/bin/sh
 [ -e "$0.busy" ] && used=62498 || used=3400

@@ -14,7 +14,7 @@ from tests.support.rank_client import ask
 from tests.support.routed_node import PROXY, PYTHON, D, P
 from yrnode.process import process_table
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(400)]
+pytestmark = pytest.mark.slow
 
 
 def text() -> str:

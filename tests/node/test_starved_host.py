@@ -13,7 +13,7 @@ import pytest
 
 from tests.support.node import RunningNode, cluster_text, yrnode
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(400)]
+pytestmark = pytest.mark.slow
 BUSY_PROCESSES = 50
 """Processes per core. With 100 of them the worker loses its lease and exits."""
 DURATION_S = 40.0

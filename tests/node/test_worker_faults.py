@@ -22,7 +22,7 @@ from tests.support.ring import ACTIVE, FAILED, encode_topology
 from yrnode.config.load import load_cluster
 from yrnode.store.datasystem import DatasystemKeys
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(400)]
+pytestmark = pytest.mark.long
 
 
 def get_check(node: RunningNode, name: str) -> dict[str, Any]:

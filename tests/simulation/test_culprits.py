@@ -16,7 +16,7 @@ from tests.simulation.simulated_cluster import SimulatedCluster, SyncRules
 from tests.simulation.simulated_node import SimulatedNode
 from yrnode.explain.incidents import culprit
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
+pytestmark = pytest.mark.long
 
 RUNS, NODES, TIMEOUT_S = 200, 4, 900
 MAX_WRONG_SHARE = 0.02

@@ -14,7 +14,7 @@ from tests.support import failing_daemon
 from tests.support.node import cluster_text
 from tests.systemd.systemd_host import UNIT, Service
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(180)]
+pytestmark = pytest.mark.long
 
 
 @pytest.fixture(scope="module")

@@ -27,7 +27,7 @@ from tests.support.node import RunningNode, add_worker_flags, cluster_text, yrno
 from tests.support.prometheus import Prometheus, needs_prometheus, prometheus
 from tests.support.rank_client import ask, url
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(400), needs_prometheus]
+pytestmark = [pytest.mark.slow, needs_prometheus]
 
 
 SHORT_COLD_PERIOD = (

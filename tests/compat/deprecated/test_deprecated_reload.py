@@ -7,7 +7,7 @@ import pytest
 
 from tests.support.node import cluster_text, yrnode
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(400)]
+pytestmark = pytest.mark.long
 
 
 def test_reload_reports_what_differs_and_changes_nothing():

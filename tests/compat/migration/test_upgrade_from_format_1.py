@@ -16,7 +16,7 @@ from tests.support.node import RunningNode
 from tests.support.releases import FORMAT_1, FORMAT_2, build_release
 from yrnode.process import process_table
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
+pytestmark = pytest.mark.long
 LOSSES = ("etcd-data-lost", "group-record-restored", "state-file-problem")
 
 

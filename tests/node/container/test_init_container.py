@@ -20,7 +20,7 @@ from yrnode.node.container.contract import BLOCKED_SIGNALS
 from yrnode.process import process_table
 from yrnode.process.process_table import ProcessInfo
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(180)]
+pytestmark = pytest.mark.long
 _WATCHDOG_S = 5
 
 

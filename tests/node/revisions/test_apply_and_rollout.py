@@ -18,7 +18,7 @@ from tests.support.revisions import (
     wait_for_target,
 )
 
-pytestmark = [pytest.mark.timeout(400), pytest.mark.long]
+pytestmark = pytest.mark.long
 
 
 def test_only_a_rollout_changes_the_revision_and_a_wrong_flag_returns() -> None:

@@ -14,7 +14,7 @@ from tests.support.cluster import address
 from tests.support.node import BIN
 from tests.support.revisions import run_command
 
-pytestmark = [pytest.mark.timeout(600), pytest.mark.long]
+pytestmark = pytest.mark.long
 
 
 def test_three_members_of_etcd_change() -> None:

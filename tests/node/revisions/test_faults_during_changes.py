@@ -20,7 +20,7 @@ from tests.support.cluster import address
 from tests.support.node import BIN
 from tests.support.revisions import read_command_line, run_command
 
-pytestmark = [pytest.mark.timeout(600), pytest.mark.long]
+pytestmark = pytest.mark.long
 
 
 def test_faults_during_changes() -> None:

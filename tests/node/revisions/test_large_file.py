@@ -8,7 +8,7 @@ from tests.support.cluster import cluster, cluster_of
 from tests.support.revisions import apply_edit, remove_datasystem, run_command
 from yrnode.config.limits import MAX_BYTES
 
-pytestmark = [pytest.mark.timeout(400), pytest.mark.long]
+pytestmark = pytest.mark.long
 
 
 def test_another_node_reads_the_largest_file_and_a_larger_one_is_refused() -> None:

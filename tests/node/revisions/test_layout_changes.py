@@ -9,7 +9,7 @@ from tests.support.changing_cluster import ChangingCluster, changing_cluster, ge
 from tests.support.cluster import address
 from tests.support.revisions import get_target, run_command
 
-pytestmark = [pytest.mark.timeout(600), pytest.mark.long]
+pytestmark = pytest.mark.long
 
 
 def test_nodes_are_added_and_removed() -> None:

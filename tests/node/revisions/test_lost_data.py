@@ -15,7 +15,7 @@ from tests.support.etcd_restore import copy_store, put_back
 from tests.support.keys import etcd_url
 from tests.support.revisions import get_target, read_command_line, run_command
 
-pytestmark = [pytest.mark.timeout(600), pytest.mark.long]
+pytestmark = pytest.mark.long
 
 
 def test_revisions_survive_lost_data() -> None:

@@ -9,7 +9,7 @@ from tests.support.releases import VERSION_0_2_0
 from tests.support.revisions import apply_edit, edit_file, get_target, remove_datasystem, run_command
 from tests.upgrade.upgraded_node import start_old_cluster
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
+pytestmark = pytest.mark.long
 
 SECRET = "-abc12345"
 SCRIPT = 'echo "word $0, then $2"; exec sleep 600'

@@ -6,7 +6,7 @@ from tests.support.revisions import apply_edit, run_command
 from tests.support.routed_node import PROXY, running, two_replicas
 from yrnode.model.cause import FAILURE_REASONS
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
+pytestmark = pytest.mark.long
 
 
 def test_a_rollout_of_groups_and_of_the_router():

@@ -10,7 +10,7 @@ import pytest
 from tests.support.changing_cluster import ChangingCluster, changing_cluster, get_config
 from tests.support.revisions import read_command_line, run_command
 
-pytestmark = [pytest.mark.timeout(600), pytest.mark.long]
+pytestmark = pytest.mark.long
 WEB = "service/web"
 
 

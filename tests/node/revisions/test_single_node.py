@@ -16,7 +16,7 @@ from tests.support.vllm_package import install_fake_vllm
 from yrnode.model.revision import CurrentRevision, Revision
 from yrnode.store import codec
 
-pytestmark = [pytest.mark.timeout(600), pytest.mark.long]
+pytestmark = pytest.mark.long
 
 
 RANK = "rank/serve/0"

@@ -11,7 +11,7 @@ from tests.support.node import RunningNode, cluster_text
 from tests.support.revisions import read_command_line, run_command
 from yrnode.config.yaml import parse_yaml
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
+pytestmark = pytest.mark.long
 
 SECRET = "hush-in-utf-16"
 MORE = "env:\n  NOTE: |\n    \tindented by a tab\n    not indented\n  HINT:\t$HOME/x\t# 注释\n"
