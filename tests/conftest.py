@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import gc
 import os
 import subprocess
 
@@ -60,6 +61,17 @@ def spawn():
 
     with contextlib.ExitStack() as children:
         yield start
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_collection():
+    """The collected tests live until the end, so the garbage collector need not search them again and again."""
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.freeze()
+        gc.enable()
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:

@@ -7,7 +7,8 @@ dir=$1
 command -v apt-get >/dev/null && command -v dpkg >/dev/null || exit 0
 mkdir -p "$dir"
 cd "$dir"
-get() { apt-get -q download "$1" >/dev/null 2>&1; }
+# Container images switch apt's cache off, and each call would then read all lists of packages again.
+get() { apt-get -q -o Dir::Cache::pkgcache="$PWD/apt.bin" download "$1" >/dev/null 2>&1; }
 for package in etcd-server prometheus shellcheck rpm rpm-common librpm9 librpmio9 librpmbuild9 librpmsign9 liblua5.3-0 libpopt0 bindfs libfuse2 \
     redis-server redis-tools libjemalloc2 liblzf1 libatomic1 \
     keepalived libglib2.0-0 libmnl0 libnftnl11 libnl-3-200 libnl-genl-3-200 libsnmp40 libpci3 libperl5.36 libsensors5 libwrap0 \
@@ -18,7 +19,7 @@ for package in etcd-server prometheus shellcheck rpm rpm-common librpm9 librpmio
     dpkg -x "$package"_*.deb . && rm -f "$package"_*.deb
 done
 [ ! -d lib ] || cp -a lib/. usr/lib
-rm -rf etc lib usr/share var
+rm -rf apt.bin etc lib usr/share var
 # The daemon starts these two, without the variables of a test.
 for program in keepalived nft; do
     [ -e "usr/sbin/$program" ] || continue
