@@ -17,6 +17,7 @@ from tests.support.cluster import RunningCluster, cluster_of, free_everywhere
 from tests.support.node import NO_PROBES, RunningNode
 from tests.support.rank_client import ask
 from tests.support.routed_node import FAKE_PROXY, list_proxy_servers
+from yrnode.programs.vllm.client.engine_metrics import parse_engine_metrics
 
 PLUGIN = Path(__file__).parents[1] / "tools/vllm_fault_plugin"
 ALL = (0, 1, 2, 3)
@@ -131,11 +132,16 @@ def time_real_retry(node: RunningNode, trigger: Path) -> float:
     def list_processes() -> set[int]:
         return {process.pid for rank in ranks for process in vllm.session(node.pids()[rank])}
 
+    def count_tokens() -> float:
+        return parse_engine_metrics(vllm.page(urls[0])).tokens
+
     urls, processes = [vllm.url(node, rank) for rank in ranks], list_processes()
     recoveries = len(node.find_events("group-recovered"))
     with ThreadPoolExecutor(1) as pool:
+        # The number of running requests would also count yrnode's own short ones.
+        tokens = count_tokens()
         running = pool.submit(vllm.ask, urls[0], 120, max_tokens=400)
-        node.wait("a running request", lambda: re.search(rb"num_requests_running\S* [1-9]", vllm.page(urls[0])))
+        node.wait("a running request", lambda: count_tokens() > tokens + 40)
         began = time.monotonic()
         trigger.touch()
         assert running.result()["choices"][0]["finish_reason"] == "abort"
