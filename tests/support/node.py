@@ -37,7 +37,7 @@ checks:
 """The same, if the engines must be idle: those that step notice the exit of another one, and exit too."""
 NO_STREAMS = "sc_regular_socket_num: 0, sc_stream_socket_num: 0"
 """vLLM does not use a worker's stream cache, whose threads take two thirds of its idle CPU time. The tests of the
-demo, the manual and the upgrades leave it on."""
+demo and of the manual leave it on."""
 SMALL_WORKER = f"shared_memory: 256MB, node_timeout: 5s, node_dead_timeout: 10s, args: {{{NO_STREAMS}}}"
 Stack = TypeVar("Stack", bound=Any)
 open_url = urllib.request.build_opener(urllib.request.ProxyHandler({})).open
@@ -243,6 +243,10 @@ run_dir: ./run
 log_dir: ./log
 {more}
 """
+
+
+def remove_worker_flags(text: str) -> str:
+    return text.replace(f", args: {{{NO_STREAMS}}}", "")
 
 
 def add_worker_flags(text: str, flags: str) -> str:

@@ -13,7 +13,7 @@ import pytest
 from tests.store.conftest import NODE_USER
 from tests.support.checkout import copy_checkout
 from tests.support.etcd import ETCD_35, enable_auth, start_etcds
-from tests.support.node import cluster_text, yrnode
+from tests.support.node import cluster_text, remove_worker_flags, yrnode
 from tests.support.pages import ROOT
 from tests.support.waiting import until
 from yrnode.programs.base.preflight.versions import is_at_least
@@ -31,7 +31,8 @@ def test_the_datasystem_becomes_ready_and_stores_blocks(version):
     # The fake vLLM gets the SDK of this environment, and everything else from that of the tests.
     (site_packages,) = venv.glob("lib/*/site-packages")
     (site_packages / "tests.pth").write_text(f"{sysconfig.get_path('purelib')}\n{ROOT}\n")
-    text = cluster_text(bin_=f", dscli: {venv}/bin/dscli").replace("vllm: [python,", f"vllm: [{venv}/bin/python,")
+    text = remove_worker_flags(cluster_text(bin_=f", dscli: {venv}/bin/dscli"))
+    text = text.replace("vllm: [python,", f"vllm: [{venv}/bin/python,")
     with yrnode(text) as node:
         node.wait_ready(180)
         for name in ("worker", "rank/serve/0"):

@@ -245,7 +245,7 @@ class VllmLab:
         """The directory for the faults of vllm-ascend's worker."""
         self.faults.mkdir()
         self.patience = 300 if self.real else 15  # Seconds until ready.
-        self.grace = 120 if self.real else 5  # Seconds for a stop. Unloading PyTorch needs some of CPU time.
+        self.grace = 120 if self.real else 5  # Seconds for a stop, which includes unloading PyTorch.
         self.long = 1800 if self.real else 300  # Tokens of a long request.
         self.servers = []
 

@@ -8,7 +8,7 @@ import signal
 import pytest
 
 from tests.support.cluster import cluster, cluster_of
-from tests.support.node import NO_STREAMS
+from tests.support.node import remove_worker_flags
 from tests.support.revisions import (
     apply_edit,
     edit_file,
@@ -73,7 +73,7 @@ def test_only_a_rollout_changes_the_revision_and_a_wrong_flag_returns() -> None:
 
 
 def test_etcd_and_cache_roll_out_and_return() -> None:
-    with cluster(cluster_of(1).replace(f", args: {{{NO_STREAMS}}}", ""), 1, ready=True) as nodes:
+    with cluster(remove_worker_flags(cluster_of(1)), 1, ready=True) as nodes:
         node, ranks = nodes["n0"], nodes.pids("rank")
         for target, component, key, flag in (
             ("etcd", "etcd", "etcd: {", "snapshot-count"),
