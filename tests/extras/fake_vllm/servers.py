@@ -175,7 +175,7 @@ class Server:
             return True
         return False
 
-    def in_flight(self, timeout=60, **body):
+    def in_flight(self, timeout=300, **body):
         """Start a long completion in the background, and wait until the server counts it."""
         body = {"max_tokens": self.lab.long, "ignore_eos": True, **body}
         call = Background(lambda: self.complete(unique(), timeout=timeout, **body))

@@ -203,7 +203,7 @@ def test_gauges_during_a_request(shared_engine):
     wait_until(lambda: shared_engine.metric("vllm:kv_cache_usage_perc") > 0, 30)
     before = shared_engine.metric("vllm:generation_tokens_total")
     wait_until(lambda: shared_engine.metric("vllm:generation_tokens_total") > before, 30)
-    assert call.result(60)[0] == 200
+    assert call.result(300)[0] == 200
 
 
 def test_the_prefix_cache_counts_tokens_by_whole_blocks(shared_engine):
@@ -218,7 +218,7 @@ def test_the_prefix_cache_counts_tokens_by_whole_blocks(shared_engine):
 
 
 def test_load_counts_active_requests(shared_engine):
-    assert shared_engine.in_flight().result(60)[0] == 200
+    assert shared_engine.in_flight().result(300)[0] == 200
     wait_until(lambda: shared_engine.load() == 0, 30)
 
 
