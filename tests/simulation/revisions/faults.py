@@ -122,6 +122,7 @@ class StepFaults(FaultInjection):
 
     def etcd_is_restored(self, node: RevisionNode) -> None:
         self._cluster.ledger.forget_withdrawals()
+        self._cluster.ledger.is_etcd_restored = True
         super().etcd_is_restored(node)
 
     def etcd_is_emptied(self, node: RevisionNode) -> None:

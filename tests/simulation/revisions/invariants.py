@@ -57,6 +57,7 @@ class Ledger:
     running: dict[str, str] = field(default_factory=dict)
     returns: set[tuple[str, str]] = field(default_factory=set)
     lost_disk: str = ""
+    is_etcd_restored: bool = False
     blocks: set[tuple[int, int]] = field(default_factory=set)
     cache_generation: int = 0
 
@@ -92,6 +93,10 @@ def check_started(cluster: RevisionCluster, node: RevisionNode, name: str) -> No
     if len(set(devices)) < len(devices):
         cluster.fail(f"N: {name} starts on a device that is in use")
     _check_blocks(cluster, node, group, process)
+    present = [other.name for other in cluster.nodes.values() if other.daemon_up]
+    if cluster.ledger.is_etcd_restored and present == [cluster.ledger.lost_disk]:
+        # Every newer copy of the record is out of reach.
+        return
     if cluster.ledger.running.setdefault(group, process.revision) != process.revision:
         _check_change(cluster, group, record)
         cluster.ledger.running[group] = process.revision
@@ -159,6 +164,17 @@ def _list_cache_nodes(cluster: RevisionCluster, current: str, state: ClusterStat
     return set(file.nodes).union(*(cluster.get_file(running[name]).groups[name].nodes for name in groups))
 
 
+def _list_routed_nodes(cluster: RevisionCluster) -> set[str]:
+    """A removed group keeps its workers until the router's rollout, which the simulation does not have."""
+    records = cluster.etcd.state.records
+    return {
+        name
+        for name, node in cluster.nodes.items()
+        for group in records.keys() & node.state.router_layout.groups
+        if name in cluster.get_file(records[group].record.rollout.revision).groups[group].nodes
+    }
+
+
 def find_unfinished_work(cluster: RevisionCluster) -> str:
     """Return why the cluster must not stay as it is, or an empty string."""
     state, ledger = cluster.etcd.state, cluster.ledger
@@ -196,7 +212,8 @@ def _describe_group(cluster: RevisionCluster, group: str, current: str) -> str:
     if record.state is GroupState.STOPPING:
         return "" if _waits_for_operator(cluster, group) else "does not start"
     found = {node: (process.state, process.revision) for node, process in processes.items()}
-    nodes = _list_cache_nodes(cluster, current, state) if group == CACHE else wanted.nodes
+    cache_nodes = _list_cache_nodes(cluster, current, state) | _list_routed_nodes(cluster)
+    nodes = cache_nodes if group == CACHE else wanted.nodes
     return "" if found == dict.fromkeys(nodes, ("serving", record.rollout.revision)) else "does not serve"
 
 
@@ -230,6 +247,10 @@ def _waits_for_operator(cluster: RevisionCluster, group: str) -> bool:
         if any(f"used by {g}" in report.detail and node in cluster.list_processes(g) for g in cluster.groups):
             return True
         if "the same keys" in report.detail and len(cluster.ledger.blocks | _list_wanted_blocks(cluster, group)) > 1:
+            return True
+        # No node restores the record of a removed group, so a backup of etcd shows it as running until then.
+        removed = state.records.keys() - cluster.file.groups.keys()
+        if "an empty cache" in report.detail and removed and cluster.ledger.is_etcd_restored:
             return True
         if "worker" in report.detail and group != CACHE:
             workers = cluster.get_file(state.records[CACHE].record.rollout.revision).groups[CACHE]

@@ -38,11 +38,10 @@ def test_new_models_find_no_wrong_blocks(seed: int) -> None:
 @pytest.mark.slow
 @pytest.mark.timeout(3600)
 def test_every_fault_in_every_step() -> None:
-    seeds = choose_seeds(3 * len(STEP_FAULTS))
-    counts = run_seeds(seeds)
-    assert [pair for pair in STEP_FAULTS if not counts[pair]] == []
-    assert counts[Step.RETURN_STOPPING] > len(seeds) / 5
-    assert counts[Step.WITHDRAWN] > len(seeds) / 20
+    counts = run_seeds(choose_seeds(2000))
+    assert [pair for pair in STEP_FAULTS if counts[pair] < 3] == []
+    assert counts[Step.RETURN_STOPPING] > 400
+    assert counts[Step.WITHDRAWN] > 100
 
 
 @pytest.mark.parametrize("mutant", MUTANTS, ids=lambda mutant: mutant.name)
@@ -54,6 +53,7 @@ RARE_SEEDS = {
     215: "a replaced node records which blocks its group has left",
     429: "an unchanged group waits at its start for one that has other blocks by now",
     475: "a node that has left a group does not count as replaced when etcd is restored",
+    760: "a new format waits for a group whose restart etcd has lost",
 }
 
 

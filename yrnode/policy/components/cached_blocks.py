@@ -14,6 +14,7 @@ from yrnode.model.blocks import BlockKind
 from yrnode.model.derived import derive_once
 from yrnode.model.group import GroupRecord, GroupState
 from yrnode.model.layout import find_cache
+from yrnode.model.revision import RolloutState
 from yrnode.model.snapshot import Snapshot
 from yrnode.policy.cluster.operator_requests import find_requested_rollouts, get_group_record, is_stopped
 
@@ -34,6 +35,19 @@ def find_collision(name: str, revision: str, snapshot: Snapshot) -> Collision | 
     changed_at = _collect_weights_times(snapshot, revision).get(name, 0.0)
     found = (*_list_running_kinds(snapshot), *_list_requested_kinds(name, snapshot), *_list_left_kinds(snapshot))
     return next((c for c in found if collides(name, revision, c.kind, snapshot, changed_at)), None)
+
+
+def has_other_format(name: str, revision: str, snapshot: Snapshot) -> bool:
+    """Whether the cache has blocks with the group's keys from other settings. The age of files does not count."""
+    found = (*_list_running_kinds(snapshot), *_list_left_kinds(snapshot))
+    return any(collides(name, revision, each.kind, snapshot) for each in found)
+
+
+def has_missed_empty_cache(name: str, state: RolloutState, snapshot: Snapshot) -> bool:
+    """A rollout to another format restarts all users of the cache at once, but etcd may lose some records."""
+    good = snapshot.revisions.get_layout(state.good, name)
+    is_new_format = good and not state.has_served and collides(name, state.revision, good.block_kind, snapshot)
+    return bool(is_new_format) and has_other_format(name, state.revision, snapshot)
 
 
 def collides(name: str, revision: str, kind: BlockKind, snapshot: Snapshot, weights_changed_at: float = 0.0) -> bool:

@@ -7,7 +7,7 @@ from yrnode.model.layout import find_cache
 from yrnode.model.lifecycle import WITH_PROCESS, Tier
 from yrnode.model.revision import get_number, name_revision
 from yrnode.model.snapshot import ComponentView, GroupView, Snapshot
-from yrnode.policy.components.cached_blocks import describe_start_blocker
+from yrnode.policy.components.cached_blocks import describe_start_blocker, has_missed_empty_cache
 
 
 def find_revision_blocker(component: ComponentView, snapshot: Snapshot) -> str:
@@ -28,11 +28,13 @@ def find_revision_blocker(component: ComponentView, snapshot: Snapshot) -> str:
         return f"{name} ({rendered.error})"
     if group is None or group.kind is GroupKind.CACHE:
         return ""
-    if group.record.rollout.follows_current and revision == revisions.current:
+    state = group.record.rollout
+    if state.follows_current and revision == revisions.current:
         check = revisions.check
         if problem := check.problem if check.revision == revision else "not checked yet":
             return f"{name} ({problem})"
-    if group.record.rollout.follows_current and (blocks := describe_start_blocker(target, revision, snapshot)):
+    is_new_reader = state.follows_current or has_missed_empty_cache(target, state, snapshot)
+    if is_new_reader and (blocks := describe_start_blocker(target, revision, snapshot)):
         return blocks
     cache = find_cache(snapshot.group_layouts)
     if cache and not (cache in snapshot.groups and snapshot.groups[cache].members):

@@ -10,7 +10,7 @@ from yrnode.model.revision import RolloutRequest, name_revision
 from yrnode.model.rollout_target import RolloutProgress
 from yrnode.model.snapshot import Snapshot
 from yrnode.policy.cluster.operator_requests import is_stopped
-from yrnode.policy.components.cached_blocks import find_collision
+from yrnode.policy.components.cached_blocks import has_other_format
 from yrnode.policy.components.services import describe_unready_services
 from yrnode.policy.revisions.group_revision import get_last_attempt
 from yrnode.policy.revisions.joined_groups import (
@@ -31,7 +31,7 @@ def create_start_rollout(name: str, snapshot: Snapshot) -> RolloutRequest | None
         return None
     active = list_active_groups(snapshot)
     # Another group may have taken its devices or its keys in the cache. It waits for those only with a request.
-    is_taken = any(map(layout.find_overlap, active.values())) or find_collision(name, running, snapshot)
+    is_taken = any(map(layout.find_overlap, active.values())) or has_other_format(name, running, snapshot)
     if not is_taken and not revisions.is_different(name, running, revisions.current):
         return None
     old = revisions.get_layout(running, name)
