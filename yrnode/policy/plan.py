@@ -33,29 +33,20 @@ def decide_actions(snapshot: Snapshot, catch: Catch = nullcontext) -> list[Actio
     if rollouts := list(decide_rollout_actions(snapshot, catch)):
         return [*actions, *rollouts]
     actions += decide_withdrawals(snapshot, catch)
-    changed_groups: set[str | None] = set()
+    group_actions: list[Action] = []
     for group in snapshot.groups.values():
-        action = None
         with catch(f"decision for {group.name}"):
-            action = decision.decide_action(group, snapshot)
-        if action is None:
-            continue
-        actions.append(action)
-        match action:
-            case SaveRecord():
-                changed_groups.add(action.name)
-            case WriteRecords():
-                changed_groups.update(action.records)
+            group_actions += filter(None, [decision.decide_action(group, snapshot)])
+    actions += group_actions
+    changed_groups = {a.name for a in group_actions if isinstance(a, SaveRecord)}
+    changed_groups |= {name for a in group_actions if isinstance(a, WriteRecords) for name in a.records}
     for view in snapshot.components.values():
-        component_action = None
-        with catch(f"decision for {view.name}"):
-            component_action = component.decide_action(view, snapshot)
-        if component_action is None:
-            continue
-        # A start was decided for the present group record, which is about to change.
+        # A start is decided for the present group record, which may be about to change.
         is_outdated = changed_groups & {view.spec.group, view.spec.cache_group}
-        if component_action.operation is not ComponentOperation.START or not is_outdated:
-            actions.append(component_action)
+        with catch(f"decision for {view.name}"):
+            action = component.decide_action(view, snapshot)
+            if action and not (is_outdated and action.operation is ComponentOperation.START):
+                actions.append(action)
     return actions
 
 
