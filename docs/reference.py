@@ -18,8 +18,7 @@ from docs import api_reference
 from docs.markdown_table import format_table
 from yrnode.cli.main import COMMANDS, create_parser
 from yrnode.compat.deprecated import names as deprecated
-from yrnode.config.load import validate_cluster
-from yrnode.config.yaml import parse_yaml
+from yrnode.config.load import parse_cluster_file
 from yrnode.explain.incidents.headline import ServingState
 from yrnode.explain.status import restart_timing
 from yrnode.explain.status.cache_stats import CacheUse
@@ -222,7 +221,7 @@ def format_checks() -> str:
 
 def list_checks() -> dict[str, CheckSpec]:
     """Every check, by its name in the cluster file."""
-    cluster = validate_cluster(parse_yaml(EXAMPLE_CLUSTER, "example.yaml"), Path("/"))
+    cluster = parse_cluster_file(EXAMPLE_CLUSTER, "example.yaml", Path("/")).cluster
     components = specs.build_specs(specs.create_host(cluster, "n0", {}))
     return {f"{component.kind}.{check.name}": check for component in components for check in component.checks}
 

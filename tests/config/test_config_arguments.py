@@ -6,8 +6,7 @@ from hypothesis import strategies as st
 
 from yrnode.config.arguments import format_arguments, merge_node_args, merge_node_env
 from yrnode.config.group import Group
-from yrnode.config.load import validate_cluster
-from yrnode.config.yaml import parse_yaml
+from yrnode.config.load import parse_cluster_file
 
 TEXT = """\
 cluster: a
@@ -49,7 +48,7 @@ def test_arguments_are_converted_to_a_command_line(args: object, words: list[str
 
 
 def test_tables_of_a_node_override_those_of_the_group() -> None:
-    cluster = validate_cluster(parse_yaml(TEXT.encode(), "c.yaml"), Path("/"))
+    cluster = parse_cluster_file(TEXT.encode(), "c.yaml", Path("/")).cluster
     here = cluster.groups["g"]
     assert format_arguments(merge_node_args(here, "n0")) == ["--seed", "1", "--max-num-seqs", "8"]
     assert format_arguments(merge_node_args(here, "n1")) == ["--seed", "1", "--enforce-eager"]

@@ -10,8 +10,7 @@ from hypothesis import strategies as st
 from pydantic import BaseModel, ValidationError
 
 from yrnode.config.cluster import Cluster
-from yrnode.config.load import load_cluster, validate_cluster
-from yrnode.config.yaml import parse_yaml
+from yrnode.config.load import load_cluster, parse_cluster_file
 from yrnode.programs.vllm.preflight.ascend_versions import CANN_SCRIPTS
 
 EXAMPLES = Path(__file__).resolve().parents[2] / "config"
@@ -130,7 +129,7 @@ log_dir: ../log
 
 
 def parse_cluster(text: str, base: str = "/etc/yrnode") -> Cluster:
-    return validate_cluster(parse_yaml(text.encode(), "c.yaml"), Path(base))
+    return parse_cluster_file(text.encode(), "c.yaml", Path(base)).cluster
 
 
 @pytest.fixture(scope="module")

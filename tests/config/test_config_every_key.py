@@ -10,8 +10,8 @@ from typing import Any, NamedTuple
 import pytest
 
 from yrnode.config.cluster import Cluster
-from yrnode.config.load import validate_cluster
-from yrnode.config.yaml import KeyPath, format_key_path, parse_yaml
+from yrnode.config.load import parse_cluster_file
+from yrnode.config.yaml import KeyPath, format_key_path
 from yrnode.model.errors import UsageError
 
 SCHEMA = Cluster.model_json_schema()
@@ -118,7 +118,7 @@ def find_problems(data: dict[str, Any], path: KeyPath) -> tuple[str, list[str]]:
     written = list(list_lines(data))
     line = next(at for at, (here, _) in enumerate(written, 1) if here == path)
     try:
-        validate_cluster(parse_yaml("\n".join(row for _, row in written).encode(), "c.yaml"), Path("/etc/yrnode"))
+        parse_cluster_file("\n".join(row for _, row in written).encode(), "c.yaml", Path("/etc/yrnode"))
     except UsageError as e:
         return f"c.yaml:{line}: {format_key_path(path)}", list(e.lines)
     return f"c.yaml:{line}: {format_key_path(path)}", []

@@ -20,10 +20,9 @@ from yrnode.cli.daemon import estimate_stop_time
 from yrnode.cli.main import CommandParser, add_common_options
 from yrnode.config.cluster import Cluster
 from yrnode.config.layout import get_api_settings, get_node_directories
-from yrnode.config.load import load_cluster, validate_cluster
+from yrnode.config.load import load_cluster, parse_cluster_file
 from yrnode.config.local_node import identify_node
 from yrnode.config.paths import DEFAULT_FILE
-from yrnode.config.yaml import parse_yaml
 from yrnode.programs import specs as components
 from yrnode.programs.specs import create_host
 from yrnode.programs.vllm.preflight.rank_memory import BROADCAST, RESPONSE
@@ -149,9 +148,9 @@ def config_map(file: Path) -> dict[str, Any]:
 
 
 def cluster_of(file: Path) -> Cluster:
-    return validate_cluster(
-        parse_yaml(config_map(file)["data"]["cluster.yaml"].encode(), "cluster.yaml"), Path("/etc/yrnode")
-    )
+    return parse_cluster_file(
+        config_map(file)["data"]["cluster.yaml"].encode(), "cluster.yaml", Path("/etc/yrnode")
+    ).cluster
 
 
 def pod(file: Path) -> dict[str, Any]:

@@ -144,12 +144,6 @@ def parse_leniently(file: str) -> Any:
         return {}
 
 
-def validate_cluster(document: Document, base: Path) -> Cluster:
-    """Convert a document to a cluster. Relative paths begin at `base`. Raises UsageError."""
-    latest = READINGS[-1]
-    return _validate_values(list_readings(normalize_spellings(document))[latest].document, base, latest)
-
-
 def _validate_values(document: Document, base: Path, reading: str, is_stored: bool = False) -> Cluster:
     """If a typing error is in the line of a problem or in the next one, the problems are probably its effects."""
     try:

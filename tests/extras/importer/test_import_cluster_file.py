@@ -8,7 +8,7 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from yrnode.config.load import validate_cluster
+from yrnode.config.load import parse_cluster_file
 from yrnode.config.yaml import parse_yaml
 from yrnode.extras.importer.cluster_file import ImportResult, import_scripts
 from yrnode.extras.importer.proof.comparison import prove_import
@@ -490,7 +490,7 @@ def test_any_script_is_imported_or_rejected(tmp_path: Path, texts: list[str]) ->
         assert len([line for line in error.lines if "\n" not in line]) == 1  # noqa: PT017  either end is good
     else:
         prove_import(found.text, found.processes, found.notes)
-        document = parse_yaml(found.text.encode(), "c.yaml")
+        parse_yaml(found.text.encode(), "c.yaml")
         passes = not has_note(found, "unresolved", "yrnode check")
         if passes:
-            validate_cluster(document, tmp_path)
+            parse_cluster_file(found.text.encode(), "c.yaml", tmp_path)

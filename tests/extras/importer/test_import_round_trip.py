@@ -11,8 +11,7 @@ from pathlib import Path
 import pytest
 
 from yrnode.cli.render import render_node
-from yrnode.config.load import validate_cluster
-from yrnode.config.yaml import parse_yaml
+from yrnode.config.load import parse_cluster_file
 from yrnode.extras.importer.cluster_file import ImportResult, import_scripts
 from yrnode.extras.importer.kv_connectors import convert_connectors
 from yrnode.programs import specs as components
@@ -153,7 +152,7 @@ def import_files(*files: str, deployment: str | None = None) -> ImportResult:
 
 def render(found: ImportResult) -> dict[tuple[str, str], dict]:
     """Return argv and environment of each component of the imported file, by node and name."""
-    cluster = validate_cluster(parse_yaml(found.text.encode(), "c.yaml"), HERE)
+    cluster = parse_cluster_file(found.text.encode(), "c.yaml", HERE).cluster
     out = {}
     for node in cluster.nodes:
         specs = components.build_specs(
