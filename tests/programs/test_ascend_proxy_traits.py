@@ -80,7 +80,8 @@ class ProxyWithServers:
         await self.wait_for_backends({r.url for r in self.routes}, 100.0)
 
     async def serve(self, route: Backend) -> None:
-        async def complete(_: web.Request) -> web.Response:
+        async def complete(request: web.Request) -> web.Response:
+            self.last_request = request
             self.has_request.set()
             await self.release.wait()
             return web.json_response(DONE)
@@ -194,8 +195,9 @@ async def test_a_request_whose_client_has_left_keeps_only_some_releases_busy(lab
     await lab.has_request.wait()
     await lab.client.remove_backend(lab.dead_d, 2.0)
     busy.cancel()
+    # An answer of prefill must not overtake the client's departure.
+    await until(lambda: lab.last_request.transport is None)
     if lab.loses_count:
-        lab.release.set()
         await asyncio.sleep(2.0)
     await lab.wait_for_backends({lab.p.url, lab.d.url, *([lab.dead_d.url] if lab.loses_count else [])})
 
