@@ -114,9 +114,43 @@ _TABLE = (
         prevents_start=True,
     ),
     KnownError(
+        "npu-port-down",
+        "EJ0002",
+        r"network port is down|link status\W+down",
+        ("the network port of an NPU is down", "NPU 的网口处于 down 状态"),
+        (
+            "read its link with hccn_tool, and check the cable, the optical module and the switch",
+            "用 hccn_tool 查看链路状态，并检查线缆、光模块和交换机",
+        ),
+        prevents_start=True,
+    ),
+    KnownError(
+        "kernel-buffer",
+        "",
+        r"\b(?:ub|cbuf|cc) overflow",
+        ("a Triton kernel does not fit into the NPU's buffer", "Triton 算子超出 NPU 的片上缓冲区"),
+        (
+            "install the triton-ascend that vllm-ascend needs, or switch off the feature that uses this kernel",
+            "安装与当前 vllm-ascend 配套的 triton-ascend，或关闭使用该算子的特性",
+        ),
+        prevents_start=True,
+    ),
+    KnownError(
+        "hccl-memory",
+        "",
+        r"allocate resource ?\[(?:qp|\w*mem\w*)\]",
+        ("HCCL has no memory for its connections to other ranks", "HCCL 没有足够的内存与其他 rank 建链"),
+        (
+            "lower gpu-memory-utilization or HCCL_BUFFSIZE, or use fewer ranks in the group",
+            "调低 gpu-memory-utilization 或 HCCL_BUFFSIZE，或减少该组的 rank 数",
+        ),
+        prevents_start=True,
+    ),
+    KnownError(
         "npu-streams",
-        "207005 207008 EI0007",
-        r"Alloc sq cq fail|stream resources? (?:is|are) insufficient|insufficient.stream.resources",
+        "207005 207008",
+        r"Alloc sq cq fail|stream resources? (?:is|are) insufficient|insufficient.stream.resources"
+        r"|allocate resource ?\[stream",
         ("the NPU has no streams left, usually because of too many graphs", "NPU 的流资源耗尽，通常是捕获的图过多"),
         (
             "capture fewer sizes with cudagraph_capture_sizes in compilation-config, or set enforce-eager",
@@ -143,6 +177,17 @@ _TABLE = (
         (
             "lower gpu-memory-utilization or max-num-batched-tokens; if the weights do not fit, use more NPUs",
             "调低 gpu-memory-utilization 或 max-num-batched-tokens；若权重放不下，请使用更多 NPU",
+        ),
+        prevents_start=True,
+    ),
+    KnownError(
+        "hccl-resources",
+        "EI0007",
+        "",
+        ("HCCL lacks a resource of the NPU, which the log names", "HCCL 申请 NPU 资源失败，资源类型见日志"),
+        (
+            "end other processes on this NPU, capture fewer graphs, or lower gpu-memory-utilization",
+            "结束该 NPU 上的其他进程、减少捕获的图，或调低 gpu-memory-utilization",
         ),
         prevents_start=True,
     ),

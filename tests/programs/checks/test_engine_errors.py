@@ -79,7 +79,13 @@ FATAL = {
     "colours and two prefixes": (step(f"\x1b[1;36m{CORE.strip()}\x1b[0;0m {FIRST}", OWN), OWN),
     "another log format": ([f"{FIRST}[E] WorkerProc hit an exception.", *uncaught(FIRST, OWN)], OWN),
     "an exception with another name": (engine("torch.exc.Unsupported: a graph"), "torch.exc.Unsupported: a graph"),
-    "no message": (engine("AssertionError"), "AssertionError"),
+    "no message": (engine("AssertionError"), "AssertionError; raised in step (runner.py:5)"),
+    "only a key": (engine("KeyError: 'w1'"), "KeyError: 'w1'; raised in step (runner.py:5)"),
+    "a message below a heading": (engine("a.CompileError:", "pass one:", "no kernel"), "a.CompileError: no kernel"),
+    "the errors of a compiler": (
+        engine("a.CompileError:", "compiling", "k.mlir:1: error: Failed to run a pass", "k.mlir:2: error: no room"),
+        "a.CompileError: no room",
+    ),
     "a message below": (engine("a.CompileError:", "-------", "no kernel"), "a.CompileError: no kernel"),
     "a chain": (engine("OSError: a", *CHAINED, "ValueError: b"), "ValueError: b; after OSError: a"),
     "a chain with a known root": (
@@ -253,3 +259,18 @@ def test_each_code_names_its_row_in_both_languages() -> None:
             assert english.isascii()
             assert not chinese.isascii()
             assert not re.search("[,;:()]", chinese)
+
+
+@pytest.mark.parametrize(
+    ("text", "name"),
+    [
+        ("EI0007: Failed to allocate resource[stream]", "npu-streams"),
+        ("EI0007: Failed to allocate resource[qp]", "hccl-memory"),
+        ("EI0007: Failed to allocate resource[notify]", "hccl-resources"),
+        ("EI0009: no transport", "hccl-connect"),
+        ("EI0009: no transport. The network port is down.", "npu-port-down"),
+        ("MLIRCompilationError: ub overflow", "kernel-buffer"),
+    ],
+)
+def test_the_reason_counts_more_than_its_code(text: str, name: str) -> None:
+    assert name_error(text, is_start=True) == name

@@ -51,6 +51,9 @@ _REJECTION = re.compile(r"(\S+ pid=\S+ )?vllm[\w ]*: error: ")
 _OF_DEVICE = re.compile(r"inner error|function error|error code|HCCL|\bACL|aclnn", re.IGNORECASE)
 _HAS_DETAIL_BELOW = re.compile(r":$|validation errors? for \w+$|^terminate called after|Segfault")
 _FRAME_OF_MESSAGE = re.compile(r"\(PID:\d+, Device|[-=*]{5}")
+_HAS_NO_REASON = re.compile(r"[\w.]+|KeyError: .*|IndexError: \w+ index out of range")
+_DIAGNOSIS = re.compile(r"\berror: (.+)")
+_HEADING = re.compile(r":$|Failed to run ")
 _NOISE = re.compile(
     # Places in the source of torch_npu and CANN.
     r"^\[[EF]\d+ [^\]]*\] |(?<!\S)[\w()]+:\S+\.(?:ts|cpp):\d+ |\[(?:FUNC|FILE|LINE):[^\]]*\]|c10_npu::(?:acl::)?"
@@ -190,7 +193,9 @@ def _describe(error: ErrorRecord, others: list[ErrorRecord]) -> str:
     last = chain[-1]
     notes = error.notes
     if _HAS_DETAIL_BELOW.search(last):
-        last = f"{last} {next((note for note in notes if not _FRAME_OF_MESSAGE.search(note)), '')}"
+        last = f"{last} {_find_detail(notes)}"
+    elif error.origin and _HAS_NO_REASON.fullmatch(last) and not is_consequence(last):
+        last = f"{last}; raised in {error.origin}"
     text = _remove_noise(last)
     if len(chain) > 1 and first.partition(" ")[2] not in last.partition(" ")[2]:
         # The end of a long line is cut off.
@@ -203,6 +208,13 @@ def _describe(error: ErrorRecord, others: list[ErrorRecord]) -> str:
     text = "; ".join(filter(None, (text, _find_reason(text, notes))))
     device = re.search(r"\(PID:\d+, Device:(\d+)", " ".join(notes))
     return truncate_text(f"{text} (device {device[1]})" if device else text)
+
+
+def _find_detail(notes: list[str]) -> str:
+    """The line with the reason. A compiler first writes headings, and which of its steps has failed."""
+    lines = [note[:MAX_REASON_LENGTH] for note in notes[:MAX_COMPARED] if not _FRAME_OF_MESSAGE.search(note)]
+    diagnoses = [match[1] for line in lines if (match := _DIAGNOSIS.search(line))]
+    return min((*diagnoses, *lines), key=lambda line: bool(_HEADING.search(line)), default="")
 
 
 def _find_reason_nearby(error: ErrorRecord, others: list[ErrorRecord]) -> ErrorRecord | None:

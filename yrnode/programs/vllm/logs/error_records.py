@@ -66,6 +66,7 @@ _LINE = re.compile(
     r"(?::\s+| \d\d-(?P<time>\d\d \d\d:\d\d:\d\d)\S* \[?(?P<place>[^\s\]]+)\] ?))?(?P<text>.*)"
 )
 _EXCEPTION = re.compile(r"(?:\w+\.)*_?(?=\w*[a-z])[A-Z]\w*(?=:|$)")
+_FRAME = re.compile(r' +File "(?:[^"]*/)?([^"/]+)", line (\d+), in (\S+)')
 _CHAINED = ("The above exception was the direct cause", "During handling of the above exception")
 _DEVICE_ERROR = re.compile(r"(?:NPU|HCCL|OPS) function error|Watchdog caught")
 _CANN_CODE = re.compile(r"^\s*(E[A-Z\d]\d{4})\b|\((E[A-Z\d]\d{4})\):")
@@ -97,6 +98,8 @@ class ErrorRecord:
     is_open: bool = True
     """Whether another exception of the chain may follow."""
     has_frames: bool = False
+    origin: str = ""
+    """The last frame of its traceback, such as "step (runner.py:5)"."""
 
 
 def list_working_engines(text: str) -> list[str]:
@@ -213,6 +216,8 @@ class _Parser:
 
     def _add_note(self, number: int, error: ErrorRecord, text: str) -> None:
         if error.has_frames:
+            if frame := _FRAME.match(text):
+                error.origin = frame.expand(r"\3 (\1:\2)")
             return
         if not error.exceptions:
             if not error.notes and not find_cann_code(text):
