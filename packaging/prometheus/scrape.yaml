@@ -1,8 +1,7 @@
-# Example configuration for Prometheus: scrape yrnode on every node, and load the alerts from the same directory.
+# Example configuration for Prometheus: scrape yrnode, the ranks and the routers, and load the alerts beside this file.
 #
 # By default, yrnode listens on 127.0.0.1:8470. Set `api.listen` in the cluster file to an address that Prometheus can
-# reach (it serves read-only data), and add each node below. The job must be called `yrnode`, because the alerts
-# YrnodeDown and YrnodeNotScraped use that name.
+# reach (it serves read-only data). Every node lists all targets, with the jobs `yrnode`, `vllm` and `vllm-router`.
 global:
   scrape_interval: 15s
   evaluation_interval: 15s
@@ -17,10 +16,9 @@ rule_files:
 
 scrape_configs:
   - job_name: yrnode
-    static_configs:
-      - targets: ["10.0.0.1:8470"]
-        labels: {node: node0}
-      - targets: ["10.0.0.2:8470"]
-        labels: {node: node1}
-    # yrnode's own series already have the label `node`. The label above is for `up`, when yrnode does not respond.
+    # With two nodes, Prometheus still learns of changes while one is down.
+    http_sd_configs:
+      - url: http://10.0.0.1:8470/prometheus/targets
+      - url: http://10.0.0.2:8470/prometheus/targets
+    # yrnode's own series already have the label `node`. That of the target is for `up`, when yrnode does not respond.
     honor_labels: true

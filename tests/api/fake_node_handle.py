@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from yrnode.api.server import ApiServer
+from yrnode.config.load import parse_cluster_file
 from yrnode.explain.status.cache_stats import COLD_S
 from yrnode.model.availability import Timeline
 from yrnode.model.cause import Cause, Reason
@@ -30,6 +31,8 @@ PROVEN = Cause(Reason.READY, "passed health")
 OK = CheckHistory(replace(ok("200"), duration_s=0.25), last_run_at=990.0, consecutive_successes=3, passed=True)
 BAD = CheckHistory(fail("HTTP 503"), last_run_at=999.0, consecutive_failures=3, failing=True, passed=True)
 R0 = "rank/serve/0"
+TEXT = b"{cluster: lab, nodes: {n0: {address: 127.0.0.1}}, groups: {serve: {ranks: {n0: 1}, model: demo}}}"
+CLUSTER = parse_cluster_file(TEXT, "c.yaml", Path("/")).cluster
 BEGAN = int(100 * (1000 - 2 * COLD_S))
 """Clock ticks at which a worker started whose cache is no longer cold at monotonic 1000."""
 
@@ -104,6 +107,12 @@ class FakeNodeHandle:
 
     def create_snapshot(self) -> Snapshot:
         return self.state
+
+    def get_running_cluster(self):
+        return CLUSTER
+
+    async def collect_traffic(self):
+        return {"n0": self.metrics.traffic.build_report(time.monotonic())}
 
     def is_alive(self) -> bool:
         return self.beating

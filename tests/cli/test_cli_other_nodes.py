@@ -29,7 +29,7 @@ from yrnode.cli.peer_client import PeerClient, PeerError
 from yrnode.cli.remote_files import fetch_files
 from yrnode.cli.verify import RemoteRank, list_remote_ranks
 from yrnode.config.load import load_cluster
-from yrnode.model.cluster import KnownNames
+from yrnode.model.cluster import ClusterState, KnownNames, NodeRegistration
 from yrnode.model.event import EventType
 from yrnode.model.lifecycle import Tier
 from yrnode.model.redaction import Redactor
@@ -275,3 +275,11 @@ async def test_a_port_in_use_is_a_gap_until_it_is_free(stopped, monkeypatch):
     await until(lambda: events.last_seq == 2)
     assert [e.type for e in events.list_events_after(0)] == [EventType.API_PORT_IN_USE, EventType.API_LISTENING]
     assert await read_log(stopped.create_client()) == ["with ***"]
+
+
+async def test_the_cache_of_a_node_whose_port_is_closed_is_read_with_the_certificates(lab):
+    own = lab.nodes["n0"]
+    nodes = {"n1": NodeRegistration("d1", api_address=f"127.0.0.1:{allocate_ports(1)}")}
+    own.state = replace(own.state, cluster=ClusterState(nodes=nodes), cluster_nodes=("n0", "n1"))
+    _, out, _ = await run_command("cache", "--all", "-o", "json", *lab.on_n0)
+    assert json.loads(out)["nodes"]["n1"]["node"] == "n1"

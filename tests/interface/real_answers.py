@@ -123,6 +123,8 @@ class Scenario:
             self._run("probe router")
         for path in ("/livez", "/routerz", "/cache?window=30", "/logs?name=etcd", "/location"):
             self._request("GET", path)
+        for path in ("/traffic", "/prometheus/targets"):
+            self._request("GET", path)
         if "command notify" in self.lines:
             self._run("notify", "notify --test")
             self._request("POST", "/control/notify", {"test": False})

@@ -19,7 +19,7 @@ _BY_NAME = {
     *("checks", "cluster_groups", "component_nodes", "components", "copy", "env", "failed_tasks", "files", "groups"),
     *("intents", "joined", "lost", "node_checks", "nodes", "operator_requests", "parts", "paused", "peers", "phases"),
     *("ranks", "receivers", "rejected", "remote_commands", "routers", "series", "successors", "values"),
-    *("card", "cards"),
+    *("card", "cards", "labels", "missing_nodes"),
 }
 """Keys whose objects have names of nodes, components and the like as their keys."""
 _ANY_VALUE = {"old_value", "new_value", "old", "new"}

@@ -13,6 +13,7 @@ from typing import Any
 import pytest
 
 from tests.support import vllm
+from tests.support.counting_client import compare_with_client
 from tests.support.node import BIN
 from tests.support.vllm import RealNode
 from yrnode.process import process_table
@@ -48,6 +49,10 @@ def test_the_log_shows_the_phases_of_the_start(node: RealNode) -> None:
     node.wait("the end of the start", lambda: read_start()["outcome"] == "ready")
     assert list(read_start()["phases"]) == ["imports", "weights", "warm-up", "first-answer"]
     print(f"\n{node.cli('starts').stdout}")
+
+
+def test_the_traffic_is_what_a_client_counts(node: RealNode) -> None:
+    assert compare_with_client(node)["total"]["per_token_s"] > 0
 
 
 def test_every_process_of_the_rank_has_its_mark(node: RealNode) -> None:

@@ -11,6 +11,7 @@ from collections.abc import Iterator, Mapping
 from functools import cache
 from pathlib import Path
 from typing import Any
+from urllib.parse import quote
 
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
@@ -92,7 +93,7 @@ def quickened() -> dict[str, Any]:
 class Prometheus:
     """A real Prometheus at `url`, which loads the rules of `quickened()` and scrapes the nodes set by `targets`."""
 
-    def __init__(self, where: Path, scrape: str = QUICK) -> None:
+    def __init__(self, where: Path, scrape: str = QUICK, discovery: str = "") -> None:
         self.dir = where
         self.url = f"http://127.0.0.1:{free_port()}"
         self._targets = where / "targets.json"
@@ -100,6 +101,9 @@ class Prometheus:
         # JSON is YAML
         (where / "rules.yaml").write_text(json.dumps(quickened()))
         job = {"job_name": "yrnode", "honor_labels": True, "file_sd_configs": [{"files": [str(self._targets)]}]}
+        if discovery:
+            (job,) = load(SCRAPE)["scrape_configs"]
+            job["http_sd_configs"] = [{"url": discovery, "refresh_interval": QUICK}]
         times = {"scrape_interval": scrape, "scrape_timeout": scrape, "evaluation_interval": QUICK}
         config = {"global": times, "rule_files": [str(where / "rules.yaml")], "scrape_configs": [job]}
         (where / "prometheus.yaml").write_text(json.dumps(config))
@@ -123,6 +127,12 @@ class Prometheus:
             return []
         return [a["labels"] for a in found if a["state"] == "firing"]
 
+    def query(self, expression: str) -> list[dict[str, Any]]:
+        try:
+            return self._get(f"/api/v1/query?query={quote(expression)}")["result"]
+        except OSError:
+            return []
+
     def names(self) -> set[str]:
         return {labels["alertname"] for labels in self.firing()}
 
@@ -137,10 +147,10 @@ class Prometheus:
 
 
 @contextlib.contextmanager
-def prometheus(scrape: str = QUICK) -> Iterator[Prometheus]:
+def prometheus(scrape: str = QUICK, discovery: str = "") -> Iterator[Prometheus]:
     with tempfile.TemporaryDirectory(prefix="yrp-", dir="/tmp") as directory:
         where = Path(directory)
-        server = Prometheus(where, scrape)
+        server = Prometheus(where, scrape, discovery)
         words = [
             f"--config.file={where / 'prometheus.yaml'}",
             f"--storage.tsdb.path={where / 'data'}",
@@ -150,7 +160,8 @@ def prometheus(scrape: str = QUICK) -> Iterator[Prometheus]:
         with open(where / "log", "wb") as out:
             child = subprocess.Popen([PROMETHEUS, *words], stdin=subprocess.DEVNULL, stdout=out, stderr=out)
         try:
-            server.wait("YrnodeNotScraped")
+            if not discovery:
+                server.wait("YrnodeNotScraped")
             yield server
         except AssertionError as e:
             raise AssertionError(f"{e}\n{(where / 'log').read_text()[-1000:]}") from e

@@ -1,12 +1,15 @@
-"""The peer API, with which `logs`, `collect` and `verify` on other nodes reach this one. It changes nothing.
+"""The peer API, with which commands and daemons on other nodes reach this one. It changes nothing.
 
 GET  /logs?name=&lines=&follow=&probes=     the output of `yrnode logs`, as JSON lines
 GET  /collect?log_bytes=                    the files of `yrnode collect`, as JSON lines
+GET  /status, /cache?window=                as on the node's own port
+GET  /traffic                               its `NodeTraffic`
 POST /verify/{check,counts,prompt}?name=    one step of `yrnode verify` for one rank of this node
 """
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable
 from dataclasses import asdict, replace
 
@@ -14,7 +17,7 @@ from aiohttp import web
 
 from yrnode.api.command_stream import CommandStreams
 from yrnode.api.request_limits import Handler, create_error_response
-from yrnode.api.routes import create_empty_app, parse_number
+from yrnode.api.routes import READ_ROUTES, create_empty_app, parse_number
 from yrnode.config.cluster import Cluster
 from yrnode.model.errors import UsageError
 from yrnode.model.spec import ComponentSpec
@@ -54,6 +57,9 @@ class PeerRoutes:
         app = create_empty_app(self._node, require_node)
         app.router.add_get("/logs", self._get_logs, allow_head=False)
         app.router.add_get("/collect", self._get_files, allow_head=False)
+        for path in ("/status", "/cache"):
+            app.router.add_get(path, READ_ROUTES[f"GET {path}"].handler)
+        app.router.add_get("/traffic", self._get_traffic)
         app.router.add_post("/verify/check", self._check_rank)
         app.router.add_post("/verify/counts", self._read_counts)
         app.router.add_post("/verify/prompt", self._send_prompt)
@@ -82,6 +88,9 @@ class PeerRoutes:
         arguments = ("--stream", "--log-size", f"{parse_number(request, 'log_bytes')}B")
         command = build_yrnode_command("collect", *arguments, *self._options)
         return await self._collections.send_output(request, command)
+
+    async def _get_traffic(self, _: web.Request) -> web.Response:
+        return web.json_response(asdict(self._node.metrics.traffic.build_report(time.monotonic())))
 
     def _create_rank(self, request: web.Request) -> RankToVerify:
         spec = self._find_spec(request)

@@ -13,16 +13,18 @@ from typing import TYPE_CHECKING, Annotated, Any, TypeVar
 from aiohttp import web
 from annotated_types import Ge, Le
 
-from yrnode.api import availability, cache_stats, event_streams, request_limits, web_page
+from yrnode.api import availability, cache_stats, event_streams, request_limits, traffic, web_page
 from yrnode.api.hostnames import HostNames
 from yrnode.api.incidents import list_incidents
 from yrnode.api.rejected_requests import RejectionLog
 from yrnode.api.request_limits import Handler, create_error_response
 from yrnode.api.request_types import MAX_BODY_BYTES, MAX_DIGITS, MAX_EVENT_WAIT_S, STREAM, Route
+from yrnode.api.scrape_targets import list_scrape_targets
 from yrnode.api.starts import build_rank_starts
 from yrnode.api.status import build_status, list_unready_reasons
 from yrnode.api.timestamps import WallClock
 from yrnode.compat.deprecated.json_keys import add_deprecated_keys
+from yrnode.config.layout import is_loopback
 from yrnode.explain.incidents.history import build_timeline
 from yrnode.explain.incidents.overview import build_overview, list_unserved_reasons
 from yrnode.explain.status.cache_stats import DEFAULT_WINDOW_S, MAX_WINDOW_S, MIN_WINDOW_S
@@ -207,8 +209,34 @@ async def _get_routerz(request: web.Request) -> web.Response:
     return web.json_response(answer, status=503 if reason else 200)
 
 
-def _get_status(request: web.Request) -> web.Response:
-    return web.json_response(add_deprecated_keys("status", get_current_status(request.app[NODE])))
+async def _get_status(request: web.Request) -> web.Response:
+    node = request.app[NODE]
+    reports = await node.collect_traffic() if parse_number(request, "traffic") else {}
+
+    def build_response() -> web.Response:
+        status = get_current_status(node)
+        if reports:
+            status["traffic"] = traffic.build_traffic(node.get_running_cluster(), reports)
+        return web.json_response(add_deprecated_keys("status", status))
+
+    return await request.app[LIMITS].run_in_turn(build_response)
+
+
+async def _get_traffic(request: web.Request) -> web.Response:
+    reports = await request.app[NODE].collect_traffic()
+
+    def build_response() -> web.Response:
+        cluster = request.app[NODE].get_running_cluster()
+        history = traffic.build_history(cluster, reports)
+        return web.json_response({**traffic.build_traffic(cluster, reports), "history": history})
+
+    return await request.app[LIMITS].run_in_turn(build_response)
+
+
+def _get_scrape_targets(request: web.Request) -> web.Response:
+    node = request.app[NODE]
+    local_node = node.identity.node if is_loopback(request.remote or "localhost") else ""
+    return web.json_response(list(list_scrape_targets(node.get_running_cluster(), local_node)))
 
 
 def _get_incidents(request: web.Request) -> web.Response:
@@ -374,7 +402,18 @@ READ_ROUTES = {
         "whether this node's router serves; 503 if not", _get_routerz, "status.RouterProbeJson", is_probe=True
     ),
     "GET /status": Route(
-        "the state of the cluster, and what runs on this node", _in_turn(_get_status), "status.StatusJson"
+        "the state of the cluster, and what runs on this node",
+        _get_status,
+        "status.StatusJson",
+        {"traffic": Annotated[_Number, Doc("1 adds the key `traffic`, for which other nodes are asked")]},
+    ),
+    "GET /traffic": Route(
+        "the requests of clients on all nodes, now and in the last hour", _get_traffic, "traffic.TrafficHistoryJson"
+    ),
+    "GET /prometheus/targets": Route(
+        "the daemons, ranks and routers, for Prometheus's HTTP service discovery",
+        _in_turn(_get_scrape_targets),
+        "list[traffic.ScrapeTargetJson]",
     ),
     "GET /incidents": Route(
         "the open incidents, then the past ones, newest first",

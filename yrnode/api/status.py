@@ -59,7 +59,7 @@ def build_status(snapshot: Snapshot, identity: DaemonIdentity, now: float, wall:
         "at": format_timestamp(wall),
         "ready": not reasons,
         "reasons": reasons,
-        **build_cluster_status(overview, snapshot, clock),
+        **build_cluster_status(overview, snapshot, clock),  # type: ignore[typeddict-item]  # it has no `traffic`
         "config": build_config_status(snapshot),
         "versions": build_versions(snapshot),
         "shutting_down": snapshot.shutting_down,

@@ -12,7 +12,7 @@ from yrnode.cli.argument_types import add_time_option
 from yrnode.cli.client import DaemonClient, locate_daemon, read_response
 from yrnode.cli.table import format_table, print_result
 from yrnode.explain.status.cache_stats import CACHE_PROBLEMS, MAX_WINDOW_S, MIN_WINDOW_S, CacheCounts, sum_counts
-from yrnode.model.errors import UsageError
+from yrnode.model.errors import CommandFailed, UsageError
 from yrnode.model.text import sanitize_text
 from yrnode.model.units import format_time_span
 
@@ -21,6 +21,7 @@ if TYPE_CHECKING:
 
 TIMEOUT_S = 5.0
 MAX_PARALLEL_QUERIES = 16
+_OPEN_PORT = "set api.listen to an address that other nodes can reach"
 _RATES = ("local_win", "ext_win", "eff_win", "local_total", "ext_total", "eff_total")
 
 
@@ -76,7 +77,9 @@ def format_text(answer: dict[str, Any]) -> list[str]:
 
 def _query_other_nodes(client: DaemonClient, args: argparse.Namespace, path: str) -> dict[str, Any]:
     """The JSON of each other node, or `{"error": why there is none}`."""
+    from yrnode.cli.peer_client import PeerClient
     from yrnode.cli.running_config import find_running_config
+    from yrnode.config.layout import is_loopback
 
     status = client.get_json("/status")
     cluster = find_running_config(args).cluster
@@ -86,7 +89,13 @@ def _query_other_nodes(client: DaemonClient, args: argparse.Namespace, path: str
         api = (status["peers"].get(node) or {}).get("api")
         if not api:
             return {"error": "its yrnode is not registered, see yrnode status"}
-        return _query_node(f"{cluster.cluster}/{node}", api, addresses[node], path)
+        try:
+            return dict(PeerClient(cluster, "cache --all", _OPEN_PORT).get(node, path, TIMEOUT_S))
+        except (UsageError, CommandFailed) as e:
+            # An open port also works without certificates, without root, and with earlier versions.
+            answer = _query_node(f"{cluster.cluster}/{node}", api, addresses[node], path)
+            is_closed = is_loopback(api.rpartition(":")[0].strip("[]")) and not is_loopback(addresses[node])
+            return {"error": str(e).partition(": ")[2]} if is_closed and "error" in answer else answer
 
     with ThreadPoolExecutor(MAX_PARALLEL_QUERIES) as pool:
         return dict(zip(addresses, pool.map(query, addresses), strict=True))
@@ -106,14 +115,12 @@ def _query_node(node: str, api: str, address: str, path: str) -> dict[str, Any]:
         if answering_node != node:
             # By default each node's API listens on loopback only, where this node's own API answers.
             owner = answering_node or "another program than yrnode"
-            return {"error": f"{owner} answers on {api}; set api.listen to an address that other nodes can reach"}
+            return {"error": f"{owner} answers on {api}; {_OPEN_PORT}"}
         data = json.loads(body)
         is_answer = response.status == 200 and isinstance(data, dict)
         return data if is_answer else {"error": f"{api}: HTTP {response.status}"}
     except (OSError, http.client.HTTPException, ValueError) as e:
         text = getattr(e, "strerror", None) or str(e) or type(e).__name__
-        is_loopback = host != address and host.startswith(("127.", "::1"))
-        hint = "; its API listens on loopback only: see api.listen" if is_loopback else ""
-        return {"error": f"{api}: {text}{hint}"}
+        return {"error": f"{api}: {text}"}
     finally:
         connection.close()

@@ -58,6 +58,11 @@ class PeerClient:
         with self._request(node, "POST", f"{path}?{urlencode(query)}", timeout_s) as response:
             return json.loads(read_response(response))
 
+    def get(self, node: str, url: str, timeout_s: float = CONNECT_TIMEOUT_S) -> Any:
+        """Return the JSON of the response."""
+        with self._request(node, "GET", url, timeout_s) as response:
+            return json.loads(read_response(response))
+
     def stream(self, node: str, path: str, **query: str | int) -> Iterator[dict[str, Any]]:
         """Yield the JSON objects that a command prints on the node."""
         url = f"{path}?{urlencode(query, errors='replace')}"
@@ -96,6 +101,8 @@ class PeerClient:
         name = response.headers.get("Yrnode-Node")
         if name != f"{self._cluster.cluster}/{node}":
             raise PeerError(node, f"{name or 'another program than yrnode'} answers on its api.peer_port")
+        if response.status == 404:
+            raise PeerError(node, "its yrnode is too old for this request; run the command there")
         if response.status != 200:
             error = str(json.loads(read_response(response)).get("error"))
             raise (PeerRejection if response.status == 400 else PeerError)(node, error)

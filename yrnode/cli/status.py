@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 from yrnode.cli.client import DaemonClient, locate_daemon
 from yrnode.cli.names import reject_remote_component, reject_unknown_name
-from yrnode.cli.status_details import find_details
+from yrnode.cli.status_details import Details, find_details
 from yrnode.cli.status_summary import format_summary
 from yrnode.cli.status_tables import format_tables, list_tables
 from yrnode.cli.table import print_result
@@ -32,7 +32,7 @@ def run(args: argparse.Namespace) -> int:
 
         return watch_status(location, args.output)
     client = DaemonClient(location)
-    status: StatusJson = client.get_json("/status")
+    status: StatusJson = client.get_json("/status" if args.name else "/status?traffic=1")
     if args.name:
         return 0 if _print_details(args, status, client) else 1
     print_result(args, status, format_text(status) if args.output == "text" else ())
@@ -45,7 +45,7 @@ def format_text(status: StatusJson) -> list[str]:
 
 def _print_details(args: argparse.Namespace, status: StatusJson, client: DaemonClient) -> bool:
     """Return whether it is ready, or the incident is over."""
-    if details := find_details(args.name, status):
+    if details := find_details(args.name, status) or _find_remote_details(args, status):
         print_result(args, details.values, details.lines)
         return details.is_ready
     from yrnode.cli.incidents import print_incident
@@ -56,3 +56,18 @@ def _print_details(args: argparse.Namespace, status: StatusJson, client: DaemonC
     except UsageError:
         reject_unknown_name(args.name, status)
         raise
+
+
+def _find_remote_details(args: argparse.Namespace, status: StatusJson) -> Details | None:
+    """Of a component that exactly one other node has, in a cluster with certificates."""
+    nodes = status["component_nodes"].get(args.name, ())
+    if len(nodes) != 1:
+        return None
+    from yrnode.cli.peer_client import PeerClient
+    from yrnode.cli.running_config import find_running_config
+
+    try:
+        client = PeerClient(find_running_config(args).cluster, f"status {args.name}", "")
+    except UsageError:
+        return None
+    return find_details(args.name, client.get(nodes[0], "/status"))

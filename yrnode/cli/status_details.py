@@ -108,7 +108,9 @@ def _describe_node(name: str, status: StatusJson) -> Details:
         facts |= {"yrnode": peer["version"], "differs": "; ".join(peer["differences"])} if peer else {}
         facts["components"] = ", ".join(c for c, nodes in status["component_nodes"].items() if name in nodes)
     return Details(
-        {**(peer or {}), **node}, [*_format_facts(f"node {name}: {node['state']}", facts), *lines], is_ready
+        {**(peer or {}), **node},
+        [*_format_facts(f"node {name}: {tables.describe_node_state(name, status)}", facts), *lines],
+        is_ready,
     )
 
 

@@ -2,19 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, Final
 
 from yrnode.api.timestamps import format_age, format_local_time
-from yrnode.cli.table import format_bytes, format_table
+from yrnode.cli.table import format_bytes, format_seconds, format_table
 from yrnode.model.grouping import group_pairs
 from yrnode.model.text import MAX_NAMES, shorten_names
 from yrnode.model.units import format_time_span
 
 if TYPE_CHECKING:
     from yrnode.interface.status import CheckJson, ProgressJson, StatusJson, WeightsJson
+    from yrnode.interface.traffic import TrafficFiguresJson, TrafficJson
 
 RECENT_FAILURE = timedelta(hours=1)
 """An older failure is shown only by `yrnode status COMPONENT`."""
@@ -29,6 +30,7 @@ class StatusTable:
 def list_tables(status: StatusJson) -> list[StatusTable]:
     """The tables that have rows."""
     tables = (
+        *(list_traffic_tables(status["traffic"]) if "traffic" in status else ()),
         build_group_table(status),
         build_router_table(status),
         build_node_table(status, status["nodes"] if status["peers"] else ()),
@@ -41,6 +43,28 @@ def list_tables(status: StatusJson) -> list[StatusTable]:
 def format_tables(*tables: StatusTable) -> list[str]:
     """Those that have rows, each after an empty line."""
     return [line for table in tables if table.rows for line in ("", *format_table(table.columns, table.rows))]
+
+
+def list_traffic_tables(traffic: TrafficJson) -> Iterator[StatusTable]:
+    by_models = group_pairs((", ".join(each["models"]), each["url"]) for each in traffic["endpoints"])
+    yield StatusTable(("model", "URL for clients"), [(m, shorten_names(urls)) for m, urls in by_models.items()])
+    groups = traffic["groups"]
+    rows = [(name, *_format_figures(figures)) for name, figures in groups.items()]
+    rows += [("all", *_format_figures(traffic["total"]))] if len(groups) > 1 else []
+    columns = "req/s", "tokens/s", "errors/s", "running", "waiting", "first token", "per token", "KV cache"
+    yield StatusTable(("last minute", *columns), rows)
+    by_reason = group_pairs((reason, node) for node, reason in traffic["missing_nodes"].items())
+    yield StatusTable(("not counted", "reason"), [(shorten_names(nodes), why) for why, nodes in by_reason.items()])
+
+
+def _format_figures(figures: TrafficFiguresJson) -> Iterator[object]:
+    for rate in (figures["requests_per_s"], figures["tokens_per_s"], figures["errors_per_s"]):
+        yield None if rate is None else f"{round(rate, 2):.3g}" if rate < 100 else f"{rate:.0f}"
+    yield from (figures["running"], figures["waiting"])
+    for seconds in (figures["first_token_s"], figures["per_token_s"]):
+        yield None if seconds is None else f"{1000 * seconds:.0f} ms" if seconds < 1 else format_seconds(seconds)
+    usage = figures["kv_cache_usage"]
+    yield None if usage is None else f"{100 * usage:.0f} %"
 
 
 def build_group_table(status: StatusJson) -> StatusTable:
@@ -91,12 +115,22 @@ def build_node_table(status: StatusJson, names: Iterable[str]) -> StatusTable:
     for name, node in nodes.items():
         peer = status["peers"].get(name)
         differences = [f"differs: {text}" for text in peer["differences"]] if peer else []
-        cells[name] = (node["state"], *map(node["phases"].get, groups), "; ".join(node["problems"] + differences))
+        cells[name] = (
+            describe_node_state(name, status),
+            *map(node["phases"].get, groups),
+            "; ".join(node["problems"] + differences),
+        )
     equal_nodes = group_pairs((row, name) for name, row in cells.items())
     shared = {row: equal for row, equal in equal_nodes.items() if len(equal) > MAX_NAMES}
     rows = [(name, *row) for name, row in cells.items() if row not in shared]
     rows += [(f"{equal[0]} and {len(equal) - 1} more", *row) for row, equal in shared.items()]
     return StatusTable(("node", "state", *groups, "problems"), rows)
+
+
+def describe_node_state(name: str, status: StatusJson) -> str:
+    # A daemon of version 0.1.0 has no spares.
+    is_spare = "spares" in status["config"] and name in status["config"]["spares"]["nodes"]
+    return status["nodes"][name]["state"] + (" (spare)" if is_spare else "")
 
 
 def build_component_table(status: StatusJson, names: Iterable[str]) -> StatusTable:

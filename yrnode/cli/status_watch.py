@@ -54,7 +54,7 @@ class StatusPoller:
 
     def poll(self) -> None:
         try:
-            self.status = self._client.get_json("/status")
+            self.status = self._client.get_json("/status?traffic=1")
             self._answered_at = time.monotonic()
             self.error = ""
         except CommandFailed as e:

@@ -2,7 +2,7 @@
 
 from typing import Annotated
 
-from typing_extensions import TypedDict
+from typing_extensions import NotRequired, TypedDict
 
 from yrnode.explain.incidents.headline import ServingState
 from yrnode.explain.incidents.parts import Condition
@@ -11,6 +11,7 @@ from yrnode.interface.cards import CardJson
 from yrnode.interface.doc import Doc
 from yrnode.interface.incidents import OpenIncidentJson, ProblemJson, RepetitionJson
 from yrnode.interface.revisions import ConfigJson
+from yrnode.interface.traffic import TrafficJson
 from yrnode.model.check_result import CheckStatus
 from yrnode.model.group import GroupState
 from yrnode.model.lifecycle import ComponentState, Tier
@@ -244,6 +245,7 @@ class StatusJson(ClusterStatusJson):
     pending_restarts: Annotated[list[str], Doc("groups whose requested restart has not begun")]
     drain: Annotated[DrainJson | None, Doc("the drain that this node carries out")]
     failed_tasks: Annotated[dict[str, FailedTaskJson], Doc("failing background tasks of the daemon")]
+    traffic: NotRequired[Annotated[TrafficJson, Doc("the requests of clients. Over HTTP only with `traffic=1`")]]
 
 
 class PageStatusJson(StatusJson):

@@ -16,6 +16,7 @@ from yrnode.compat.deprecated.metrics import add_deprecated_metrics
 from yrnode.config.certificates import read_expiry
 from yrnode.explain.status import restart_timing
 from yrnode.explain.status.cache_stats import CacheHistory
+from yrnode.explain.status.traffic_history import TrafficHistory
 from yrnode.model.cause import Reason
 from yrnode.model.layout import CACHE_GROUP
 from yrnode.model.lifecycle import Tier
@@ -38,7 +39,7 @@ class _WithOldNames(Collector):
 
 
 class Metrics:
-    """The node reports restarts, their phases, leftovers and reconciles. The checks fill `cache_history`."""
+    """The node reports restarts, their phases, leftovers and reconciles. The checks fill the histories."""
 
     def __init__(
         self, node: str, version: str, create_snapshot: Callable[[], Snapshot], certificates: Sequence[Path] = ()
@@ -52,6 +53,7 @@ class Metrics:
         self._read_certificates()
         self._create_snapshot = create_snapshot
         self.cache_history = CacheHistory()
+        self.traffic = TrafficHistory()
         self._formatted: dict[str, tuple[list[Sample], bytes]] = {}
         self._registry = registry = CollectorRegistry()
         component = ("node", "component", "tier")

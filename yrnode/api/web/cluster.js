@@ -72,7 +72,7 @@ function drawNode(names, s) {
   return h("li", {class: "node", "data-key": name}, drawState(state),
     h("h3", {}, isFolded ? t("{0} nodes", names.length) : h("span", {class: "mono"}, names.join(" ")), " ",
       names.length === 1 ? h("span", {class: "soft"}, name === s.node ? t("this node") : getReachableApi(peer)) : null),
-    h("div", {class: "phases"},
+    h("div", {class: "phases"}, Object.hasOwn(s.config.spares.nodes, name) && h("span", {class: "tag"}, t("spare")),
       Object.entries(phases).map(([group, phase]) => drawState(phase, group + colon() + t(phase))),
       problems.map((kind) => drawState(kind, t(kind).replaceAll("-", " "), "warn"))),
     peer?.differences.map((line) => h("p", {class: "why warn"}, line)),

@@ -2,6 +2,7 @@
 const MAX_EVENTS = 100;
 const SILENCE_LIMIT_MS = 15000;  // the status is sent at least every 5 s
 const AVAILABILITY_PERIOD_MS = 30000;
+const TRAFFIC_PERIOD_MS = 5000;
 const main = document.getElementById("main");
 const link = document.getElementById("link");
 const announcement = document.getElementById("announcement");
@@ -17,6 +18,8 @@ let isHistoryLoading = false;
 let availability = null;
 let windowSeconds = 86400;
 let availabilityDueAt = 0;
+let traffic = null;
+let trafficDueAt = 0;
 let receivedAt = Date.now();
 let silenceTimer = null;
 let isLost = false;
@@ -46,7 +49,8 @@ function draw() {
     isLost ? drawDisconnected(receivedAt) : drawClusterHeadline(status, now),
     drawCards("Open incidents", "incident", status, now, Infinity), drawCards("Problems", "problem", status, now),
     drawCards("Repeated faults", "repetition", status, now), drawAlerts(status),
-    drawCards("Configuration", "notice", status, now), drawGroups(status), drawRouters(status), drawNodes(status),
+    drawCards("Configuration", "notice", status, now), drawTraffic(traffic, pastIncidents, now),
+    drawGroups(status), drawRouters(status), drawNodes(status),
     drawAvailability(availability, windowSeconds), drawSinglePoints(status),
     drawComponents(status, now), drawHistory(pastIncidents, timelines, now), drawCache(cache),
     drawRouter(status.router), drawEvents(events)));
@@ -95,6 +99,13 @@ async function loadAvailability() {
   } catch {
     availabilityDueAt = 0;
   }
+  scheduleDraw();
+}
+
+async function loadTraffic() {
+  if (Date.now() < trafficDueAt || !status || isLost) return;
+  trafficDueAt = Date.now() + TRAFFIC_PERIOD_MS;
+  traffic = await fetchJson("/traffic").catch(() => null);
   scheduleDraw();
 }
 
@@ -190,6 +201,7 @@ setInterval(() => {
   draw();
   loadHistory();
   loadAvailability();
+  loadTraffic();
 }, 1000);
 setLanguage(readLanguage() ?? (navigator.language.toLowerCase().startsWith("zh") ? "zh" : "en"));
 connect();

@@ -16,6 +16,12 @@ const ZH = {
   "over after {0}": "已结束，历时 {0}", "end not recorded": "未记录结束时间", "no incidents yet": "暂无故障记录",
   "detected": "发现故障", "recovery-ended": "引擎内恢复结束", "cleaned-up": "清理完成", "started": "开始启动", "routed": "加入路由",
   "incident-opened": "故障发生", "incident-corrected": "故障源已更正", "incident-merged": "故障已合并", "incident-closed": "故障结束",
+  // traffic
+  "Traffic": "流量", "requests/s": "请求数/秒", "tokens/s": "输出 token/秒", "errors/s": "错误数/秒", "waiting": "等待中",
+  "first token": "首 token 时延", "per token": "token 间隔", "KV cache": "KV cache 使用率", "total": "合计", "model": "模型",
+  "peak {0}": "峰值 {0}", "without {0}": "未计入 {0}", "shaded: incidents": "阴影为故障时段", "spare": "备用节点",
+  "other nodes are reached only with the certificates of etcd.tls": "配置 etcd.tls 证书后才能访问其他节点",
+  "yrnode does not report there": "该节点的 yrnode 未上报状态",
   // availability
   "Availability": "可用性", "{0} % available": "可用率 {0} %", "planned": "计划内", "unplanned": "计划外",
   "times and causes": "时段及原因", "no record of this time": "该时段没有记录", "no-record": "该时段没有 yrnode 在记录",

@@ -26,10 +26,16 @@ class EngineDeadError(RuntimeError):
 class PendingRequest:
     engine: EngineConnection
     prompt_tokens: int
+    max_tokens: int
     started: bool = False
-    arrived_at: float = field(default_factory=time.monotonic)
+    waiting_since: float = field(default_factory=time.monotonic)
     outputs: asyncio.Queue[tuple[str, str | None] | Exception] = field(default_factory=asyncio.Queue)
     """Texts with a finish reason, or the exception that ends the request."""
+
+    def end_wait(self) -> float:
+        """Return how long it has waited for this token."""
+        since, self.waiting_since = self.waiting_since, time.monotonic()
+        return self.waiting_since - since
 
 
 @dataclass
@@ -108,13 +114,15 @@ class Frontend:
             errors += reason == "error"
             if (text or reason == "error") and not pending.started:
                 pending.started = True
-                engine.metrics.first_tokens += 1
-                engine.metrics.first_token_wait_s += time.monotonic() - pending.arrived_at
+                engine.metrics.observe("time_to_first_token_seconds", pending.end_wait())
                 prompt_tokens += pending.prompt_tokens if text else 0
+            elif text:
+                engine.metrics.observe("inter_token_latency_seconds", pending.end_wait())
             token, finish_reason = ("", "stop") if text and not self._options.samples_tokens else (text, reason)
             generated_tokens += bool(token)
             if finish_reason:
                 engine.metrics.finished[finish_reason] += 1
+                engine.metrics.observe("request_params_max_tokens", pending.max_tokens)
                 del engine.pending_requests[request_id]
             pending.outputs.put_nowait((token, finish_reason))
         if prompt_tokens or generated_tokens or errors:
@@ -155,7 +163,8 @@ class Frontend:
             raise LookupError(f"data_parallel_rank {rank} is out of range [0, {count}).")
         engine = min(candidates, key=lambda e: (len(e.pending_requests), e.request_count))
         engine.request_count += 1
-        pending = engine.pending_requests[message["id"]] = PendingRequest(engine, len(message["tokens"]))
+        pending = PendingRequest(engine, len(message["tokens"]), message["max_tokens"])
+        engine.pending_requests[message["id"]] = pending
         engine.send({"op": "add", **message})
         # All engines step if one has work, even if that one has died.
         for other in self.engines:

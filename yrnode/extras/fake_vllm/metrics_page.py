@@ -16,7 +16,13 @@ from yrnode.extras.fake_vllm.options import RELEASE
 
 LABELS = ("engine", "model_name")
 BUCKETS = (1, 8, 16, 32, 64, 128, 256, 512, 1024, 2048, 4096, 8192, 16384, float("inf"))
-BUCKET_LABELS = [*(f"{limit:.1f}" for limit in BUCKETS[:-1]), "+Inf"]
+SECONDS = (0.01, 0.02, 0.04, 0.1, 0.25, 0.5, 1, 2.5, 5, 10, 40, 160, float("inf"))
+HISTOGRAMS = {
+    "iteration_tokens_total": (BUCKETS, "Histogram of number of tokens per engine_step."),
+    "time_to_first_token_seconds": (SECONDS, "Times to the first token."),
+    "inter_token_latency_seconds": (SECONDS, "Times between two tokens."),
+    "request_params_max_tokens": ((1, float("inf")), "The max_tokens of finished requests."),
+}
 FINISH_REASONS = ("stop", "length", "abort", "error", "repetition")
 WAITING_REASONS = ("capacity", "deferred")
 SLEEP_STATES = {"awake": None, "weights_offloaded": 1, "discard_all": 2}
@@ -47,15 +53,19 @@ class EngineMetrics:
     stats: dict[str, float] = field(default_factory=dict)
     tokens: Counter[str] = field(default_factory=Counter)
     finished: Counter[str] = field(default_factory=Counter)
-    steps: Counter[float] = field(default_factory=Counter)
-    """Steps that produced tokens, by the bucket for their size."""
-    first_tokens: int = 0
-    first_token_wait_s: float = 0.0
+    buckets: Counter[tuple[str, float]] = field(default_factory=Counter)
+    """By histogram and upper bound."""
+    sums: dict[str, float] = field(default_factory=dict)
     sleep_level: int | None = None
 
     def count_step(self, prompt_tokens: int, generated_tokens: int) -> None:
         self.tokens.update(prompt=prompt_tokens, generation=generated_tokens)
-        self.steps[next(limit for limit in BUCKETS if prompt_tokens + generated_tokens <= limit)] += 1
+        self.observe("iteration_tokens_total", prompt_tokens + generated_tokens)
+
+    def observe(self, histogram: str, value: float) -> None:
+        limits, _ = HISTOGRAMS[histogram]
+        self.buckets[histogram, next(limit for limit in limits if value <= limit)] += 1
+        self.sums[histogram] = self.sums.get(histogram, 0.0) + value
 
 
 class MetricsPage(Collector):
@@ -88,18 +98,21 @@ class MetricsPage(Collector):
             yield counter
         text = "Count of successfully processed requests."
         finished = CounterMetricFamily("vllm:request_success", text, labels=[*LABELS, "finished_reason"])
-        text = "Histogram of number of tokens per engine_step."
-        steps = HistogramMetricFamily("vllm:iteration_tokens_total", text, labels=LABELS)
-        waits = HistogramMetricFamily("vllm:time_to_first_token_seconds", "Times to the first token.", labels=LABELS)
         for engine in self._engines:
-            labels = self._get_labels(engine)
             for reason in FINISH_REASONS:
-                finished.add_metric([*labels, reason], engine.finished[reason])
-            counts = itertools.accumulate(engine.steps[limit] for limit in BUCKETS)
-            buckets = list(zip(BUCKET_LABELS, counts, strict=True))
-            steps.add_metric(labels, buckets, engine.tokens.total())
-            waits.add_metric(labels, [("+Inf", engine.first_tokens)], engine.first_token_wait_s)
-        yield from (finished, steps, waits)
+                finished.add_metric([*self._get_labels(engine), reason], engine.finished[reason])
+        yield finished
+        yield from self._collect_histograms()
+
+    def _collect_histograms(self) -> Iterator[Metric]:
+        for name, (limits, text) in HISTOGRAMS.items():
+            histogram = HistogramMetricFamily(f"vllm:{name}", text, labels=LABELS)
+            bounds = [*(str(float(limit)) for limit in limits[:-1]), "+Inf"]
+            for engine in self._engines:
+                counts = itertools.accumulate(engine.buckets[name, limit] for limit in limits)
+                buckets = list(zip(bounds, counts, strict=True))
+                histogram.add_metric(self._get_labels(engine), buckets, engine.sums.get(name, 0.0))
+            yield histogram
 
     def _collect_states(self) -> Iterator[Metric]:
         text = "Number of waiting requests by reason."

@@ -19,7 +19,6 @@ from yrnode.compat.migration.etcd import migrate_etcd
 from yrnode.config import layout
 from yrnode.config.certificates import list_certificate_files
 from yrnode.config.cluster import Cluster
-from yrnode.explain.status.cache_stats import CacheHistory
 from yrnode.model.cluster import NodeRegistration
 from yrnode.model.identity import DaemonIdentity
 from yrnode.node import background
@@ -42,6 +41,7 @@ from yrnode.node.incidents.resource_monitor import monitor_resources
 from yrnode.node.incidents.system_details import SAMPLE_PERIOD_S, SystemDetails
 from yrnode.node.notifications.notifier import Notifier, WriteText
 from yrnode.node.operator.drill import FaultInjector
+from yrnode.node.peer_traffic import PeerTraffic
 from yrnode.node.persisted_state import PersistedState
 from yrnode.node.ranks.read_ahead import ReadAhead
 from yrnode.node.ranks.standbys import Standbys
@@ -165,7 +165,7 @@ def build_node(
     certificates = list_certificate_files(cluster, state.node_name)
     metrics = Metrics(state.node_name, version, lambda: state.create_snapshot(time.monotonic()), certificates)
     routing = node.add_part(Routing(RouterAccess(library, http), groups))
-    checks = _create_check_context(node, http, etcd_monitor, metrics.cache_history)
+    checks = _create_check_context(node, http, etcd_monitor, metrics)
     runners = _build_runners(node, checks, metrics, routing, finder)
     _start_component_monitors(node, runners, etcd_monitor)
     fault_injector = FaultInjector(state, events, lambda name: runners[name].instance)
@@ -198,7 +198,8 @@ def build_node(
     )
     identity = DaemonIdentity(state.node_name, cluster.cluster, version, time.time())
     etcd_recovery = EtcdRecovery(revisions, groups.cluster_sync, finder)
-    return NodeHandle(identity, events, metrics, supervisor, fault_injector, notifier, etcd_recovery)
+    peers = PeerTraffic(state.node_name, http, node.credentials)
+    return NodeHandle(identity, events, metrics, supervisor, fault_injector, notifier, etcd_recovery, peers)
 
 
 def _open_node(cluster: Cluster, library: RevisionLibrary, stack: AsyncExitStack) -> _Node:
@@ -291,17 +292,17 @@ def _publish_facts(registrar: NodeRegistrar, context: PreflightContext) -> None:
 
 
 def _create_check_context(
-    node: _Node, http: aiohttp.ClientSession, etcd_monitor: EtcdMonitor, cache_history: CacheHistory
+    node: _Node, http: aiohttp.ClientSession, etcd_monitor: EtcdMonitor, metrics: Metrics
 ) -> CheckContext:
     router = RouterContext(
         list_routes=lambda: list_routes(node.state.create_snapshot(time.monotonic())),
         lacks_group=lambda: lacks_group(node.state.create_snapshot(time.monotonic())),
     )
-    shared = {RankContext: _create_rank_context(node, cache_history), RouterContext: router}
+    shared = {RankContext: _create_rank_context(node, metrics), RouterContext: router}
     return CheckContext(http, node.store, etcd_monitor.get_available_s, redact=node.state.redact, shared=shared)
 
 
-def _create_rank_context(node: _Node, cache_history: CacheHistory) -> RankContext:
+def _create_rank_context(node: _Node, metrics: Metrics) -> RankContext:
     state = node.state
     get_cluster = node.get_running_cluster
 
@@ -311,7 +312,9 @@ def _create_rank_context(node: _Node, cache_history: CacheHistory) -> RankContex
 
     return RankContext(
         answer_records=AnswerRecords(node.directories.state_dir / ANSWERS_FILE),
-        cache_history=cache_history,
+        cache_history=metrics.cache_history,
+        traffic=metrics.traffic,
+        count_routers=lambda: len(state.router_layout.nodes),
         describe_other_unready_nodes=describe_unready_nodes,
         get_longest_stall_s=lambda group: state.groups[group].record.longest_stall_s,
         list_group_urls=lambda group: [backend.url for backend in layout.list_group_backends(get_cluster(), group)],

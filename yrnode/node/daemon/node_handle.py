@@ -9,12 +9,14 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from yrnode.config.cluster import Cluster
 from yrnode.model.availability import Timeline
 from yrnode.model.errors import RequestRejected, UsageError
 from yrnode.model.event import EventType
 from yrnode.model.identity import DaemonIdentity, Requester
 from yrnode.model.revision import name_revision
 from yrnode.model.snapshot import Snapshot
+from yrnode.model.traffic import NodeTraffic
 from yrnode.node.daemon.etcd_recovery import EtcdRecovery, RecoveryRequest
 from yrnode.node.daemon.supervisor import Supervisor
 from yrnode.node.notifications.notifier import Notifier
@@ -23,6 +25,7 @@ from yrnode.node.operator.apply import ApplyRequest, apply_revision
 from yrnode.node.operator.drill import FaultInjector
 from yrnode.node.operator.replace import ReplaceRequest, replace_node
 from yrnode.node.operator.rollout import RolloutStep, request_rollout
+from yrnode.node.peer_traffic import PeerTraffic
 from yrnode.node.revisions.history import HistoryRequest, describe_revisions
 from yrnode.node.routing.draining import MAX_DRAIN_TIMEOUT_S
 from yrnode.policy.operator import verbs
@@ -54,6 +57,16 @@ class NodeHandle:
     fault_injector: FaultInjector
     notifier: Notifier
     etcd_recovery: EtcdRecovery
+    peer_traffic: PeerTraffic
+
+    def get_running_cluster(self) -> Cluster:
+        return self.supervisor.revisions.library.get_running_cluster()
+
+    async def collect_traffic(self) -> dict[str, NodeTraffic | str]:
+        """By node: its report, or why there is none."""
+        absent = self.supervisor.node_state.absent_nodes
+        others = await self.peer_traffic.read_reports(self.get_running_cluster(), absent)
+        return {self.identity.node: self.metrics.traffic.build_report(time.monotonic()), **others}
 
     def create_snapshot(self) -> Snapshot:
         """The observed state. It must be cheap, because every request calls it."""

@@ -154,10 +154,14 @@ def find_prompt_hazard(cluster: Cluster) -> str:
 
 def _list_required_ports(host: Host, router: Router) -> Iterable[RequiredPort]:
     yield RequiredPort(host.address, router.port, "router.port")
+    if address := find_metrics_address(router):
+        yield RequiredPort(*address, "router.args.prometheus-port")
+
+
+def find_metrics_address(router: Router) -> tuple[str, int] | None:
     port = str(router.args.get("prometheus-port", PROMETHEUS_PORT))
-    if router.kind == "vllm-router" and port.isdecimal():
-        address = str(router.args.get("prometheus-host", "127.0.0.1"))
-        yield RequiredPort(address, int(port), "router.args.prometheus-port")
+    host = str(router.args.get("prometheus-host", "127.0.0.1"))
+    return (host, int(port)) if router.kind == "vllm-router" and port.isdecimal() else None
 
 
 def _derive_arguments(host: Host, router: Router) -> dict[str, Any]:

@@ -8,6 +8,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
+from yrnode.model.traffic import Flow
 from yrnode.process.process_table import ProcessInfo
 
 if TYPE_CHECKING:
@@ -74,7 +75,8 @@ class EngineActivity:
     `client_requests`: in flight, without tests. `missed_canaries`, `lost_retrievals`: consecutive ones without an
     answer in time. `client_errors`: since the last success of a client. `longest_stall_s`: the longest stall that
     ended by itself, over all instances of the component. `is_silent`: the API server has not answered in time.
-    `router_period_s`: of the router's test, if that reaches this engine.
+    `router_period_s`: of the router's test, if that reaches this engine. `rise`: of the counters at the last
+    reading, without this node's tests.
     """
 
     instance: str = ""
@@ -83,6 +85,7 @@ class EngineActivity:
     is_asleep: bool = False
     is_silent: bool = False
     reading: EngineReading | None = None
+    rise: Flow = field(default_factory=Flow)
     client_requests: int = 0
     missed_canaries: int = 0
     canary_fails: bool = False
@@ -171,6 +174,7 @@ class EngineActivity:
         # Hardly any test is long enough for chunks, so work without output is that of a client, even beside a test.
         is_chunk = not has_output and all(test.readings == math.inf for test in self._tests)
         tokens, successes, errors = self._subtract_tests(tokens, successes, reading.errors - before.errors)
+        self.rise = Flow(successes + lost, tokens, errors)
         if self._is_router_test(tokens, successes, now):
             tokens = 0
             successes = 0

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import math
+import time
 from dataclasses import replace
 
 from yrnode.model.check_params import ProgressParams
@@ -17,6 +18,7 @@ from yrnode.programs.base.checks.http import describe_request_error
 from yrnode.programs.vllm.checks.engine_activity import EngineActivity
 from yrnode.programs.vllm.checks.per_engine import select_worst_result
 from yrnode.programs.vllm.checks.rank_check import RankCheck, RankContext
+from yrnode.programs.vllm.checks.traffic_meter import TrafficMeter, parse_histograms
 from yrnode.programs.vllm.client import cache_counters
 from yrnode.programs.vllm.client.engine_metrics import (
     READ_ERRORS,
@@ -59,6 +61,7 @@ class EngineProgressCheck(RankCheck):
         super().__init__(spec, context)
         self._ranks = self.params.get("ranks", ())
         self._full_ranks = FullRanks(context, self.params)
+        self._meters = [TrafficMeter() for _ in self._ranks or (None,)]
 
     async def probe(self, subject: CheckSubject) -> CheckResult:
         activities = [self.get_engine_activity(subject, rank) for rank in self._ranks or (None,)]
@@ -116,7 +119,7 @@ class EngineProgressCheck(RankCheck):
             activity.overtaken.add_reading(waiting, reading.answered_wait_s, now, activity.tests_in_flight)
         if is_due:
             self._metrics_read_at = now
-            self._record_cache_counters(subject, page, now)
+            self._record_figures(subject, activities, page, now)
         if any(activity.client_errors >= CLIENT_ERRORS for activity in activities):
             self._errors_may_be_rejections = await may_be_before(http, url, REJECTIONS_COUNTED_SINCE)
         starved = [activity for activity in activities if _may_wait_for_full_rank(activity, now)]
@@ -167,7 +170,9 @@ class EngineProgressCheck(RankCheck):
             return ok(f"{requests}, some make progress", **facts)
         return ok(f"{requests}, making progress" if activity.client_requests else "idle")
 
-    def _record_cache_counters(self, subject: CheckSubject, page: bytes, now: float) -> None:
+    def _record_figures(
+        self, subject: CheckSubject, activities: list[EngineActivity], page: bytes, now: float
+    ) -> None:
         group = subject.component.rpartition("/")[0]
         names = [f"{group}/{rank}" for rank in self._ranks] or [subject.component]
         # These counters are only displayed and must not change the result.
@@ -176,6 +181,10 @@ class EngineProgressCheck(RankCheck):
                 if counters is not None:
                     counter_start, counts = counters
                     self.shared.cache_history.add_sample(name, (subject.instance, counter_start), counts, now)
+            engines = zip(names, self._meters, activities, parse_histograms(page, self._ranks), strict=True)
+            for name, meter, activity, histograms in engines:
+                if sample := meter.measure(activity, histograms, self.shared.count_routers(), time.monotonic()):
+                    self.shared.traffic.add_sample(self.params["group"], name, sample)
 
     async def close(self) -> None:
         if self._reading is not None:

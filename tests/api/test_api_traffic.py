@@ -1,0 +1,109 @@
+"""From the readings of engines to the figures of a cluster, and the targets for Prometheus."""
+
+from contextlib import nullcontext
+from pathlib import Path
+
+import pytest
+
+from yrnode.api.scrape_targets import list_scrape_targets
+from yrnode.api.traffic import build_history, build_traffic
+from yrnode.cli.status_tables import format_tables, list_traffic_tables
+from yrnode.config.load import parse_cluster_file
+from yrnode.explain.status.traffic_history import TrafficHistory, TrafficSample
+from yrnode.model.traffic import STEPS, Flow, NodeTraffic, Traffic
+from yrnode.programs.vllm.checks.engine_activity import EngineActivity
+from yrnode.programs.vllm.checks.traffic_meter import TrafficMeter, parse_histograms
+from yrnode.programs.vllm.client.engine_metrics import parse_engine_metrics
+
+SPLIT = b"""
+cluster: c
+nodes: {a: {address: 192.0.2.1}, b: {address: 192.0.2.2, api: {listen: "0.0.0.0:8470"}}}
+groups:
+  p: {ranks: {a: 1}, model: m, port: 6600}
+  d: {ranks: {b: 1}, model: m, port: 6700}
+router: {nodes: [a, b], address: 192.0.2.9, kind: vllm-router, prefill: p, decode: d}
+"""
+CLUSTER = parse_cluster_file(SPLIT, "c.yaml", Path("/")).cluster
+PREFILL = NodeTraffic({"p": Traffic(Flow(3, 3, first_tokens={"1.0": 2, "3.0": 1}), 1, 4, 0.9)}, {"p": ((3, 3, 0),)})
+DECODE = NodeTraffic({"d": Traffic(Flow(1, 50, 0, 49, 0.98, {"0.2": 1}), 2, 0, 0.3)}, {"d": ((1, 50, 0),)})
+
+
+def write_page(tests, clients):
+    """A test has one token at once. A client has ten, and waits for the first one between 1 and 3 s."""
+    return f"""vllm:num_requests_running{{engine="0"}} 0
+vllm:generation_tokens_total{{engine="0"}} {tests + 10 * clients}
+vllm:request_success_total{{engine="0",finished_reason="length"}} {tests + clients}
+vllm:request_params_max_tokens_bucket{{engine="0",le="1.0"}} {tests}
+vllm:request_params_max_tokens_bucket{{engine="0",le="10.0"}} {tests + clients}
+vllm:time_to_first_token_seconds_bucket{{engine="0",le="1.0"}} {tests}
+vllm:time_to_first_token_seconds_bucket{{engine="0",le="3.0"}} {tests + clients}
+vllm:time_to_first_token_seconds_bucket{{engine="0",le="+Inf"}} {tests + clients}
+""".encode()
+
+
+def measure(clients, short_requests, routers):
+    """Each period of the router has a canary, and so many other requests."""
+    activity, meter, history = EngineActivity(router_period_s=10), TrafficMeter(), TrafficHistory()
+    for period in range(20):
+        page = write_page((1 + short_requests) * period, clients * period)
+        with activity.count_test() if period else nullcontext():
+            pass
+        activity.record_reading(parse_engine_metrics(page), 10 * period)
+        if sample := meter.measure(activity, *parse_histograms(page, ()), routers, 10 * period):
+            history.add_sample("g", "rank/g/0", sample)
+    return history.build_report(190).groups["g"].rates
+
+
+@pytest.mark.parametrize("routers", [0, 1, 3])
+@pytest.mark.parametrize("clients", [0, 1, 50])
+def test_the_tests_of_ranks_and_routers_are_subtracted(clients, routers):
+    rates = measure(clients, routers, routers)
+    assert (rates.requests, rates.tokens) == pytest.approx((clients / 10, clients))
+    assert rates.estimate_first_token_s() == (2 if clients else None)
+
+
+def test_requests_for_one_token_count_beyond_the_rate_of_the_routers():
+    assert measure(0, short_requests=21, routers=1).requests == pytest.approx(2)
+
+
+def test_an_engine_without_readings_is_unknown_and_keeps_its_hour():
+    history = TrafficHistory()
+    for at in range(10, 7201, 10):
+        history.add_sample("g", "rank/g/0", TrafficSample(at - 11, at - 1, Flow(30, 300)))
+    report = history.build_report(7260)
+    assert report.groups == {}
+    assert report.history["g"] == ((0, 0, 0),) * 2 + ((3, 30, 0),) * (STEPS - 2)
+
+
+def test_a_median_beyond_the_last_bound_is_that_bound():
+    assert Flow(first_tokens={"+Inf": 3, "10.0": 0, "2.5": 1}).estimate_first_token_s() == 10
+
+
+def format_traffic(**reports):
+    lines = format_tables(*list_traffic_tables(build_traffic(CLUSTER, reports)))
+    return [" ".join(line.split()) for line in lines if line and not line.isupper()]
+
+
+def test_a_request_through_prefill_and_decode_counts_once():
+    assert format_traffic(a=PREFILL, b=DECODE) == [
+        "m http://192.0.2.9:8000/v1",
+        "p 1 0 0 1 4 2.0 s - 90 %",
+        "d 1 50 0 2 0 100 ms 20 ms 30 %",
+        "all 1 50 0 3 4 2.1 s 20 ms 90 %",
+    ]
+    assert [step["requests_per_s"] for step in build_history(CLUSTER, {"a": PREFILL, "b": DECODE})] == [1]
+
+
+def test_figures_that_need_a_missing_node_are_unknown():
+    assert format_traffic(a=PREFILL, b="is off")[-2:] == ["all - - - 1 4 - - 90 %", "b is off"]
+    assert format_traffic(a="is off", b=DECODE)[-2:] == ["all 1 50 0 2 0 - 20 ms 30 %", "a is off"]
+
+
+def test_only_a_prometheus_on_the_node_gets_its_loopback_addresses():
+    def list_targets(local_node):
+        found = list_scrape_targets(CLUSTER, local_node)
+        return {t["targets"][0]: t["labels"].get("role", t["labels"]["job"]) for t in found}
+
+    remote = {"192.0.2.2:8470": "yrnode", "192.0.2.1:6600": "prefill", "192.0.2.2:6700": "decode"}
+    assert list_targets("") == remote
+    assert list_targets("a") == remote | {"127.0.0.1:8470": "yrnode", "127.0.0.1:29000": "vllm-router"}

@@ -1,0 +1,70 @@
+"""Two replicas behind a router, with certificates: any node shows their traffic, and Prometheus finds them."""
+
+import json
+import re
+
+import pytest
+
+from tests.support.cluster import address, cluster, cluster_of, free_everywhere
+from tests.support.counting_client import compare_with_client, read_traffic, stream_answer
+from tests.support.prometheus import expressions, needs_prometheus, prometheus
+from tests.support.routed_node import FAKE_PROXY
+from yrnode.programs.etcd.certificate_authority import issue_certificates
+
+pytestmark = pytest.mark.long
+
+
+@pytest.fixture(scope="module")
+def nodes():
+    first = free_everywhere(3, 7)
+    rank = f"model: demo, port: {first + 4}, args: {{fake-token-time: 0.02}}"
+    groups = f"\n  blue: {{{rank}, ranks: {{n0: 1}}}}\n  green: {{{rank}, ranks: {{n1: 1}}}}"
+    more = f"router: {{node: n0, script: {FAKE_PROXY}, port: {first + 5}, groups: [blue, green]}}\nspares: [n2]"
+    text = cluster_of(3, groups=groups, more=more, first=first).replace("bin: {", "bin: {python: python, ")
+    text = text.replace("etcd: {", "etcd: {tls: ./ca/all, ").replace("api: {", f"api: {{peer_port: {first + 6}, ")
+    with cluster(re.sub(r"datasystem: .*", "datasystem: false", text), 3, start=False) as found:
+        issue_certificates(found.dir / "ca", {"all": [address(i) for i in range(3)]})
+        found.start()
+        found.wait("both replicas", lambda: found["n2"].status().get("service", {}).get("state") == "serving", 180)
+        yield found
+
+
+def test_the_tests_of_yrnode_are_no_traffic(nodes):
+    nodes.wait("some tests", lambda: len(read_traffic(nodes["n2"])["history"]) >= 2, 120)
+    traffic = read_traffic(nodes["n2"])
+    assert traffic["missing_nodes"] == {}
+    assert [traffic["total"][key] for key in ("requests_per_s", "tokens_per_s", "first_token_s")] == [0, 0, None]
+
+
+def test_a_node_without_ranks_shows_what_a_client_counts(nodes):
+    (endpoint,) = compare_with_client(nodes["n2"])["endpoints"]
+    text = nodes["n2"].cli("status").stdout
+    print(text)
+    assert re.search(rf"^demo +{endpoint['url']}$", text, re.MULTILINE)
+    assert re.search(r"^n2 +up \(spare\)", text, re.MULTILINE)
+    assert "rank/green/0 on n1: ready" in nodes["n2"].cli("status", "rank/green/0").stdout
+
+
+@needs_prometheus
+def test_prometheus_finds_the_ranks_also_on_a_spare(nodes):
+    (endpoint,) = read_traffic(nodes["n0"])["endpoints"]
+    queries = [e.replace("$node", ".*").replace("$__rate_interval", "1m") for e in expressions() if "vllm:" in e]
+    with prometheus(discovery=f"http://{nodes['n0'].api}/prometheus/targets") as server:
+
+        def list_nodes(job):
+            return sorted(series["metric"]["node"] for series in server.query(f'up{{job="{job}"}} == 1'))
+
+        def has_data(query):
+            return any(series["value"][1] != "NaN" for series in server.query(query))
+
+        nodes.wait("all daemons", lambda: list_nodes("yrnode") == ["n0", "n1", "n2"])
+        nodes.wait("both ranks", lambda: list_nodes("vllm") == ["n0", "n1"])
+        assert len(queries) == 10
+        nodes.wait("data", lambda: stream_answer(endpoint, 4) and all(map(has_data, queries)))
+        nodes["n1"].kill_everything()
+        nodes.wait("its absence", lambda: nodes["n0"].status()["peers"]["n1"]["up"] is False)
+        traffic = json.loads(nodes["n0"].cli("status", "-o", "json").stdout)["traffic"]
+        assert (list(traffic["missing_nodes"]), traffic["groups"]["green"]["requests_per_s"]) == (["n1"], None)
+        done = nodes["n0"].cli("replace", "n1", "n2", "--force", "--yes", timeout=180)
+        assert done.returncode == 0, done
+        nodes.wait("the spare's rank", lambda: list_nodes("vllm") == ["n0", "n2"])

@@ -1,0 +1,115 @@
+"""Build the JSON of `GET /traffic` from the reports of the nodes."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from dataclasses import replace
+from itertools import zip_longest
+from typing import TYPE_CHECKING
+
+from yrnode.config import layout
+from yrnode.config.cluster import Cluster
+from yrnode.config.routed_groups import list_encoders, list_roles
+from yrnode.config.served_models import collect_served_names
+from yrnode.model.grouping import group_pairs
+from yrnode.model.traffic import STEP_S, WINDOW_S, Flow, NodeTraffic, Traffic, sum_traffic
+from yrnode.programs.vllm.spec.decode_ranks import is_decode_group, list_decode_groups
+
+if TYPE_CHECKING:
+    from yrnode.interface.traffic import EndpointJson, TrafficFiguresJson, TrafficJson, TrafficStepJson
+
+Reports = Mapping[str, NodeTraffic | str]
+"""By node: its report, or why there is none."""
+
+
+def list_later_groups(cluster: Cluster, name: str) -> tuple[str, ...]:
+    """The groups that answer the requests of a prefill group or an encoder. A request counts there."""
+    return list_roles(cluster)[-1] if name in list_encoders(cluster) else list_decode_groups(cluster, name)
+
+
+def build_traffic(cluster: Cluster, reports: Reports) -> TrafficJson:
+    parts = group_pairs(item for report in _list_known(reports) for item in report.groups.items())
+    measured = {name: found for name in cluster.groups if (found := sum_traffic(parts.get(name, ())))}
+    later = {name: list_later_groups(cluster, name) for name in measured}
+    rates = {
+        name: _remove_later_tests(name, later, measured) if later[name] else measured[name].rates for name in later
+    }
+    answers = [measured[name].rates for name in measured if not later[name]]
+    prefill = sum((rates[name] or Flow() for name in measured if later[name]), Flow())
+    total_rates = sum(answers, Flow(errors=prefill.errors)) if answers else None
+    total = _build_figures(sum_traffic(measured.values()), total_rates)
+    # The layerwise proxy sends a request to decode first, whose time therefore includes that of prefill.
+    if total["first_token_s"] is not None and not (cluster.router and cluster.router.kind == "layerwise-proxy"):
+        lacks_prefill = any(list_decode_groups(cluster, name) for name in cluster.groups) and not any(later.values())
+        both_s = total["first_token_s"] + (prefill.estimate_first_token_s() or 0.0)
+        total["first_token_s"] = None if lacks_prefill else _round(both_s)
+    return {
+        "endpoints": list(_list_endpoints(cluster)),
+        "window_s": WINDOW_S,
+        "total": total,
+        "groups": {name: _build_figures(measured.get(name), rates.get(name)) for name in cluster.groups},
+        "missing_nodes": {node: report for node, report in reports.items() if isinstance(report, str)},
+    }
+
+
+def _list_known(reports: Reports) -> Iterator[NodeTraffic]:
+    return (report for report in reports.values() if not isinstance(report, str))
+
+
+def _remove_later_tests(
+    name: str, later: Mapping[str, tuple[str, ...]], measured: Mapping[str, Traffic]
+) -> Flow | None:
+    """Each test of a decode rank passes through prefill, and only decode can distinguish it from a client."""
+    targets = [measured[target].rates for target in later[name] if target in measured]
+    if not targets:
+        return None
+    own = measured[name].rates
+    passed_on = sum(measured[other].rates.requests for other in measured if later[other] == later[name])
+    begun = sum(max(target.requests, sum(target.first_tokens.values())) for target in targets)
+    share = min(1.0, begun / passed_on) if passed_on else 0.0
+    clients = own.drop_fastest(own.requests * (1 - share)) if share else Flow(errors=own.errors)
+    return replace(clients, requests=own.requests * share, tokens=0.0)
+
+
+def _build_figures(traffic: Traffic | None, rates: Flow | None) -> TrafficFiguresJson:
+    return {
+        "requests_per_s": _round(rates.requests) if rates else None,
+        "tokens_per_s": _round(rates.tokens) if rates else None,
+        "errors_per_s": _round(rates.errors) if rates else None,
+        "running": traffic.running if traffic else None,
+        "waiting": traffic.waiting if traffic else None,
+        "first_token_s": _round(rates.estimate_first_token_s()) if rates else None,
+        "per_token_s": _round(rates.token_gaps_s / rates.token_gaps) if rates and rates.token_gaps else None,
+        "kv_cache_usage": _round(traffic.cache_usage) if traffic else None,
+    }
+
+
+def _round(value: float | None) -> float | None:
+    return None if value is None else round(value, 4)
+
+
+def _list_endpoints(cluster: Cluster) -> Iterator[EndpointJson]:
+    """The routers, and the servers that clients reach without one."""
+    routed = layout.list_router_groups(cluster)
+    if router := cluster.router:
+        answering = (cluster.groups[name] for name in list_roles(cluster)[-1] if name in cluster.groups)
+        models = sorted({model for group in answering for model in collect_served_names(group)})
+        urls = [layout.get_router_url(cluster)] if router.address else layout.list_router_urls(cluster).values()
+        for url in urls:
+            yield {"url": f"{url}/v1", "models": models}
+    for name, group in cluster.groups.items():
+        if name not in routed and not list_later_groups(cluster, name) and not is_decode_group(group):
+            for backend in layout.list_group_backends(cluster, name):
+                yield {"url": f"{backend.url}/v1", "models": sorted(collect_served_names(group))}
+
+
+def build_history(cluster: Cluster, reports: Reports) -> list[TrafficStepJson]:
+    earlier = {name for name in cluster.groups if list_later_groups(cluster, name)}
+    series = [steps for r in _list_known(reports) for name, steps in r.history.items() if name not in earlier]
+    history: list[TrafficStepJson] = []
+    for number, parts in enumerate(zip_longest(*series, fillvalue=(0.0, 0.0, 0.0)), 1):
+        requests, tokens, errors = (round(sum(values), 4) for values in zip(*parts, strict=True))
+        history.append(
+            {"age_s": number * STEP_S, "requests_per_s": requests, "tokens_per_s": tokens, "errors_per_s": errors}
+        )
+    return history

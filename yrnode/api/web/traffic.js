@@ -1,0 +1,58 @@
+/* Draws the address for clients, the traffic of each group, and that of the last hour. */
+const HOUR_S = 3600;
+const MAX_LISTED_ENDPOINTS = 4;
+const formatRate = (rate) => String(rate >= 100 ? Math.round(rate) : Number(rate.toPrecision(rate >= 1 ? 3 : 2)));
+const formatLatency = (seconds) => (seconds < 1 ? Math.round(seconds * 1000) + " ms" : seconds.toFixed(1) + " s");
+const TRAFFIC_COLUMNS = {
+  requests_per_s: ["requests/s", formatRate], tokens_per_s: ["tokens/s", formatRate], errors_per_s: ["errors/s", formatRate],
+  running: ["running", String], waiting: ["waiting", String], first_token_s: ["first token", formatLatency],
+  per_token_s: ["per token", formatLatency], kv_cache_usage: ["KV cache", formatPercent],
+};
+
+const placeInHour = (ageS) => Math.max(0, 100 - ageS / HOUR_S * 100);
+
+function drawIncidentMark({name, state, began_at: beganAt, duration_s: seconds}, now) {
+  const ageS = (now - new Date(beganAt)) / 1000;
+  const end = placeInHour(state === "open" ? 0 : ageS - seconds);
+  const width = Math.max(0.5, end - placeInHour(ageS));
+  return end > 0 && h("rect", {x: (end - width).toFixed(2), width: width.toFixed(2), y: 0, height: 40}, h("title", {}, name));
+}
+
+function drawTrafficPlot(key, history, incidents, now) {
+  const peak = Math.max(0, ...history.map((step) => step[key]));
+  const points = history.map((step) => [placeInHour(step.age_s), 38 - 36 * step[key] / (peak || 1)].map((n) => n.toFixed(2)));
+  const title = t(TRAFFIC_COLUMNS[key][0]);
+  const scale = t("peak {0}", formatRate(peak));
+  return h("li", {"data-key": key}, h("div", {class: "facts"}, h("h3", {}, title), h("span", {class: "num"}, scale)),
+    h("svg", {class: "plot", viewBox: "0 0 100 40", preserveAspectRatio: "none", role: "img", "aria-label": title + colon() + scale},
+      incidents.map((incident) => drawIncidentMark(incident, now)),
+      [2, 20, 38].map((y) => h("line", {x1: 0, x2: 100, y1: y, y2: y})), h("polyline", {class: "a", points: points.join(" ")})),
+    h("div", {class: "facts ends"}, h("span", {}, "−60 " + t("minutes")), h("span", {}, t("now"))));
+}
+
+function drawTrafficTable({groups, total}) {
+  const columns = Object.entries(TRAFFIC_COLUMNS);
+  const rows = Object.entries(groups);
+  if (rows.length > 1) rows.push([t("total"), total]);
+  return h("div", {class: "wide", tabindex: "0"}, h("table", {class: "num"},
+    h("tr", {}, ["in the last minute", ...columns.map(([, [title]]) => title)].map((title) => h("th", {scope: "col"}, t(title)))),
+    rows.map(([name, figures]) => h("tr", {}, h("td", {class: "mono"}, name),
+      columns.map(([key, [, format]]) => h("td", {}, figures[key] === null ? "–" : format(figures[key])))))));
+}
+
+function drawTraffic(traffic, incidents, now) {
+  if (!traffic) return null;
+  const missing = Object.keys(traffic.missing_nodes);
+  const names = missing.length > MAX_LISTED_NODES ? t("{0} nodes", missing.length) : missing.join(comma());
+  const more = traffic.endpoints.length - MAX_LISTED_ENDPOINTS;
+  return drawSection("Traffic", h("div", {class: "card traffic"},
+    traffic.endpoints.slice(0, MAX_LISTED_ENDPOINTS).map(({url, models}) =>
+      h("p", {class: "facts"}, h("span", {class: "mono url"}, url), t("model") + colon() + models.join(comma()))),
+    more > 0 && h("p", {class: "soft"}, t("{0} more", more)),
+    drawTrafficTable(traffic),
+    missing.length > 0 && h("p", {class: "warn"}, t("without {0}", names) + colon() +
+      [...new Set(Object.values(traffic.missing_nodes))].map((reason) => t(reason)).join("; ")),
+    h("ul", {class: "two"}, ["requests_per_s", "tokens_per_s", "errors_per_s"].map((key) =>
+      drawTrafficPlot(key, traffic.history, incidents ?? [], now))),
+    incidents?.length > 0 && h("p", {class: "soft"}, t("shaded: incidents"))));
+}

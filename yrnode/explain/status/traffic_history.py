@@ -1,0 +1,62 @@
+"""Keep the traffic of this node's engines: in detail for a minute, and in steps for an hour."""
+
+from __future__ import annotations
+
+from collections import deque
+from dataclasses import dataclass, replace
+
+from yrnode.model.grouping import group_pairs
+from yrnode.model.traffic import STEP_S, STEPS, WINDOW_S, Flow, NodeTraffic, Traffic, sum_traffic
+
+MAX_AGE_S = 25.0
+"""An idle engine is read every 10 s. One without a reading for this long has ended, or does not answer."""
+
+
+@dataclass(frozen=True)
+class TrafficSample:
+    """`counts`: between two readings, in monotonic seconds. The gauges are those of the second one."""
+
+    since: float
+    until: float
+    counts: Flow
+    running: int = 0
+    waiting: int = 0
+    cache_usage: float = 0.0
+
+
+class TrafficHistory:
+    def __init__(self) -> None:
+        self._samples: dict[tuple[str, str], deque[TrafficSample]] = {}
+        """By group and engine, oldest first."""
+        self._steps: dict[str, dict[int, Flow]] = {}
+        """By group and the number of the step, oldest first."""
+
+    def add_sample(self, group: str, engine: str, sample: TrafficSample) -> None:
+        samples = self._samples.setdefault((group, engine), deque())
+        samples.append(sample)
+        while samples[0].until <= sample.until - WINDOW_S:
+            samples.popleft()
+        steps = self._steps.setdefault(group, {})
+        number = int(sample.until // STEP_S)
+        steps[number] = steps.get(number, Flow()) + replace(sample.counts, first_tokens={})
+        if len(steps) > STEPS + 1:
+            del steps[min(steps)]
+
+    def build_report(self, now: float) -> NodeTraffic:
+        recent = ((group, each) for (group, _), each in self._samples.items() if now - each[-1].until < MAX_AGE_S)
+        totals = {group: sum_traffic(map(_compute_rates, found)) for group, found in group_pairs(recent).items()}
+        history = {group: _list_steps(steps, int(now // STEP_S)) for group, steps in self._steps.items()}
+        return NodeTraffic({group: total for group, total in totals.items() if total}, history)
+
+
+def _compute_rates(samples: deque[TrafficSample]) -> Traffic:
+    last = samples[-1]
+    counts = sum((sample.counts for sample in samples), Flow())
+    return Traffic(counts * (1 / (last.until - samples[0].since)), last.running, last.waiting, last.cache_usage)
+
+
+def _list_steps(steps: dict[int, Flow], present: int) -> tuple[tuple[float, float, float], ...]:
+    """The present step is incomplete, and therefore left out."""
+    numbers = range(max(min(steps), present - STEPS), present)
+    counts = (steps.get(number, Flow()) for number in reversed(numbers))
+    return tuple((step.requests / STEP_S, step.tokens / STEP_S, step.errors / STEP_S) for step in counts)

@@ -1,0 +1,47 @@
+"""The requests of clients, and where Prometheus finds their metrics."""
+
+from typing import Annotated
+
+from typing_extensions import TypedDict
+
+from yrnode.interface.doc import Doc
+
+
+class TrafficFiguresJson(TypedDict):
+    requests_per_s: Annotated[float | None, Doc("answered requests. Each figure is null if it is not known")]
+    tokens_per_s: Annotated[float | None, Doc("output tokens")]
+    errors_per_s: Annotated[float | None, Doc("requests that have failed at a rank")]
+    running: Annotated[int | None, Doc("requests that the engines compute")]
+    waiting: Annotated[int | None, Doc("the other requests that the ranks have")]
+    first_token_s: Annotated[float | None, Doc("the median time to the first token")]
+    per_token_s: Annotated[float | None, Doc("the mean time between two tokens")]
+    kv_cache_usage: Annotated[float | None, Doc("of the fullest KV cache, from 0 to 1")]
+
+
+class EndpointJson(TypedDict):
+    url: Annotated[str, Doc("the base URL for an OpenAI client")]
+    models: Annotated[list[str], Doc("the model names that it accepts")]
+
+
+class TrafficJson(TypedDict):
+    endpoints: Annotated[list[EndpointJson], Doc("where clients send their requests")]
+    window_s: Annotated[float, Doc("the period of the rates and times")]
+    total: Annotated[TrafficFiguresJson, Doc("all groups. A request through prefill and decode counts once")]
+    groups: Annotated[dict[str, TrafficFiguresJson], Doc("by group")]
+    missing_nodes: Annotated[dict[str, str], Doc("by node whose ranks are not counted, why not")]
+
+
+class TrafficStepJson(TypedDict):
+    age_s: Annotated[float, Doc("how long ago the step began")]
+    requests_per_s: Annotated[float, Doc("answered requests")]
+    tokens_per_s: Annotated[float, Doc("output tokens")]
+    errors_per_s: Annotated[float, Doc("failed requests")]
+
+
+class TrafficHistoryJson(TrafficJson):
+    history: Annotated[list[TrafficStepJson], Doc("the last hour in steps of 30 s, newest first")]
+
+
+class ScrapeTargetJson(TypedDict):
+    targets: Annotated[list[str], Doc("its address and port")]
+    labels: Annotated[dict[str, str], Doc("`job`, `node`, and for a rank `group`, `rank` and `role`")]

@@ -1,0 +1,100 @@
+"""The requests of clients, in a form that can be added over engines, groups and nodes."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field, replace
+
+WINDOW_S = 60.0
+STEP_S = 30.0
+"""Of the history."""
+STEPS = 120
+
+
+@dataclass(frozen=True)
+class Flow:
+    """Counts, or counts per second.
+
+    `first_tokens`: requests by the upper bound of their time to the first token, as vLLM writes it, such as "+Inf".
+    `token_gaps`, `token_gaps_s`: the number and the total length of the times between two tokens.
+    """
+
+    requests: float = 0.0
+    tokens: float = 0.0
+    errors: float = 0.0
+    token_gaps: float = 0.0
+    token_gaps_s: float = 0.0
+    first_tokens: Mapping[str, float] = field(default_factory=dict)
+
+    def __add__(self, other: Flow) -> Flow:
+        own = self.first_tokens
+        return Flow(
+            self.requests + other.requests,
+            self.tokens + other.tokens,
+            self.errors + other.errors,
+            self.token_gaps + other.token_gaps,
+            self.token_gaps_s + other.token_gaps_s,
+            {**own, **{bound: own.get(bound, 0.0) + count for bound, count in other.first_tokens.items()}},
+        )
+
+    def __mul__(self, factor: float) -> Flow:
+        return Flow(
+            self.requests * factor,
+            self.tokens * factor,
+            self.errors * factor,
+            self.token_gaps * factor,
+            self.token_gaps_s * factor,
+            {bound: count * factor for bound, count in self.first_tokens.items()},
+        )
+
+    def drop_fastest(self, count: float) -> Flow:
+        """Remove the first tokens of so many test requests, whose prompts are short."""
+        kept = {}
+        for bound in sorted(self.first_tokens, key=float):
+            dropped = min(count, self.first_tokens[bound])
+            kept[bound] = self.first_tokens[bound] - dropped
+            count -= dropped
+        return replace(self, first_tokens=kept)
+
+    def estimate_first_token_s(self) -> float | None:
+        """The median, interpolated within its bucket. Beyond the last bound, it is that bound."""
+        remaining = sum(self.first_tokens.values()) / 2
+        lower = 0.0
+        for bound in sorted(self.first_tokens, key=float):
+            count = self.first_tokens[bound]
+            if 0 < remaining <= count:
+                return lower if bound == "+Inf" else lower + (float(bound) - lower) * remaining / count
+            remaining -= count
+            lower = float(bound)
+        return None
+
+
+@dataclass(frozen=True)
+class Traffic:
+    """`rates`: per second, in the last `WINDOW_S`. `cache_usage`: of the engine with the fullest KV cache."""
+
+    rates: Flow
+    running: int
+    waiting: int
+    cache_usage: float
+
+
+def sum_traffic(parts: Iterable[Traffic]) -> Traffic | None:
+    """None without any part."""
+    known = list(parts)
+    if not known:
+        return None
+    return Traffic(
+        sum((part.rates for part in known), Flow()),
+        running=sum(part.running for part in known),
+        waiting=sum(part.waiting for part in known),
+        cache_usage=max(part.cache_usage for part in known),
+    )
+
+
+@dataclass(frozen=True)
+class NodeTraffic:
+    """What one node has measured, by group. `history`: requests, tokens and errors per second, newest step first."""
+
+    groups: Mapping[str, Traffic]
+    history: Mapping[str, tuple[tuple[float, float, float], ...]]
