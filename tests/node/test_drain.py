@@ -9,6 +9,7 @@ import threading
 import time
 import urllib.request
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import pytest
@@ -93,6 +94,34 @@ def test_requests_that_exceed_the_timeout_are_cut_off_and_reported(node: Node) -
     assert node.cli("start", "n0", "--yes").returncode == 0
     node.wait_ready()
     node.wait_members(p="in", d="in")
+
+
+@pytest.mark.parametrize("target", ["d", "all", "n0"])
+def test_a_stop_counts_pending_requests_and_can_wait_for_them(node: Node, target: str) -> None:
+    node.wait_members(p="in", d="in")
+    busy = PendingRequest(node, D, 200)
+    assert "--drain waits for them" in node.cli("stop", target, "--dry-run").stdout
+    found = node.cli("stop", target, "--drain", "--yes", timeout=200)
+    assert (found.returncode, found.stderr) == (0, "")
+    assert node.status()["cluster_groups"]["d"]["state"] == "stopped"
+    assert busy.tokens() == 200
+    node.wait("the stop", lambda: node.component(D)["state"] == "stopped")
+    assert node.cli("start", target, "--yes").returncode == 0
+    node.wait_ready()
+
+
+def test_a_start_cancels_the_drain_of_a_group(node: Node) -> None:
+    node.wait_members(p="in", d="in")
+    assert node.cli("stop", "worker", "--drain", "--yes").returncode == 2
+    busy, pid = PendingRequest(node, D, 300), node.pids()[D]
+    with ThreadPoolExecutor() as pool:
+        stop = pool.submit(node.cli, "stop", "d", "--drain", "--yes")
+        node.wait("the drain", lambda: node.members()[D] != "in")
+        assert node.cli("start", "d", "--yes").returncode == 0
+    assert (stop.result().returncode, "cancelled" in stop.result().stderr) == (1, True)
+    assert busy.tokens() == 300
+    node.wait_members(p="in", d="in")
+    assert node.pids()[D] == pid
 
 
 @pytest.mark.parametrize("target", ["d", "local"])

@@ -21,6 +21,7 @@ from yrnode.api.request_types import (
     DrainRequest,
     NotifyRequest,
     Route,
+    StopRequest,
 )
 from yrnode.api.routes import NODE, READ_METHODS, READ_ROUTES, REJECTION_LOG, create_app, get_full_name
 from yrnode.api.socket_peer import get_socket_peer
@@ -197,7 +198,7 @@ REQUESTS = {
             "as the command of this name",
             _with_requester(partial(_request_verb, verb)),
             "control.ControlImpactJson",
-            body=DrainedRestartRequest if verb == "restart" else ControlRequest,
+            body={"restart": DrainedRestartRequest, "stop": StopRequest}.get(verb, ControlRequest),
         )
         for verb in CONTROL_VERBS
     },

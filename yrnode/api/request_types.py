@@ -57,5 +57,10 @@ class DrainedRestartRequest(ControlRequest):
 
 
 @dataclass(frozen=True)
+class StopRequest(ControlRequest):
+    timeout_s: Annotated[float, Doc("how long ranks may finish their requests; 0 stops at once")] = 0.0
+
+
+@dataclass(frozen=True)
 class NotifyRequest:
     test: Annotated[bool, Doc("first send a test message to each receiver")] = False

@@ -6,7 +6,7 @@ import time
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from yrnode.cli.argument_types import add_time_option
+from yrnode.cli.argument_types import add_time_option, parse_time
 from yrnode.cli.changes import print_progress
 from yrnode.cli.client import DaemonClient, locate_daemon
 from yrnode.cli.table import print_json, print_result
@@ -43,6 +43,9 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         parser.add_argument("target", metavar="TARGET", help=target)
     if verb == "restart":
         add_time_option(parser, "--drain", "1m", "how long ranks may finish their requests; 0s restarts at once")
+    if verb == "stop":
+        text = "first let the ranks finish their requests, for at most this time (1m if none is given)"
+        parser.add_argument("--drain", type=parse_time, nargs="?", const="1m", metavar="TIME", help=text)
     add_request_options(parser)
 
 
@@ -60,7 +63,7 @@ def run(args: argparse.Namespace) -> int:
     client = DaemonClient(locate_daemon(args), accept_s + REQUEST_TIMEOUT_S)
     path = f"/control/{args.verb}"
     body = {"target": args.target, "reason": args.reason}
-    if args.verb == "restart":
+    if getattr(args, "drain", None) is not None:
         body["timeout_s"] = args.drain
     if not confirm_request(args, client, path, body, format_impact):
         return 0
@@ -77,16 +80,30 @@ def run(args: argparse.Namespace) -> int:
 
 
 def _wait_until_drained(client: DaemonClient, result: dict[str, Any]) -> None:
-    """Wait until the restart has begun, and report aborted requests. The drain continues if this command ends."""
+    """Wait until the stop or restart begins, and report aborted requests. The drain continues without the command."""
+    verb = result["request"]
     groups = set(result["drained_groups"])
     deadline = time.monotonic() + result["drain_s"] + _RESTART_MARGIN_S
-    while pending := groups.intersection(client.get_json("/status")["pending_restarts"]):
+    while pending := groups.intersection(_list_draining(verb, status := client.get_json("/status"))):
         if time.monotonic() >= deadline:
-            raise CommandFailed(f"restart: {', '.join(sorted(pending))} has not restarted yet; see yrnode status")
+            raise CommandFailed(f"{verb}: {', '.join(sorted(pending))} is still being drained; see yrnode status")
         time.sleep(_POLL_PERIOD_S)
+    stopped = {name for name, request in status["operator_requests"].items() if not request["should_run"]}
+    if verb == "stop" and result["target"] not in stopped and not groups <= stopped:
+        raise CommandFailed("stop: cancelled by another request; see yrnode events")
     for event in client.get_json(f"/events?since={result['seq']}"):
-        if event["type"] == EventType.DRAIN_TIMEOUT and event["target"] in groups:
-            print(sanitize_text(f"restart {event['target']}: {event['message']}"), file=sys.stderr)
+        if event["type"] == EventType.DRAIN_TIMEOUT and event["target"] in (*groups, result["target"]):
+            print(sanitize_text(f"{verb} {event['target']}: {event['message']}"), file=sys.stderr)
+
+
+def _list_draining(verb: str, status: dict[str, Any]) -> list[str]:
+    if verb == "restart":
+        return list(status["pending_restarts"])
+    return [name for name, group in status["cluster_groups"].items() if group["state"] == "draining"]
+
+
+def describe_unfinished(count: int) -> str:
+    return "1 unfinished request" if count == 1 else f"{count} unfinished requests"
 
 
 def format_impact(impact: dict[str, Any]) -> list[str]:
@@ -109,6 +126,8 @@ def format_impact(impact: dict[str, Any]) -> list[str]:
     if drained := impact.get("drained_groups"):
         limit = format_time_span(impact["drain_s"])
         notes.append(f"first waits up to {limit} for the unfinished requests of {', '.join(drained)}")
+    elif count := impact.get("unfinished_requests"):
+        notes.append(f"may cut {describe_unfinished(count)}; --drain waits for them")
     elif verb in ("stop", "restart") and impact.get("router_hands_over") and not impact["ranks"]:
         notes.append("the router first finishes its requests, and another one gets the new ones")
     elif verb in ("stop", "restart") and (impact.get("ranks") or "router" in impact["components"]):

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 from yrnode.cli.argument_types import add_time_option
 from yrnode.cli.changes import format_changes, print_progress
 from yrnode.cli.client import DaemonClient, DaemonUnreachable, locate_daemon
-from yrnode.cli.control import add_request_options, report_saved, require_confirmation
+from yrnode.cli.control import add_request_options, describe_unfinished, report_saved, require_confirmation
 from yrnode.cli.table import print_json
 from yrnode.model.errors import CommandFailed, UsageError
 from yrnode.model.event import EventType
@@ -26,10 +26,12 @@ from yrnode.policy.revisions import rollout_order
 
 if TYPE_CHECKING:
     from yrnode.interface.commands import RolloutJson
+    from yrnode.interface.control import ControlImpactJson
     from yrnode.interface.revisions import ConfigJson, RolloutPlanJson, TargetJson
     from yrnode.interface.status import StatusJson
 
 _POLL_PERIOD_S = 0.2
+_DRAIN_POLL_PERIOD_S = 1.0
 _REQUEST_TIMEOUT_S = 15.0
 _UNREACHABLE_TIMEOUT_S = 60.0
 
@@ -129,6 +131,8 @@ class Rollout:
             require_confirmation(args, "rollout", "Continue?")
             for target, plan in steps:
                 self._roll_out(target, allow_outage=plan["has_outage"])
+            if any(_parse_tier(target) is Tier.ROUTER for target, _ in steps):
+                self._drain_removed_groups()
         return {"revision": number, "changed": bool(steps), "steps": [plan for _, plan in steps], "skipped": skipped}
 
     def _print(self, *lines: str) -> None:
@@ -242,6 +246,22 @@ class Rollout:
                 duration = format_time_span(time.monotonic() - started_at)
                 self._print(f"{name}: {own['progress']} with revision {own['revision']} after {duration}")
                 return
+
+    def _drain_removed_groups(self) -> None:
+        """They have just left the router, and the operator's next command stops them."""
+        deadline = time.monotonic() + self._args.drain
+        groups = (target for target in read_config(self._client)["targets"] if _parse_tier(target) is Tier.ENGINE)
+        for name in (group["name"] for group in groups if group["removed"] and group["progress"] != "stopped"):
+            while (count := self._count_requests(name)) != 0 and time.monotonic() < deadline:
+                waiting = describe_unfinished(count) if count else "its requests"
+                self._print_once(f"{name}: has left the router; waiting for {waiting}", key=f"{name} drains")
+                time.sleep(_DRAIN_POLL_PERIOD_S)
+            outcome, flag = ("all requests finished", "") if count == 0 else ("may still have requests", " --drain")
+            self._print(f"{name}: {outcome}; it runs until: yrnode stop {name}{flag}")
+
+    def _count_requests(self, group: str) -> int | None:
+        impact: ControlImpactJson = self._client.post("/control/stop", {"target": group, "dry_run": True})
+        return impact.get("unfinished_requests")
 
     def _print_progress(self, name: str, plan: RolloutPlanJson, status: StatusJson) -> None:
         if (restarting := f"{name}: restarting") not in self._printed:

@@ -42,7 +42,7 @@ class OperatorRequest(Extensible):
     """What an operator requests for a target: a component, a group, a node, or `all`, which can only be paused.
 
     `seq`: of two requests for a target the later one counts (see `is_later`), also if etcd has lost data. `drain_s`:
-    the node first finishes its requests, for at most this time. `mod_revision`: etcd's, if it was read from there.
+    the node or group first finishes its requests, for at most this time. `mod_revision`: etcd's, if read from there.
     """
 
     seq: Count

@@ -11,7 +11,6 @@ import pytest
 from tests.node.revisions.two_revisions import Edits, TwoRevisions
 from yrnode.api.status import list_unready_reasons
 from yrnode.model.cause import Cause, Reason
-from yrnode.model.cluster import RestartRequest
 from yrnode.model.engine_recovery import EngineRecovery, RankLoss
 from yrnode.model.errors import RequestRejected
 from yrnode.model.group import GroupOperation, GroupState
@@ -96,7 +95,7 @@ def test_a_rollout_may_remove_the_stopped_node() -> None:
 
 def test_a_remaining_node_times_the_drain() -> None:
     s = without("a").create_snapshot()
-    assert choose_draining_node(s.groups["blue"], RestartRequest(1, 60.0, (), "a", ""), s) == "b"
+    assert choose_draining_node(s.groups["blue"], "a", s) == "b"
 
 
 @pytest.mark.parametrize(("router", "reasons"), [("a", []), ("c", ["blue has lost all its ranks on this node"])])

@@ -370,4 +370,4 @@ async def test_one_running_node_of_a_group_drains_it(
 ) -> None:
     lab.node_state.cluster = ClusterState(nodes=dict.fromkeys(registered.split(), NodeRegistration("id")))
     snapshot, restart = lab.node_state.create_snapshot(0.0), RestartRequest(3, 60.0, node=requested_on)
-    assert policy.choose_draining_node(snapshot.groups["serve"], restart, snapshot) == chosen
+    assert policy.choose_draining_node(snapshot.groups["serve"], restart.node, snapshot) == chosen

@@ -127,7 +127,7 @@ class RevisionNode(SimulatedNode):
         cluster, snapshot = self.cluster, self.create_snapshot()
         previous, self._drains = self._drains, {}
         for name, restart in operator_requests.find_draining_groups(snapshot).items():
-            if operator_requests.choose_draining_node(snapshot.groups[name], restart, snapshot) != self.name:
+            if operator_requests.choose_draining_node(snapshot.groups[name], restart.node, snapshot) != self.name:
                 continue
             key = name, snapshot.operator_requests[name].seq
             self._drains[key] = previous.get(key) or cluster.now + 0.5 + cluster.draw(0.2, 1.0) * restart.drain_s

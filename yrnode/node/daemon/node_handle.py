@@ -29,7 +29,7 @@ from yrnode.node.peer_traffic import PeerTraffic
 from yrnode.node.revisions.history import HistoryRequest, describe_revisions
 from yrnode.node.routing.draining import MAX_DRAIN_TIMEOUT_S
 from yrnode.policy.operator import verbs
-from yrnode.policy.operator.impact import list_groups_to_drain, validate_request
+from yrnode.policy.operator.impact import list_groups_to_drain, validate_drained_stop, validate_request
 from yrnode.programs.specs import list_output_files
 from yrnode.store.errors import StoreError
 from yrnode.telemetry.events import EventLog
@@ -93,7 +93,7 @@ class NodeHandle:
     ) -> ControlImpactJson:
         """Handle one of CONTROL_VERBS. It is accepted when this returns, but may not be carried out yet.
 
-        `drain_s`: how long a restart waits for unfinished requests.
+        `drain_s`: how long a stop or restart waits for unfinished requests.
         """
         self._require_control()
         state = self.supervisor.node_state
@@ -103,10 +103,16 @@ class NodeHandle:
         if dry_run and verbs.VERBS[request].starts:
             await self.compare_own_file()
         resolved = verbs.resolve_request(request, target, state.create_snapshot(0.0))
+        if resolved.verb is verbs.STOP and drain_s:
+            validate_drained_stop(resolved)
         impact = operator_requests.describe_impact(resolved, validate_request(resolved), not dry_run)
-        drained = list_groups_to_drain(target, resolved.snapshot) if drain_s else []
+        drained = list_groups_to_drain(resolved) if drain_s else []
         answer: ControlImpactJson = {**impact, "drained_groups": drained, "drain_s": drain_s}
         if dry_run:
+            if resolved.verb is verbs.STOP:
+                answer["unfinished_requests"] = await self.supervisor.routing.draining.count_requests(
+                    impact["groups"]
+                )
             return answer
         cause, origin = operator_requests.create_causes(state, request, requester, reason)
         if resolved.verb is verbs.FENCE:

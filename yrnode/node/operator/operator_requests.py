@@ -25,7 +25,12 @@ from yrnode.model.limits import END
 from yrnode.model.revision import RolloutRequest
 from yrnode.node import background
 from yrnode.node.state import NodeState
-from yrnode.policy.cluster.operator_requests import ACCEPT_TIMEOUT_S, find_requested_rollouts, get_group_record
+from yrnode.policy.cluster.operator_requests import (
+    ACCEPT_TIMEOUT_S,
+    find_requested_rollouts,
+    get_group_record,
+    is_stopped,
+)
 from yrnode.policy.components import routers
 from yrnode.policy.components.component import should_run
 from yrnode.policy.operator import impact as impacts
@@ -85,18 +90,17 @@ def describe_impact(request: ResolvedRequest, impact: impacts.Impact, accepted: 
 
 
 def apply_request(node_state: NodeState, verb_name: str, target: str, cause: Cause, drain_s: float = 0.0) -> None:
-    """Change the desired state as requested. `drain_s`: how long a restart waits for unfinished requests."""
+    """Change the desired state as requested. `drain_s`: how long a stop or restart waits for unfinished requests."""
     request = resolve_request(verb_name, target, node_state.create_snapshot(0.0))
     verb = request.verb
     for name in request.pause_targets:
         record_request(node_state, name, cause, paused=verb.pauses)
-    if request.is_node and verb.takes_node:
-        record_request(node_state, target, cause, run=verb.starts)
+    if request.is_node and verb is START:
+        record_request(node_state, target, cause, run=True)
     elif verb.starts:
         _start_groups(node_state, request, cause, drain_s)
     elif verb.stops:
-        for name in [node_state.node_name] if request.is_local else request.groups:
-            record_request(node_state, name, cause, run=False)
+        _stop_groups(node_state, request, cause, drain_s)
     for name in request.singles:
         component = node_state.components[name]
         if not verb.starts:
@@ -105,9 +109,22 @@ def apply_request(node_state: NodeState, verb_name: str, target: str, cause: Cau
             node_state.request_restart(name, cause)
 
 
+def _stop_groups(node_state: NodeState, request: ResolvedRequest, cause: Cause, drain_s: float) -> None:
+    """A target that is drained keeps running, until `Draining` stops it."""
+    drained = impacts.list_groups_to_drain(request) if drain_s else []
+    targets = [node_state.node_name] if request.is_local else request.groups
+    if request.is_node:
+        targets = [request.target]
+        # Only its own daemon can end the drain of a node.
+        drained = [request.target] if drained and request.target not in node_state.absent_nodes else []
+    for name in targets:
+        waits = name in drained and not is_stopped(name, request.snapshot)
+        record_request(node_state, name, cause, run=waits, drain_s=drain_s if waits else 0.0)
+
+
 def _start_groups(node_state: NodeState, request: ResolvedRequest, cause: Cause, drain_s: float) -> None:
     """For a start or a restart."""
-    drained = impacts.list_groups_to_drain(request.target, request.snapshot) if drain_s else []
+    drained = impacts.list_groups_to_drain(request) if drain_s else []
     rollouts = impacts.list_start_rollouts(request)
     restarted = [name for name in request.groups if impacts.begins_generation(name, request) and name not in rollouts]
     for name, rollout in rollouts.items():
@@ -141,8 +158,8 @@ def record_request(
     restart: RestartRequest | None = None,
     rollout: RolloutRequest | None = None,
 ) -> None:
-    """Replace the previous request for the target by one with the next number. Every request ends the drain of a
-    node. A start or stop also ends a pending restart or rollout."""
+    """Replace the previous request for the target by one with the next number. Every request ends the drain before
+    a stop. A start or stop also ends a pending restart or rollout."""
     own = node_state.operator_requests
     stored = node_state.cluster.operator_requests
     previous = own.get(target) or stored.get(target) or OperatorRequest(0)

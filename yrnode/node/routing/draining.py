@@ -1,4 +1,4 @@
-"""Drain groups before their node stops or they restart: they get no new requests, and finish those that they have.
+"""Drain groups before they stop or restart: they get no new requests, and finish those that they have.
 
 A group stops as a whole. Therefore all its ranks leave the router together, and those on other nodes finish their
 requests too.
@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Collection, Iterable, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING
 
 import aiohttp
@@ -34,7 +34,7 @@ from yrnode.node.routing.router_access import RouterAccess, list_live_clients
 from yrnode.policy.cluster.operator_requests import (
     choose_draining_node,
     find_draining_groups,
-    find_draining_nodes,
+    find_draining_targets,
     get_group_record,
 )
 from yrnode.policy.operator.impact import validate_request
@@ -59,13 +59,14 @@ MAX_DRAIN_TIMEOUT_S = 86400.0
 
 @dataclass(frozen=True)
 class Drain:
-    """`target`: this node, which then stops, or a group, which then restarts. `seq`, `reason`: of the request."""
+    """`target`: this node or a group, which then stops or restarts. `seq`, `reason`: of the request."""
 
     target: str
     seq: int
-    groups: tuple[str, ...]
+    groups: tuple[str, ...] = field(compare=False)
     timeout_s: float
     reason: str = ""
+    restarts: bool = False
 
 
 class Draining:
@@ -132,15 +133,30 @@ class Draining:
         snapshot = self._node_state.create_snapshot(0.0)
         node = self._node_state.node_name
         requests = snapshot.operator_requests
+        stopping = find_draining_targets(self._access.cluster.groups, requests)
         return [
+            # Groups that stop together wait for each other, because a request may pass from one to the next.
             *(
-                Drain(node, r.seq, self._local_groups, r.drain_s, r.reason)
-                for r in find_draining_nodes((node,), requests).values()
+                Drain(name, r.seq, tuple(n for n in stopping if stopping[n].reason == r.reason), r.drain_s, r.reason)
+                for name, r in stopping.items()
+                if name in snapshot.groups
+                and choose_draining_node(snapshot.groups[name], r.requested_by, snapshot) == node
             ),
             *(
-                Drain(name, requests[name].seq, (name, *restart.coupled_groups), restart.drain_s, restart.reason)
+                Drain(node, r.seq, self._local_groups, r.drain_s, r.reason)
+                for r in find_draining_targets((node,), requests).values()
+            ),
+            *(
+                Drain(
+                    name,
+                    requests[name].seq,
+                    (name, *restart.coupled_groups),
+                    restart.drain_s,
+                    restart.reason,
+                    restarts=True,
+                )
                 for name, restart in find_draining_groups(snapshot).items()
-                if choose_draining_node(snapshot.groups[name], restart, snapshot) == node
+                if choose_draining_node(snapshot.groups[name], restart.node, snapshot) == node
             ),
         ]
 
@@ -159,21 +175,14 @@ class Draining:
         now = time.monotonic()
         status = self._drains.get(drain) or DrainStatus(now, now + drain.timeout_s)
         lost = self._list_lost_nodes()
-        ranks = [rank for name in drain.groups for rank in self._list_remaining_ranks(name) if rank.node not in lost]
         backends = [backend for backend in self._backends if backend.group in drain.groups]
         clients = list_live_clients(self._access, self._node_state)
         removals = (_deregister_rank(client, backend) for client in clients for backend in backends)
         errors = [] if status.deregistered else await asyncio.gather(*removals)
         error = next(filter(None, errors), "")
-        counts = await asyncio.gather(
-            *(count_unfinished_requests(self._access.http, rank.url, REQUEST_TIMEOUT_S) for rank in ranks)
-        )
-        total = None if None in counts else sum(filter(None, counts))
-        busy = [
-            f"{rank.rank} has {'?' if count is None else count}"
-            for rank, count in zip(ranks, counts, strict=True)
-            if count != 0
-        ]
+        counts = await self._count_by_rank(drain.groups)
+        total = _sum_counts(counts.values())
+        busy = [f"{rank} has {'?' if count is None else count}" for rank, count in counts.items() if count != 0]
         goals = status.transfer_goals if total == 0 else {}
         # At the first idle poll, the last request may still be on its way to decode.
         if total == 0 and (status.idle_polls or goals):
@@ -192,6 +201,16 @@ class Draining:
             detail=self._node_state.redact(error) or ", ".join(busy),
             transfer_goals=goals,
         )
+
+    async def count_requests(self, groups: Iterable[str]) -> int | None:
+        """The unfinished ones on all nodes. None if a rank does not report them."""
+        return _sum_counts((await self._count_by_rank(groups)).values())
+
+    async def _count_by_rank(self, groups: Iterable[str]) -> dict[str, int | None]:
+        lost = self._list_lost_nodes()
+        urls = {r.rank: r.url for name in groups for r in self._list_remaining_ranks(name) if r.node not in lost}
+        counting = (count_unfinished_requests(self._access.http, url, REQUEST_TIMEOUT_S) for url in urls.values())
+        return dict(zip(urls, await asyncio.gather(*counting), strict=True))
 
     def _list_lost_nodes(self) -> list[str]:
         """Their ranks would never report that they are idle."""
@@ -213,7 +232,7 @@ class Draining:
         self._events.emit(drain.target, EventType.DRAINED if finished else EventType.DRAIN_TIMEOUT, result)
         self._node_state.wake.set()
         cause = Cause(Reason.OPERATOR, drain.reason)
-        if drain.target in self._node_state.groups:
+        if drain.restarts:
             self._node_state.request_group_restart(drain.target, cause)
             return
         operator_requests.apply_request(self._node_state, "stop", drain.target, cause)
@@ -221,6 +240,10 @@ class Draining:
 
     async def close(self) -> None:
         await background.cancel_tasks(self._task)
+
+
+def _sum_counts(counts: Collection[int | None]) -> int | None:
+    return None if None in counts else sum(filter(None, counts))
 
 
 async def _deregister_rank(client: RouterClient, backend: Backend) -> str:

@@ -136,10 +136,10 @@ def find_draining_groups(snapshot: Snapshot) -> dict[str, RestartRequest]:
     return {name: pending[name] for name in pending if name in groups and groups[name].restart_request is None}
 
 
-def choose_draining_node(group: GroupView, restart: RestartRequest, snapshot: Snapshot) -> str:
-    """Return the one node that counts the group's requests and then restarts it. Another continues if it is lost."""
+def choose_draining_node(group: GroupView, preferred: str, snapshot: Snapshot) -> str:
+    """Return the one node that counts the group's requests and then stops it. Another continues if it is lost."""
     nodes = group.remaining_nodes
-    candidates = (node for node in (restart.node, *nodes) if node in nodes)
+    candidates = (node for node in (preferred, *nodes) if node in nodes)
     return next((node for node in candidates if node in snapshot.cluster.nodes), snapshot.node_name)
 
 
@@ -149,12 +149,12 @@ def is_stopped(group: str, snapshot: Snapshot) -> bool:
     return request is not None and not request.should_run
 
 
-def find_draining_nodes(
-    nodes: Iterable[str], requests: Mapping[str, OperatorRequest]
+def find_draining_targets(
+    targets: Iterable[str], requests: Mapping[str, OperatorRequest]
 ) -> Mapping[str, OperatorRequest]:
-    """Return those of the nodes that finish their requests before they stop."""
-    found = {node: requests[node] for node in nodes if node in requests}
-    return {node: request for node, request in found.items() if request.drain_s > 0 and request.should_run}
+    """Return those of the nodes and groups that finish their requests before they stop."""
+    found = {name: requests[name] for name in targets if name in requests}
+    return {name: request for name, request in found.items() if request.drain_s > 0 and request.should_run}
 
 
 def find_stop_cause(group: str, node: str, requests: Mapping[str, OperatorRequest]) -> Cause | None:

@@ -4,14 +4,15 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from yrnode.model.errors import RequestRejected
+from yrnode.model.errors import RequestRejected, UsageError
 from yrnode.model.group import GroupState
 from yrnode.model.layout import ROUTER
 from yrnode.model.lifecycle import WITH_PROCESS, ComponentState
 from yrnode.model.revision import RolloutRequest
 from yrnode.model.snapshot import ComponentView, NodeView, Snapshot
+from yrnode.model.versions import THIRD_VERSION, is_before
 from yrnode.policy.cluster import protocol
-from yrnode.policy.cluster.operator_requests import ALL_TARGETS, get_group_record, is_stopped
+from yrnode.policy.cluster.operator_requests import ALL_TARGETS, find_draining_targets, get_group_record, is_stopped
 from yrnode.policy.components import routers
 from yrnode.policy.components.component import should_run
 from yrnode.policy.group import coupling
@@ -114,13 +115,27 @@ def applies_without_components(request: ResolvedRequest) -> bool:
     is_remote_group = target in snapshot.group_layouts and target not in snapshot.groups
     if not (request.verb.starts or request.verb.stops) or request.is_node or target == ALL_TARGETS or is_remote_group:
         return True
+    if request.verb is START and find_draining_targets(request.groups, snapshot.operator_requests):
+        return True
     own = (g for g in snapshot.groups.values() if request.is_local or target in (g.name, *g.members))
     return any(snapshot.node_name in group.record.recovery.vacated_nodes for group in own)
 
 
-def list_groups_to_drain(target: str, snapshot: Snapshot) -> list[str]:
-    """The groups that a restart of the target interrupts while they serve."""
-    impact = compute_impact(verbs.resolve_request("restart", target, snapshot))
+def validate_drained_stop(request: ResolvedRequest) -> None:
+    """Raise UsageError or RequestRejected unless this stop can wait for unfinished requests."""
+    command = f"stop {request.target} --drain"
+    if request.singles or request.is_local:
+        raise UsageError(f"{command}: only for a group, a node or all; drain that first, then stop without the flag")
+    if not request.is_node and is_before(request.snapshot.cluster_version.version, THIRD_VERSION):
+        raise RequestRejected(
+            f"{command}: needs yrnode {THIRD_VERSION} on all nodes; drain a node of the group instead"
+        )
+
+
+def list_groups_to_drain(request: ResolvedRequest) -> list[str]:
+    """The groups that a stop or a restart interrupts while they serve."""
+    snapshot = request.snapshot
+    impact = compute_impact(request)
     if not verbs.list_serving_groups(snapshot).keys() >= set(impact.groups):
         # After a restart of the cache group, each node restarts its ranks when its worker is ready.
         return []

@@ -49,7 +49,8 @@ def _collect_staying_replicas(snapshot: Snapshot) -> frozenset[str]:
 def _keeps_serving(name: str, snapshot: Snapshot) -> bool:
     if not is_serving(name, snapshot) or operator_requests.is_stopped(name, snapshot):
         return False
-    return not operator_requests.find_draining_nodes(snapshot.group_layouts[name].nodes, snapshot.operator_requests)
+    targets = (name, *snapshot.group_layouts[name].nodes)
+    return not operator_requests.find_draining_targets(targets, snapshot.operator_requests)
 
 
 def must_withdraw(name: str, rollout: RolloutRequest, snapshot: Snapshot) -> bool:

@@ -91,11 +91,11 @@ def _evaluate_group(backend: Backend, snapshot: Snapshot) -> GroupReadiness:
     record = operator_requests.get_group_record(backend.group, snapshot)
     nodes = record.recovery.list_remaining_nodes(backend.nodes) if record else backend.nodes
     stop_reason = _find_stop_reason(backend.group, nodes, snapshot)
-    draining = operator_requests.find_draining_nodes(nodes, snapshot.operator_requests)
+    draining = operator_requests.find_draining_targets((*nodes, backend.group), snapshot.operator_requests)
     if draining and not stop_reason:
         # The group stops as a whole, so all its ranks finish their requests first.
-        node, request = next(iter(draining.items()))
-        stop_reason = f"node {node} is being drained: {request.reason}"
+        name, request = next(iter(draining.items()))
+        stop_reason = f"{'node' if name in nodes else 'group'} {name} is being drained: {request.reason}"
     for name, restart in operator_requests.find_pending_restarts(snapshot).items():
         if backend.group in (name, *restart.coupled_groups):
             stop_reason = stop_reason or f"group {name} is being drained: {restart.reason}"
