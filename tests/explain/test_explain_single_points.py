@@ -91,7 +91,7 @@ def test_a_drain_stops_ranks_at_once_and_the_rest_only_with_the_machine() -> Non
     points = find_single_points(roles, Failures(frozenset(["green"])))
     off = [
         "switching a off is an OUTAGE: there is no other router",
-        "switching a off ends healing: etcd has no other member",
+        "switching a off stops automatic restarts: etcd has no other member",
     ]
     assert describe_drain("a", points, stops_ranks=True) == [
         "this drain is an OUTAGE: no replica serves but blue",

@@ -57,7 +57,7 @@ NOTICES = {
     "removed": ("revision {current} does not have {target}, which runs until it is stopped", "yrnode stop {target}"),
     "unapplied": ("the cluster file on {nodes} was edited, but not applied; compare it there", f"{_APPLY} --dry-run"),
     "spare-unavailable": ("spare {nodes} is not available",),
-    "replaced": ("{spare} has the roles of {nodes} in the cluster file; a file that names {spare} there ends this",),
+    "replaced": ("{spare} has replaced {nodes}; to keep it, write {spare} in place of {nodes} and run yrnode apply",),
     "unused": (
         "{nodes} can be switched off: not in revision {current}, and no longer used; run this only there",
         "systemctl disable --now yrnode",

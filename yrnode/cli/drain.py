@@ -101,4 +101,4 @@ def _format_progress(drain: DrainJson) -> str:
     if not drain["deregistered"]:
         return f"not yet removed from the router: {drain['detail']}"
     count = drain["unfinished_requests"]
-    return f"unfinished requests: {count}" if count is not None else f"unfinished requests unknown: {drain['detail']}"
+    return f"unfinished requests: {count}" if count is not None else f"waiting: {drain['detail']}"

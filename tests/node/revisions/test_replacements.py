@@ -85,7 +85,7 @@ def replace_a_lost_node_by_itself(c: ChangingCluster) -> None:
     assert "--max-num-seqs 8" in read_command_line(c["n3"].pids()["rank/serve/1"])
     assert "sleep 1001" in read_command_line(c["n3"].pids()["service/idle"])
     c.wait_for_event("n1", "n3 has its roles now (automatic)")
-    c.wait_for_status("n1", "SERVING", "n3 has the roles of n2", "spare n2 is not available it is absent")
+    c.wait_for_status("n1", "SERVING", "n3 has replaced n2", "spare n2 is not available it is absent")
     c.wait("no problems", lambda: not c["n0"].status()["problems"])
     output = c.apply()
     assert "no change" in output

@@ -1,4 +1,4 @@
-"""Find the single points of failure: the nodes whose loss alone causes an outage, or ends healing."""
+"""Find the single points of failure: the nodes whose loss alone causes an outage, or stops restarts."""
 
 from __future__ import annotations
 
@@ -79,7 +79,7 @@ RISK_TEXTS = {
 EFFECT_TEXTS = {
     RiskEffect.OUTAGE: "is an outage",
     RiskEffect.SOME_CLIENTS: "cuts off the clients of its router",
-    RiskEffect.NO_HEALING: "ends healing",
+    RiskEffect.NO_HEALING: "stops automatic restarts",
 }
 _STOPPED_BY_DRAIN = (Risk.ONLY_REPLICA, Risk.PREFILL_DECODE, Risk.SHARED_NODE, Risk.LAST_REPLICA)
 
@@ -111,7 +111,7 @@ class SinglePoint:
 
     @property
     def text(self) -> str:
-        """Example: "losing n1 ends healing: etcd has no other member"."""
+        """Example: "losing n1 stops automatic restarts: etcd has no other member"."""
         subject = _shorten(self.nodes) if len(self.nodes) == 1 else f"one of {_shorten(self.nodes)}"
         return f"losing {subject} {EFFECT_TEXTS[self.effect]}: {self.reason}"
 

@@ -214,7 +214,7 @@ ADVICE = {
     ),
     Reason.NODE_LOST: _act(
         "断电或断网",
-        "switch on or reconnect {node}; if it stays off, use a spare, or fence it and roll out a revision without it",
+        "switch on or reconnect {node}; if it stays off, use a spare, or declare it off and remove it from the file",
         "需要处理：请将 {node} 开机或恢复其网络；若不再开机，请改用备用节点，或将其隔离并上线不含它的修订版本。",
         "A node is lost",
         "yrnode fence {node} --confirm-off",
