@@ -9,6 +9,7 @@ from yrnode.api.scrape_targets import list_scrape_targets
 from yrnode.api.traffic import build_history, build_traffic
 from yrnode.cli.status_tables import format_tables, list_traffic_tables
 from yrnode.config.load import parse_cluster_file
+from yrnode.config.router import Router
 from yrnode.explain.status.traffic_history import TrafficHistory, TrafficSample
 from yrnode.model.traffic import STEPS, Flow, NodeTraffic, Traffic
 from yrnode.programs.vllm.checks.engine_activity import EngineActivity
@@ -41,15 +42,16 @@ vllm:time_to_first_token_seconds_bucket{{engine="0",le="+Inf"}} {tests + clients
 """.encode()
 
 
-def measure(clients, short_requests, routers):
+def measure(clients, short_requests, routers, kind="vllm-router"):
     """Each period of the router has a canary, and so many other requests."""
     activity, meter, history = EngineActivity(router_period_s=10), TrafficMeter(), TrafficHistory()
+    router = Router(nodes=list("abc"[:routers]), kind=kind) if routers else None
     for period in range(20):
         page = write_page((1 + short_requests) * period, clients * period)
         with activity.count_test() if period else nullcontext():
             pass
         activity.record_reading(parse_engine_metrics(page), 10 * period)
-        if sample := meter.measure(activity, *parse_histograms(page, ()), routers, 10 * period):
+        if sample := meter.measure(activity, *parse_histograms(page, ()), router, 10 * period):
             history.add_sample("g", "rank/g/0", sample)
     return history.build_report(190).groups["g"].rates
 
@@ -64,6 +66,10 @@ def test_the_tests_of_ranks_and_routers_are_subtracted(clients, routers):
 
 def test_requests_for_one_token_count_beyond_the_rate_of_the_routers():
     assert measure(0, short_requests=21, routers=1).requests == pytest.approx(2)
+
+
+def test_a_request_that_the_sample_proxy_sends_to_replicas_twice_counts_once():
+    assert measure(20, short_requests=22, routers=1, kind="ascend-proxy").requests == pytest.approx(2)
 
 
 def test_an_engine_without_readings_is_unknown_and_keeps_its_hour():

@@ -314,7 +314,7 @@ def _create_rank_context(node: _Node, metrics: Metrics) -> RankContext:
         answer_records=AnswerRecords(node.directories.state_dir / ANSWERS_FILE),
         cache_history=metrics.cache_history,
         traffic=metrics.traffic,
-        count_routers=lambda: len(state.router_layout.nodes),
+        find_router=lambda group: get_cluster().router if group in state.router_layout.groups else None,
         describe_other_unready_nodes=describe_unready_nodes,
         get_longest_stall_s=lambda group: state.groups[group].record.longest_stall_s,
         list_group_urls=lambda group: [backend.url for backend in layout.list_group_backends(get_cluster(), group)],

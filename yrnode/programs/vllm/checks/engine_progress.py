@@ -181,9 +181,10 @@ class EngineProgressCheck(RankCheck):
                 if counters is not None:
                     counter_start, counts = counters
                     self.shared.cache_history.add_sample(name, (subject.instance, counter_start), counts, now)
+            router = self.shared.find_router(self.params["group"])
             engines = zip(names, self._meters, activities, parse_histograms(page, self._ranks), strict=True)
             for name, meter, activity, histograms in engines:
-                if sample := meter.measure(activity, histograms, self.shared.count_routers(), time.monotonic()):
+                if sample := meter.measure(activity, histograms, router, time.monotonic()):
                     self.shared.traffic.add_sample(self.params["group"], name, sample)
 
     async def close(self) -> None:

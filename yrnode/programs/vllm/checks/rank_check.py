@@ -9,6 +9,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
 
+from yrnode.config.router import Router
 from yrnode.explain.status.cache_stats import CacheCounts, CacheHistory
 from yrnode.explain.status.traffic_history import TrafficHistory
 from yrnode.model.check_params import EnginesParams, PromptParams
@@ -22,7 +23,7 @@ from yrnode.programs.vllm.client.completion import ModelServer, create_server
 
 @dataclass
 class RankContext:
-    """What the checks of a node's ranks know together. The argument of a `Callable` is the name of a group."""
+    """What the checks of a node's ranks know together. Each `Callable` takes the name of a group."""
 
     activities: dict[str, EngineActivity] = field(default_factory=dict)
     canary_locks: defaultdict[str, asyncio.Lock] = field(default_factory=lambda: defaultdict(asyncio.Lock))
@@ -30,7 +31,8 @@ class RankContext:
     answer_records: AnswerRecords = field(default_factory=AnswerRecords)
     cache_history: CacheHistory = field(default_factory=CacheHistory)
     traffic: TrafficHistory = field(default_factory=TrafficHistory)
-    count_routers: Callable[[], int] = lambda: 0
+    find_router: Callable[[str], Router | None] = lambda _: None
+    """The one in front of it."""
     describe_other_unready_nodes: Callable[[str], str] = lambda _: ""
     """Empty if its ranks are ready on all nodes. Otherwise idle ranks get no canary: after the death of one vLLM
     rank, the next request kills the others."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
+from yrnode.config.router import Router
 from yrnode.explain.status.traffic_history import TrafficSample
 from yrnode.model.traffic import Flow
 from yrnode.programs.vllm.checks.engine_activity import EngineActivity
@@ -53,9 +54,12 @@ class TrafficMeter:
         self._router_tests_due = float("inf")
 
     def measure(
-        self, activity: EngineActivity, histograms: Histograms, routers: int, now: float
+        self, activity: EngineActivity, histograms: Histograms, router: Router | None, now: float
     ) -> TrafficSample | None:
-        """Call this after each reading of `activity`. None for the first one, and without metrics of the engine."""
+        """Call this after each reading of `activity`. None for the first one, and without metrics of the engine.
+
+        `router`: the one in front of this engine.
+        """
         reading = activity.reading or EngineReading()
         previous, self._previous = self._previous, (now, reading, histograms)
         if previous is None or not reading.has_metrics:
@@ -65,19 +69,24 @@ class TrafficMeter:
         own_tests = reading.successes - before.successes - rise.requests
         short = histograms.short_requests - old.short_requests - own_tests
         short = rise.requests if rise.tokens <= rise.requests else min(max(0.0, short), rise.requests)
-        router_tests = self._take_router_tests(short, routers, (now - since) / activity.router_period_s)
+        periods = (now - since) / activity.router_period_s
+        of_router = self._take_router_requests(short, router, periods) if router else 0.0
         # A failure in the engine may also be a response with status 5xx.
         engine_errors = reading.engine_errors - before.engine_errors
         errors = min(rise.errors, max(engine_errors, reading.errors - before.errors - engine_errors))
-        counts = Flow(rise.requests - router_tests, max(0.0, rise.tokens - router_tests))
+        counts = Flow(rise.requests - of_router, max(0.0, rise.tokens - of_router))
         if counts.requests or counts.tokens:
-            counts += (histograms.latencies + old.latencies * -1).drop_fastest(own_tests + router_tests)
+            counts += (histograms.latencies + old.latencies * -1).drop_fastest(own_tests + of_router)
         running = min(reading.running, activity.client_requests)
         waiting = activity.client_requests - running
         return TrafficSample(since, now, replace(counts, errors=errors), running, waiting, reading.cache_usage)
 
-    def _take_router_tests(self, short_requests: float, routers: int, periods: float) -> float:
-        """Other nodes send them, so they are recognized by their single token, up to their rate."""
+    def _take_router_requests(self, short_requests: float, router: Router, periods: float) -> float:
+        """Other nodes send the tests, so they are recognized by their single token, up to their rate."""
+        if router.is_sample_proxy and not router.prefill_groups:
+            # It sends each request to a replica twice, first as a prefill.
+            return short_requests
+        routers = len(router.all_nodes)
         due = min(self._router_tests_due, routers * ROUTER_TESTS_AHEAD) + routers * periods if periods else 0.0
         taken = min(short_requests, int(due))
         self._router_tests_due = due - taken
