@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 from pathlib import Path
 from typing import Any
 
@@ -46,3 +47,29 @@ def test_a_start_that_cannot_work_asks_for_the_operator_and_is_retried(tmp_path:
         assert "use more NPUs" in nodes.wait("the advice", list_advice, 180)[0]
         (tmp_path / "0.worker-start").unlink()
         nodes.wait_ready(180)
+
+
+def test_a_failed_start_and_a_check_of_the_host_find_the_cause_behind_two_victims(tmp_path: Path) -> None:
+    link = tmp_path / "link"
+    for name in ("npu-smi", "hccn_tool"):
+        (tmp_path / name).write_text(f"#!/bin/sh\ncat {link}\n")
+        (tmp_path / name).chmod(0o755)
+    text = cluster_of(2, args=f", fake-faults: {tmp_path}")
+    text = text.replace("n1: {address", f"n1: {{env: {{PATH: '{tmp_path}:{os.environ['PATH']}'}}, address")
+    with cluster(text, 2, ready=True) as nodes:
+
+        def list_culprits() -> list[tuple[str, str]]:
+            return [(c["node"], c["error"]) for i in nodes["n0"].status().get("incidents", ()) for c in i["culprits"]]
+
+        def list_faulty_hosts() -> list[str]:
+            return [p["node"] for p in nodes["n0"].status().get("problems", ()) if p["kind"] == "host-fault"]
+
+        link.write_text("link status: DOWN")
+        (tmp_path / "1.worker-start").write_text("lasting raise EJ0002: no port")
+        (tmp_path / "0.engine").write_text("raise [gloo] Connection closed by peer")
+        nodes.wait("the cause", lambda: list_culprits() == [("n1", "npu-port-down")], 180)
+        assert nodes.wait("the finding", list_faulty_hosts) == ["n1"]
+        (tmp_path / "1.worker-start").unlink()
+        link.write_text("link status: UP")
+        nodes.wait_ready(180)
+        nodes.wait("the end of the problem", lambda: not list_faulty_hosts())

@@ -8,6 +8,7 @@ import pytest
 
 from tests.policy.snapshots import DEATH, FAILING, ME, RANKS, record, serve, snapshot, view
 from yrnode.model.cause import Cause, Reason
+from yrnode.model.check_result import CheckHistory
 from yrnode.model.group import GroupOperation, GroupRecord, GroupState
 from yrnode.model.lifecycle import ComponentOperation, ComponentState
 from yrnode.model.rendered import RestartSettings
@@ -171,6 +172,16 @@ def test_no_group_starts_before_every_member_is_clean(state: ComponentState) -> 
     stopping = serve(record(GroupState.STOPPING))
     assert decide(stopping, clean(RANKS[0]), view(RANKS[1], state, cleanup_done=True)) is None
     assert decide(stopping, clean(RANKS[0]), clean(RANKS[1], cleanup_done=False)) is None
+
+
+@pytest.mark.parametrize(
+    ("failing", "at", "failures", "starts"),
+    [(False, 99, 5, True), (True, 99, 5, False), (False, 90, 5, False), (False, 99, 0, False)],
+)
+def test_the_repair_of_the_host_ends_the_present_backoff(failing, at, failures, starts) -> None:
+    group = serve(record(GroupState.STOPPING, backoff_s=60.0, failures=failures), record_read_at=95.0)
+    checks = {"host": CheckHistory(failing=failing, last_run_at=at)}
+    assert bool(decide(group, *map(clean, RANKS), node_checks=checks)) is starts
 
 
 def test_no_group_starts_during_its_backoff_or_without_its_dependencies() -> None:

@@ -33,7 +33,7 @@ class ImpactJson(TypedDict):
 class ControlImpactJson(ImpactJson):
     drained_groups: Annotated[list[str], Doc("groups that first finish their requests")]
     drain_s: Annotated[float, Doc("for at most this time")]
-    unfinished_requests: NotRequired[Annotated[int | None, Doc("in the dry run of a stop; null if not known")]]
+    unfinished_requests: Annotated[int | None, Doc("null if not known. Only the dry run of a stop counts them")]
 
 
 class DrainImpactJson(ImpactJson):

@@ -75,6 +75,7 @@ class Reason(OpenEnum):
     RECOVERING = "recovering"  # the engines of a group recover without a restart
     SCALED_DOWN = "scaled-down"  # a group serves without the ranks that it has lost
     RESOURCE_LOW = "resource-low"  # open files, threads, memory or another resource is nearly used up
+    HOST_FAULT = "host-fault"  # a component cannot start, and a check of the host has found a possible cause
     NOTIFY_FAILED = "notify-failed"  # a notification was not accepted, or cannot be sent
     SLOW_RECOVERY = "slow-recovery"  # a stop or a start takes much longer than usual
 
@@ -89,6 +90,7 @@ REASON_SUBSTITUTES = {
     Reason.RESOURCE_LOW: Reason.CHECK_WARNING,
     Reason.MODEL_COLLAPSED: Reason.CHECK_FAILED,
     Reason.WRONG_ANSWERS: Reason.CHECK_WARNING,
+    Reason.HOST_FAULT: Reason.CHECK_WARNING,
     Reason.NOTIFY_FAILED: Reason.CHECK_WARNING,
 }
 """For each reason that version 0.1.0 does not know: one with which it decides the same (`substitutes.py`)."""

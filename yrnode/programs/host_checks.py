@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 from dataclasses import replace
 
+from yrnode.model.limits import DAY_S
 from yrnode.model.spec import ComponentSpec
 from yrnode.programs.base.preflight import (
     accounts,
@@ -140,6 +141,14 @@ def find_revision_problem(
 def _find_blockers(context: PreflightContext) -> list[Finding]:
     checks = [("start", run_start_checks), *list_checks(Stage.QUICK, Stage.REVISION, Stage.LAUNCH)]
     return [f for f in run_concurrently(checks, context, FULL_TIMEOUT_S) if f.severity is Severity.BLOCKER]
+
+
+def list_start_faults(context: PreflightContext) -> list[str]:
+    """Return the findings that may explain a failed start. The runner itself waits for ports and directories."""
+    named = list_checks(Stage.START, Stage.QUICK, Stage.REVISION, Stage.FULL)
+    checks = [(name, check) for name, check in named if name not in (ports.NAME, directories.NAME)]
+    # With a short timeout, each repetition would leave another blocked thread behind.
+    return [f.line for f in run_concurrently(checks, context, DAY_S) if f.blocks_start or f.is_hardware_fault]
 
 
 def run_all_checks(context: PreflightContext, compare_nodes: HostCheck | None = None) -> list[Finding]:

@@ -194,6 +194,12 @@ ADVICE = {
         "需要处理：请在 {node} 上调高 TasksMax 或容器的进程数上限。",
         _HELD,
     ),
+    Reason.HOST_FAULT: _act(
+        "主机故障",
+        "correct this on {node}; the start is then tried again without its delay",
+        "需要处理：请在 {node} 上排除该故障，之后将立即重新尝试启动。",
+        "A rank cannot start",
+    ),
     Reason.RESOURCE_LOW: _act(
         "资源即将耗尽",
         "raise the limit on {node}; if the use keeps growing, plan a restart before it is reached",

@@ -19,6 +19,7 @@ from yrnode.explain.incidents import fault_reports
 from yrnode.model.cause import Reason
 from yrnode.model.group import GroupRecord
 from yrnode.model.incident import Certainty, FaultReport, Incident
+from yrnode.model.known_errors import is_victim
 from yrnode.model.snapshot import GroupView, Snapshot
 from yrnode.policy.cluster.operator_requests import get_group_record
 
@@ -47,7 +48,14 @@ def find_culprits(incident: Incident, snapshot: Snapshot) -> Incident:
         return incident
     records = list_records(incident, snapshot).items()
     reports = [report for group, record in records for report in _collect_reports(group, record, snapshot)]
-    return apply_reports(incident, reports, snapshot)
+    found = apply_reports(incident, reports, snapshot)
+    return incident if has_only_victim(incident) and found.culprits[0].is_symptom else found
+
+
+def has_only_victim(incident: Incident) -> bool:
+    """Whether the reports have shown only an error that another rank causes."""
+    first = incident.culprits[0]
+    return incident.certainty is Certainty.UNKNOWN and first.is_symptom and is_victim(first.error)
 
 
 def _collect_reports(group: str, record: GroupRecord, snapshot: Snapshot) -> Iterable[FaultReport]:

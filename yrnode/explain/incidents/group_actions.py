@@ -29,7 +29,7 @@ def _find_incident(action: WriteRecords, group: GroupView, snapshot: Snapshot) -
     """None leaves the record as it was decided, with the incident of the previous one."""
     match action.operation:
         case GroupOperation.RESTART | GroupOperation.FAIL:
-            inherited = group_incident.inherit_incident(group)
+            inherited = group_incident.inherit_incident(group, action.record.cause)
             return inherited or group_incident.create_incident(group, action.record.cause, snapshot)
         case GroupOperation.RECOVER:
             return group_incident.follow_recovery(group, action.record.recovery, snapshot)

@@ -36,13 +36,18 @@ def create_incident(group: GroupView, cause: Cause, snapshot: Snapshot) -> Incid
     return replace(incident, typical_start_s=typical_s and min(typical_s, DAY_S))
 
 
-def inherit_incident(group: GroupView) -> Incident | None:
-    """Return the open incident for the next generation. After an exception, the reports may still name a culprit."""
+def inherit_incident(group: GroupView, cause: Cause) -> Incident | None:
+    """Return the open incident for the next generation. The reports may still name a culprit after an exception,
+    and after a failed start if only victims are known."""
     incident = group.record.incident
     recovery = group.record.recovery
-    if incident is None or not recovery.is_active or recovery.ranks_to_remove:
-        return incident
-    return replace(incident, is_final=False)
+    if incident is None:
+        return None
+    is_open = (
+        incident.origin == group.name and cause.reason is Reason.START_FAILED and culprit.has_only_victim(incident)
+    )
+    is_open = is_open or (recovery.is_active and not recovery.ranks_to_remove)
+    return replace(incident, is_final=False) if is_open else incident
 
 
 def follow_recovery(group: GroupView, recovery: EngineRecovery, snapshot: Snapshot) -> Incident | None:

@@ -11,6 +11,7 @@ from yrnode.model.incident import ComponentIncident, NodeHealth, Problem
 from yrnode.model.lifecycle import ComponentState
 from yrnode.model.snapshot import Snapshot
 from yrnode.policy import published_health
+from yrnode.policy.components.restart import HOST_CHECK
 from yrnode.policy.published_health import create_problem, list_blocked_names, sort_problems
 
 _DIRECTORY_CHECKS = ("state_dir", "run_dir", "log_dir", "etcd.data_dir")
@@ -46,6 +47,8 @@ def _find_host_problems(snapshot: Snapshot) -> Iterator[Problem]:
             reason = Reason.MOUNT_UNRESPONSIVE
             blocked = outage.components
             since = outage.since
+        elif name == HOST_CHECK:
+            reason = Reason.HOST_FAULT
         elif name in _IDENTITY_CHECKS:
             reason = Reason.NODE_CONFLICT
             blocked = tuple(snapshot.components)

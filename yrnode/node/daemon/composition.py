@@ -36,6 +36,7 @@ from yrnode.node.daemon.etcd_recovery import EtcdRecovery
 from yrnode.node.daemon.node_handle import NodeHandle
 from yrnode.node.daemon.restore import restore_node
 from yrnode.node.daemon.supervisor import Supervisor
+from yrnode.node.incidents import host_faults
 from yrnode.node.incidents.incident_tracker import IncidentTracker
 from yrnode.node.incidents.resource_monitor import monitor_resources
 from yrnode.node.incidents.system_details import SAMPLE_PERIOD_S, SystemDetails
@@ -386,6 +387,8 @@ def _start_system_details(node: _Node) -> None:
 def _start_host_checks(node: _Node, validator: RevisionValidator, registrar: NodeRegistrar) -> None:
     if needs_address_check(node.cluster, node.state.node_name):
         node.add_tasks(start_address_checks(node.cluster, node.store, node.state, node.events))
+    check_host = partial(host_faults.check_host, node.state, node.events, validator.create_context)
+    node.add_tasks(background.start_periodic_task("host faults", check_host, host_faults.PERIOD_S))
     revisions = node.state.revisions
     if revisions.check.revision and (context := validator.create_context(revisions.current)):
         _publish_facts(registrar, context)

@@ -107,7 +107,12 @@ class NodeHandle:
             validate_drained_stop(resolved)
         impact = operator_requests.describe_impact(resolved, validate_request(resolved), not dry_run)
         drained = list_groups_to_drain(resolved) if drain_s else []
-        answer: ControlImpactJson = {**impact, "drained_groups": drained, "drain_s": drain_s}
+        answer: ControlImpactJson = {
+            **impact,
+            "drained_groups": drained,
+            "drain_s": drain_s,
+            "unfinished_requests": None,
+        }
         if dry_run:
             if resolved.verb is verbs.STOP:
                 answer["unfinished_requests"] = await self.supervisor.routing.draining.count_requests(

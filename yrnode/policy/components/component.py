@@ -273,6 +273,7 @@ def _update_health(component: ComponentView, snapshot: Snapshot) -> ComponentAct
 
 def _decide_when_stopped(component: ComponentView, snapshot: Snapshot) -> ComponentAction | None:
     in_backoff = component.state is ComponentState.BACKOFF and snapshot.now < (component.deadline or 0.0)
+    in_backoff = in_backoff and not restart.is_host_repaired(component.since, snapshot)
     # A pause does not interrupt the first start, or a restart that an operator has requested.
     is_automatic = component.stop_cause is not None and component.stop_cause.reason is not Reason.OPERATOR
     is_paused = is_automatic and operator_requests.is_component_paused(component, snapshot)

@@ -21,6 +21,8 @@ RETRY_DELAY_S = 3.0
 """After a start that failed because of the host, for example a full disk."""
 DAMAGED_DATA_RESTARTS = 2
 """etcd repairs some damage at its next start."""
+HOST_CHECK = "host"
+"""The check of the node that looks for the cause of a failed start."""
 
 
 @dataclass(frozen=True)
@@ -38,6 +40,12 @@ def compute_backoff(failure_count: int, jitter: float, max_delay_s: float) -> fl
         return 0.0
     # Limited before the power is computed, which could overflow.
     return min(FIRST_DELAY_S * 2.0 ** min(failure_count - 2, 64) * (1 + MAX_JITTER * jitter), max_delay_s)
+
+
+def is_host_repaired(since: float, snapshot: Snapshot) -> bool:
+    """Whether a fault of the host has ended after a delay began, which ends that delay."""
+    history = snapshot.node_checks.get(HOST_CHECK)
+    return history is not None and not history.failing and history.last_run_at >= since
 
 
 def limit_group_delay(group: GroupView, max_delay_s: float) -> float:

@@ -253,7 +253,9 @@ def _start_group_when_clean(group: GroupView, snapshot: Snapshot) -> WriteRecord
     blocker = prerequisites.find_blocker(group, snapshot)
     if blocker is not None:
         return _fail_group(group, blocker, snapshot, group.record.failures)
-    if snapshot.now < group.record_read_at + group.record.backoff_s:
+    in_backoff = snapshot.now < group.record_read_at + group.record.backoff_s
+    # The delay after a loss of etcd's data has no failure, and must pass in full.
+    if in_backoff and not (group.record.failures and restart.is_host_repaired(group.record_read_at, snapshot)):
         return None
     # This node first: until it is clean, there is no need to check hundreds of others.
     if prerequisites.find_unmet_here(group, snapshot) or any(prerequisites.find_unmet(group, snapshot)):

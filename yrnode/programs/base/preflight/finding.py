@@ -44,6 +44,8 @@ class Finding:
     """It states that all is well, so it is left out if a program reports a problem under the same name."""
     component: str = ""
     """The component that cannot start, if the others may run without it."""
+    is_hardware_fault: bool = False
+    """It does not keep yrnode from trying a start, but may explain why one has failed."""
 
     @classmethod
     def summary(cls, name: str, message: str) -> Finding:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import re
 import shutil
 from collections.abc import Iterable, Mapping
+from dataclasses import replace
 
 from yrnode.programs.base.preflight.command import CommandResult, run_command, run_commands
 from yrnode.programs.base.preflight.finding import UNVERIFIED_ON_HARDWARE, Finding, PreflightContext
@@ -26,9 +27,16 @@ def find_driver_tool(env: Mapping[str, str], name: str) -> str | None:
     return shutil.which(name, path=f"{env.get('PATH', '')}:{TOOL_PATH}")
 
 
+def _get_tool_env(context: PreflightContext) -> Mapping[str, str]:
+    """The PATH of a node or a group may be the only one with the driver's tools."""
+    env = context.host.engine_env
+    paths = (each.get("PATH") for each in (env, *(spec.env for spec in context.specs if spec.device_shares)))
+    return {**env, "PATH": ":".join(dict.fromkeys(filter(None, paths)))}
+
+
 def has_npus(context: PreflightContext) -> bool:
     """Whether this host or container has NPUs."""
-    tool = find_driver_tool(context.host.engine_env, TOOL)
+    tool = find_driver_tool(_get_tool_env(context), TOOL)
     return tool is not None or any((context.root / "dev").glob("davinci[0-9]*"))
 
 
@@ -42,13 +50,13 @@ def check_npus(context: PreflightContext) -> list[Finding]:
     if not has_npus(context):
         return [Finding.not_applicable(NAME, f"no {TOOL} and no /dev/davinci*: ranks run without NPUs")]
     required = get_required_devices(context)
-    path = find_driver_tool(context.host.engine_env, TOOL)
+    path = find_driver_tool(_get_tool_env(context), TOOL)
     if not required:
         return [Finding.not_applicable(NAME, "no rank on this node")]
     if path is None:
         advice = f"mount {TOOL} into the container, as in the deployment guide"
         return [Finding.warning(NAME, f"/dev/davinci* without {TOOL}", f"{TOOL} to check them", advice)]
-    return evaluate_npus(run_command([path, "info"], context.host.engine_env), required, context.node_running)
+    return evaluate_npus(run_command([path, "info"], _get_tool_env(context)), required, context.node_running)
 
 
 def evaluate_npus(result: CommandResult, required: Mapping[int, float], node_running: bool) -> list[Finding]:
@@ -85,7 +93,7 @@ def _evaluate_device(device: NpuDevice, share: float) -> list[Finding]:
         advice = f"see {TOOL} info -t health -i {device.card}, or do not use the device"
         message = f"device {device.number} is {device.health}"
         needed = f"health OK ({UNVERIFIED_ON_HARDWARE})"
-        found.append(create(NAME, message, needed, advice))
+        found.append(replace(create(NAME, message, needed, advice), is_hardware_fault=device.health != "Warning"))
     if device.lacks_memory(share):
         users = ", ".join(device.processes) or "an unknown process"
         message = f"device {device.number}: {device.used_mb} of {device.total_mb} MB used by {users}"
@@ -104,13 +112,13 @@ def check_npu_links(context: PreflightContext) -> list[Finding]:
         return [Finding.not_applicable(LINKS, "no NPUs")]
     if len(context.host.cluster.nodes) == 1:
         return [Finding.not_applicable(LINKS, "this is the only node")]
-    path = find_driver_tool(context.host.engine_env, LINK_TOOL)
+    path = find_driver_tool(_get_tool_env(context), LINK_TOOL)
     devices = sorted(get_required_devices(context))
     if path is None:
         message = f"no {LINK_TOOL}"
         needed = f"{LINK_TOOL} to check them"
         return [Finding.warning(LINKS, message, needed, f"mount {LINK_TOOL} into the container")]
-    results = run_commands([build_link_command(path, device) for device in devices], context.host.engine_env)
+    results = run_commands([build_link_command(path, device) for device in devices], _get_tool_env(context))
     return [evaluate_npu_links(dict(zip(devices, results, strict=True)))]
 
 
@@ -132,4 +140,5 @@ def evaluate_npu_links(results: Mapping[int, CommandResult]) -> Finding:
         return Finding.ok(LINKS, f"{len(statuses)} links up", UNVERIFIED_ON_HARDWARE)
     message = ", ".join(f"device {device}: {status}" for device, status in problems.items())
     advice = f"run {LINK_TOOL} -i {next(iter(problems))} -link -g, and check its cable and switch"
-    return Finding.warning(LINKS, message, f"link status UP ({UNVERIFIED_ON_HARDWARE})", advice)
+    finding = Finding.warning(LINKS, message, f"link status UP ({UNVERIFIED_ON_HARDWARE})", advice)
+    return replace(finding, is_hardware_fault="DOWN" in problems.values())
