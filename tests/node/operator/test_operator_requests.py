@@ -77,10 +77,11 @@ class RequestedNode:
             coordination,  # type: ignore[arg-type]
         )
         self.draining = Draining(RouterAccess(library, unused), self.groups)  # type: ignore[arg-type]
+        self.draining.count_requests = AsyncMock(return_value=0)
         routing = SimpleNamespace(draining=self.draining)
         supervisor = SimpleNamespace(node_state=self.node_state, groups=self.groups, routing=routing)
         identity = DaemonIdentity("n0", "lab", "1", 0.0)
-        self.node = NodeHandle(identity, self.events, unused, supervisor, unused, unused, unused)  # type: ignore[arg-type]
+        self.node = NodeHandle(identity, self.events, unused, supervisor, unused, unused, unused, unused)
 
     async def request(self, verb: str, target: str, dry_run: bool = False) -> dict[str, Any]:
         return await self.node.request_control(verb, target, ROOT, "", dry_run)
