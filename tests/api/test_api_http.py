@@ -268,7 +268,7 @@ async def test_a_drain_has_a_timeout_of_its_own(node, unix):
         ("stop", b'{"target": "worker", "force": true}', 400, "force"),
         ("stop", b'{"target": "nobody"}', 400, 'no component or group "nobody"'),
         ("stop", b" " * 70000, 413, ""),
-        ("stop", b'{"target": "worker", "timeout_s": 1}', 400, "timeout_s"),
+        ("start", b'{"target": "worker", "timeout_s": 1}', 400, "timeout_s"),
         ("drain", b'{"target": "n0", "timeout_s": "5m"}', 400, "timeout_s"),
         ("drain", b'{"target": "n0", "timeout_s": true}', 400, "timeout_s"),
         ("drain", b"[]", 400, "JSON object"),

@@ -110,16 +110,18 @@ def test_a_stop_counts_pending_requests_and_can_wait_for_them(node: Node, target
     node.wait_ready()
 
 
-def test_a_start_cancels_the_drain_of_a_group(node: Node) -> None:
+def test_only_a_start_cancels_the_drain_of_a_group(node: Node) -> None:
     node.wait_members(p="in", d="in")
     assert node.cli("stop", "worker", "--drain", "--yes").returncode == 2
-    busy, pid = PendingRequest(node, D, 300), node.pids()[D]
+    busy, pid = PendingRequest(node, D, 600), node.pids()[D]
     with ThreadPoolExecutor() as pool:
         stop = pool.submit(node.cli, "stop", "d", "--drain", "--yes")
         node.wait("the drain", lambda: node.members()[D] != "in")
+        assert node.cli("resume", "d", "--yes").returncode == 0
+        assert node.status()["cluster_groups"]["d"]["state"] == "draining"
         assert node.cli("start", "d", "--yes").returncode == 0
     assert (stop.result().returncode, "cancelled" in stop.result().stderr) == (1, True)
-    assert busy.tokens() == 300
+    assert busy.tokens() == 600
     node.wait_members(p="in", d="in")
     assert node.pids()[D] == pid
 

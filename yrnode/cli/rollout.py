@@ -26,7 +26,6 @@ from yrnode.policy.revisions import rollout_order
 
 if TYPE_CHECKING:
     from yrnode.interface.commands import RolloutJson
-    from yrnode.interface.control import ControlImpactJson
     from yrnode.interface.revisions import ConfigJson, RolloutPlanJson, TargetJson
     from yrnode.interface.status import StatusJson
 
@@ -132,7 +131,10 @@ class Rollout:
             for target, plan in steps:
                 self._roll_out(target, allow_outage=plan["has_outage"])
             if any(_parse_tier(target) is Tier.ROUTER for target, _ in steps):
-                self._drain_removed_groups()
+                try:
+                    self._drain_removed_groups()
+                except (CommandFailed, UsageError) as e:
+                    self._print(f"not waiting for the requests of removed groups: {e}")
         return {"revision": number, "changed": bool(steps), "steps": [plan for _, plan in steps], "skipped": skipped}
 
     def _print(self, *lines: str) -> None:
@@ -260,8 +262,11 @@ class Rollout:
             self._print(f"{name}: {outcome}; it runs until: yrnode stop {name}{flag}")
 
     def _count_requests(self, group: str) -> int | None:
-        impact: ControlImpactJson = self._client.post("/control/stop", {"target": group, "dry_run": True})
-        return impact.get("unfinished_requests")
+        impact = self._client.post("/control/stop", {"target": group, "dry_run": True})
+        if "unfinished_requests" not in impact:
+            raise CommandFailed("this node's daemon is older than 0.3.0")
+        count: int | None = impact["unfinished_requests"]
+        return count
 
     def _print_progress(self, name: str, plan: RolloutPlanJson, status: StatusJson) -> None:
         if (restarting := f"{name}: restarting") not in self._printed:

@@ -11,7 +11,7 @@ from yrnode.cli.status_details import Details, find_details
 from yrnode.cli.status_summary import format_summary
 from yrnode.cli.status_tables import format_tables, list_tables
 from yrnode.cli.table import print_result
-from yrnode.model.errors import UsageError
+from yrnode.model.errors import CommandFailed, UsageError
 
 if TYPE_CHECKING:
     from yrnode.interface.status import StatusJson
@@ -59,7 +59,7 @@ def _print_details(args: argparse.Namespace, status: StatusJson, client: DaemonC
 
 
 def _find_remote_details(args: argparse.Namespace, status: StatusJson) -> Details | None:
-    """Of a component that exactly one other node has, in a cluster with certificates."""
+    """Of a component that exactly one other node has, if the peer API reaches that node."""
     nodes = status["component_nodes"].get(args.name, ())
     if len(nodes) != 1:
         return None
@@ -68,6 +68,6 @@ def _find_remote_details(args: argparse.Namespace, status: StatusJson) -> Detail
 
     try:
         client = PeerClient(find_running_config(args).cluster, f"status {args.name}", "")
-    except UsageError:
+        return find_details(args.name, client.get(nodes[0], "/status"))
+    except (UsageError, CommandFailed):
         return None
-    return find_details(args.name, client.get(nodes[0], "/status"))

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 from dataclasses import replace
 
-from yrnode.model.limits import DAY_S
 from yrnode.model.spec import ComponentSpec
 from yrnode.programs.base.preflight import (
     accounts,
@@ -147,8 +146,8 @@ def list_start_faults(context: PreflightContext) -> list[str]:
     """Return the findings that may explain a failed start. The runner itself waits for ports and directories."""
     named = list_checks(Stage.START, Stage.QUICK, Stage.REVISION, Stage.FULL)
     checks = [(name, check) for name, check in named if name not in (ports.NAME, directories.NAME)]
-    # With a short timeout, each repetition would leave another blocked thread behind.
-    return [f.line for f in run_concurrently(checks, context, DAY_S) if f.blocks_start or f.is_hardware_fault]
+    found = run_concurrently(checks, context, FULL_TIMEOUT_S)
+    return [f.line for f in found if f.blocks_start or f.is_hardware_fault]
 
 
 def run_all_checks(context: PreflightContext, compare_nodes: HostCheck | None = None) -> list[Finding]:

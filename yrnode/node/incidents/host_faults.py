@@ -24,6 +24,9 @@ async def check_host(
 ) -> None:
     """`create_context`: for a revision. Of the passed runs, only the first after a fault is recorded."""
     targets = {view.spec.rollout_target for view in state.components.values() if _cannot_start(view, state)}
+    if targets and any(outage.ended_at is None for outage in state.mount_outages.values()):
+        # Each run would leave more blocked threads behind.
+        return
     faults: list[str] = []
     for revision in sorted({state.revisions.installed.get(target, "") for target in targets}):
         if context := await asyncio.to_thread(create_context, revision):

@@ -158,14 +158,16 @@ def record_request(
     restart: RestartRequest | None = None,
     rollout: RolloutRequest | None = None,
 ) -> None:
-    """Replace the previous request for the target by one with the next number. Every request ends the drain before
-    a stop. A start or stop also ends a pending restart or rollout."""
+    """Replace the previous request for the target by one with the next number. Every request ends the drain of a
+    node. A start or stop also ends that of a group, and a pending restart or rollout."""
     own = node_state.operator_requests
     stored = node_state.cluster.operator_requests
     previous = own.get(target) or stored.get(target) or OperatorRequest(0)
     keeps_rollout = run is None and (
         restart is None or target in find_requested_rollouts(node_state.create_snapshot(0.0))
     )
+    if run is None and target in node_state.group_layouts:
+        drain_s = drain_s or previous.drain_s
     request = OperatorRequest(
         (previous.seq + 1) % END,
         previous.should_run if run is None else run,
