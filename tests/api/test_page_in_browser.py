@@ -91,12 +91,15 @@ async def test_a_failure_and_the_recovery_are_shown_without_a_reload():
             await tab.run("window.same = 1")
             await tab.until(state_of("rank/serve/0", "ready"))
             await asyncio.to_thread(node.cli, "verify")
-            await tab.until("document.querySelectorAll('.plot').length === 2", 30)
+            await tab.until("document.querySelectorAll('#h-cache-hit-rates + * .plot').length === 2", 30)
             await tab.until(has_headline("serving"))
+            await tab.until(has_text(".traffic .url", "/v1"))
+            await tab.until("Number(document.querySelector('.traffic td + td').textContent) > 0")
             await pictures(tab, "serving")
 
             os.kill(node.pids()["rank/serve/1"], signal.SIGKILL)
             await tab.until(has_text(".past", "rank/serve/1 on n0 was killed by SIGKILL"), 60)
+            await tab.until(has_text(".traffic rect", "serve/2"))
             await tab.run("document.querySelector('.past summary').click()")
             await tab.until(has_text(".past .event", "incident closed"), 120)
             await tab.until(state_of("rank/serve/1", "ready"), 90)
@@ -185,9 +188,7 @@ async def test_the_page_on_a_phone_with_a_keyboard_in_two_languages(node, url):
         await tab.go(url)
         await tab.until("document.documentElement.lang === 'zh-CN'")
         await tab.until("document.getElementById('main').textContent.includes('就绪')")
-        await tab.until(
-            "document.querySelector('summary') && document.querySelectorAll('.plot polyline').length === 3"
-        )
+        await tab.until("document.querySelectorAll('#h-cache-hit-rates + * .plot polyline').length === 3")
         assert await tab.run("document.documentElement.scrollWidth") <= 320
         await picture(tab, "phone-zh")
         # the skip link, the language, the windows of the availability, the first component's checks

@@ -93,7 +93,7 @@ def test_an_alert_names_its_subject_and_its_section_of_the_runbook(name):
 
 
 def list_reasons(expression):
-    return {name for names in re.findall(r'(?:reason|kind)[=!~]+"(.*?)"', expression) for name in names.split("|")}
+    return {name for names in re.findall(r'\b(?:reason|kind)[=!~]+"(.*?)"', expression) for name in names.split("|")}
 
 
 def test_the_reasons_in_expressions_exist():
