@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 
 from yrnode.model.grouping import group_pairs
 from yrnode.model.traffic import STEP_S, STEPS, WINDOW_S, Flow, NodeTraffic, Traffic, sum_traffic
@@ -24,12 +24,12 @@ class TrafficSample:
     cache_usage: float = 0.0
 
 
+@dataclass
 class TrafficHistory:
-    def __init__(self) -> None:
-        self._samples: dict[tuple[str, str], deque[TrafficSample]] = {}
-        """By group and engine, oldest first."""
-        self._steps: dict[str, dict[int, Flow]] = {}
-        """By group and the number of the step, oldest first."""
+    _samples: dict[tuple[str, str], deque[TrafficSample]] = field(default_factory=dict)
+    """By group and engine, oldest first."""
+    _steps: dict[str, dict[int, Flow]] = field(default_factory=dict)
+    """By group and the number of the step, oldest first."""
 
     def add_sample(self, group: str, engine: str, sample: TrafficSample) -> None:
         samples = self._samples.setdefault((group, engine), deque())
