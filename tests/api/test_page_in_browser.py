@@ -189,9 +189,10 @@ async def test_the_page_on_a_phone_with_a_keyboard_in_two_languages(node, url):
         await tab.until("document.documentElement.lang === 'zh-CN'")
         await tab.until("document.getElementById('main').textContent.includes('就绪')")
         await tab.until("document.querySelectorAll('#h-cache-hit-rates + * .plot polyline').length === 3")
+        await tab.until("document.querySelector('.traffic') && document.querySelector('[data-window]')")
         assert await tab.run("document.documentElement.scrollWidth") <= 320
         await picture(tab, "phone-zh")
-        # the skip link, the language, the windows of the availability, the first component's checks
+        # the skip link, the language, the traffic, the windows of the availability, the first component's checks
         for expected in ("skip", "lang"):
             await tab.key("Tab", 9)
             assert await tab.run("document.activeElement.id") == expected
@@ -199,6 +200,8 @@ async def test_the_page_on_a_phone_with_a_keyboard_in_two_languages(node, url):
         assert await tab.run(outline) == "solid"
         await tab.key("Enter", 13, "\r")
         await tab.until("document.documentElement.lang === 'en'")
+        await tab.key("Tab", 9)
+        assert await tab.run("document.activeElement.matches('.traffic .wide')")
         for seconds in ("3600", "86400", "604800", "2592000"):
             await tab.key("Tab", 9)
             assert await tab.run("document.activeElement.dataset.window") == seconds

@@ -34,7 +34,7 @@ function drawTrafficTable({groups, total}) {
   const columns = Object.entries(TRAFFIC_COLUMNS);
   const rows = Object.entries(groups);
   if (rows.length > 1) rows.push([t("total"), total]);
-  return h("div", {class: "wide"}, h("table", {class: "num"},
+  return h("div", {class: "wide", tabindex: "0"}, h("table", {class: "num"},
     h("tr", {}, ["in the last minute", ...columns.map(([, [title]]) => title)].map((title) => h("th", {scope: "col"}, t(title)))),
     rows.map(([name, figures]) => h("tr", {}, h("td", {class: "mono"}, name),
       columns.map(([key, [, format]]) => h("td", {}, figures[key] === null ? "–" : format(figures[key])))))));
