@@ -5,7 +5,7 @@ import zlib
 from dataclasses import dataclass
 
 CORE = "core"
-ROTATION = ("incidents", "changes", "health", "lab")
+ROTATION = ("incidents", "changes", "health", "lab", "stacks-1", "stacks-2", "versions")
 """CI runs one of these after the core. A part joins once it has passed twice in a fresh clone."""
 KINDS = ("ascend", "vllm", "slow", "long")
 """A test is of the first kind that it is marked with, and else fast."""
