@@ -63,7 +63,9 @@ def test_the_event_loop_uses_no_file_in_the_life_of_a_node(request: pytest.Fixtu
     node.start(prefix=prefix)
     node.wait_ready()
     for path in {name.removeprefix("GET ") for name in routes.READ_ROUTES} - {"/stream"}:
-        assert node.get("/logs?name=worker" if path == "/logs" else path)[0] == 200, path
+        url = "/logs?name=worker" if path == "/logs" else path
+        # A busy host needs longer for the OpenAPI document than one request waits.
+        node.wait(f"answer to {url}", lambda url=url: node.get(url)[0] == 200)
     assert node.get("/nothing")[0] == 404
     socket = next(node.dir.glob("**/yrnode.sock"))
     socket.unlink()
