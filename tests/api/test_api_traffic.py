@@ -1,6 +1,5 @@
 """From the readings of engines to the figures of a cluster, and the targets for Prometheus."""
 
-from contextlib import nullcontext
 from pathlib import Path
 
 import pytest
@@ -29,27 +28,28 @@ PREFILL = NodeTraffic({"p": Traffic(Flow(3, 3, first_tokens={"1.0": 2, "3.0": 1}
 DECODE = NodeTraffic({"d": Traffic(Flow(1, 50, 0, 49, 0.98, {"0.2": 1}), 2, 0, 0.3)}, {"d": ((1, 50, 0),)})
 
 
-def write_page(tests, clients):
+def write_page(tests, clients, probes):
     """A test has one token at once. A client has ten, and waits for the first one between 1 and 3 s."""
     return f"""vllm:num_requests_running{{engine="0"}} 0
-vllm:generation_tokens_total{{engine="0"}} {tests + 10 * clients}
-vllm:request_success_total{{engine="0",finished_reason="length"}} {tests + clients}
+vllm:generation_tokens_total{{engine="0"}} {tests + 10 * (clients + probes)}
+vllm:request_success_total{{engine="0",finished_reason="length"}} {tests + clients + probes}
 vllm:request_params_max_tokens_bucket{{engine="0",le="1.0"}} {tests}
-vllm:request_params_max_tokens_bucket{{engine="0",le="10.0"}} {tests + clients}
-vllm:time_to_first_token_seconds_bucket{{engine="0",le="1.0"}} {tests}
-vllm:time_to_first_token_seconds_bucket{{engine="0",le="3.0"}} {tests + clients}
-vllm:time_to_first_token_seconds_bucket{{engine="0",le="+Inf"}} {tests + clients}
+vllm:request_params_max_tokens_bucket{{engine="0",le="10.0"}} {tests + clients + probes}
+vllm:time_to_first_token_seconds_bucket{{engine="0",le="1.0"}} {tests + probes}
+vllm:time_to_first_token_seconds_bucket{{engine="0",le="3.0"}} {tests + clients + probes}
+vllm:time_to_first_token_seconds_bucket{{engine="0",le="+Inf"}} {tests + clients + probes}
 """.encode()
 
 
 def measure(clients, short_requests, routers, kind="vllm-router"):
-    """Each period of the router has a canary, and so many other requests."""
+    """Each period of the router has a canary, a probe with ten tokens, and so many other requests."""
     activity, meter, history = EngineActivity(router_period_s=10), TrafficMeter(), TrafficHistory()
     router = Router(nodes=list("abc"[:routers]), kind=kind) if routers else None
     for period in range(20):
-        page = write_page((1 + short_requests) * period, clients * period)
-        with activity.count_test() if period else nullcontext():
-            pass
+        page = write_page((1 + short_requests) * period, clients * period, probes=period)
+        for tokens in (1, 10) if period else ():
+            with activity.count_test(tokens):
+                pass
         activity.record_reading(parse_engine_metrics(page), 10 * period)
         if sample := meter.measure(activity, *parse_histograms(page, ()), router, 10 * period):
             history.add_sample("g", "rank/g/0", sample)

@@ -33,6 +33,7 @@ class _Test:
     outcomes: float = 1
     readings: float = math.inf
     has_arrived: bool = False
+    is_short: bool = False
 
 
 @dataclass
@@ -76,7 +77,7 @@ class EngineActivity:
     answer in time. `client_errors`: since the last success of a client. `longest_stall_s`: the longest stall that
     ended by itself, over all instances of the component. `is_silent`: the API server has not answered in time.
     `router_period_s`: of the router's test, if that reaches this engine. `rise`: of the counters at the last
-    reading, without this node's tests.
+    reading, without this node's tests, of which `short_tests` were for a single token.
     """
 
     instance: str = ""
@@ -86,6 +87,7 @@ class EngineActivity:
     is_silent: bool = False
     reading: EngineReading | None = None
     rise: Flow = field(default_factory=Flow)
+    short_tests: int = 0
     client_requests: int = 0
     missed_canaries: int = 0
     canary_fails: bool = False
@@ -121,7 +123,7 @@ class EngineActivity:
     @contextmanager
     def count_test(self, max_tokens: int = 1) -> Iterator[None]:
         """Encloses each request that yrnode sends to the engine, so that it is not taken for that of a client."""
-        test = _Test(max_tokens)
+        test = _Test(max_tokens, is_short=max_tokens == 1)
         # Without readings, nothing else would remove the ended ones.
         self._tests = [*(t for t in self._tests if self.reading or t.readings == math.inf), test]
         try:
@@ -198,12 +200,14 @@ class EngineActivity:
             self.client_errors = 0
 
     def _subtract_tests(self, tokens: float, successes: float, errors: float) -> tuple[float, float, float]:
+        short = [test for test in self._tests if test.is_short and test.outcomes]
         # The shares that expire first are used first.
         for test in sorted(self._tests, key=lambda test: test.readings):
             tokens, test.tokens = _cancel_out(tokens, test.tokens)
             successes, test.outcomes = _cancel_out(successes, test.outcomes)
             errors, test.outcomes = _cancel_out(errors, test.outcomes)
             test.readings -= 1
+        self.short_tests = sum(not test.outcomes for test in short)
         self._tests = [test for test in self._tests if test.readings]
         return tokens, successes, errors
 
