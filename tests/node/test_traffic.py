@@ -17,7 +17,7 @@ pytestmark = pytest.mark.long
 @pytest.fixture(scope="module")
 def nodes():
     first = free_everywhere(3, 7)
-    rank = f"model: demo, port: {first + 4}, args: {{fake-token-time: 0.02}}"
+    rank = f"model: demo, port: {first + 4}, args: {{fake-token-time: 0.005}}"
     groups = f"\n  blue: {{{rank}, ranks: {{n0: 1}}}}\n  green: {{{rank}, ranks: {{n1: 1}}}}"
     more = f"router: {{node: n0, script: {FAKE_PROXY}, port: {first + 5}, groups: [blue, green]}}\nspares: [n2]"
     text = cluster_of(3, groups=groups, more=more, first=first).replace("bin: {", "bin: {python: python, ")
@@ -37,7 +37,7 @@ def test_the_tests_of_yrnode_are_no_traffic(nodes):
 
 
 def test_a_node_without_ranks_shows_what_a_client_counts(nodes):
-    (endpoint,) = compare_with_client(nodes["n2"])["endpoints"]
+    (endpoint,) = compare_with_client(nodes["n2"], tokens=32)["endpoints"]
     text = nodes["n2"].cli("status").stdout
     print(text)
     assert re.search(rf"^demo +{endpoint['url']}$", text, re.MULTILINE)

@@ -68,8 +68,8 @@ class TrafficMeter:
         rise = activity.rise
         own_tests = reading.successes - before.successes - rise.requests
         short = histograms.short_requests - old.short_requests - activity.short_tests
-        # Not every kind of request has max_tokens. A test in flight may have taken the tokens of clients.
-        are_all_short = rise.tokens <= rise.requests and not (activity.tests_in_flight and rise.requests > 1)
+        # Not every kind of request has max_tokens. Tokens alone mislead, because tests may take those of clients.
+        are_all_short = rise.tokens <= rise.requests and (rise.requests <= 1 or not histograms.short_requests)
         short = rise.requests if are_all_short else min(max(0.0, short), rise.requests)
         periods = (now - since) / activity.router_period_s
         of_router = self._take_router_requests(short, router, periods) if router else 0.0
