@@ -64,6 +64,7 @@ class Drain:
     target: str
     seq: int
     groups: tuple[str, ...] = field(compare=False)
+    """Not compared, so that a drain keeps its deadline when another of its groups has stopped."""
     timeout_s: float
     reason: str = ""
     restarts: bool = False
