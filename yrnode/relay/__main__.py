@@ -1,0 +1,69 @@
+"""`python -s …/yrnode/relay/__main__.py SETTINGS`: the relay. Its first process only watches the others."""
+
+import asyncio
+import gc
+import json
+import logging
+import multiprocessing
+import resource
+import signal
+import sys
+import traceback
+import warnings
+from multiprocessing.connection import wait
+from pathlib import Path
+
+# This directory is missing where it is the user's own or was named by PYTHONPATH.
+sys.path.append(str(Path(__file__).absolute().parents[2]))
+
+from yrnode.relay.messages import RelaySettings
+from yrnode.relay.quarantine import Quarantine
+from yrnode.relay.server import serve
+
+
+class _PlacesOnly(logging.Formatter):
+    """The messages of aiohttp and of exceptions may quote a request."""
+
+    def format(self, record: logging.LogRecord) -> str:
+        kind, _, trace = record.exc_info or (None, None, None)
+        place = f"{self.formatTime(record)} {record.levelname} {record.name}:{record.lineno}"
+        return f"{place} {kind.__name__ if kind else ''}\n{''.join(traceback.format_tb(trace))}".rstrip()
+
+
+def main(settings: RelaySettings) -> int:
+    logging.basicConfig()
+    logging.root.handlers[0].setFormatter(_PlacesOnly())
+    warnings.simplefilter("ignore")
+    # A core dump would have prompts.
+    resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
+    resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
+    quarantine = Quarantine(settings)
+    gc.freeze()
+
+    def work(control_socket: str) -> None:
+        asyncio.run(serve(settings, quarantine, control_socket))
+
+    def stop(*_: object) -> None:
+        for worker in workers:
+            worker.terminate()
+
+    workers = [multiprocessing.get_context("fork").Process(target=work, args=[s]) for s in settings.list_sockets()]
+    for worker in workers:
+        worker.start()
+    signal.signal(signal.SIGTERM, stop)
+    print(f"relaying {settings.host}:{settings.port} to {settings.router_url}", flush=True)
+    running = {worker.sentinel: worker for worker in workers}
+    while running:
+        ended = wait(running)
+        for worker in [running.pop(sentinel) for sentinel in list(running) if sentinel in ended]:
+            worker.join()
+            if worker.exitcode:
+                print(f"a process of the relay ended with code {worker.exitcode}", flush=True)
+                for other in running.values():
+                    other.kill()
+                return 1
+    return 0
+
+
+if __name__ == "__main__":
+    sys.exit(main(RelaySettings(**json.loads(sys.argv[1]))))

@@ -1,0 +1,74 @@
+"""What the daemon and a relay send each other. A relay outlives upgrades, so keys may only be added.
+
+The daemon connects to the socket of each process, writes a `Board` as one line of JSON, and reads a `RelayReport`.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Literal, TypedDict
+
+NO_ROUTER = "router_unavailable"
+"""The code of the error for a request that does not wait."""
+MAX_MESSAGE_BYTES = 1 << 20
+DepartureCause = Literal["unknown", "raised", "hung", "lost", "other"]
+
+
+@dataclass(frozen=True)
+class RelaySettings:
+    """The argument of the command. The limits are those of `router.relay`, for all processes together."""
+
+    host: str
+    port: int
+    router_url: str
+    run_dir: str
+    processes: int
+    sends_tickets: bool
+    max_wait: float
+    max_waiting: int
+    max_bytes: int
+    max_body: int
+    max_resuming: int
+    hold_headers: float
+    refuse_for: float
+
+    def list_sockets(self) -> list[str]:
+        return [f"{self.run_dir}/{number}.sock" for number in range(self.processes)]
+
+    def divide(self, limit: int) -> int:
+        """Return the share of one process."""
+        return max(1, limit // self.processes)
+
+
+class Departure(TypedDict):
+    """A group has ceased to serve. Without a group, the router has."""
+
+    group: str
+    cause: DepartureCause
+    incident: str
+
+
+class Board(TypedDict):
+    departures: dict[str, Departure]
+    """One is new if the previous board did not have its key."""
+    groups: list[str]
+    """Those in the router. Empty unless it can answer."""
+    is_complete: bool
+    """Every request should get an answer."""
+    has_substitute: bool
+    """The router of another node serves."""
+    refused: list[str]
+    """The fingerprints of the deadly requests of all relays."""
+
+
+class Conviction(TypedDict):
+    fingerprint: str
+    request_id: str
+    client: str
+    incident: str
+
+
+class RelayReport(TypedDict):
+    counts: dict[str, int]
+    """See `RelayCounts`."""
+    convictions: list[Conviction]

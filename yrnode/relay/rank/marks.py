@@ -1,0 +1,47 @@
+"""What a relay and a rank send each other through the router.
+
+A request has a ticket in `vllm_xargs`: a JSON list of VERSION and the step marks so far. A stream has SSE comments:
+
+    : yr1 begin GROUP     a rank has the request, and can replay it
+    : yr1 plain GROUP     a rank has the request, and sends no further marks
+    : yr1 [...]           a step mark: the events before it can be replayed. Only ranks read its content
+    : yr1 end             the answer is complete. It precedes DONE, after which a proxy may pass nothing on
+    : yr1 refuse REASON   the stream cannot continue
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from typing import Any
+
+VERSION = 1
+PREFIX = b": yr%d " % VERSION
+BEGIN = b"begin"
+PLAIN = b"plain"
+END = b"end"
+REFUSE = b"refuse"
+DONE = b"data: [DONE]"
+PATH_SUFFIX = "/completions"
+ARGUMENTS = "vllm_xargs"
+TICKET = "yrnode_ticket"
+GUARD = "yrnode_needs_replay"
+"""Its value is invalid for vLLM, so a rank that would ignore the earlier steps rejects the request."""
+_SERVER_ERROR = re.compile(rb'data: ?\{"error".*"code": ?5\d\d')
+
+
+def format_mark(*words: bytes) -> bytes:
+    return PREFIX + b" ".join(words) + b"\n\n"
+
+
+def create_ticket(steps: bytes | bytearray = b"") -> dict[str, Any]:
+    """`steps`: the step marks, each after a comma."""
+    return {TICKET: f"[{VERSION}{steps.decode()}]", **({GUARD: {}} if steps else {})}
+
+
+def has_ticket(body: Mapping[str, Any]) -> bool:
+    return isinstance(body.get(ARGUMENTS), dict) and TICKET in body[ARGUMENTS]
+
+
+def is_server_error(event: bytes) -> bool:
+    return _SERVER_ERROR.match(event) is not None

@@ -1,0 +1,79 @@
+"""The `--middleware` of vLLM's API server. It changes nothing for a request without a ticket."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Awaitable, Callable
+from typing import Any
+
+from yrnode.relay.rank import marks, switch
+from yrnode.relay.rank.journal import StreamJournal, take_ticket
+from yrnode.relay.rank.replay import CURRENT, Replay, hook_engine
+
+Message = dict[str, Any]
+Receive = Callable[[], Awaitable[Message]]
+Send = Callable[[Message], Awaitable[None]]
+
+
+class Resumption:
+    def __init__(self, app: Callable[[Message, Receive, Send], Awaitable[None]]) -> None:
+        self._app = app
+        self._engine: Any = None
+
+    async def __call__(self, scope: Message, receive: Receive, send: Send) -> None:
+        replay = None
+        received = []
+        if scope.get("method") == "POST" and scope["path"].endswith(marks.PATH_SUFFIX):
+            received.append(await _read_body(receive))
+            replay = self._create_replay(scope, received[0])
+
+        async def receive_again() -> Message:
+            return received.pop() if received else await receive()
+
+        # The next request of a connection may inherit the context of this one.
+        CURRENT.set(replay)
+        await self._app(scope, receive_again, _add_marks(send, replay.journal) if replay else send)
+
+    def _create_replay(self, scope: Message, message: Message) -> Replay | None:
+        """Also removes the ticket from the message."""
+        if marks.TICKET.encode() not in message.get("body", b""):
+            return None
+        try:
+            body = json.loads(message["body"])
+        except (ValueError, RecursionError):
+            return None
+        if self._engine is None:
+            with switch.turning_off_at_errors():
+                switch.read_identity()
+                hook_engine(scope["app"].state.engine_client)
+                self._engine = scope["app"].state.engine_client
+        journal = take_ticket(body)
+        message["body"] = json.dumps(body).encode()
+        return Replay(self._engine, journal) if journal and self._engine is not None else None
+
+
+async def _read_body(receive: Receive) -> Message:
+    """Return it as one message, or the one that the client has left."""
+    messages = [await receive()]
+    while messages[-1].get("more_body"):
+        messages.append(await receive())
+    return {**messages[-1], "body": b"".join(message.get("body", b"") for message in messages)}
+
+
+def _add_marks(send: Send, journal: StreamJournal) -> Send:
+    is_stream = False
+
+    async def send_marked(message: Message) -> None:
+        nonlocal is_stream
+        if message["type"] == "http.response.start":
+            is_stream = any(value.startswith(b"text/event-stream") for _, value in message["headers"])
+            # vLLM reports half an answer as a success when it stops.
+            await send({**message, "status": 503} if journal.is_aborted else message)
+            if is_stream:
+                await send({"type": "http.response.body", "body": journal.begin(), "more_body": True})
+        elif is_stream:
+            await send({**message, "body": journal.mark(message.get("body", b""))})
+        else:
+            await send(message)
+
+    return send_marked

@@ -1,0 +1,125 @@
+"""Give the engine a prompt with the earlier tokens, and pass their steps through vLLM's detokenizer and parsers.
+
+The API server keeps the original request, so token counts, stop strings and split characters stay right.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import copy
+from collections.abc import AsyncGenerator, AsyncIterator
+from contextlib import aclosing
+from contextvars import ContextVar
+from typing import Any
+
+from yrnode.relay.rank import grammar, switch
+from yrnode.relay.rank.journal import StreamJournal
+
+_TURNED_OFF = "resumption has failed on this rank"
+
+
+class Replay:
+    """Of one request of a relay. Most have no earlier steps."""
+
+    def __init__(self, engine: Any, journal: StreamJournal) -> None:
+        self.journal = journal
+        self._engine = engine
+        self._outputs: list[Any] = []
+
+    def extend_request(self, request: Any) -> Any:
+        """Return the request for the engine, or set the journal's refusal."""
+        journal = self.journal
+        tokens = journal.earlier_tokens
+        if journal.is_marked:
+            journal.set_prompt(request.prompt_token_ids)
+        if tokens and not journal.refusal and not self._fits(request):
+            journal.refusal = "the earlier tokens do not fit the model"
+        if journal.refusal or not tokens:
+            return request
+        request = copy.copy(request)
+        request.prompt_token_ids = request.prompt_token_ids + tokens
+        request.sampling_params = params = copy.copy(request.sampling_params)
+        params.extra_args = {**(params.extra_args or {}), grammar.EARLIER_COUNT: {"count": len(tokens)}}
+        state = self._engine.output_processor.request_states[request.request_id]
+        # vLLM 0.18 exits if more tokens come from its cache than the prompt has.
+        state.prompt_len += len(tokens)
+        if not journal.is_marked:
+            # A prefill that ends with a stop token transfers nothing, and a grammar may allow no other one.
+            params._eos_token_id, params.stop_token_ids, params.structured_outputs = None, [], None
+            return request
+        params.max_tokens -= len(tokens)
+        params.min_tokens = max(0, params.min_tokens - len(tokens))
+        for step in journal.earlier_steps:
+            state.detokenizer.update(step, False)
+            self._outputs.append(state.make_request_output(step, None, None, None))
+        return request
+
+    def _fits(self, request: Any) -> bool:
+        tokens = self.journal.earlier_tokens
+        model = self._engine.model_config
+        size = model.get_vocab_size()
+        return (
+            all(type(token) is int and 0 <= token < size for token in tokens)
+            and len(request.prompt_token_ids) + len(tokens) < model.max_model_len
+            and (len(tokens) < request.sampling_params.max_tokens or not self.journal.is_marked)
+        )
+
+    async def follow(self, outputs: AsyncGenerator[Any, None]) -> AsyncIterator[Any]:
+        try:
+            async with aclosing(outputs):
+                async for output in outputs:
+                    earlier, self._outputs = self._outputs, []
+                    if earlier and switch.is_off():
+                        self.journal.refusal = _TURNED_OFF
+                    for replayed in filter(None, earlier):
+                        yield replayed
+                        # A long replay must not stall the other streams.
+                        await asyncio.sleep(0)
+                    with switch.turning_off_at_errors():
+                        self._record(output)
+                    yield output
+        except Exception:
+            if not self.journal.refusal:
+                raise
+
+    def _record(self, output: Any) -> None:
+        journal = self.journal
+        if journal.earlier_tokens and output.num_cached_tokens:
+            output.num_cached_tokens = min(output.num_cached_tokens, len(output.prompt_token_ids))
+        for step in output.outputs:
+            # The sample proxy would continue a preempted request with another prompt.
+            is_preempted = journal.is_marked and step.stop_reason == "recomputed"
+            journal.add_step(step.token_ids, "abort" if is_preempted else step.finish_reason)
+
+
+CURRENT: ContextVar[Replay | None] = ContextVar("replay", default=None)
+
+
+def hook_engine(engine: Any) -> None:
+    generate = engine.generate
+    submit = engine.engine_core.add_request_async
+    # Ray starts engines without the plug-in.
+    moves_grammar = grammar.is_registered() and engine.vllm_config.parallel_config.data_parallel_backend != "ray"
+
+    def generate_with_replay(*args: Any, **kwargs: Any) -> Any:
+        outputs = generate(*args, **kwargs)
+        if (replay := CURRENT.get()) is None:
+            return outputs
+        if not moves_grammar and any(getattr(arg, "structured_outputs", None) for arg in (*args, *kwargs.values())):
+            replay.journal.is_marked = False
+        return replay.follow(outputs)
+
+    async def submit_with_replay(request: Any, *args: Any, **kwargs: Any) -> Any:
+        if replay := CURRENT.get():
+            try:
+                request = replay.extend_request(request)
+            except Exception as e:
+                switch.turn_off(e)
+                replay.journal.refusal = _TURNED_OFF if replay.journal.earlier_tokens else ""
+            if replay.journal.refusal:
+                await engine.abort(request.request_id, internal=True)
+                raise ValueError(replay.journal.refusal)
+        return await submit(request, *args, **kwargs)
+
+    engine.generate = generate_with_replay
+    engine.engine_core.add_request_async = submit_with_replay

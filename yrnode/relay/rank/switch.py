@@ -1,0 +1,58 @@
+"""The files through which the daemon and the copy of this folder in a rank's working directory communicate."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import traceback
+import zlib
+from collections.abc import Iterator
+from functools import cache
+from pathlib import Path
+
+SETTINGS_FILE = "resumption.json"
+OFF_FILE = "resumption.off"
+"""Has the reason why the rank serves without resumption."""
+_WORKING_DIR = Path(__file__).absolute().parents[2]
+_WEIGHTS = (".safetensors", ".bin", ".pt", ".gguf")
+_SAMPLE_BYTES = 4096
+
+
+def is_off() -> bool:
+    return os.path.exists(_WORKING_DIR / OFF_FILE)
+
+
+def turn_off(error: Exception) -> None:
+    """The message of the error is left out, because it may quote a request."""
+    place = traceback.extract_tb(error.__traceback__)[-1]
+    with contextlib.suppress(OSError):
+        (_WORKING_DIR / OFF_FILE).write_text(f"{type(error).__name__} in {Path(place.filename).name}:{place.lineno}")
+
+
+@contextlib.contextmanager
+def turning_off_at_errors() -> Iterator[None]:
+    """An exception of this package must not reach vLLM."""
+    try:
+        yield
+    except Exception as e:
+        turn_off(e)
+
+
+@cache
+def read_identity() -> tuple[str, int]:
+    """Return the rank's group, and a checksum of its weights."""
+    settings = json.loads((_WORKING_DIR / SETTINGS_FILE).read_text())
+    return settings["group"], sample_weights(settings["model"], settings["revision"])
+
+
+def sample_weights(model: str, revision: str) -> int:
+    """Paths and times of equal weights differ between machines, and reading all of them would take minutes."""
+    files = [path for path in (Path(model), *sorted(Path(model).glob("*"))) if path.suffix in _WEIGHTS]
+    checksum = 0 if files else zlib.crc32(f"{model} {revision}".encode())
+    for path in files:
+        with path.open("rb") as file:
+            for quarter in (1, 2, 3):
+                file.seek(path.stat().st_size * quarter // 4)
+                checksum = zlib.crc32(file.read(_SAMPLE_BYTES), checksum)
+    return checksum

@@ -1,0 +1,145 @@
+"""One process of the relay: it accepts clients, and answers the daemon."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import ctypes
+import gc
+import json
+import signal
+import socket
+import time
+
+import aiohttp
+from aiohttp import web
+
+from yrnode.relay.attempt import pass_through
+from yrnode.relay.client import RelayClient, RelayError
+from yrnode.relay.context import RelayContext
+from yrnode.relay.delivery import RelayDelivery
+from yrnode.relay.messages import MAX_MESSAGE_BYTES, RelaySettings
+from yrnode.relay.quarantine import Quarantine
+
+CLIENT_TIMEOUT_S = 60
+"""For a client that neither sends its body nor reads its answer."""
+LINGER_S = 2.0
+"""At a stop, a connection must be idle for this long, or its next request may be on the way."""
+ROUTER_IDLE_S = 2.0
+"""uvicorn closes an idle connection after 5 s."""
+PERIOD_S = 0.25
+MIN_PEAK = 50
+BACKLOG = 4096
+READ_BUFFER_BYTES = 1 << 16
+
+
+class RelayServer:
+    def __init__(self, context: RelayContext) -> None:
+        self._context = context
+        self._held_bytes = 0
+        self._active = 0
+        self._peak = 0
+        self._answered_at = 0.0
+        self._is_stopping = False
+
+    async def run(self, control_socket: str) -> None:
+        """Until SIGTERM, and then until the last request has ended."""
+        app = web.Application()
+        app.router.add_route("*", "/{path:.*}", self._handle_request)
+        app.on_response_prepare.append(self._close_if_leaving)
+        runner = web.AppRunner(app, access_log=None, handler_cancellation=True, auto_decompress=False)
+        await runner.setup()
+        site = web.SockSite(runner, _listen(self._context.settings), backlog=BACKLOG)
+        await site.start()
+        asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, setattr, self, "_is_stopping", True)
+        async with await asyncio.start_unix_server(self._answer_daemon, control_socket, limit=MAX_MESSAGE_BYTES):
+            while not self._is_stopping:
+                await asyncio.sleep(PERIOD_S)
+                self._return_memory()
+            await site.stop()
+            while self._active or time.monotonic() - self._answered_at < LINGER_S:  # noqa: ASYNC110
+                await asyncio.sleep(PERIOD_S)
+        await runner.cleanup()
+
+    async def _handle_request(self, request: web.Request) -> web.StreamResponse:
+        context = self._context
+        self._active += 1
+        sizes: list[int] = []
+        try:
+            sends_tickets = context.settings.sends_tickets
+            client = RelayClient(request, await self._read_body(request, sizes), sends_tickets=sends_tickets)
+        except RelayError as e:
+            context.counts["refused"] += 1
+            return e.create_response()
+        else:
+            return await (
+                RelayDelivery(context, client).run() if client.may_repeat else pass_through(context.http, client)
+            )
+        finally:
+            self._active -= 1
+            self._held_bytes -= sum(sizes)
+            self._answered_at = time.monotonic()
+
+    async def _read_body(self, request: web.Request, sizes: list[int]) -> bytes:
+        """`sizes` gets what has been added to the held bytes."""
+        settings = self._context.settings
+        body = bytearray()
+        while max(len(body), request.content_length or 0) <= settings.max_body:
+            if request.content.at_eof():
+                return bytes(body)
+            try:
+                data = request.content.read_nowait() or await asyncio.wait_for(
+                    request.content.readany(), CLIENT_TIMEOUT_S
+                )
+            except asyncio.TimeoutError:
+                raise RelayError(408, "body_timeout", "the body of the request did not arrive") from None
+            if self._held_bytes + len(data) > max(settings.divide(settings.max_bytes), settings.max_body):
+                raise RelayError(503, "too_many_bytes", "the relay has no room for the request")
+            self._held_bytes += len(data)
+            sizes.append(len(data))
+            body += data
+        raise RelayError(413, "body_too_large", f"the request has more than {settings.max_body} bytes")
+
+    async def _close_if_leaving(self, _: web.Request, response: web.StreamResponse) -> None:
+        if self._is_stopping:
+            response.force_close()
+            response.headers["Connection"] = "close"
+
+    async def _answer_daemon(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        with contextlib.closing(writer), contextlib.suppress(ValueError, ConnectionError):
+            self._context.news.update(json.loads(await reader.readline()))
+            writer.write(json.dumps(self._context.build_report()).encode() + b"\n")
+
+    def _return_memory(self) -> None:
+        """After a peak, glibc keeps what was freed."""
+        self._peak = max(self._peak, self._active)
+        if self._peak >= max(MIN_PEAK, 10 * self._active):
+            self._peak = 0
+            asyncio.get_running_loop().call_later(2 * ROUTER_IDLE_S + 1, _trim_heap)
+
+
+def _trim_heap() -> None:
+    gc.collect()
+    with contextlib.suppress(AttributeError):
+        ctypes.CDLL(None).malloc_trim(0)
+
+
+def _listen(settings: RelaySettings) -> socket.socket:
+    family = socket.AF_INET6 if ":" in settings.host else socket.AF_INET
+    listener = socket.create_server((settings.host, settings.port), family=family, reuse_port=settings.processes > 1)
+    # The kernel then closes a connection whose client does not read.
+    listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, CLIENT_TIMEOUT_S * 1000)
+    return listener
+
+
+async def serve(settings: RelaySettings, quarantine: Quarantine, control_socket: str) -> None:
+    async with aiohttp.ClientSession(
+        settings.router_url,
+        connector=aiohttp.TCPConnector(limit=0, keepalive_timeout=ROUTER_IDLE_S),
+        timeout=aiohttp.ClientTimeout(),
+        cookie_jar=aiohttp.DummyCookieJar(),
+        auto_decompress=False,
+        skip_auto_headers=("Accept", "Accept-Encoding", "Content-Type", "User-Agent"),
+        read_bufsize=READ_BUFFER_BYTES,
+    ) as http:
+        await RelayServer(RelayContext(settings, quarantine, http)).run(control_socket)
