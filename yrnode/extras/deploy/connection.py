@@ -1,0 +1,132 @@
+"""One connection to the agent on a host, through the system's ssh."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import getpass
+import json
+import re
+import shlex
+import subprocess
+import sys
+import tempfile
+import threading
+from collections.abc import Callable
+from pathlib import Path
+from typing import IO, Any, cast
+
+from yrnode.extras.deploy.on_host import agent
+from yrnode.model.errors import CommandFailed
+
+_EXIT_SSH = 255
+_EXIT_NO_ROOT = 77
+_SSH_OPTIONS = ("-T", "-oConnectTimeout=20", "-oServerAliveInterval=15")
+CLOSE_TIMEOUT_S = 10.0
+_logins = threading.Semaphore(8)
+"""By default, the sshd of a jump host drops connections beyond ten that have not logged in."""
+
+
+class AgentConnection:
+    """`target`: for ssh, or empty for this machine. `python`: is tried first. Each failure is a CommandFailed."""
+
+    def __init__(self, target: str, python: str, *, as_root: bool = True) -> None:
+        self._target = target
+        self._python = python
+        self._as_root = as_root
+        self._process: subprocess.Popen[bytes] | None = None
+        self._is_closed = False
+        self.user = ""
+        self.address = ""
+        """The host's end of the connection."""
+
+    def open(self) -> bool:
+        """Return False if ssh or sudo may have a question for the operator."""
+        try:
+            with _logins:
+                self._start("", "-oBatchMode=yes")
+        except CommandFailed as e:
+            if sys.stdin.isatty() and any(text in str(e) for text in ("Permission denied", "Host key", "sudo")):
+                return False
+            raise
+        return True
+
+    def open_interactively(self) -> None:
+        try:
+            self._start("")
+        except CommandFailed:
+            if self._process is None or self._process.returncode != _EXIT_NO_ROOT:
+                raise
+            self._start(_ask_password())
+
+    def _start(self, password: str, *options: str) -> None:
+        source = Path(agent.__file__)
+        argv = ["sh", "-c", source.with_name("bootstrap.sh").read_text(), "sh", "root" if self._as_root else "user"]
+        if self._target:
+            argv = ["ssh", *_SSH_OPTIONS, *options, "--", self._target, shlex.join(argv)]
+        if self._is_closed:
+            raise CommandFailed("cancelled")
+        self._errors = tempfile.TemporaryFile()  # noqa: SIM115  open as long as the process
+        self._process = subprocess.Popen(argv, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=self._errors)
+        self.user, ends = self._exchange(f"{self._python}\n{password}\n{json.dumps(source.read_text())}\n".encode())
+        self.address = "".join(ends.split()[2:3])
+
+    def call(
+        self,
+        function: Callable[..., object],
+        *arguments: object,
+        data: bytes = b"",
+        on_line: Callable[[str], None] | None = None,
+    ) -> Any:
+        """Call a function of the agent. `data` is its last argument."""
+        request = json.dumps([function.__name__, arguments, len(data)], default=str)
+        return self._exchange(f"{request}\n".encode(), data, on_line)
+
+    def _exchange(self, request: bytes, data: bytes = b"", on_line: Callable[[str], None] | None = None) -> Any:
+        process = cast("subprocess.Popen[bytes]", self._process)
+        requests, replies = cast("tuple[IO[bytes], IO[bytes]]", (process.stdin, process.stdout))
+        with contextlib.suppress(BrokenPipeError):
+            requests.writelines((request, data))
+            requests.flush()
+        for line in replies:
+            match json.loads(line[len(agent.PREFIX) :]) if line.startswith(agent.PREFIX.encode()) else None:
+                case {"result": result}:
+                    return result
+                case {"error": error}:
+                    raise CommandFailed(error)
+                case {"line": text} if on_line:
+                    on_line(text)
+        raise CommandFailed(self._explain_exit(process.wait()))
+
+    def _explain_exit(self, code: int) -> str:
+        self._errors.seek(0)
+        errors = self._errors.read().decode(errors="replace")
+        reason = get_last_line(errors).rstrip(".") or f"the connection ended with code {code}"
+        if code == _EXIT_NO_ROOT:
+            return f"its user is not root, and sudo fails: {reason}; log in as root, or as a user with sudo"
+        if "IDENTIFICATION HAS CHANGED" in errors:
+            return "its host key differs from that in known_hosts; find out why before you replace the entry"
+        return f"{reason}; try: ssh {shlex.quote(self._target)}" if code == _EXIT_SSH else reason
+
+    def close(self) -> None:
+        """Wait until the agent has removed its temporary files."""
+        self._is_closed = True
+        if self._process is None or self._process.stdin is None:
+            return
+        with contextlib.suppress(OSError):
+            self._process.stdin.close()
+        try:
+            self._process.wait(CLOSE_TIMEOUT_S)
+        except subprocess.TimeoutExpired:
+            self._process.kill()
+        self._errors.close()
+
+
+@functools.cache
+def _ask_password() -> str:
+    return getpass.getpass("password for sudo on the hosts: ")
+
+
+def get_last_line(text: str) -> str:
+    """Docker's hint at its help does not count."""
+    return re.sub(r"\n(See|Run) '.* --help'.*$", "", text.strip()).strip().rpartition("\n")[2].strip()

@@ -1,0 +1,86 @@
+"""Look at hosts, write a cluster file for them, and try it with their checks."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from functools import partial
+from pathlib import Path
+
+from yrnode.config.validation import RESERVED_NAMES
+from yrnode.extras.deploy.findings import compare_inspections, merge_findings
+from yrnode.extras.deploy.fleet import run_on_all
+from yrnode.extras.deploy.machine import StagedMachine
+from yrnode.extras.deploy.on_host.inspection import Inspection, InspectionRequest, inspect_node, parse_for_host
+from yrnode.extras.deploy.on_host.survey import Survey, SurveyRequest, survey_host
+from yrnode.extras.deploy.recommendation import (
+    Choices,
+    choose_addresses,
+    choose_shape,
+    fill_example,
+    write_recommendation,
+)
+from yrnode.model.text import sanitize_text
+from yrnode.programs.base.preflight.finding import Finding, Severity
+
+
+@dataclass(frozen=True)
+class Draft:
+    text: str
+    notes: list[str]
+    blockers: list[Finding]
+
+
+def name_nodes(targets: Sequence[str]) -> list[str]:
+    """The short host names, or else numbers."""
+    names = [re.split("[.:]", re.split("[@/]", target)[-1])[0] for target in targets]
+    is_usable = all(re.fullmatch(r"[A-Za-z][\w-]{0,62}", name) and name not in RESERVED_NAMES for name in names)
+    return names if is_usable and len(set(names)) == len(names) else [f"n{n + 1}" for n in range(len(names))]
+
+
+def draft_file(machines: Sequence[StagedMachine], choices: Choices, example: str) -> Draft:
+    """`example`: its text, if the operator has named one."""
+    surveys = run_on_all(machines, lambda machine: _survey_machine(machine, choices))
+    addresses = choose_addresses(surveys, {m.name: m.connection.address for m in machines}, choices.address)
+    nodes = {name: {"address": address} for name, address in addresses.items()}
+    for machine in machines:
+        if machine.target not in ("", addresses[machine.name]):
+            nodes[machine.name]["ssh"] = machine.target
+    if example:
+        text = fill_example(example, list(nodes.values()), surveys[machines[0].name], choices)
+        return Draft(text, ['look through the values that are marked "change"'], _find_blockers(machines, text))
+    shape = choose_shape([survey for name, survey in surveys.items() if name not in choices.spares], choices)
+    notes = [f"tensor_parallel is {shape.tensor_parallel} ({shape.note})"]
+    write = partial(write_recommendation, nodes, surveys, choices, shape)
+    blockers = _find_blockers(machines, write(""))
+    remaining = blockers and _find_blockers(machines, write("a trial"))
+    if of_cache := [finding for finding in blockers if finding not in remaining]:
+        notes += (f"no external KV cache: {finding.line}" for finding in of_cache)
+    return Draft(write(sanitize_text(of_cache[0].line.partition(";")[0]) if of_cache else ""), notes, remaining)
+
+
+def _survey_machine(machine: StagedMachine, choices: Choices) -> Survey:
+    survey = machine.call(
+        survey_host, SurveyRequest(Path(choices.model), machine.connection.user, bool(machine.container))
+    )
+    # A path in the file would hide the program that the operator has named.
+    return replace(
+        survey, programs={k: p for k, p in survey.programs.items() if Path(p).name not in machine.programs}
+    )
+
+
+def _find_blockers(machines: Sequence[StagedMachine], text: str) -> list[Finding]:
+    parse_for_host(text, "the new cluster file")
+    # The certificates do not exist yet.
+    text = re.sub(r"(?m)^  tls: .*\n", "", text)
+
+    def inspect(machine: StagedMachine) -> Inspection:
+        request = InspectionRequest(
+            text, machine.name, {}, machine.programs, bool(machine.container), is_quick=True, is_draft=True
+        )
+        return machine.call(inspect_node, request)
+
+    inspections = run_on_all(machines, inspect)
+    findings = merge_findings((machine, inspections[machine.name].findings) for machine in machines)
+    return [f for f in (*findings, *compare_inspections(inspections)) if f.severity is Severity.BLOCKER]

@@ -1,0 +1,68 @@
+"""Join the findings of several hosts, and compare the hosts."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from dataclasses import replace
+
+from yrnode.explain.status.node_differences import find_odd_nodes
+from yrnode.extras.deploy.bundles import format_download_command
+from yrnode.extras.deploy.fleet import format_by_node
+from yrnode.extras.deploy.machine import StagedMachine
+from yrnode.extras.deploy.on_host.inspection import Inspection
+from yrnode.model.grouping import group_pairs
+from yrnode.programs import node_differences
+from yrnode.programs.base.preflight import programs
+from yrnode.programs.base.preflight.finding import Finding, Severity
+from yrnode.programs.vllm.preflight import yuanrong_backend
+
+MAX_DIFFERENCES = 5
+"""Of one node. A wrong model has hundreds."""
+_SOURCES = {
+    "bin.etcd": "get 3.5.3 or later for {machine} from github.com/etcd-io/etcd, and pass --program etcd=FILE",
+    "bin.vllm_router": "run {download}, and pass --program vllm-router=DIR",
+    "bin.keepalived": "install the distribution's package keepalived on the host",
+    "bin.nft": "install the distribution's package nftables on the host",
+    "bin.dscli": "pip install openyuanrong-datasystem beside vLLM, or write datasystem: false",
+    "bin.vllm": "install vllm-ascend, write its path as bin.vllm, or pass --image",
+}
+_OF_IMAGE = (yuanrong_backend.ASCEND, yuanrong_backend.SDK, yuanrong_backend.PAIR, "transformers", "bin.dscli")
+
+
+def merge_findings(hosts: Iterable[tuple[StagedMachine, Iterable[Finding]]]) -> list[Finding]:
+    """The warnings and blockers. Each message begins with the nodes that have it."""
+    nodes = group_pairs(
+        (_advise(finding, machine), machine.name)
+        for machine, findings in hosts
+        for finding in findings
+        if finding.severity in (Severity.WARNING, Severity.BLOCKER) and finding.name != node_differences.NAME
+    )
+    return [
+        Finding(f.name, f.severity, f"{', '.join(names)}: {f.line}", command=f.command) for f, names in nodes.items()
+    ]
+
+
+def _advise(finding: Finding, machine: StagedMachine) -> Finding:
+    subject = finding.message.partition(":")[0] if finding.name == programs.NAME else finding.name
+    advice = finding.advice
+    if subject in _SOURCES and finding.message.endswith("in PATH"):
+        download = format_download_command("vllm-router", machine.platform)
+        advice = _SOURCES[subject].format(machine=machine.platform.machine, download=download)
+    if machine.container and subject in _OF_IMAGE:
+        advice = f"this cannot be mounted, so it needs an image of your own: {advice}"
+    if machine.container and machine.container.is_running and finding.name == "models":
+        advice = "if the host has it, drain the node and stop its container: only a new one gets new mounts"
+    return replace(finding, message=finding.message.replace(f"{machine.stage}/files", ""), advice=advice)
+
+
+def compare_inspections(hosts: Mapping[str, Inspection]) -> list[Finding]:
+    facts = {name: dict(host.facts) for name, host in hosts.items()}
+    files = sorted({(model, file) for host in hosts.values() for model in host.models for file in host.models[model]})
+    for name, host in hosts.items():
+        facts[name] |= {f"{m}/{file}": host.models[m].get(file, "missing") for m, file in files if m in host.models}
+    shown = []
+    for name, lines in group_pairs(find_odd_nodes(facts)).items():
+        more = [f"{len(lines) - MAX_DIFFERENCES} more differences"] if lines[MAX_DIFFERENCES:] else []
+        shown += [(name, line) for line in lines[:MAX_DIFFERENCES] + more]
+    found = [Finding.blocker(node_differences.NAME, line) for line in format_by_node(shown)]
+    return found or [Finding.ok(node_differences.NAME, f"{len(hosts)} hosts checked and compared, no differences")]

@@ -1,0 +1,97 @@
+"""Work on many hosts at once, and name each one that fails."""
+
+from __future__ import annotations
+
+import contextlib
+import re
+import resource
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from typing import Protocol, TypeVar
+
+from yrnode.config.cluster import SSH_PATTERN
+from yrnode.extras.deploy.machine import StagedMachine
+from yrnode.extras.deploy.on_host import agent
+from yrnode.model.errors import CommandFailed, SeveralFailures, UsageError
+from yrnode.model.grouping import group_pairs
+
+MAX_PARALLEL = 64
+MAX_HOSTS = 1000
+
+
+class Named(Protocol):
+    name: str
+
+
+H = TypeVar("H", bound=Named)
+T = TypeVar("T")
+
+
+class HostsFailed(SeveralFailures):
+    """`problems`: pairs of a node and a cause."""
+
+    def __init__(self, problems: Iterable[tuple[str, str]]) -> None:
+        super().__init__(*format_by_node(problems))
+
+
+def format_by_node(pairs: Iterable[tuple[str, str]]) -> list[str]:
+    """One line for each text, with all nodes that have it."""
+    nodes = group_pairs((text, node) for node, text in dict.fromkeys(pairs))
+    return [f"{', '.join(names)}: {text}" for text, names in nodes.items()]
+
+
+def run_on_all(hosts: Sequence[H], work: Callable[[H], T]) -> dict[str, T]:
+    """Return the results by node. Raises HostsFailed after all have ended."""
+    pool = ThreadPoolExecutor(MAX_PARALLEL)
+    try:
+        futures = {host.name: pool.submit(work, host) for host in hosts}
+        errors = {name: future.exception() for name, future in futures.items()}
+    finally:
+        # After Ctrl-C, the threads end when their connections are closed.
+        pool.shutdown(wait=False, cancel_futures=True)
+    if problems := [(name, str(error)) for name, error in errors.items() if isinstance(error, CommandFailed)]:
+        raise HostsFailed(problems)
+    return {name: future.result() for name, future in futures.items()}
+
+
+@contextlib.contextmanager
+def connect_all(machines: Sequence[StagedMachine]) -> Iterator[None]:
+    # Each connection takes three descriptors.
+    resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
+    try:
+        is_open = run_on_all(machines, lambda machine: machine.connection.open())
+        # One at a time, and in the thread that gets Ctrl-C.
+        for machine in (machine for machine in machines if not is_open[machine.name]):
+            try:
+                machine.connection.open_interactively()
+            except CommandFailed as e:
+                raise HostsFailed([(machine.name, str(e))]) from None
+        run_on_all(machines, lambda machine: machine.connection.call(agent.open_stage, machine.stage))
+        yield
+    finally:
+        run_on_all(machines, lambda machine: machine.connection.close())
+
+
+def expand_hosts(text: str) -> list[str]:
+    """`a,npu[08-10,12]` is a, npu08, npu09, npu10 and npu12."""
+    hosts: list[str] = []
+    ahead = re.split(r"[,\s]+(?![^\[]*\])", text.strip())
+    while ahead:
+        word = ahead.pop(0)
+        if found := re.search(r"\[(\d{1,6}(-\d{1,6})?(,\d{1,6}(-\d{1,6})?)*)\]", word, re.ASCII):
+            ahead[:0] = (word.replace(found[0], number, 1) for number in _expand_numbers(found[1]))
+        elif not re.fullmatch(SSH_PATTERN, word):
+            raise UsageError(f"{word!r} is no host; write names such as npu1,admin@npu2 or 'npu[1-8]'")
+        else:
+            hosts.append(word)
+        if len(hosts) + len(ahead) > MAX_HOSTS:
+            raise UsageError(f"{text!r} has more than {MAX_HOSTS} hosts")
+    return hosts
+
+
+def _expand_numbers(text: str) -> Iterator[str]:
+    for part in text.split(","):
+        first, _, last = part.partition("-")
+        if not (numbers := range(int(first), int(last or first) + 1)):
+            raise UsageError(f"[{part}] has no host; write the lower number first")
+        yield from (str(number).zfill(len(first)) for number in numbers)

@@ -1,0 +1,149 @@
+"""A host with this version of yrnode. Until `install`, new files are on a stage that ends with the connection."""
+
+from __future__ import annotations
+
+import hashlib
+import platform
+import sys
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, TypeVar, get_type_hints
+
+from pydantic import TypeAdapter
+from pydantic_core import to_json
+
+from yrnode import __version__
+from yrnode.config.paths import INSTALL_DIR, PROGRAMS_DIR
+from yrnode.extras.deploy.bundles import YRNODE, Bundle, Bundles
+from yrnode.extras.deploy.connection import AgentConnection, get_last_line
+from yrnode.extras.deploy.container import Container, copy_with_libraries, find_container
+from yrnode.extras.deploy.on_host import agent
+from yrnode.extras.deploy.shell import ProgramFailed, Shell
+from yrnode.extras.deploy.wheels import Platform
+from yrnode.model.errors import CommandFailed
+
+T = TypeVar("T")
+MOUNTED_PROGRAMS = ("etcd", "keepalived", "nft")
+"""They are taken from the host if the image lacks them."""
+_DESCRIBE_PYTHON = 'YRNODE_PYTHON=$1; python=$(find_python); version_of "$python"; uname -m; echo "$python"'
+
+
+@dataclass(frozen=True)
+class Supplies:
+    """The operator's options for all hosts."""
+
+    bundles: Bundles
+    python: str = ""
+    image: str = ""
+    container_options: Sequence[str] = ()
+
+
+class StagedMachine:
+    """`name`: that of its node. `target`: for ssh, or empty for this machine."""
+
+    def __init__(self, name: str, target: str, supplies: Supplies, *, as_root: bool = True) -> None:
+        self.name = name
+        self.target = target
+        self.supplies = supplies
+        self.connection = AgentConnection(target, supplies.python, as_root=as_root)
+        self.host = Shell(self.connection)
+        self.shell = self.host
+        """Where yrnode runs."""
+        self.container: Container | None = None
+        self.platform = Platform("{}.{}".format(*sys.version_info), platform.machine())
+        self.stage = INSTALL_DIR / "stage"
+        self.homes: dict[str, Path] = {}
+        """By program, its directory after the installation."""
+        self._staged: dict[str, Path] = {}
+
+    @property
+    def python(self) -> Path:
+        return self._locate(YRNODE).with_name("python") if self.homes else Path(sys.executable)
+
+    @property
+    def programs(self) -> dict[str, Path]:
+        """Where the copied ones are now."""
+        return {name: self._locate(name) for name in self.homes if name != YRNODE}
+
+    def _locate(self, name: str) -> Path:
+        return self._staged.get(name, self.homes[name]) / "bin" / name
+
+    def prepare(self, files: Sequence[Path], directories: Sequence[Path] = ()) -> None:
+        """Put what the host lacks on the stage. A container gets `files` and `directories`."""
+        supplies = self.supplies
+        self.container = find_container(self.host, supplies.image, supplies.container_options)
+        if self.container:
+            self.shell = self.container.enter(files, directories)
+        version, machine, python = self.shell.run_setup(_DESCRIBE_PYTHON, supplies.python).splitlines()
+        self.platform = Platform(version, machine)
+        for bundle in supplies.bundles.build(self.platform):
+            if directory := self._reserve(bundle.name, f"{bundle.digest} {python}"):
+                self._unpack(bundle, python, directory)
+        if self.container:
+            self._copy_host_programs()
+        for name in self._staged.keys() - {YRNODE}:
+            try:
+                self.shell.run("env", self._locate(name), "--help" if name == "vllm-router" else "--version")
+            except ProgramFailed as e:
+                raise CommandFailed(f"the copy of {name} does not run on {machine}: {e}") from None
+
+    def _reserve(self, name: str, content: str) -> Path | None:
+        """Return a directory on the stage, unless this content is installed."""
+        digest = hashlib.sha256(content.encode()).hexdigest()[:12]
+        prefix = f"venvs/{__version__}" if name == YRNODE else f"programs/{name}"
+        self.homes[name] = INSTALL_DIR / f"{prefix}-{digest}"
+        if not self.host.list_existing(self.homes[name]):
+            self._staged[name] = self.stage / name
+        return self._staged.get(name)
+
+    def _unpack(self, bundle: Bundle, python: str, directory: Path) -> None:
+        """Without pip, whose scripts would have the path of the stage."""
+        program = bundle.files[0]
+        if entry := bundle.entry:
+            self.shell.run(python, "-I", "-B", "-m", "venv", "--without-pip", directory)
+            for archive in bundle.files:
+                self.connection.call(
+                    agent.unzip, directory / f"lib/python{self.platform.python}/site-packages", data=archive
+                )
+            code = f"import sys; from {entry.module} import {entry.attr} as main; sys.exit(main())"
+            movable = f'#!/bin/sh\nexec "$(dirname "$(readlink -f "$0")")/python" -I -c "{code}" "$@"\n'
+            # The packages recognize a daemon by the name of its script.
+            program = (
+                f"#!{self.homes[YRNODE]}/bin/python -I\n{code}\n" if bundle.name == YRNODE else movable
+            ).encode()
+        self.connection.call(agent.write, directory / "bin" / bundle.name, 0o755, data=program)
+
+    def _copy_host_programs(self) -> None:
+        script = 'for name; do command -v "$name" >/dev/null || echo "$name"; done'
+        for name in self.shell.run_setup(script, *MOUNTED_PROGRAMS).split():
+            program = self.connection.call(agent.which, name)
+            is_needed = program and name not in self.homes and not self.host.list_existing(PROGRAMS_DIR / name)
+            if is_needed and (directory := self._reserve(name, self.host.run("sha256sum", program))):
+                copy_with_libraries(self.host, program, directory)
+
+    def put(self, name: str, content: bytes, mode: int = 0o600) -> Path:
+        """Write a file on the stage."""
+        self.connection.call(agent.write, self.stage / name, mode, data=content)
+        return self.stage / name
+
+    def call(self, function: Callable[[Any], T], request: object) -> T:
+        """Call a function of `on_host/` where yrnode runs."""
+        file = self.put("request.json", to_json(request))
+        output = self.shell.run(self.python, "-I", "-m", f"{__package__}.on_host", function.__name__, file)
+        result: T = TypeAdapter(get_type_hints(function)["return"]).validate_json(get_last_line(output))
+        return result
+
+    def list_new_programs(self) -> list[str]:
+        links = {name: self.connection.call(agent.read_link, PROGRAMS_DIR / name) for name in self.programs}
+        return [name for name, target in links.items() if target != str(self.homes[name] / "bin" / name)]
+
+    def install(self) -> None:
+        """Keep the programs on the stage. The daemon still has its earlier version."""
+        # A power cut must not leave a directory whose files are not written yet.
+        self.host.run("sync", "-f", self.stage)
+        for name in list(self._staged):
+            script = 'mkdir -p "${2%/*}"; mv -T "$1" "$2"; ! command -v restorecon || restorecon -R "$2" || :'
+            self.host.run_setup(script, self._staged.pop(name), self.homes[name])
+        for name, program in self.programs.items():
+            self.connection.call(agent.link, PROGRAMS_DIR / name, program)

@@ -1,0 +1,225 @@
+"""A node of the cluster file on its machine: its files, and its daemon below systemd, a container or neither."""
+
+from __future__ import annotations
+
+import json
+import time
+from collections.abc import Callable
+from dataclasses import replace
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from yrnode import __version__
+from yrnode.config.cluster import Cluster
+from yrnode.config.layout import get_node_directories
+from yrnode.config.paths import CONTROL_SOCKET, INSTALL_DIR, INSTALLED_COMMAND
+from yrnode.extras.deploy import container
+from yrnode.extras.deploy.bundles import YRNODE
+from yrnode.extras.deploy.files import PUBLIC, File, list_named_files
+from yrnode.extras.deploy.machine import StagedMachine
+from yrnode.extras.deploy.on_host import agent
+from yrnode.extras.deploy.on_host.inspection import Inspection, InspectionRequest, inspect_node
+from yrnode.model.errors import CommandFailed
+from yrnode.process.lock import LOCK_FILE
+from yrnode.shipped import find_shipped
+
+if TYPE_CHECKING:
+    from yrnode.interface.status import StatusJson
+
+COMMAND = Path("/usr/bin/yrnode")
+UNIT = "yrnode.service"
+DAEMON_TIMEOUT_S = 180.0
+POLL_PERIOD_S = 1.0
+_GET_STATUS = r"""
+import socket, sys
+daemon = socket.socket(socket.AF_UNIX)
+daemon.settimeout(10)
+daemon.connect(sys.argv[1])
+daemon.sendall(f"GET /status{sys.argv[2]} HTTP/1.0\r\nHost: localhost\r\n\r\n".encode())
+head, _, body = daemon.makefile("rb").read().partition(b"\r\n\r\n")
+sys.stdout.buffer.write(body if head.split()[1] == b"200" else b"")
+"""
+"""`yrnode status` would take a second of CPU time for each poll."""
+
+
+class DeployedNode:
+    inspection: Inspection
+
+    def __init__(self, machine: StagedMachine, cluster: Cluster) -> None:
+        self.name = machine.name
+        self.machine = machine
+        self.new_files: dict[Path, File] = {}
+        self.present_files: set[Path] = set()
+        self.status: StatusJson | None = None
+        """The last one that was read."""
+        self._call = machine.connection.call
+        self._own = get_node_directories(cluster, self.name)
+        written = (self._own.state_dir, self._own.log_dir, cluster.etcd.data_dir, cluster.restarts.compile_dir)
+        self._directories = list(filter(None, written))
+        self._mounts = [Path(group.model) for group in cluster.groups.values() if group.model.startswith("/")]
+        self._mounts += [*cluster.env_from, *(path for path, _ in list_named_files(cluster))]
+        self._mounts += [path for _, path in cluster.etcd.tls or () if path]
+        self.has_systemd = False
+
+    @property
+    def is_running(self) -> bool:
+        return bool(self.inspection.daemon)
+
+    @property
+    def needs_upgrade(self) -> bool:
+        return self.is_running and self.machine.homes[YRNODE] not in Path(self.inspection.daemon[0]).parents
+
+    def prepare(self) -> None:
+        machine = self.machine
+        machine.prepare(self._mounts, self._directories)
+        self.has_systemd = not machine.container and bool(machine.host.list_existing("/run/systemd/system"))
+        if (
+            machine.container
+            and not machine.container.is_running
+            and self._call(agent.is_locked, self._own.state_dir / LOCK_FILE)
+        ):
+            raise CommandFailed("yrnode runs there without a container; stop and disable it, or remove --image")
+        unit = (
+            machine.host.run("systemctl", "show", "-p", "ExecStart", "-p", "KillMode", UNIT)
+            if self.has_systemd
+            else ""
+        )
+        if "path=" in unit and not (f"path={COMMAND} " in unit and "KillMode=process" in unit):
+            raise CommandFailed(f"its {UNIT} needs ExecStart={COMMAND} and KillMode=process; correct or remove it")
+
+    def read_files(self, *paths: Path) -> dict[Path, bytes]:
+        contents = zip(paths, self._call(agent.read, *paths), strict=True)
+        return {path: bytes.fromhex(content) for path, content in contents if content is not None}
+
+    def inspect(self, text: str, *, is_quick: bool) -> None:
+        machine = self.machine
+        staged = {path: machine.put(f"files{path}", new.content, new.mode) for path, new in self.new_files.items()}
+        request = InspectionRequest(text, self.name, staged, machine.programs, bool(machine.container), is_quick)
+        self.inspection = machine.call(inspect_node, request)
+        if self.is_running:
+            self.wait_for_daemon()
+
+    def read_version(self) -> str:
+        """Of the daemon, or else of the installed command. Empty if there is none."""
+        if self.status:
+            return self.status["version"]
+        command = INSTALLED_COMMAND if self.machine.container else COMMAND
+        return (self.machine.shell.query("env", command, "--version") or "").removeprefix("yrnode ")
+
+    def read_status(self, query: str = "") -> StatusJson | None:
+        text = self.machine.shell.query(
+            self.machine.python, "-ISc", _GET_STATUS, self._own.run_dir / CONTROL_SOCKET, query
+        )
+        self.status = json.loads(text) if text else None
+        return self.status
+
+    def wait_for_status(
+        self, condition: Callable[[StatusJson], object], timeout_s: float, explain: Callable[[], str]
+    ) -> StatusJson:
+        deadline = time.monotonic() + timeout_s
+        while not ((status := self.read_status()) and condition(status)):
+            if time.monotonic() > deadline:
+                raise CommandFailed(explain() if status else self._describe_silence())
+            time.sleep(POLL_PERIOD_S)
+        return status
+
+    def wait_for_daemon(self) -> StatusJson:
+        return self.wait_for_status(bool, DAEMON_TIMEOUT_S, self._describe_silence)
+
+    def run_yrnode(self, *arguments: object, on_line: Callable[[str], None] | None = None) -> str:
+        """The commands have their own time limits."""
+        argv = (self.machine.python, "-I", "-m", YRNODE, *arguments, "--node", self.name)
+        try:
+            return self.machine.shell.run(*argv, timeout_s=float("inf"), on_line=on_line)
+        except CommandFailed as e:
+            raise CommandFailed(str(e).replace(f"{self.machine.stage}/", "")) from None
+
+    def write_files(self, *paths: Path) -> None:
+        for path in paths:
+            if new := self.new_files.pop(path, None):
+                self._call(agent.write, path, new.mode, data=new.content)
+
+    def create_users(self) -> bool:
+        """Return whether there are new ones. A node that has run keeps the users of its components."""
+        if self.machine.container or self.inspection.revision:
+            return False
+        return bool(self.machine.host.run_setup("id yrnode-router >/dev/null || { create_users; echo created; }"))
+
+    def start(self) -> None:
+        self._activate()
+        try:
+            self._launch()
+        except CommandFailed:
+            # It would try for ever. A node that has run may have components, which a stop would end.
+            if self.machine.container and not self.inspection.revision:
+                self.machine.container.stop()
+            elif self.has_systemd and not self.inspection.revision:
+                self.machine.host.query("systemctl", "disable", "--now", UNIT)
+            raise
+
+    def _launch(self) -> None:
+        machine = self.machine
+        if machine.container and not machine.container.is_running:
+            machine.container.start(self._mounts, self._directories, self._own.run_dir)
+            machine.container = replace(machine.container, is_running=True)
+            machine.shell = machine.container.enter()
+        elif self.has_systemd:
+            machine.host.run("systemctl", "enable", "--now", UNIT)
+        elif not machine.container:
+            self._replace_daemon([str(COMMAND), "run", "--init"], by_systemd=False)
+        self.wait_for_daemon()
+
+    def upgrade(self) -> None:
+        """Replace only the daemon. If the new one does not start, the previous one runs again."""
+        before = self.status and self.status["started_at"]
+        command = self.inspection.daemon
+        by_systemd = self.has_systemd and self.machine.host.query("systemctl", "is-active", UNIT) is not None
+        links = {path: self._call(agent.read_link, path) for path in (INSTALL_DIR / "venv", COMMAND)}
+        self._activate()
+        try:
+            self._replace_daemon([str(COMMAND), *command[command.index("run") :]], by_systemd=by_systemd)
+            self.wait_for_status(
+                lambda status: status["started_at"] != before and status["version"] == __version__,
+                DAEMON_TIMEOUT_S,
+                lambda: "the previous daemon still runs, or another program has started it again",
+            )
+        except CommandFailed as e:
+            for path in filter(links.get, links):
+                self._call(agent.link, path, links[path])
+            self._replace_daemon(command, by_systemd=by_systemd)
+            raise CommandFailed(f"{e}; the previous version was started again") from None
+
+    def _activate(self) -> None:
+        machine = self.machine
+        machine.host.run_setup('activate_venv "$1"', machine.homes[YRNODE])
+        if machine.container:
+            self._call(agent.write, container.COMMAND_SCRIPT, 0o755, data=machine.container.build_command_script())
+        self._call(agent.link, COMMAND, container.COMMAND_SCRIPT if machine.container else INSTALLED_COMMAND)
+        if self.has_systemd:
+            self._call(
+                agent.write,
+                f"/usr/lib/systemd/system/{UNIT}",
+                PUBLIC,
+                data=(find_shipped("systemd") / UNIT).read_bytes(),
+            )
+            machine.host.run("systemctl", "daemon-reload")
+
+    def _replace_daemon(self, argv: list[str], *, by_systemd: bool) -> None:
+        machine = self.machine
+        if machine.container:
+            # After `docker kill`, Docker would no longer restart the container.
+            machine.shell.run("sh", "-c", "kill -USR1 1")
+        elif by_systemd:
+            machine.host.run("systemctl", "restart", UNIT)
+        else:
+            self._call(agent.start_daemon, argv, self.inspection.env, self._log, self._own.state_dir / LOCK_FILE)
+
+    @property
+    def _log(self) -> Path:
+        return self._own.log_dir / "yrnode.log"
+
+    def _describe_silence(self) -> str:
+        log = "journalctl -u yrnode" if self.has_systemd else str(self._log)
+        if found := self.machine.container:
+            log = f"{found.runtime} logs {container.NAME}"
+        return f"yrnode does not answer; see {log} there"

@@ -1,0 +1,23 @@
+"""`python -m yrnode.extras.deploy.on_host FUNCTION FILE`: call a function with the JSON in the file."""
+
+import sys
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any, get_type_hints
+
+from pydantic import TypeAdapter
+from pydantic_core import to_json
+
+from yrnode.extras.deploy.on_host.inspection import inspect_node
+from yrnode.extras.deploy.on_host.survey import survey_host
+from yrnode.model.errors import UsageError
+
+FUNCTIONS: dict[str, Callable[[Any], object]] = {"inspect_node": inspect_node, "survey_host": survey_host}
+
+if __name__ == "__main__":
+    function = FUNCTIONS[sys.argv[1]]
+    request = TypeAdapter(get_type_hints(function)["request"]).validate_json(Path(sys.argv[2]).read_bytes())
+    try:
+        print(to_json(function(request), ensure_ascii=True).decode())
+    except UsageError as e:
+        sys.exit("; ".join(e.lines))

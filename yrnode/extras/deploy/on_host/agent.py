@@ -1,0 +1,192 @@
+"""The far end of an ssh connection. It calls its functions by name, so no value of a user passes through a shell.
+
+A request is a line of JSON and `size` bytes of data. This runs before yrnode is there, and with Python 3.7 or later.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import fcntl
+import glob
+import io
+import json
+import os
+import select
+import shutil
+import signal
+import subprocess
+import sys
+import time
+import zipfile
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+PREFIX = "yrnode-agent "
+"""Distinguishes the replies from what a login script prints."""
+LOCK_TIMEOUT_S = 15.0
+EXIT_TIMEOUT_S = 60.0
+PERIOD_S = 1.0
+_at_exit = contextlib.ExitStack()
+
+
+def open_stage(path: str) -> None:
+    """Create a directory that lasts as long as this connection. Its parent is kept if it then has other content."""
+    stage = Path(path)
+    lock = os.open(stage.parents[1], os.O_RDONLY)
+    _wait(lambda: _try_lock(lock), LOCK_TIMEOUT_S, "another yrnode init, deploy or check --all is using this host")
+    shutil.rmtree(stage, ignore_errors=True)
+    _at_exit.callback(_remove_stage, stage)
+    stage.mkdir(parents=True)
+
+
+def _remove_stage(stage: Path) -> None:
+    shutil.rmtree(stage, ignore_errors=True)
+    with contextlib.suppress(OSError):
+        stage.parent.rmdir()
+
+
+def find(*patterns: str) -> list[str]:
+    return [path for pattern in patterns for path in sorted(glob.glob(pattern)) if os.path.exists(path)]
+
+
+def which(name: str) -> str | None:
+    return shutil.which(name)
+
+
+def read_link(path: str) -> str:
+    return os.readlink(path) if os.path.islink(path) else ""
+
+
+def read(*paths: str) -> list[str | None]:
+    """The content of each file in hex, or None."""
+    return [Path(path).read_bytes().hex() if os.path.isfile(path) else None for path in paths]
+
+
+def write(path: str, mode: int, data: bytes = b"") -> None:
+    new = _prepare_new(path)
+    with open(os.open(new, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode), "wb") as file:
+        file.write(data)
+        file.flush()
+        os.fsync(file.fileno())
+    os.replace(new, path)
+
+
+def link(path: str, target: str) -> None:
+    if read_link(path) != target:
+        new = _prepare_new(path)
+        os.symlink(target, new)
+        os.replace(new, path)
+
+
+def _prepare_new(path: str) -> str:
+    os.makedirs(os.path.dirname(path), exist_ok=True)
+    new = f"{path}.yrnode-new"
+    _remove_file(new)
+    _at_exit.callback(_remove_file, new)
+    return new
+
+
+def _remove_file(path: str) -> None:
+    with contextlib.suppress(OSError):
+        os.unlink(path)
+
+
+def unzip(directory: str, data: bytes) -> None:
+    with zipfile.ZipFile(io.BytesIO(data)) as archive:
+        archive.extractall(directory)
+
+
+def run(argv: list[str], timeout_s: float, is_followed: bool) -> tuple[int, str, str]:
+    """Return the exit code, stdout and stderr. `is_followed`: also report the lines of stdout while it runs."""
+    pipe = subprocess.PIPE
+    process = subprocess.Popen(argv, stdin=subprocess.DEVNULL, stdout=pipe, stderr=pipe, start_new_session=True)
+    deadline = time.monotonic() + timeout_s
+    reported = 0
+    # stdin is readable only if the connection has ended.
+    while time.monotonic() < deadline and not select.select([0], [], [], 0)[0]:
+        try:
+            out, err = process.communicate(timeout=PERIOD_S)
+        except subprocess.TimeoutExpired as e:
+            out, err = e.output or b"", None
+        text = out.decode(errors="replace")
+        for line in text.split("\n")[reported:-1] if is_followed else ():
+            _reply(line=line)
+            reported += 1
+        if err is not None:
+            return process.returncode, text, err.decode(errors="replace")
+    os.killpg(process.pid, signal.SIGTERM)
+    raise TimeoutError(f"{argv[0]} did not end within {timeout_s:.0f} s")
+
+
+def start_daemon(argv: list[str], env: dict[str, str], log: str, lock: str) -> None:
+    """Replace the daemon that holds `lock`, if any. It is one request, so that an interruption leaves a daemon."""
+    os.makedirs(os.path.dirname(log), mode=0o750, exist_ok=True)
+    with open(log, "ab") as out:
+        if is_locked(lock):
+            pid = int(Path(lock).read_text())
+            parent = int(Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[1])
+            is_below_init = f"YRNODE_INIT_PID={parent}".encode() in Path(f"/proc/{pid}/environ").read_bytes().split(
+                b"\0"
+            )
+            # An init process of an earlier release would start its own version again.
+            if is_below_init and parent != 1:
+                os.kill(parent, signal.SIGKILL)
+            os.kill(pid, signal.SIGUSR1)
+            if is_below_init and parent == 1:
+                return
+            _wait(lambda: not is_locked(lock), EXIT_TIMEOUT_S, f"the daemon with pid {pid} does not end")
+        process = subprocess.Popen(
+            argv, env=env, stdin=subprocess.DEVNULL, stdout=out, stderr=out, start_new_session=True
+        )
+    _wait(lambda: is_locked(lock) or process.poll() is not None, 3 * EXIT_TIMEOUT_S, f"yrnode hangs; see {log}")
+    if process.returncode is not None:
+        raise OSError("yrnode did not start: " + Path(log).read_text(errors="replace").strip().rpartition("\n")[2])
+
+
+def is_locked(path: str) -> bool:
+    with contextlib.suppress(FileNotFoundError), open(path) as file:
+        return not _try_lock(file.fileno())
+    return False
+
+
+def _try_lock(descriptor: int) -> bool:
+    with contextlib.suppress(BlockingIOError):
+        fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        return True
+    return False
+
+
+def _wait(condition: Callable[[], bool], timeout_s: float, problem: str) -> None:
+    deadline = time.monotonic() + timeout_s
+    while not condition():
+        if time.monotonic() > deadline:
+            raise TimeoutError(problem)
+        time.sleep(PERIOD_S / 10)
+
+
+def _reply(**message: Any) -> None:
+    # After the end of the connection, the present request is still completed.
+    with contextlib.suppress(OSError):
+        print(f"\n{PREFIX}{json.dumps(message)}", flush=True)
+
+
+def main() -> None:
+    os.chdir("/")
+    os.umask(0o022)
+    os.environ["PATH"] = f"{os.environ.get('PATH') or os.defpath}:/usr/local/sbin:/usr/local/bin:/usr/sbin:/sbin"
+    with _at_exit:
+        _reply(result=sys.argv[1:])
+        for line in sys.stdin.buffer:
+            name, arguments, size = json.loads(line)
+            data = sys.stdin.buffer.read(size)
+            if len(data) < size:
+                return
+            try:
+                _reply(result=globals()[name](*arguments, *([data] if data else [])))
+            except OSError as e:
+                _reply(error=f"{e.filename or arguments[0]}: {e.strerror}" if e.strerror else str(e))
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,149 @@
+"""Check a host against a cluster file that is not installed yet, and read what runs there."""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import os
+from collections.abc import Mapping
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import psutil
+from pydantic import BaseModel
+
+from yrnode.config.cluster import Cluster
+from yrnode.config.layout import get_node_directories
+from yrnode.config.load import parse_cluster_file, parse_leniently
+from yrnode.config.local_node import find_interface
+from yrnode.config.paths import DEFAULT_FILE, find_file
+from yrnode.extras.deploy.on_host.environment import read_environment
+from yrnode.extras.host_check import check_node, create_context
+from yrnode.model.errors import UsageError
+from yrnode.node.revisions.files import RevisionFiles
+from yrnode.node.revisions.startup import find_local_config
+from yrnode.process.lock import LOCK_FILE, is_node_locked
+from yrnode.programs.base.preflight.finding import Finding
+from yrnode.programs.base.preflight.programs import check_programs
+from yrnode.programs.host_checks import list_executables
+from yrnode.programs.node_facts import collect_node_facts
+from yrnode.programs.vllm.preflight import model_files
+
+
+@dataclass(frozen=True)
+class InspectionRequest:
+    """`files`, `programs`: where those are that are not installed yet. `is_draft`: what runs here does not matter."""
+
+    text: str
+    node: str
+    files: dict[Path, Path]
+    programs: dict[str, Path]
+    is_in_image: bool
+    is_quick: bool
+    is_draft: bool = False
+
+
+@dataclass(frozen=True)
+class UsedRevision:
+    """The one that the node runs, or would start with. `older`: the number of an earlier one with the new text."""
+
+    number: int
+    text: str
+    older: int
+
+
+@dataclass(frozen=True)
+class Inspection:
+    """`models`: by directory and file, what must be equal. `daemon`: its command line, if it runs."""
+
+    findings: list[Finding]
+    facts: dict[str, str]
+    models: dict[str, dict[str, str]]
+    env: dict[str, str]
+    daemon: list[str]
+    revision: UsedRevision | None
+
+
+def parse_for_host(text: str, name: str = DEFAULT_FILE, *, is_stored: bool = False) -> Cluster:
+    return parse_cluster_file(text.encode(), name, Path(DEFAULT_FILE).parent, is_stored=is_stored).cluster
+
+
+def inspect_node(request: InspectionRequest) -> Inspection:
+    cluster = parse_for_host(request.text)
+    node = request.node
+    address = cluster.nodes[node].address
+    if find_interface(address) is None:
+        raise UsageError(f"ssh leads to a host without the address {address}; correct nodes.{node}")
+    state_dir = get_node_directories(cluster, node).state_dir
+    daemon = None
+    with contextlib.suppress(OSError, ValueError, psutil.Error):
+        daemon = psutil.Process(int((state_dir / LOCK_FILE).read_text())) if is_node_locked(state_dir) else None
+    env = read_environment(daemon, request.is_in_image)
+    os.environ.clear()
+    os.environ.update(env)
+    revision = None if request.is_draft else _read_revision(cluster, request, state_dir)
+    programs = {
+        key: (str(request.programs[v[0]]), *v[1:]) for key, v in cluster.bin if v and v[0] in request.programs
+    }
+    cluster = _replace_paths(
+        cluster.model_copy(update={"bin": cluster.bin.model_copy(update=programs)}), request.files
+    )
+    context = create_context(cluster, node)
+    # On a running node, `apply` lets vLLM check what has changed.
+    findings = check_node(context, lambda _: [], is_quick=request.is_quick or daemon is not None)
+    # A daemon's host is not checked for a start, but the file may name other programs and weights than it runs.
+    findings += [*check_programs(list_executables(context.host)), *model_files.check_model_access(context)]
+    models = {group.model for group in cluster.groups.values() if os.path.isabs(group.model)}
+    return Inspection(
+        findings=list(dict.fromkeys(findings)),
+        facts={name: value for name, value in collect_node_facts(context).items() if not name.startswith("model ")},
+        models={model: _describe_files(Path(model)) for model in models if os.path.isdir(model)},
+        env=env,
+        daemon=daemon.cmdline() if daemon else [],
+        revision=revision,
+    )
+
+
+def _read_revision(cluster: Cluster, request: InspectionRequest, state_dir: Path) -> UsedRevision | None:
+    """Raises UsageError if the host is another node, or one that a deployment cannot manage."""
+    files = RevisionFiles(state_dir)
+    saved = files.load_state()
+    file = saved.file or find_file()
+    revisions = list(filter(None, map(files.load_text, files.list_ids())))
+    current = next((revision for revision in revisions if revision.id == saved.current), None)
+    name = parse_for_host(current.text, is_stored=True).cluster if current else parse_leniently(file).get("cluster")
+    release = f"to use it here, stop yrnode there and remove {Path(DEFAULT_FILE).parent} and {state_dir}"
+    if name is not None and str(name) != cluster.cluster:
+        raise UsageError(f"it belongs to cluster {name}; {release}")
+    if saved.node not in ("", request.node):
+        raise UsageError(f"it has run as node {saved.node}; write that name, or {release}")
+    if file != DEFAULT_FILE:
+        raise UsageError(f"its yrnode uses {file}; move that to {DEFAULT_FILE}, and restart yrnode with it")
+    if current is not None:
+        older = (revision.number for revision in revisions if revision.text == request.text != current.text)
+        return UsedRevision(current.number, current.text, max(older, default=0))
+    if os.path.exists(file):
+        # A daemon without a saved revision waits for etcd, or has another state_dir than the new file.
+        with contextlib.suppress(UsageError):
+            local = find_local_config(file, None)
+            if is_node_locked(local.renderer.state_dir):
+                return UsedRevision(0, local.current.text, older=0)
+    return None
+
+
+def _describe_files(model: Path) -> dict[str, str]:
+    files = {name: f"{size:,} bytes" for name, size in model_files.list_compared_files(model)}
+    with contextlib.suppress(OSError):
+        files["config.json"] = f"sha256 {hashlib.sha256((model / 'config.json').read_bytes()).hexdigest()[:12]}"
+    return files
+
+
+def _replace_paths(value: Any, paths: Mapping[Path, Path]) -> Any:
+    """In a part of the cluster file."""
+    if isinstance(value, BaseModel):
+        new = {key: _replace_paths(item, paths) for key, item in value}
+        return value.model_copy(update={key: item for key, item in new.items() if item != getattr(value, key)})
+    if isinstance(value, dict):
+        return {key: _replace_paths(item, paths) for key, item in value.items()}
+    return paths.get(value, value) if isinstance(value, Path) else value

@@ -1,0 +1,92 @@
+"""What `yrnode init` needs to know of a host."""
+
+from __future__ import annotations
+
+import getpass
+import ipaddress
+import os
+import shutil
+import socket
+from dataclasses import dataclass
+from pathlib import Path
+
+import psutil
+
+from yrnode.config.cluster import Programs
+from yrnode.extras.deploy.on_host.environment import read_environment
+from yrnode.model.errors import UsageError
+from yrnode.programs.base.preflight.command import run_command
+from yrnode.programs.vllm.preflight import model_files, npus
+from yrnode.programs.vllm.preflight.ascend_versions import CANN_SCRIPTS
+from yrnode.programs.vllm.preflight.npu_smi import parse_npu_info
+
+IMAGE_VARIABLES = ("TASK_QUEUE_ENABLE", "OMP_NUM_THREADS", "SOC_VERSION")
+"""The official image sets them, and ranks do not inherit them."""
+TOOL_TIMEOUT_S = 30.0
+_EXPERT_KEYS = ("n_routed_experts", "num_experts", "num_local_experts", "moe_num_experts")
+
+
+@dataclass(frozen=True)
+class SurveyRequest:
+    """`user`: the one that has logged in."""
+
+    model: Path
+    user: str
+    is_in_image: bool
+
+
+@dataclass(frozen=True)
+class Survey:
+    """`interfaces`: that of the default route is first. `programs`: for `bin`, those that only a login finds."""
+
+    interfaces: list[ipaddress.IPv4Interface]
+    memory_bytes: int
+    npus: int
+    npu_bytes: int
+    programs: dict[str, str]
+    scripts: list[str]
+    env: dict[str, str]
+    weights_bytes: int
+    has_experts: bool
+    is_quantized: bool
+
+
+def survey_host(request: SurveyRequest) -> Survey:
+    model = request.model
+    if not (config := model_files.load_model_config(model)):
+        raise UsageError(f"{model} has no config.json that can be read; copy the model there, or correct --model")
+    env = read_environment(None, request.is_in_image)
+    tool = npus.find_driver_tool(env, npus.TOOL)
+    devices = parse_npu_info(run_command([tool, "info"], None, TOOL_TIMEOUT_S).output) if tool else {}
+    # A directory may have the same weights in two formats.
+    sizes = (sum(file.stat().st_size for file in model.glob(pattern)) for pattern in model_files.WEIGHTS)
+    return Survey(
+        interfaces=_list_interfaces(),
+        memory_bytes=psutil.virtual_memory().total,
+        npus=len(devices) or len(list(Path("/dev").glob("davinci[0-9]*"))),
+        npu_bytes=min((device.total_mb << 20 for device in devices.values()), default=0),
+        programs={} if request.is_in_image else _find_login_programs(request.user, env["PATH"]),
+        scripts=list(filter(os.path.exists, CANN_SCRIPTS)),
+        env={name: env[name] for name in IMAGE_VARIABLES if name in env},
+        weights_bytes=max(sizes),
+        has_experts=any(part.get(key) for part in (config, config.get("text_config") or {}) for key in _EXPERT_KEYS),
+        is_quantized=(model / "quant_model_description.json").exists(),
+    )
+
+
+def _list_interfaces() -> list[ipaddress.IPv4Interface]:
+    routes = (line.split() for line in Path("/proc/net/route").read_text().splitlines())
+    default = {route[0] for route in routes if route[1:2] == ["00000000"]}
+    nics = sorted(psutil.net_if_addrs().items(), key=lambda item: item[0] not in default)
+    entries = (entry for _, entries in nics for entry in entries if entry.family == socket.AF_INET)
+    return [ipaddress.IPv4Interface(f"{e.address}/{e.netmask}") for e in entries if not e.address.startswith("127.")]
+
+
+def _find_login_programs(user: str, service_path: str) -> dict[str, str]:
+    """conda and the like change PATH only in an interactive shell."""
+    switch = [] if user == getpass.getuser() else ["sudo", "-n", "-H", "-u", user]
+    output = run_command([*switch, "bash", "-lic", 'echo "PATH=$PATH"'], None, TOOL_TIMEOUT_S).output
+    directories = [*output.rpartition("PATH=")[2].partition("\n")[0].split(":"), *os.get_exec_path()]
+    login_path = ":".join(filter(os.path.isabs, directories))
+    names = {key: argv[0] for key, argv in Programs() if argv and not shutil.which(argv[0], path=service_path)}
+    return {key: path for key, name in names.items() if (path := shutil.which(name, path=login_path))}

@@ -1,0 +1,134 @@
+"""What a deployment will do on checked hosts, and why it must not."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+from yrnode import __version__
+from yrnode.config.diff import diff_clusters, format_config_change
+from yrnode.extras.deploy.fleet import HostsFailed, format_by_node, run_on_all
+from yrnode.extras.deploy.node import DeployedNode
+from yrnode.extras.deploy.on_host.inspection import UsedRevision, parse_for_host
+from yrnode.extras.deploy.site import CLUSTER_FILE, Site
+from yrnode.model.errors import CommandFailed
+from yrnode.model.text import shorten_names
+from yrnode.model.versions import is_before
+from yrnode.node.operator.apply import reject_fixed_changes
+
+if TYPE_CHECKING:
+    from yrnode.interface.revisions import ChangeEffectJson
+    from yrnode.interface.status import StatusJson
+
+
+@dataclass(frozen=True)
+class Plan:
+    """`steps`: by node, for people. `members`: the nodes of the running revision; the others start after `apply`.
+    `replaced`: the number of that revision, if the file differs from it. `pending`: targets of an earlier `apply`."""
+
+    steps: dict[str, list[str]]
+    members: list[DeployedNode]
+    replaced: int | None
+    changes: list[ChangeEffectJson]
+    warnings: list[str]
+    pending: list[str]
+
+    @property
+    def has_work(self) -> bool:
+        return bool(self.replaced or self.pending) or any(self.steps.values())
+
+
+def build_plan(site: Site, *, is_unattended: bool) -> Plan:
+    """Raises CommandFailed or UsageError."""
+    versions = run_on_all(site.nodes, DeployedNode.read_version)
+    revisions = {node.name: node.inspection.revision for node in site.nodes if node.inspection.revision}
+    used = max(revisions.values(), key=lambda revision: revision.number, default=None)
+    if problems := list(_find_problems(site, versions, revisions)):
+        raise HostsFailed(problems)
+    steps = run_on_all(site.nodes, lambda node: list(_list_steps(node, versions[node.name])))
+    warnings = list(_list_warnings(site, versions))
+    pending = list_pending_targets(next((node.status for node in site.nodes if node.status), None))
+    if used is None or used.text == site.file.text:
+        return Plan(steps, site.nodes, None, [], warnings, pending)
+    if used.older:
+        stale = f"{site.file.path} is stale: it is revision {used.older}, and the cluster has revision {used.number}"
+        if is_unattended:
+            raise CommandFailed(f"{stale}; get that with yrnode config show on a node, or go back without --yes")
+        warnings.append(f"{stale}; this undoes the later changes")
+    running = parse_for_host(used.text, f"revision {used.number}", is_stored=True)
+    reject_fixed_changes(running, site.cluster, str(site.file.path), is_stopped=site.is_stopped)
+    members = [node for node in site.nodes if node.name in running.nodes]
+    changes: list[ChangeEffectJson] = [
+        {**format_config_change(c), "effect": ""} for c in diff_clusters(running, site.cluster)
+    ]
+    # Only a daemon knows the effects, and it rejects new keys until the last node is upgraded.
+    ready = [node for node in members if node.status and not node.status["config"]["blocker"]]
+    if ready and not any(node.needs_upgrade for node in site.nodes):
+        file = ready[0].machine.put(site.file.path.name, site.file.text.encode())
+        compared = json.loads(ready[0].run_yrnode("apply", file, "--dry-run", "-o", "json"))
+        changes = compared["changes"]
+        warnings += [line.removeprefix("warning: ") for line in compared["warnings"] + compared["replacements"]]
+    return Plan(steps, members, used.number or 1, changes, warnings, pending)
+
+
+def list_pending_targets(status: StatusJson | None) -> list[str]:
+    return list(dict.fromkeys(t["name"] for t in status["config"]["targets"] if t["pending"])) if status else []
+
+
+def list_troubles(status: StatusJson | None) -> list[str]:
+    """Why a node is not healthy. A spare is never ready."""
+    if status is None:
+        return ["yrnode does not answer"]
+    if blocker := status["config"]["blocker"]:
+        return [blocker]
+    return status["reasons"] if status["components"] else []
+
+
+def _find_problems(
+    site: Site, versions: dict[str, str], revisions: dict[str, UsedRevision]
+) -> Iterator[tuple[str, str]]:
+    for name, version in versions.items():
+        if is_before(__version__, version):
+            yield (
+                name,
+                f"it has yrnode {version}, and this is the older {__version__}; deploy with {version} or later",
+            )
+    first: dict[int, str] = {}
+    for name, revision in revisions.items():
+        other = first.setdefault(revision.number, name)
+        if revision.number and revisions[other].text != revision.text:
+            yield name, f"its revision {revision.number} is not that of {other}, so they belong to two clusters"
+
+
+def _list_steps(node: DeployedNode, version: str) -> Iterator[str]:
+    machine = node.machine
+    if programs := machine.list_new_programs():
+        yield f"copy {', '.join(programs)}"
+    if node.new_files:
+        yield f"write {', '.join(path.name for path in node.new_files)}"
+    if node.needs_upgrade:
+        yield f"upgrade yrnode {version} to {'another build' if version == __version__ else __version__}"
+    elif not node.is_running:
+        way = "with systemd" if node.has_systemd else "in the background"
+        yield f"install yrnode {__version__}"
+        yield f"start it in {machine.container.image}" if machine.container else f"start it {way}"
+
+
+def _list_warnings(site: Site, versions: dict[str, str]) -> Iterator[str]:
+    if site.certificates.creates_authority:
+        yield f"this creates a CA in {site.certificates.ca_dir}; keep a backup, because later deployments need it"
+    if bare := [n.name for n in site.nodes if not (n.is_running or n.has_systemd or n.machine.container)]:
+        yield f"{shorten_names(bare)}: without systemd, yrnode does not start after a reboot; then deploy again"
+    if old := [name for name, version in versions.items() if version and is_before(version, __version__)]:
+        yield f"the upgrade restarts no rank, but after the last node there is no way back to {versions[old[-1]]}"
+    yield from format_by_node((n.name, line) for n in site.nodes if n.is_running for line in _warn_of_running_node(n))
+
+
+def _warn_of_running_node(node: DeployedNode) -> Iterator[str]:
+    found = node.machine.container
+    if found and (found.options or node.machine.supplies.image not in ("", found.image)):
+        yield f"a running container keeps its options and its image {found.image}; to change them, drain and stop it"
+    for path in sorted(node.present_files & node.new_files.keys() - {CLUSTER_FILE}):
+        yield f"{path} is in use, and is replaced by a file that differs"

@@ -1,0 +1,158 @@
+"""Carry out a plan. Each step can be repeated, so the run after an interruption only needs a new plan."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import TYPE_CHECKING
+
+from yrnode.extras.deploy.fleet import HostsFailed, run_on_all
+from yrnode.extras.deploy.node import DAEMON_TIMEOUT_S, POLL_PERIOD_S, DeployedNode
+from yrnode.extras.deploy.plan import Plan, list_pending_targets, list_troubles
+from yrnode.extras.deploy.site import CLUSTER_FILE, Site
+from yrnode.model.errors import CommandFailed
+from yrnode.model.units import format_time_span
+from yrnode.programs.base.preflight.finding import Finding
+
+if TYPE_CHECKING:
+    from yrnode.interface.status import StatusJson
+
+HEALTH_TIMEOUT_S = 60.0
+"""A new daemon needs some seconds for its first checks, and the others for its first report."""
+
+
+def install_files(site: Site, plan: Plan) -> list[Finding]:
+    """Nothing starts yet. Return the findings of hosts with new users, which may be unable to read a program."""
+
+    def install(node: DeployedNode) -> bool:
+        node.machine.install()
+        # A running node gets its file when `apply` has accepted it.
+        node.write_files(*(path for path in node.new_files if path != CLUSTER_FILE or not node.is_running))
+        site.report(f"{node.name}: files copied")
+        return node.create_users()
+
+    site.certificates.save()
+    has_new_users = run_on_all([node for node in site.nodes if plan.steps[node.name]], install)
+    return site.check_hosts([node for node in site.nodes if has_new_users.get(node.name)], is_quick=True)
+
+
+def run_nodes(site: Site, plan: Plan, timeout_s: float) -> None:
+    """Until all nodes run this version of yrnode, and the file is their current revision."""
+    if site.is_stopped:
+        # The saved revision may be one that cannot start.
+        outdated = [n for n in site.nodes if n.inspection.revision and n.inspection.revision.text != site.file.text]
+        run_on_all(outdated, lambda node: node.run_yrnode("apply", "--local", "--yes"))
+    has_started = _start_nodes(site, plan.members)
+    _upgrade_nodes(site, timeout_s if has_started else min(timeout_s, HEALTH_TIMEOUT_S))
+    if plan.replaced and not site.is_stopped:
+        _wait_for_etcd(plan.members)
+        run_on_all(plan.members[:1], lambda node: _apply_file(site, node, plan))
+    run_on_all(site.nodes, lambda node: node.write_files(CLUSTER_FILE))
+    _start_nodes(site, [node for node in site.nodes if node not in plan.members])
+    _wait_for_etcd(site.nodes)
+
+
+def _start_nodes(site: Site, nodes: Sequence[DeployedNode]) -> bool:
+    def start(node: DeployedNode) -> None:
+        node.start()
+        site.report(f"{node.name}: yrnode runs")
+
+    return bool(run_on_all([node for node in nodes if not node.is_running], start))
+
+
+def _upgrade_nodes(site: Site, timeout_s: float) -> None:
+    def wait_for_health(moment: str, node: DeployedNode) -> None:
+        node.wait_for_status(
+            lambda status: not list_troubles(status),
+            timeout_s,
+            lambda: f"not healthy {moment} its upgrade, which stops here: {list_troubles(node.status)[0]}",
+        )
+
+    def upgrade(node: DeployedNode) -> None:
+        site.report(f"{node.name}: upgrading")
+        wait_for_health("before", node)
+        node.upgrade()
+        wait_for_health("after", node)
+        node.machine.host.run_setup("prune")
+        site.report(f"{node.name}: upgraded")
+
+    if waiting := [node for node in site.nodes if node.needs_upgrade]:
+        # One of them may have ended the last run.
+        run_on_all([n for n in site.nodes if n.is_running and n not in waiting], partial(wait_for_health, "after"))
+    for node in waiting:
+        run_on_all([node], upgrade)
+
+
+def _apply_file(site: Site, node: DeployedNode, plan: Plan) -> None:
+    if node.status and node.status["config"]["revision"] != plan.replaced:
+        raise CommandFailed("another revision was applied since the plan; deploy again to compare with it")
+
+    def report(line: str) -> None:
+        # The plan has shown the comparison.
+        if line.startswith(("revision ", "  rejected ")):
+            site.report(line.partition(" Next:")[0])
+
+    node.run_yrnode("apply", node.machine.put(site.file.path.name, site.file.text.encode()), "--yes", on_line=report)
+
+
+def _wait_for_etcd(nodes: Sequence[DeployedNode]) -> None:
+    def wait(node: DeployedNode) -> None:
+        node.wait_for_status(
+            lambda s: not s["config"]["blocker"], DAEMON_TIMEOUT_S, lambda: list_troubles(node.status)[0]
+        )
+
+    run_on_all(nodes, wait)
+
+
+def roll_out(site: Site, node: DeployedNode, timeout_s: float, confirm: Callable[[], None] | None) -> None:
+    """If anything is pending. `confirm`: is called after the plan of the rollout is shown."""
+    if not list_pending_targets(node.read_status()):
+        return
+    if confirm:
+        node.run_yrnode("rollout", "--dry-run", on_line=site.report)
+        confirm()
+    node.run_yrnode("rollout", "--yes", f"--timeout={timeout_s:.0f}s", on_line=site.report)
+    status = node.read_status()
+    for target in status["config"]["targets"] if status else ():
+        if target["pending"] and target["returned"]:
+            raise CommandFailed(f"{target['name']} has failed with this file, and runs an earlier one; correct it")
+
+
+def wait_until_serving(site: Site, timeout_s: float) -> StatusJson:
+    """Raises HostsFailed as soon as an operator has to act."""
+    deadline = time.monotonic() + timeout_s
+    shown: set[tuple[str, str]] = set()
+    while True:
+        statuses = run_on_all(site.nodes, DeployedNode.wait_for_daemon)
+        troubles = {name: found[0] for name, status in statuses.items() if (found := list_troubles(status))}
+        for name, status in statuses.items():
+            components = status["components"].items()
+            awaited = next((f"waiting for {key}" for key, c in components if c["state"] != "ready"), "")
+            if (text := awaited if name in troubles else "ready") and (name, text) not in shown:
+                shown.add((name, text))
+                site.report(f"{name}: {text}")
+        first = statuses[site.nodes[0].name]
+        is_serving = not troubles and first["service"]["state"] == "serving"
+        if is_serving and (final := site.nodes[0].read_status("?traffic=1")):
+            return final
+        if reason := _find_need_for_action(first):
+            raise CommandFailed(f"{reason}; see yrnode status on a node")
+        if time.monotonic() > deadline:
+            troubles = troubles or {site.nodes[0].name: first["service"]["headline"]}
+            raise HostsFailed(
+                (name, f"after {format_time_span(timeout_s)}: {text}") for name, text in troubles.items()
+            )
+        time.sleep(POLL_PERIOD_S)
+
+
+def _find_need_for_action(status: StatusJson) -> str:
+    for incident in status["incidents"]:
+        if incident["advice"]["action_needed"]:
+            details = (culprit["detail"] for culprit in incident["culprits"][:1])
+            return "; ".join(filter(None, (incident["cause"], *details, incident["advice"]["text"])))
+    if any(group["state"] == "stopped" for group in status["cluster_groups"].values()) and status["service"][
+        "state"
+    ] in ("reduced", "stopped"):
+        return status["service"]["headline"]
+    return ""
